@@ -37,9 +37,10 @@ import os
 import socket
 import stat
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import trio
 
@@ -56,13 +57,12 @@ from formation.core.errors import (
     UsageError,
 )
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES
-from formation.core.spec import ValueRecord
 from formation.node.http.caller import peer_uid
 from formation.p2p.transport import TaskStatus
 from formation.p2p.wire.frames import FrameDecoder, encode_frame
 from formation.state.log.block import BLOCK_OP_COUNT_MAX
-from formation.state.machine.claims import Lease
-from formation.state.service import Level, Token, WriteRequest, unconfirmed
+from formation.state.service import Level, StateService, Token, WriteRequest, unconfirmed
+from formation.state.view import View
 
 SOCKET_NAME = "bulk.sock"
 # A request fills at most one block (256 KiB), plus some overhead for accounts and lengths.
@@ -87,36 +87,7 @@ Read = Callable[[Level, str], Any]
 """(level, key) -> a plain CBOR value. Raises `FormationError`."""
 
 
-class Writes(Protocol):
-    """The part of the state service that the bulk socket writes to."""
-
-    def submit_nowait(
-        self, ops: Sequence[WriteRequest], level: Level, done: Callable[[Token | FormationError], None], *, is_current: bool
-    ) -> None:
-        """Submit ops in order. `done` is called once, in this thread, when they reach `level` or fail.
-
-        Unless `is_current`, a refusal that depends on the state is raised instead, and nothing is submitted.
-        """
-        ...
-
-    async def catch_up(self, *, is_write: bool = False, is_final: bool = False) -> bool:
-        """Return whether this node now has every acknowledged write."""
-        ...
-
-
-class Views(Protocol):
-    """The part of the state view that the bulk socket reads."""
-
-    def value(self, account_id: str, key: str, level: Level, /) -> ValueRecord | None:
-        """Return one of an account's values."""
-        ...
-
-    def lease(self, space: str, key: str, /) -> Lease | None:
-        """Return the lease on a key in a claim space."""
-        ...
-
-
-def view_reads(view: Callable[[], Views]) -> dict[str, Read]:
+def view_reads(view: Callable[[], View]) -> dict[str, Read]:
     """Return the supported reads by name. Each read uses the view that is current when it runs.
 
     | name | key | value |
@@ -150,7 +121,7 @@ class BulkServer:
     """
 
     def __init__(
-        self, *, state: Writes, reads: Mapping[str, Read], path: Path, allowed_uids: frozenset[int] | None = None
+        self, *, state: StateService, reads: Mapping[str, Read], path: Path, allowed_uids: frozenset[int] | None = None
     ) -> None:
         self._state = state
         self._reads = reads
@@ -198,20 +169,12 @@ class BulkServer:
     async def _serve(self, stream: trio.SocketStream) -> None:
         connection = _Connection(stream, self._state, self._reads)
         if peer_uid(stream.socket) not in self._allowed_uids:
-            await connection.reject(
-                DeniedError(
-                    "only the node's user and root may use the bulk socket",
-                    hint="run the client as the node's user, with sudo -u",
-                )
-            )
+            hint = "run the client as the node's user, with sudo -u"
+            await connection.reject(DeniedError("only the node's user and root may use the bulk socket", hint=hint))
             return
         if self.connection_count >= CONNECTION_COUNT_MAX:
-            await connection.reject(
-                UnavailableError(
-                    f"the bulk socket has reached its limit of {CONNECTION_COUNT_MAX} connections",
-                    hint="reuse an open connection",
-                )
-            )
+            message = f"the bulk socket has reached its limit of {CONNECTION_COUNT_MAX} connections"
+            await connection.reject(UnavailableError(message, hint="reuse an open connection"))
             return
         self.connection_count += 1
         try:
@@ -223,22 +186,7 @@ class BulkServer:
 class _Connection:
     """One client connection: a reader task that submits requests, and a writer task that sends responses in batches."""
 
-    __slots__ = (
-        "_barriers",
-        "_count",
-        "_decoder",
-        "_has_capacity",
-        "_has_read",
-        "_has_responses",
-        "_held_bytes",
-        "_is_ending",
-        "_reads",
-        "_responses",
-        "_state",
-        "_stream",
-    )
-
-    def __init__(self, stream: trio.abc.Stream, state: Writes, reads: Mapping[str, Read]) -> None:
+    def __init__(self, stream: trio.abc.Stream, state: StateService, reads: Mapping[str, Read]) -> None:
         self._stream = stream
         self._state = state
         self._reads = reads
@@ -404,13 +352,11 @@ class _Connection:
             self._has_capacity.set()
 
 
+@dataclass(slots=True)
 class _Value:
     """The result of a read."""
 
-    __slots__ = ("value",)
-
-    def __init__(self, value: Any) -> None:
-        self.value = value
+    value: Any
 
 
 class _NotARequest(Exception):  # noqa: N818 - what the client sent, not what went wrong here

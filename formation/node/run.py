@@ -49,7 +49,7 @@ from formation.net.host.cleanup import remove_end, unused_ends
 from formation.net.host.resolver import machine_resolvers
 from formation.net.ingress.haproxy.process import stop_all
 from formation.net.linux.namespace import serve_in
-from formation.node.api.app import ApiParts, make_api
+from formation.node.api.app import make_api
 from formation.node.bulk import SOCKET_NAME, BulkServer, view_reads
 from formation.node.cluster.advertise import advertise_changes, propose_ipv4_range
 from formation.node.cluster.dial_out import DialOut
@@ -61,6 +61,7 @@ from formation.node.http.auth import RemoteAuth
 from formation.node.http.caller import Application, LocalAuth
 from formation.node.http.certificate import check_certificate, own_certificate
 from formation.node.http.connection import use_connections
+from formation.node.http.problem import first_error
 from formation.node.identity import prepare_data_dir
 from formation.node.settings import NodeSettings, split_host_port
 from formation.node.sharing.space import claim_free_space
@@ -116,7 +117,7 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
     os.umask(os.umask(_UMASK_MIN) | _UMASK_MIN)
     supervisor, inherited = find_supervisor(), list_children()
     prepare_data_dir(settings.data_dir)
-    with _DirectoryLock(settings.data_dir):
+    with _directory_lock(settings.data_dir):
         departure = settings.data_dir / DEPARTURE_FILE_NAME
         if departure.exists():
             raise UsageError("this node has begun to leave its cluster", hint="finish that with formation cluster leave")
@@ -154,7 +155,7 @@ async def end_guests(settings: NodeSettings) -> Ends:
       HostError: the data directory or the hypervisor cannot be used.
     """
     prepare_data_dir(settings.data_dir)
-    with _DirectoryLock(settings.data_dir, hint="stop the node first, or it would restart its guests"):
+    with _directory_lock(settings.data_dir, hint="stop the node first, or it would restart its guests"):
         stop_all(settings.data_dir / "net")
         dependents = None
         # An unreadable catalog only costs the order.
@@ -262,20 +263,7 @@ async def _start_api(services: trio.Nursery, node: Node) -> None:
     dashboard = Dashboard()
     dashboard.listen_with(partial(listen_for_browsers, services))
     services.start_soon(dashboard.history.run, node.reads)
-    app = make_api(
-        ApiParts(
-            reads=node.reads,
-            pack=node.pack,
-            attach=node.attach,
-            submitter=node.submitter,
-            cells=node.cells,
-            forward=node.forward,
-            relay=node.relay,
-            targets=node.targets,
-            key=node.key,
-            dashboard=dashboard,
-        )
-    )
+    app = make_api(node, dashboard)
     path = node.settings.api_socket
     with _listen_errors(str(path)):
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -378,16 +366,8 @@ def _listen_errors(where: str) -> Iterator[None]:
         refused, other = group.split(OSError)
         if refused is None or other is not None:
             raise
-        first = next(_leaves(refused))
+        first = first_error(refused)
         raise HostError(f"the API cannot listen on {where}: {first.strerror or first}", hint=hint) from group
-
-
-def _leaves(group: BaseExceptionGroup[OSError]) -> Iterator[OSError]:
-    for exc in group.exceptions:
-        if isinstance(exc, BaseExceptionGroup):
-            yield from _leaves(exc)
-        else:
-            yield exc
 
 
 async def _serve_socket(app: Application, path: Path, *, task_status: TaskStatus[Sequence[str]]) -> None:
@@ -403,7 +383,8 @@ async def _serve_socket(app: Application, path: Path, *, task_status: TaskStatus
     try:
         await serve(app, _http_config(f"unix:{path}"), mode="asgi", task_status=_Started())
     finally:
-        _remove_own(path, identity)
+        if identity is not None and _identity(path) == identity:
+            path.unlink(missing_ok=True)
 
 
 def remove_stale_socket(path: Path) -> None:
@@ -431,11 +412,6 @@ def remove_stale_socket(path: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def _remove_own(path: Path, identity: tuple[int, int] | None) -> None:
-    if identity is not None and _identity(path) == identity:
-        path.unlink(missing_ok=True)
-
-
 def _identity(path: Path) -> tuple[int, int] | None:
     try:
         status = path.lstat()
@@ -456,11 +432,6 @@ def _http_config(bind: str) -> Config:
     return config
 
 
-def _read_token(path: Path) -> str:
-    data, _ = read_secret_file(path, size_max_bytes=_TOKEN_FILE_SIZE_MAX_BYTES)
-    return decode_text(data, errors="replace").strip() if len(data) <= _TOKEN_FILE_SIZE_MAX_BYTES else ""
-
-
 def api_token(data_dir: Path) -> str:
     """Read the API token from the data directory, generating one if the file does not exist.
 
@@ -470,7 +441,8 @@ def api_token(data_dir: Path) -> str:
     """
     path = data_dir / _TOKEN_FILE_NAME
     try:
-        token = _read_token(path)
+        data, _ = read_secret_file(path, size_max_bytes=_TOKEN_FILE_SIZE_MAX_BYTES)
+        token = decode_text(data, errors="replace").strip() if len(data) <= _TOKEN_FILE_SIZE_MAX_BYTES else ""
         if not _TOKEN_FORM.fullmatch(token):
             raise UsageError(
                 f"{path} does not contain a valid API token",
@@ -518,21 +490,14 @@ def _drain_overdue(_signal: int, _frame: object) -> None:
     os._exit(1)
 
 
-class _DirectoryLock:
-    """An exclusive lock on the data directory. The kernel releases it when the process exits."""
-
-    def __init__(self, data_dir: Path, *, hint: str = "stop that node, or choose another directory with --data-dir") -> None:
-        self._path = data_dir / "lock"
-        self._hint = hint
-        self._fd = -1
-
-    def __enter__(self) -> None:
-        self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+@contextlib.contextmanager
+def _directory_lock(
+    data_dir: Path, *, hint: str = "stop that node, or choose another directory with --data-dir"
+) -> Iterator[None]:
+    """Lock the data directory exclusively. The kernel releases the lock when the process exits."""
+    with open(os.open(data_dir / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "rb") as file:
         try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as exc:
-            os.close(self._fd)
-            raise ConflictError(f"another node is running in {self._path.parent}", hint=self._hint) from exc
-
-    def __exit__(self, *_: object) -> None:
-        os.close(self._fd)
+            raise ConflictError(f"another node is running in {data_dir}", hint=hint) from exc
+        yield

@@ -133,20 +133,17 @@ class NodeSettings:
 
 
 def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
-    """Extract and validate the node's settings from the merged configuration. Raise `UsageError` for an invalid value."""
+    """Extract and validate the node's settings from the merged configuration, whose types are checked. Raises `UsageError`."""
 
-    def value(key: str) -> object:
+    def value(key: str) -> Any:
         return merged[f"node.{key}"].value
 
-    name = str(value("name")) or _host_label()
-    address, api_tcp = str(value("public_address")), str(value("api_tcp"))
+    name = value("name") or _host_label()
+    address, api_tcp = value("public_address"), value("api_tcp")
     if api_tcp:
         split_host_port(api_tcp)
-    listen = value("listen")
-    assert isinstance(listen, list)
     counted = ("vcpus", "memory_mib", "disk_gib", "image_gib", "vm_disk_mib")
     rates = ("image_mbit", "copy_mbit", "vm_mbit", "mesh_relay_mbit")
-    numbers = {key: value(key) for key in (*counted, *rates)}
     dns = _dns(value("dns_suffix"), value("dns_listen"), value("dns_forward"))
     return NodeSettings(
         name=check_label(name, what="node.name"),
@@ -156,21 +153,21 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         debian_mirror=check_mirror(value("debian_mirror")),
         registry_mirrors=parse_mirrors(value("registry_mirrors")),
         manifest=_absolute(value("manifest")),
-        listen=tuple(listen),
-        bootstrap=_bootstrap(value("bootstrap")),
+        listen=tuple(value("listen")),
+        bootstrap=parse_peer_addresses(value("bootstrap"), what="node.bootstrap"),
         allow_peers=_node_ids(value("allow_peers"), "node.allow_peers"),
         deny_peers=_node_ids(value("deny_peers"), "node.deny_peers"),
         network_key=_absolute(value("network_key")) if value("network_key") else None,
-        security=_security(value("security")),
+        security=value("security"),
         operators=_account_ids(value("operators"), "node.operators") | _account_ids(value("admins"), "node.admins"),
         admins=_account_ids(value("admins"), "node.admins"),
         users=_account_ids(value("users"), "node.users"),
-        kademlia=_kad_mode(value("kademlia")),
+        kademlia=value("kademlia"),
         mdns=value("mdns") == "on",
         port_mapping=value("port_mapping") == "on",
         roles=_roles(value("roles")),
         labels=_labels(value("labels")),
-        relay=str(value("relay")),
+        relay=value("relay"),
         public_address=listening_of(address).address if address in DETECTED_ADDRESSES else address,
         address_detection=address if address in DETECTED_ADDRESSES else "",
         routes_ports=value("route_ports") == "on",
@@ -178,32 +175,32 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         dns_host=value("dns_host") != "off",
         ingress=_ingress(value, dns),
         mesh=value("mesh") != "off",
-        mesh_ipv4_range=parse_ipv4_range(str(value("mesh_ipv4_range"))),
+        mesh_ipv4_range=parse_ipv4_range(value("mesh_ipv4_range")),
         mesh_port=_port(value("mesh_port"), "node.mesh_port"),
         sleep_reserved_percent=_percent(value("sleep_reserved_percent"), "node.sleep_reserved_percent"),
-        mesh_relay=str(value("mesh_relay")),
+        mesh_relay=value("mesh_relay"),
         api_socket=check_socket_path(_absolute(value("api_socket"))),
         api_tcp=api_tcp,
         api_certificate=_absolute(value("api_certificate")) if value("api_certificate") else None,
-        hypervisor=str(value("hypervisor")),
-        accelerator=str(value("accelerator")),
-        architecture=find_architecture(str(value("architecture"))) or NATIVE,
-        vm_reach=_places(value("vm_reach")),
-        gpus=_gpus(value("gpus")),
-        shares=_shares(value("shares")),
-        log_level=str(value("log_level")),
-        log_format=str(value("log_format")),
-        **{key: number for key, number in numbers.items() if isinstance(number, int)},
+        hypervisor=value("hypervisor"),
+        accelerator=value("accelerator"),
+        architecture=find_architecture(value("architecture")) or NATIVE,
+        vm_reach=parse_egress_targets(value("vm_reach"), what="node.vm_reach"),
+        gpus=parse_gpu_selectors(value("gpus"), what="node.gpus"),
+        shares=parse_offered(value("shares")),
+        log_level=value("log_level"),
+        log_format=value("log_format"),
+        **{key: value(key) for key in (*counted, *rates)},
     )
 
 
-def _ingress(value: Callable[[str], object], dns: DnsSettings) -> IngressSettings:
-    acme, own = str(value("ingress_acme")), _absolute(value("data_dir")) / "net"
+def _ingress(value: Callable[[str], Any], dns: DnsSettings) -> IngressSettings:
+    acme, own = value("ingress_acme"), _absolute(value("data_dir")) / "net"
     if acme and not (acme.startswith("https://") and value("ingress_http")):
         hint = "use an https URL such as https://acme-v02.api.letsencrypt.org/directory, and a node.ingress_http other than 0"
         raise UsageError(f"node.ingress_acme: cannot obtain certificates from {acme[:80]!r}", hint=hint)
     given = value("ingress_certificates")
-    key_id, key_file = str(value("ingress_acme_eab_key_id")), value("ingress_acme_eab_key_file")
+    key_id, key_file = value("ingress_acme_eab_key_id"), value("ingress_acme_eab_key_file")
     if bool(key_id) != bool(key_file):
         raise UsageError(
             "node.ingress_acme_eab_key_id and node.ingress_acme_eab_key_file must be set together",
@@ -230,8 +227,7 @@ def _ingress(value: Callable[[str], object], dns: DnsSettings) -> IngressSetting
     )
 
 
-def _networks(value: object, setting: str) -> tuple[str, ...]:
-    assert isinstance(value, list)
+def _networks(value: list[str], setting: str) -> tuple[str, ...]:
     found = []
     for text in value:
         try:
@@ -243,23 +239,17 @@ def _networks(value: object, setting: str) -> tuple[str, ...]:
     return tuple(found)
 
 
-def _bootstrap(value: object) -> dict[NodeId, tuple[str, ...]]:
-    assert isinstance(value, list)
-    return parse_peer_addresses(value, what="node.bootstrap")
-
-
-def _node_ids(value: object, setting: str) -> frozenset[NodeId]:
+def _node_ids(value: list[str], setting: str) -> frozenset[NodeId]:
     hint = "a node id looks like 12D3KooW…; formation peer list shows the peers' ids, and formation cluster node-id this node's"
     return frozenset(map(NodeId, _checked(value, setting, public_key_of_node, what="a node id", hint=hint)))
 
 
-def _account_ids(value: object, setting: str) -> frozenset[AccountId]:
+def _account_ids(value: list[str], setting: str) -> frozenset[AccountId]:
     hint = "formation key list shows your account ids"
     return frozenset(map(AccountId, _checked(value, setting, public_key_of_account, what="an account id", hint=hint)))
 
 
-def _checked(value: object, setting: str, check: Callable[[Any], object], *, what: str, hint: str) -> list[str]:
-    assert isinstance(value, list)
+def _checked(value: list[str], setting: str, check: Callable[[Any], object], *, what: str, hint: str) -> list[str]:
     for text in value:
         try:
             check(text)
@@ -268,32 +258,19 @@ def _checked(value: object, setting: str, check: Callable[[Any], object], *, wha
     return value
 
 
-def _security(value: object) -> Literal["noise", "tls", "both"]:
-    assert value in ("noise", "tls", "both")
-    return value
-
-
-def _kad_mode(value: object) -> KadMode:
-    # The configuration has already validated the value.
-    return "server" if value == "server" else "client" if value == "client" else "auto"
-
-
-def _port(value: object, setting: str) -> int:
-    assert isinstance(value, int)
+def _port(value: int, setting: str) -> int:
     if value > PORT_MAX:
         raise UsageError(f"{setting}: {value} is not a port", hint=f"use a number from 0 to {PORT_MAX}")
     return value
 
 
-def _percent(value: object, setting: str) -> int:
-    assert isinstance(value, int)
+def _percent(value: int, setting: str) -> int:
     if value > 100:
         raise UsageError(f"{setting}: {value} is not a percentage", hint="use a number from 0 to 100")
     return value
 
 
-def _port_ranges(value: object, setting: str) -> tuple[tuple[int, int], ...]:
-    assert isinstance(value, list)
+def _port_ranges(value: list[str], setting: str) -> tuple[tuple[int, int], ...]:
     found = []
     for text in value:
         first, _, last = text.partition("-")
@@ -304,8 +281,7 @@ def _port_ranges(value: object, setting: str) -> tuple[tuple[int, int], ...]:
     return tuple(found)
 
 
-def _labels(value: object) -> dict[str, str]:
-    assert isinstance(value, list)
+def _labels(value: list[str]) -> dict[str, str]:
     labels = parse_labels(value, what="node.labels")
     for name in labels:
         if name.startswith(SHARE_LABEL_PREFIX):
@@ -316,35 +292,17 @@ def _labels(value: object) -> dict[str, str]:
     return labels
 
 
-def _shares(value: object) -> tuple[Share, ...]:
-    assert isinstance(value, list)
-    return parse_offered(value)
-
-
-def _places(value: object) -> tuple[EgressTarget, ...]:
-    assert isinstance(value, list)
-    return parse_egress_targets(value, what="node.vm_reach")
-
-
-def _gpus(value: object) -> tuple[GpuSelector, ...] | None:
-    assert isinstance(value, list)
-    return parse_gpu_selectors(value, what="node.gpus")
-
-
-def _roles(value: object) -> tuple[str, ...]:
-    assert isinstance(value, list)
+def _roles(value: list[str]) -> tuple[str, ...]:
     roles = tuple(dict.fromkeys(check_label(role, what="node.roles") for role in value))
     if len(roles) > ROLE_COUNT_MAX:
         raise UsageError(f"node.roles: too many roles ({len(roles)})", hint=f"use at most {ROLE_COUNT_MAX} roles")
     return roles
 
 
-def _dns(suffix: object, listen: object, forward: object) -> DnsSettings:
-    assert isinstance(listen, list)
-    assert isinstance(forward, list)
-    if not is_host_name(str(suffix)) or len(str(suffix)) > DNS_SUFFIX_LENGTH_MAX:
+def _dns(suffix: str, listen: list[str], forward: list[str]) -> DnsSettings:
+    if not is_host_name(suffix) or len(suffix) > DNS_SUFFIX_LENGTH_MAX:
         raise UsageError(
-            f"node.dns_suffix: {str(suffix)[:80]!r} is not a domain", hint="use formation.internal, or a domain that you own"
+            f"node.dns_suffix: {suffix[:80]!r} is not a domain", hint="use formation.internal, or a domain that you own"
         )
     is_auto = listen == ["auto"]
     listed = [] if listen == ["none"] else listen
@@ -356,7 +314,7 @@ def _dns(suffix: object, listen: object, forward: object) -> DnsSettings:
                 hint="list specific addresses: a DNS answer must come from the address that was queried",
             )
     return DnsSettings(
-        suffix=str(suffix),
+        suffix=suffix,
         listen=places,
         must_listen=not is_auto,
         resolvers=tuple(_dns_endpoint(text, "node.dns_forward", port=53) for text in forward),

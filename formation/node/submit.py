@@ -18,7 +18,6 @@ import structlog
 import trio
 from msgspec import UNSET
 
-from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.errors import ConflictError, DecodeError, NotFoundError, QuorumError, UnavailableError, UsageError
 from formation.core.event import (
@@ -45,13 +44,13 @@ from formation.core.model.vm_networks import DEFAULT_NETWORK, network_key
 from formation.core.model.workload.job import check_job
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, check_vm_spec
 from formation.core.spec.mounts import lacks_bound_mounts
+from formation.node.http.route import CLIENT_VERSION_HINT
 from formation.node.queries.compatibility import ArchitectureChecks
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.storage import blocking_disk
 from formation.node.sharing.early_checks import check_start, check_transfer
 from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
-from formation.p2p.service import P2pService
 from formation.pack.service import PackService
 from formation.state.driver.clocks import CLOCK_HINT
 from formation.state.log.op import PlainOp
@@ -94,13 +93,12 @@ class Accepted(msgspec.Struct, array_like=True, frozen=True, kw_only=True, forbi
 class IntentSubmitter:
     """Submits signed intents from the API, and those forwarded by nodes that cannot write."""
 
-    def __init__(self, *, reads: NodeQueries, p2p: P2pService, pack: PackService) -> None:
+    def __init__(self, reads: NodeQueries, pack: PackService) -> None:
         self._reads = reads
         self._architectures = ArchitectureChecks(reads.state, pack)
         self._state = reads.state
-        self._p2p = p2p
         self._forward_rate = Rate(count_max=FORWARDED_PER_MINUTE_MAX, per_key_max=FORWARDED_PER_NODE_MAX)
-        p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=INTENT_SIZE_MAX_BYTES)
+        reads.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=INTENT_SIZE_MAX_BYTES)
 
     async def submit(self, raw: bytes) -> Accepted:
         """Validate a signed intent, write or forward it, and wait until it takes effect.
@@ -115,7 +113,7 @@ class IntentSubmitter:
             signed = parse_intent(raw)
         except DecodeError as exc:
             raise UsageError(f"invalid intent: {exc.message}", hint="schemas/core.cddl defines the intent format") from exc
-        now_ms = self._reads.clock.now_ns() // NS_PER_MS
+        now_ms = self._reads.now_ms()
         check_intent(verify_ed25519, signed, network_id=self._reads.manifest.network_id, now_ms=now_ms)
 
         await self._state.clocks.follow_step()
@@ -173,7 +171,7 @@ class IntentSubmitter:
         try:
             event = parse_event(signed.intent.verb, signed.intent.body)
         except DecodeError as exc:
-            raise UsageError(exc.message, hint="check that the client and the node run the same version") from exc
+            raise UsageError(exc.message, hint=CLIENT_VERSION_HINT) from exc
         if isinstance(event, VmRequested | VmDesired) and event.generation not in GENERATIONS:
             raise UsageError(
                 f"generation: {event.generation} is out of range",
@@ -236,7 +234,7 @@ class IntentSubmitter:
             try:
                 check_content(event.content)
             except DecodeError as exc:
-                raise UsageError(exc.message, hint="check that the client and the node run the same version") from exc
+                raise UsageError(exc.message, hint=CLIENT_VERSION_HINT) from exc
 
     def _check_verb(self, vm: VmRecord, event: VmDesired) -> None:
         """Reject a start, stop or pause that is invalid in the VM's phase. A resubmitted intent passes, since it
@@ -331,7 +329,7 @@ class IntentSubmitter:
         for voter in voters:
             try:
                 with trio.fail_after(VOTER_TIMEOUT_S):
-                    response = await self._p2p.request(
+                    response = await self._reads.p2p.request(
                         NodeId(voter.node_id), PROTOCOL, raw, response_size_max_bytes=RESPONSE_SIZE_MAX_BYTES
                     )
                 accepted = decode(response, Accepted)

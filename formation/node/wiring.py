@@ -42,6 +42,7 @@ from formation.net.rotation.wire import PROTOCOL as ROTATION_PROTOCOL
 from formation.net.routed.offers import offers_of
 from formation.net.routed.service import RoutedPorts
 from formation.net.service import NetService
+from formation.node.api.app import ApiParts
 from formation.node.api.disks import DiskApi
 from formation.node.apps.routing import RoutingApi
 from formation.node.backups.api import serve_backups
@@ -89,17 +90,15 @@ from formation.vmm.service import VmmService
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Node:
+class Node(ApiParts):
     """The connected services of one node."""
 
     settings: NodeSettings
-    key: KeyPair
     manifest: Manifest
     capacity: Resources
     clock: Clock
     p2p: P2pService
     state: StateService
-    pack: PackService
     net: NetService
     mesh: MeshService
     vmm: VmmService
@@ -111,13 +110,6 @@ class Node:
     rotation: Watcher
     liveness: Liveness
     dispatch: Dispatch
-    reads: NodeQueries
-    attach: Attach
-    submitter: IntentSubmitter
-    cells: CellReader
-    forward: RequestForwarder
-    relay: ImageRelay
-    targets: BackupTargets
 
 
 def import_libp2p() -> None:
@@ -455,10 +447,10 @@ def assemble(
         liveness=liveness,
         dispatch=dispatch,
         reads=reads,
-        attach=Attach(reads=reads, p2p=p2p),
-        submitter=IntentSubmitter(reads=reads, p2p=p2p, pack=pack),
-        forward=RequestForwarder(reads=reads, p2p=p2p),
-        relay=ImageRelay(reads=reads, p2p=p2p),
+        attach=Attach(reads),
+        submitter=IntentSubmitter(reads, pack),
+        forward=RequestForwarder(reads),
+        relay=ImageRelay(reads),
         targets=BackupTargets(reads, pack),
         cells=CellReader(manifest=manifest, state=state, p2p=p2p, clock=clock, rng=rng),
     )

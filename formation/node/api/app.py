@@ -14,7 +14,7 @@ import difflib
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from urllib.parse import urlencode
@@ -43,7 +43,7 @@ from formation.node.api.ingress import IngressApi
 from formation.node.api.logs import log_routes
 from formation.node.api.mesh import MeshApi
 from formation.node.api.networks import NetworksApi
-from formation.node.api.openapi import DescriptionApi, check_flags
+from formation.node.api.openapi import check_flags, description_route
 from formation.node.api.overview import OverviewApi
 from formation.node.api.peers import PeerApi
 from formation.node.api.placement import PlacementApi
@@ -68,6 +68,8 @@ from formation.node.http.older_clients import VERSION_HEADER, for_client
 from formation.node.http.problem import MEDIA_TYPE, only_formation_error, problem_json
 from formation.node.http.request_body import RequestBody
 from formation.node.http.route import (
+    API_HINT,
+    CLIENT_VERSION_HINT,
     JSON_LINES,
     ApiRoute,
     Download,
@@ -85,14 +87,12 @@ from formation.node.images.kernel import KernelApi
 from formation.node.images.operations import ImageApi
 from formation.node.observability.owner_api import OwnerApi
 from formation.node.proxy.attach import Attach
-from formation.node.proxy.forward import ForwardApi, RequestForwarder, StartResponse
-from formation.node.proxy.forward import Send as ForwardSend
-from formation.node.proxy.images import ImageRelay, RelayApi
+from formation.node.proxy.forward import RequestForwarder, StartResponse
+from formation.node.proxy.images import ImageRelay
 from formation.node.proxy.migrate import MigrateApi
 from formation.node.proxy.sealed_secrets import SealedSecretsApi
 from formation.node.proxy.sleep import SleepApi
 from formation.node.queries.node import NodeQueries
-from formation.node.queries.state import StateQueries
 from formation.node.sharing.api import SharingApi
 from formation.node.submit import IntentSubmitter
 from formation.p2p.router.handlers import CallerGoneError
@@ -124,14 +124,14 @@ class ApiParts:
     relay: ImageRelay
     targets: BackupTargets
     key: KeyPair
-    dashboard: Dashboard = field(default_factory=Dashboard)
 
 
-def make_api(parts: ApiParts) -> Application:
+def make_api(parts: ApiParts, dashboard: Dashboard | None = None) -> Application:
     """Build the ASGI application that serves both the unix socket and TCP."""
-    routes = _routes_of(parts)
+    dashboard = dashboard or Dashboard()
+    routes = _routes_of(parts, dashboard)
     app = Starlette(
-        routes=[_framework_route(route, parts.reads.state.catch_up) for route in (*routes, *DescriptionApi(routes).routes())],
+        routes=[_framework_route(route, parts.reads.state.catch_up) for route in (*routes, description_route(routes))],
         exception_handlers={
             FormationError: _formation_error,
             ClientDisconnect: _client_gone,
@@ -142,11 +142,11 @@ def make_api(parts: ApiParts) -> Application:
         },
     )
     parts.forward.serve_with(partial(_serve_inside, app))
-    parts.dashboard.serve_with(app)
+    dashboard.serve_with(app)
     return app
 
 
-def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
+def _routes_of(parts: ApiParts, dashboard: Dashboard) -> tuple[ApiRoute, ...]:
     reads = parts.reads
     image_work = (
         *ImageApi(reads, parts.pack).routes(),
@@ -158,9 +158,9 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *RecordsApi(reads, parts.pack, parts.submitter).routes(),
         *GuestApi(reads, parts.attach).routes(),
         *EventApi(reads).routes(),
-        *ForwardApi(reads, parts.forward).routes(),
+        *parts.forward.routes(),
         *image_work,
-        *RelayApi(reads, parts.relay, StateQueries(reads).find_node).routes(),
+        *parts.relay.routes(),
         *StateApi(reads).routes(),
         *VoterApi(reads).routes(),
         *LeaveApi(reads).routes(),
@@ -191,12 +191,12 @@ def _routes_of(parts: ApiParts) -> tuple[ApiRoute, ...]:
         *OwnerApi(reads).routes(),
         *log_routes(),
         *CellApi(reads, parts.cells, parts.submitter).routes(),
-        *OverviewApi(reads, parts.targets, parts.dashboard.history).routes(),
-        *parts.dashboard.routes(),
+        *OverviewApi(reads, parts.targets, dashboard.history).routes(),
+        *dashboard.routes(),
     )
 
 
-async def _serve_inside(app: ASGIApp, method: str, path: str, query: str, begin: StartResponse, send: ForwardSend) -> None:
+async def _serve_inside(app: ASGIApp, method: str, path: str, query: str, begin: StartResponse, send: SendBytes) -> None:
     """Serve a request forwarded by another node, with the rights of a remote operator."""
     scope: Scope = {
         "type": "http",
@@ -330,15 +330,8 @@ async def _send_chunks(answer: Download, send: SendBytes) -> None:
         await send(chunk)
 
 
-def _json_line(value: Mapping[str, Any]) -> bytes:
-    return json.dumps(value, separators=(",", ":")).encode() + b"\n"
-
-
 async def _run_job(job: Job[Any], send: SendBytes) -> None:
-    async def send_line(value: Mapping[str, Any]) -> None:
-        await send(_json_line(value))
-
-    await stream_job(job, send_line)
+    await stream_job(job, lambda line: send(json.dumps(line, separators=(",", ":")).encode() + b"\n"))
 
 
 async def _wait_disconnect(receive: Receive) -> None:
@@ -395,9 +388,7 @@ def _permit(request: Request) -> bytes:
     try:
         return base64.b64decode(text, altchars=b"-_", validate=True)
     except ValueError as exc:
-        raise UsageError(
-            "the Formation-Permit header is not valid base64url", hint="check that the client and the node run the same version"
-        ) from exc
+        raise UsageError("the Formation-Permit header is not valid base64url", hint=CLIENT_VERSION_HINT) from exc
 
 
 async def _body(request: Request, size_max_bytes: int) -> bytes:
@@ -422,7 +413,7 @@ async def _client_gone(_: Request, __: Exception) -> Response:
 
 async def _no_such_route(request: Request, _: Exception) -> Response:
     what = f"no route for {request.method} {request.scope['path']}"
-    return await _formation_error(request, NotFoundError(what, hint="GET /v1/openapi.json describes the API"))
+    return await _formation_error(request, NotFoundError(what, hint=API_HINT))
 
 
 async def _no_such_method(request: Request, _: Exception) -> Response:

@@ -31,7 +31,7 @@ from formation.core.event import RootNamed
 from formation.core.event.state import Seat
 from formation.core.ids import check_label, node_id_of, public_key_of_account
 from formation.core.manifest import Hints, Manifest, parse_manifest
-from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_object, json_route
+from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, check_admin, json_object, json_route
 from formation.node.http.sse import json_fields
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import parse_seat, seat_text, text_of
@@ -276,10 +276,7 @@ class CellApi:
         manifest = _manifest(body, "manifest_base64")
         links = body.get("links_base64", [])
         if not isinstance(links, list) or len(links) > LINKS_PER_OP_MAX:
-            raise UsageError(
-                f"links_base64 must be a list of at most {LINKS_PER_OP_MAX} items",
-                hint="GET /v1/openapi.json describes the API",
-            )
+            raise UsageError(f"links_base64 must be a list of at most {LINKS_PER_OP_MAX} items", hint=API_HINT)
         event = RootNamed(
             manifest=manifest.to_cbor(), servers=_servers(body), links=tuple(_base64("links_base64", link) for link in links)
         )
@@ -355,7 +352,7 @@ def _name(text: str) -> str:
 def _text(body: Mapping[str, Any], key: str) -> str:
     value = body.get(key, "")
     if not isinstance(value, str):
-        raise UsageError(f"{key} must be a string", hint="GET /v1/openapi.json describes the API")
+        raise UsageError(f"{key} must be a string", hint=API_HINT)
     return value
 
 
@@ -373,7 +370,7 @@ def _base64(key: str, text: Any) -> bytes:
     try:
         return base64.b64decode(text if isinstance(text, str) else "?", validate=True)
     except ValueError as exc:
-        raise UsageError(f"{key} is not valid base64", hint="GET /v1/openapi.json describes the API") from exc
+        raise UsageError(f"{key} is not valid base64", hint=API_HINT) from exc
 
 
 def _manifest(body: Mapping[str, Any], key: str) -> Manifest:
@@ -386,5 +383,5 @@ def _manifest(body: Mapping[str, Any], key: str) -> Manifest:
 def _servers(body: Mapping[str, Any], key: str = "servers") -> tuple[Seat, ...]:
     value = body.get(key, [])
     if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
-        raise UsageError(f"{key} must be a list of strings", hint="GET /v1/openapi.json describes the API")
+        raise UsageError(f"{key} must be a list of strings", hint=API_HINT)
     return tuple(map(parse_seat, value))

@@ -15,18 +15,13 @@ from formation.net.config.acl_feed import read_networks
 from formation.net.config.plan import holder_of
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.observability.doctor import Finding, Mark, finding_json, ok
-from formation.node.queries.node import NodeQueries
-from formation.node.queries.state import StateQueries
+from formation.node.queries.node import Handlers
 
 End = VmRecord | NodeRecord
 
 
-class ConnectivityApi:
+class ConnectivityApi(Handlers):
     """Handler for `formation net why`."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
-        self._zone = reads.dns.zone
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -59,7 +54,7 @@ class ConnectivityApi:
                 open_ports = [str(each) for each in wanted if access.allows(each)]
         elif isinstance(one, VmRecord) or isinstance(other, VmRecord):
             text = "the mesh does not carry traffic between nodes and VMs"
-            findings.append(("policy", Finding(mark=Mark.FAIL, text=text, fix="specify two VMs or two nodes")))
+            findings.append(("policy", Finding(Mark.FAIL, text, fix="specify two VMs or two nodes")))
         elif port is not None:
             raise UsageError("port: a port can be checked only between VMs", hint="omit the port, or specify two VMs")
         return {
@@ -78,7 +73,7 @@ class ConnectivityApi:
             return self._reads.find_vm(wanted)
         except NotFoundError as exc:
             try:
-                record = self._reads.state.view.node(StateQueries(self._reads).find_node(wanted))
+                record = self._reads.state.view.node(self._reads.find_node(wanted))
             except NotFoundError:
                 raise exc from None
             if record is None:
@@ -87,16 +82,16 @@ class ConnectivityApi:
 
     def _find_target(self, wanted: str, *, source: End) -> End:
         """Prefer what the name means in the source VM, which may be an alias or a service. A healthy replica comes first."""
-        found = self._zone.scopes.of(source).look_up(wanted) if isinstance(source, VmRecord) else None
+        found = self._reads.dns.zone.scopes.of(source).look_up(wanted) if isinstance(source, VmRecord) else None
         if isinstance(found, tuple):
-            best = max(found, key=lambda machine: (self._zone.names.is_live(machine), bool(machine.node_id)))
+            best = max(found, key=lambda machine: (self._reads.dns.zone.names.is_live(machine), bool(machine.node_id)))
             wanted = best.identity
         return self._find(wanted)
 
     def _name_for(self, target: VmRecord, *, source: VmRecord) -> str:
         """Return the first of the target's names that leads the source to it."""
-        scope, machine = self._zone.scopes.of(source), self._zone.names.machine(target.vm_id)
-        names = self._zone.guest_names(target.vm_id)
+        scope, machine = self._reads.dns.zone.scopes.of(source), self._reads.dns.zone.names.machine(target.vm_id)
+        names = self._reads.dns.zone.guest_names(target.vm_id)
         usable = (name for name in names if isinstance(found := scope.look_up(name), tuple) and machine in found)
         return next(usable, names[-1] if names else "")
 
@@ -107,11 +102,11 @@ class ConnectivityApi:
             return
         name, node = end.spec.name, self._reads.state.view.node(NodeId(holder_of(end)))
         if node is None:
-            yield name, Finding(mark=Mark.FAIL, text="not placed on any node", fix=f"formation vm show {name} shows the cause")
+            yield name, Finding(Mark.FAIL, "not placed on any node", fix=f"formation vm show {name} shows the cause")
             return
         if end.status.phase is not VmPhase.RUNNING:
             text = f"{end.status.phase.value} on {node.name}"
-            yield name, Finding(mark=Mark.FAIL, text=text, fix=f"formation vm start {name}")
+            yield name, Finding(Mark.FAIL, text, fix=f"formation vm start {name}")
         else:
             ipv4, ipv6 = self._ipv4(end), self._reads.mesh.vm_address(end.vm_id)
             yield name, ok(f"running on {node.name}, " + (f"addresses {ipv4} and {ipv6}" if ipv4 else f"address {ipv6}"))
@@ -134,8 +129,8 @@ class ConnectivityApi:
 def _no_tunnels(node: NodeRecord) -> Finding:
     if node.has_vm_mesh:
         text = f"{node.name} has no WireGuard, so its VMs reach only each other"
-        return Finding(mark=Mark.FAIL, text=text, fix=f"on {node.name}: {install_hint('wireguard-go')}; then restart the node")
-    return Finding(mark=Mark.FAIL, text=f"{node.name} is not on the mesh", fix=f"run formation doctor on {node.name}")
+        return Finding(Mark.FAIL, text, fix=f"on {node.name}: {install_hint('wireguard-go')}; then restart the node")
+    return Finding(Mark.FAIL, f"{node.name} is not on the mesh", fix=f"run formation doctor on {node.name}")
 
 
 def _policy(
@@ -145,7 +140,7 @@ def _policy(
         fix = (
             f"formation net list shows the VMs' networks; open ports of {target} with formation net attach, associate or allow"
         )
-        yield "policy", Finding(mark=Mark.FAIL, text=f"no port of {target} is open to {source}", fix=fix)
+        yield "policy", Finding(Mark.FAIL, f"no port of {target} is open to {source}", fix=fix)
         return
     ports = ", ".join(map(str, sorted(access.ports)))
     which = f"ports {ports}" if not access.is_rest_open else f"all ports except {ports}" if ports else "all ports"
@@ -153,4 +148,4 @@ def _policy(
     for port in wanted:
         if not access.allows(port):
             mark, text = Mark.FAIL if is_port_given else Mark.WARN, f"port {port} of {target} is closed to {source}"
-            yield str(port), Finding(mark=mark, text=text, fix=f"formation net allow {target} {port}")
+            yield str(port), Finding(mark, text, fix=f"formation net allow {target} {port}")

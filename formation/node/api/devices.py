@@ -13,11 +13,12 @@ from formation.api.network import GET_GATEWAY, JOIN_DEVICE, LEAVE_DEVICE, Device
 from formation.core.errors import ConflictError, DeniedError, UsageError
 from formation.core.ids import AccountId
 from formation.core.model.vm_networks import Device
+from formation.core.units import format_endpoint
 from formation.net.config.external_peers import device_id
 from formation.net.config.ipam import vm_prefix
 from formation.net.config.plan import MTU
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 from formation.node.settings import split_host_port
 from formation.state.service import Level
 
@@ -34,13 +35,8 @@ class JoinWish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The `ipv4` of an earlier response, if the device configures it. Only then does DNS give it IPv4 addresses."""
 
 
-class DeviceApi:
+class DeviceApi(Handlers):
     """Handlers for the device routes."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
-        self._mesh = reads.mesh
-        self._devices = reads.devices
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -73,8 +69,7 @@ class DeviceApi:
         if not host or _is_any(host):
             host = self._reads.net.public_address
         kind = "ca:" if settings.api_certificate else ""
-        place = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        return {"node_id": self._reads.node_id, "address": f"https://{place}#{kind}{self._reads.node_id}"}
+        return {"node_id": self._reads.node_id, "address": f"https://{format_endpoint(host, port)}#{kind}{self._reads.node_id}"}
 
     async def post_join(self, request: RouteRequest) -> DeviceTunnel:
         """Redeem an invitation and return the device's tunnel configuration. The invitation's key must sign the request.
@@ -84,26 +79,26 @@ class DeviceApi:
         """
         self._check_on_mesh()
         key, configured = _read_request(request.body)
-        if key == self._mesh.tunnel_key:
+        if key == self._reads.mesh.tunnel_key:
             raise UsageError(
                 "key: the device cannot use this node's own WireGuard key", hint="generate a key for the device: wg genkey"
             )
         invitation = self._invitation(request)
-        ipv4 = await self._ipv4_of(self._devices.invited(invitation))
-        device = await self._devices.join(invitation, key, ipv4=ipv4 if str(ipv4) == configured else None)
-        node_address = self._mesh.node_address(self._reads.node_id)
-        assert self._mesh.end is not None
+        ipv4 = await self._ipv4_of(self._reads.devices.invited(invitation))
+        device = await self._reads.devices.join(invitation, key, ipv4=ipv4 if str(ipv4) == configured else None)
+        node_address = self._reads.mesh.node_address(self._reads.node_id)
+        assert self._reads.mesh.end is not None
         return {
             **self._shown(device),
-            "address": self._mesh.vm_address(device_id(device)),
+            "address": self._reads.mesh.vm_address(device_id(device)),
             "ipv4": "" if ipv4 is None else str(ipv4),
-            "ipv4_range": "" if ipv4 is None else str(self._mesh.ipv4_range()),
+            "ipv4_range": "" if ipv4 is None else str(self._reads.mesh.ipv4_range()),
             "reaches": [str(vm_prefix(self._reads.manifest.mesh_id)), f"{node_address}/128"],
             "dns": node_address,
             "suffix": self._reads.settings.dns.suffix,
             "mtu": MTU,
-            "key": b64encode(self._mesh.tunnel_key).decode(),
-            "port": self._mesh.end.port,
+            "key": b64encode(self._reads.mesh.tunnel_key).decode(),
+            "port": self._reads.mesh.end.port,
         }
 
     async def post_leave(self, request: RouteRequest) -> DeviceMembership:
@@ -112,7 +107,7 @@ class DeviceApi:
         Raises:
           FormationError: the invitation was rejected, or the change could not be stored.
         """
-        return self._shown(await self._devices.leave(self._invitation(request)))
+        return self._shown(await self._reads.devices.leave(self._invitation(request)))
 
     async def _ipv4_of(self, device: Device | None) -> IPv4Address | None:
         if device is None:
@@ -121,14 +116,14 @@ class DeviceApi:
         with trio.move_on_after(_FINAL_TIMEOUT_S):
             while state.view.value(device.network.account, device.key, Level.FINAL) is None:  # noqa: ASYNC110 - rare and short
                 await trio.sleep(_FINAL_PAUSE_S)
-        return self._mesh.ipv4_address(device_id(device))
+        return self._reads.mesh.ipv4_address(device_id(device))
 
     def _shown(self, device: Device) -> DeviceMembership:
         return {"name": device.name, "network": device.network.name, "gateway": self._reads.settings.name}
 
     def _check_on_mesh(self) -> None:
-        if self._mesh.end is None:
-            lack = self._mesh.lack
+        if self._reads.mesh.end is None:
+            lack = self._reads.mesh.lack
             why = f": {lack.message}" if lack is not None else ""
             hint = "run formation doctor on that node, or invite through another node with --context"
             raise ConflictError(f"{self._reads.settings.name} is not on the mesh{why}", hint=hint)

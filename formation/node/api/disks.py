@@ -24,7 +24,15 @@ from formation.core.errors import ConflictError, DecodeError, DeniedError, Forma
 from formation.core.grants import Role
 from formation.core.ids import NodeId, is_vm_id
 from formation.core.intent import SignedIntent
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse, json_route
+from formation.node.http.route import (
+    CLIENT_VERSION_HINT,
+    ApiRoute,
+    RouteRequest,
+    RouteResponse,
+    SendBytes,
+    StreamedResponse,
+    json_route,
+)
 from formation.node.proxy.permit import (
     OWNER_HINT,
     PERMIT_SIZE_MAX_BYTES,
@@ -289,9 +297,7 @@ def _read_permit(raw: bytes, verb: str, object_id: str) -> tuple[SignedIntent, N
     try:
         return permit, NodeId(decode(permit.intent.body, DiskPermit).node)
     except FormationError as exc:
-        raise UsageError(
-            f"invalid permit: {exc.message}", hint="check that the client and the node run the same version"
-        ) from exc
+        raise UsageError(f"invalid permit: {exc.message}", hint=CLIENT_VERSION_HINT) from exc
 
 
 async def _relay_archive(stream: ByteStream, send: SendBytes) -> None:

@@ -27,7 +27,7 @@ from formation.node.observability.network.checks import network_checks
 from formation.node.observability.network.risks import address_change_finding, recovery_finding, visitors_finding
 from formation.node.owner.problem import Problem
 from formation.node.queries.ipv4 import ipv4_problems
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers, NodeQueries
 from formation.node.queries.storage import blocking_disk
 from formation.p2p.wire.multiaddrs import is_direct
 from formation.vmm.disks.sets import DiskSets
@@ -47,11 +47,8 @@ _COPY_FINDINGS = (
 _CAUSE_COUNT_MAX = 5
 
 
-class DoctorApi:
+class DoctorApi(Handlers):
     """Handler for the doctor route."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -119,7 +116,7 @@ def _risks(reads: NodeQueries) -> dict[str, Finding]:
 def _grouped(problems: Sequence[Problem], *, more: str) -> Finding:
     shown = problems[:_CAUSE_COUNT_MAX]
     text = "; ".join(one.text for one in shown) + (f"; {more} shows more" if len(problems) > len(shown) else "")
-    return Finding(mark=Mark.WARN, text=text, fix="; ".join(dict.fromkeys(one.hint for one in shown)))
+    return Finding(Mark.WARN, text, fix="; ".join(dict.fromkeys(one.hint for one in shown)))
 
 
 def _full_disks(reads: NodeQueries) -> dict[str, Finding]:
@@ -144,7 +141,7 @@ def _detached_volumes(reads: NodeQueries) -> dict[str, Finding]:
     if not names:
         return {"volumes": ok("every detached volume has a current copy")} if volumes else {}
     text = f"these detached volumes have no current copy on another node: {_some(names)}"
-    return {"volumes": Finding(mark=Mark.WARN, text=text, fix="attach each to a VM that has copies; see formation volume show")}
+    return {"volumes": Finding(Mark.WARN, text, fix="attach each to a VM that has copies; see formation volume show")}
 
 
 def copies_finding(vms: Sequence[tuple[str, CopySummary]]) -> Finding:
@@ -158,26 +155,26 @@ def copies_finding(vms: Sequence[tuple[str, CopySummary]]) -> Finding:
         for cause, group in by_cause.items():
             names, (first, summary) = _some(name for name, _ in group), group[0]
             fix = summary.fix or f"formation vm show {first} shows the progress"
-            problems.append(Finding(mark=mark, text=f"{names}: {text} ({cause})", fix=fix))
+            problems.append(Finding(mark, f"{names}: {text} ({cause})", fix=fix))
     if not problems:
         count = sum(summary.state is CopyState.CURRENT for _, summary in vms)
         return ok(f"{count} VM{' has' if count == 1 else 's have'} a current copy" if count else "no VM needs a copy")
     shown = problems[:_CAUSE_COUNT_MAX]
     text = "; ".join(one.text for one in shown) + ("; formation ps shows more" if len(problems) > len(shown) else "")
-    return Finding(mark=shown[0].mark, text=text, fix="; ".join(dict.fromkeys(one.fix for one in shown)))
+    return Finding(shown[0].mark, text, fix="; ".join(dict.fromkeys(one.fix for one in shown)))
 
 
 def _empty_starts(vms: Sequence[VmRecord]) -> Finding:
     if names := [vm.spec.name for vm in vms if any(map(reports_unusable_disk, (vm.status.reason, vm.status.copy.problem)))]:
         fix = f"formation vm show {names[0]} names the disk; formation vm recover {names[0]} restores the newest backup"
-        return Finding(mark=Mark.WARN, text=f"a disk is missing or damaged: {_some(names)}", fix=fix)
+        return Finding(Mark.WARN, f"a disk is missing or damaged: {_some(names)}", fix=fix)
     # Each update gives an app's service a new root disk, so only its volumes and snapshots are data.
     stateful = (vm for vm in vms if vm.spec.app is None or vm.spec.volumes or vm.spec.snapshots)
     names = [vm.spec.name for vm in stateful if reports_empty_disks(vm.status.reason) and not is_disposable(vm.spec)]
     if not names:
         return ok("no VM has lost its disks")
     fix = f"formation disk list, then formation vm recover {names[0]} --disk ID; to accept it: formation vm restart {names[0]}"
-    return Finding(mark=Mark.WARN, text=f"{EMPTY_DISKS}: {_some(names)}", fix=fix)
+    return Finding(Mark.WARN, f"{EMPTY_DISKS}: {_some(names)}", fix=fix)
 
 
 def _failover(vms: Sequence[VmRecord]) -> Finding:
@@ -187,9 +184,7 @@ def _failover(vms: Sequence[VmRecord]) -> Finding:
     if not names:
         return ok("no VM with volumes fails over without them unless its owner has confirmed that")
     text = f"these VMs have volumes, and would start with empty ones if their node were lost: {_some(names)}"
-    return Finding(
-        mark=Mark.WARN, text=text, fix=f"formation vm update {names[0]} --failover off or --copies 1, or confirm a duration"
-    )
+    return Finding(Mark.WARN, text, fix=f"formation vm update {names[0]} --failover off or --copies 1, or confirm a duration")
 
 
 async def _retained(disks: DiskSets) -> Finding:
@@ -198,7 +193,7 @@ async def _retained(disks: DiskSets) -> Finding:
         return ok("none on this node")
     size = format_size(sum(one.size_bytes for one in sets))
     text = f"this node keeps {size} that no VM uses, from: {_some(one.name or one.id for one in sets)}"
-    return Finding(mark=Mark.WARN, text=text, fix="formation disk list; then recover, export or remove them")
+    return Finding(Mark.WARN, text, fix="formation disk list; then recover, export or remove them")
 
 
 def _some(names: Iterable[str]) -> str:
@@ -210,14 +205,14 @@ def _quorum(reads: NodeQueries) -> Finding:
     silent = [voter.name for voter in state.voters if not voter.is_online]
     text = f"{len(state.voters) - len(silent)} of {len(state.voters)} voters are online, {state.quorum_size} are needed"
     if disk := blocking_disk(reads):
-        return Finding(mark=Mark.FAIL, text=f"writes are blocked, because {disk.text}", fix=disk.hint)
+        return Finding(Mark.FAIL, f"writes are blocked, because {disk.text}", fix=disk.hint)
     if not state.has_quorum:
         fix = f"restart these voters: {', '.join(silent)}{_if_running(reads)}"
-        return Finding(mark=Mark.FAIL, text=f"{text}: writes are blocked", fix=fix)
+        return Finding(Mark.FAIL, f"{text}: writes are blocked", fix=fix)
     if silent:
         return Finding(
-            mark=Mark.WARN,
-            text=f"{text}; offline: {', '.join(silent)}",
+            Mark.WARN,
+            f"{text}; offline: {', '.join(silent)}",
             fix=f"on each offline voter, run `formation node`{_if_running(reads)}",
         )
     return ok(text)
@@ -241,14 +236,14 @@ def _tolerance(reads: NodeQueries) -> Finding:
     text, fix = f"the cluster tolerates {found['text']}", f"{found['advice']}: {found['command']}"
     voters = view.voter_ids()
     if found["failure_count_now"] < found["failure_count"] or topology.cuts(voters):
-        return Finding(mark=Mark.WARN, text=text, fix=fix)
+        return Finding(Mark.WARN, text, fix=fix)
     if len(voters) == 2:
-        return Finding(mark=Mark.WARN, text=f"{text}: writes need both voters, so the loss of either stops failover", fix=fix)
+        return Finding(Mark.WARN, f"{text}: writes need both voters, so the loss of either stops failover", fix=fix)
     if len(voters) == 1 and len(view.member_ids()) > 1:
-        return Finding(mark=Mark.NOTE, text=f"{text}: writes and failover need {_some(map(reads.node_name, voters))}", fix=fix)
+        return Finding(Mark.NOTE, f"{text}: writes and failover need {_some(map(reads.node_name, voters))}", fix=fix)
     if len(unknown := topology.nodes.intersection(voters) - topology.reports.keys()) > 1:
         names = _some(map(reads.node_name, unknown))
-        return Finding(mark=Mark.SKIP, text=f"not tested: the paths between {names}, which sent no report; by count, {text}")
+        return Finding(Mark.SKIP, f"not tested: the paths between {names}, which sent no report; by count, {text}")
     return ok(f"{text}; {fix}" if found["advice"] else text)
 
 
@@ -271,7 +266,7 @@ def _bootstrap(reads: NodeQueries) -> Finding:
     name = next((voter.name for voter in manifest.voters if voter.node_id == first), reads.node_name(first))
     text = f"not connected to any node in {where}, such as {name} at {', '.join(named[first]) or 'no address'}"
     fix = f"formation peer ping {first} shows the cause; if those nodes are gone or have moved, set node.bootstrap"
-    return Finding(mark=Mark.WARN if connected else Mark.FAIL, text=text, fix=fix)
+    return Finding(Mark.WARN if connected else Mark.FAIL, text, fix=fix)
 
 
 def _udp(reads: NodeQueries) -> Finding:
@@ -283,7 +278,7 @@ def _udp(reads: NodeQueries) -> Finding:
         for node in map(reads.state.view.node, reads.survey.topology().nodes)
         if node
     ):
-        return Finding(mark=Mark.SKIP, text=f"not tested: port {end.port} needs another node that is online and on the mesh")
+        return Finding(Mark.SKIP, f"not tested: port {end.port} needs another node that is online and on the mesh")
     return udp_finding(paths.nat().value, port=end.port, name=reads.settings.name)
 
 
@@ -291,7 +286,7 @@ def udp_finding(nat: str, *, port: int, name: str) -> Finding:
     """Assess the WireGuard port from the result of NAT detection. `nat` is a key of `NAT_TEXTS`."""
     text = f"port {port}: {NAT_TEXTS[nat]}"
     if nat in ("no-answer", "address-dependent"):
-        return Finding(mark=Mark.WARN, text=text, fix=PORT_FIX.format(port=port, name=name))
+        return Finding(Mark.WARN, text, fix=PORT_FIX.format(port=port, name=name))
     return ok(text)
 
 
@@ -305,12 +300,12 @@ def _names(reads: NodeQueries) -> Finding:
 def _names_here(reads: NodeQueries) -> Finding:
     if HostFiles().has_outdated_drop_in():
         text = "an earlier version made the node a global server of systemd-resolved, which can break other DNS lookups"
-        return Finding(mark=Mark.WARN, text=text, fix="sudo formation dns setup")
+        return Finding(Mark.WARN, text, fix="sudo formation dns setup")
     host = reads.host_dns
     if host.lack is not None and (made := HostFiles().changed_files()):
         return ok(f"this host resolves cluster names through /{', /'.join(made)}")
     if host.lack is not None:
-        return Finding(mark=Mark.WARN, text=host.lack.message, fix=host.lack.hint)
+        return Finding(Mark.WARN, host.lack.message, fix=host.lack.hint)
     if not host.interface:
         return ok("this host's resolver is left unchanged")
     return ok(f"this host resolves cluster names through systemd-resolved, on interface {host.interface}")
@@ -320,12 +315,12 @@ def _ipv4(reads: NodeQueries) -> Finding:
     view = reads.state.view
     if problems := list(ipv4_problems(view, reads.settings, name_of=reads.node_name)):
         texts, hints = zip(*problems, strict=True)
-        return Finding(mark=Mark.WARN, text="; ".join(texts), fix="; ".join(hints))
+        return Finding(Mark.WARN, "; ".join(texts), fix="; ".join(hints))
     network = view.ipv4_range()
     return ok(f"VMs get addresses from {network}" if network else "the voters have not voted for the range yet")
 
 
 def _clocks(reads: NodeQueries) -> Finding:
     if problem := reads.state.clocks.problem():
-        return Finding(mark=Mark.FAIL, text=problem.text, fix=problem.hint)
+        return Finding(Mark.FAIL, problem.text, fix=problem.hint)
     return ok("no reachable voter's clock differs from this host's")

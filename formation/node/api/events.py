@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import trio
 
-from formation.core.clock import NS_PER_MS
 from formation.core.errors import UnavailableError
 from formation.node.api.event_query import NAMES, REPEATED, EventQuery, parse_event_query
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse
 from formation.node.http.sse import FOLLOWER_COUNT_MAX, KEEP_ALIVE_S, sse_change, sse_cursor, sse_gap
 from formation.node.queries.node import NodeQueries
-from formation.node.queries.state import StateQueries
 from formation.state.service import Cursor, Gap
 
 _MEDIA_TYPE = "text/event-stream"
@@ -41,8 +39,8 @@ class EventApi:
         reads = self._reads
         query = parse_event_query(
             items,
-            now_ms=reads.clock.now_ns() // NS_PER_MS,
-            find_node=StateQueries(reads).find_node,
+            now_ms=reads.now_ms(),
+            find_node=reads.find_node,
             find_account=reads.find_account,
         )
         # Fix the start before sending the status line, so that the stream includes whatever the client does after seeing it.

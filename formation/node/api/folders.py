@@ -10,9 +10,8 @@ from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, WITHDRAW_FOLDER, Offe
 from formation.core.errors import DeniedError, HostError
 from formation.core.ids import public_key_of_account
 from formation.node.cluster.advertise import publish_change
-from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import NodeQueries
-from formation.node.sharing.api import parse_body
+from formation.node.http.route import ApiRoute, RouteRequest, json_route, parse_body
+from formation.node.queries.node import Handlers
 from formation.vmm.devices.folders.offers import FolderOffers, Offer
 from formation.vmm.devices.folders.owners import describe_owners
 
@@ -36,11 +35,8 @@ class Withdrawal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Empty: all accounts."""
 
 
-class FolderApi:
+class FolderApi(Handlers):
     """Handlers for the folder routes."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -69,7 +65,7 @@ class FolderApi:
         """
         # Root can act as the user of a rootless node.
         user = _operator(request) or os.geteuid()
-        body = parse_body(request, OfferRequest, example='{"path": "/mnt/photos", "account": "did:key:…"}')
+        body = parse_body(request.body, OfferRequest, hint='for example: {"path": "/mnt/photos", "account": "did:key:…"}')
         public_key_of_account(body.account)
         offer = Offer(path=body.path, account=body.account, is_read_only=body.is_read_only, user=user)
         owners = await self._folders().add(offer, is_preview=body.is_preview)
@@ -88,7 +84,7 @@ class FolderApi:
           QuorumError: the change is in force on this node, but not certified yet.
         """
         _operator(request)
-        body = parse_body(request, Withdrawal, example='{"path": "/mnt/photos"}')
+        body = parse_body(request.body, Withdrawal, hint='for example: {"path": "/mnt/photos"}')
         rows = [self._shown(each, "") for each in await self._folders().withdraw(body.path, body.account)]
         await publish_change(self._reads, what="the folder is withdrawn")
         return rows
@@ -99,7 +95,7 @@ class FolderApi:
         return self._reads.vmm.folders
 
     def _shown(self, offer: Offer, missing: str) -> ShownFolder:
-        here = (vm for vm in self._reads.state.view.vms() if vm.placement and vm.placement.node_id == self._reads.node_id)
+        here = self._reads.local_vms()
         users = (vm for vm in here if vm.owner == offer.account and any(each.name == offer.name for each in vm.spec.shares))
         return ShownFolder(
             path=offer.path,

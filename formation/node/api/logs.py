@@ -8,9 +8,8 @@ import trio
 
 from formation.api.host import GET_LOG_LEVEL, SET_LOG_LEVEL, ShownLogLevel
 from formation.core.clock import SystemClock
-from formation.core.errors import UsageError
 from formation.node.api.guests import parse_since_ms, parse_tail
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse, json_route
+from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse, json_route, parse_body
 from formation.node.observability.logs import PROCESS_LOG, LogLevel
 
 log = structlog.get_logger(__name__)
@@ -69,10 +68,8 @@ async def post_level(request: RouteRequest) -> ShownLogLevel:
     Raises:
       UsageError: the level is invalid.
     """
-    try:
-        level = msgspec.json.decode(request.body, type=LogSetting).level
-    except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
-        raise UsageError(f"invalid log level request: {exc}", hint='{"level": "debug", "info", "warning" or "error"}') from exc
+    hint = '{"level": "debug", "info", "warning" or "error"}'
+    level = parse_body(request.body, LogSetting, what="log level request", hint=hint).level
     log.warning("log.level_changed", to=level, by=request.account_id or "this machine")
     PROCESS_LOG.set_level(level)
     return {"level": level}

@@ -9,17 +9,7 @@ import msgspec
 import trio
 
 from formation.api.host import ShownFinding
-from formation.api.mesh import (
-    GET_MESH,
-    PING_TUNNEL,
-    PROBE_TUNNEL,
-    ROTATE_MESH_KEY,
-    MeshKey,
-    MeshPing,
-    MeshStatus,
-    MeshTunnel,
-)
-from formation.core.clock import NS_PER_MS
+from formation.api.mesh import GET_MESH, PING_TUNNEL, PROBE_TUNNEL, ROTATE_MESH_KEY, MeshKey, MeshPing, MeshStatus, MeshTunnel
 from formation.core.errors import ConflictError, QuorumError, UnavailableError, UsageError
 from formation.core.ids import NodeId
 from formation.core.spec import NodeRecord
@@ -28,11 +18,10 @@ from formation.net.config.plan import MTU, SILENT_MS
 from formation.net.nat.peer import PathReport
 from formation.net.wireguard.device import Peer
 from formation.node.cluster.advertise import publish_change
-from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
 from formation.node.observability.doctor import Finding, Mark, finding_json, ok
 from formation.node.observability.network.tunnels import mesh_finding, probe_tunnel
 from formation.node.queries.node import NodeQueries
-from formation.node.queries.state import StateQueries
 
 # Allows for WireGuard's handshake retry after 5 s.
 PING_TIMEOUT_S = 8.0
@@ -61,7 +50,6 @@ class MeshApi:
     def __init__(self, reads: NodeQueries) -> None:
         self._reads = reads
         self._mesh = reads.mesh
-        self._find_node = StateQueries(reads).find_node
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -102,7 +90,7 @@ class MeshApi:
           NotFoundError, ConflictError: no node matches, or several do.
           UnavailableError: the node does not respond.
         """
-        node_id = self._find_node(request.path["ref"])
+        node_id = self._reads.find_node(request.path["ref"])
         if node_id == self._reads.node_id:
             raise UsageError("the target must be another node, not this one", hint="formation net mesh lists the other nodes")
         name, latency_s = self._reads.node_name(node_id), None
@@ -121,7 +109,7 @@ class MeshApi:
         Raises:
           NotFoundError, ConflictError: no node matches, several do, or there is no tunnel to it.
         """
-        node, end = self._reads.state.view.node(self._find_node(request.path["ref"])), self._mesh.end
+        node, end = self._reads.state.view.node(self._reads.find_node(request.path["ref"])), self._mesh.end
         if end is None or node is None or node.mesh is None or node.node_id == self._reads.node_id:
             raise ConflictError("this node has no tunnel to that node", hint="formation net mesh lists the tunnels")
         return finding_json("packets", mesh_finding([await probe_tunnel(self._reads, node)], untested=(), port=end.port))
@@ -135,10 +123,7 @@ class MeshApi:
           QuorumError: the new key cannot be published.
         """
         check_admin(request, "rotate the WireGuard key")
-        try:
-            body = msgspec.json.decode(request.body, type=KeyWish)
-        except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
-            raise UsageError(f"invalid key rotation request: {exc}", hint='{"force": false}') from exc
+        body = parse_body(request.body, KeyWish, what="key rotation request", hint='{"force": false}')
         if self._mesh.end is None:
             raise ConflictError("this node is not on the mesh", hint="formation net status shows the cause")
         if (count := self._mesh.device_count) and not body.force:
@@ -168,7 +153,7 @@ class MeshApi:
         return "streamed" if report.way.is_streamed else "relayed", self._reads.node_name(report.way.meeting.relay)
 
     def _peer(self, node: NodeRecord, peer: Peer | None) -> MeshTunnel:
-        now_ms, report = self._reads.clock.now_ns() // NS_PER_MS, self._report(node.node_id)
+        now_ms, report = self._reads.now_ms(), self._report(node.node_id)
         heard_ms = peer.heard_ms if peer is not None else 0
         rtt_s = report.rtt_s if report is not None else None
         way, relay = self._path(report)
@@ -213,31 +198,31 @@ class MeshApi:
             yield "tunnel", ok(f"{own} last heard from {name}: {heard}")
         else:
             fix = f"check that {name} is running: formation peer ping {name}"
-            yield "tunnel", Finding(mark=Mark.FAIL, text=f"{own} last heard from {name}: {heard}", fix=fix)
+            yield "tunnel", Finding(Mark.FAIL, f"{own} last heard from {name}: {heard}", fix=fix)
         took = f", {row['rtt_ms']} ms" if row["rtt_ms"] is not None else ""
         match row["way"]:
             case "direct":
                 yield "way", ok(f"direct to {row['endpoint']}{took}")
             case "relayed":
-                yield "way", Finding(mark=Mark.OK, text=f"relayed through {row['relay']} (encrypted{took} to the relay)")
+                yield "way", Finding(Mark.OK, f"relayed through {row['relay']} (encrypted{took} to the relay)")
             case "streamed":
                 through = "" if row["relay"] == name else f"through {row['relay']} "
                 text = f"{through}over TCP, which is slower, because UDP is blocked or loses full-size packets"
-                yield "way", Finding(mark=Mark.WARN, text=text, fix="allow UDP and its fragments, also at the relay")
+                yield "way", Finding(Mark.WARN, text, fix="allow UDP and its fragments, also at the relay")
             case _ if row["is_up"]:
                 text = (
                     f"{row['endpoint']}, but {name} no longer responds to probes; the node may have stopped while "
                     "its VMs keep running"
                 )
-                yield "way", Finding(mark=Mark.WARN, text=text, fix=f"test the tunnel: formation net ping {name}")
+                yield "way", Finding(Mark.WARN, text, fix=f"test the tunnel: formation net ping {name}")
             case _:
-                yield "way", Finding(mark=Mark.FAIL, text="no path found", fix=ports)
+                yield "way", Finding(Mark.FAIL, "no path found", fix=ports)
         if row["way"] != "direct":
             for kind, why in row["faults"].items():
-                yield _FAULT_NAMES[kind], Finding(mark=Mark.WARN, text=why, fix=_FAULT_FIXES.get(kind, ports))
+                yield _FAULT_NAMES[kind], Finding(Mark.WARN, why, fix=_FAULT_FIXES.get(kind, ports))
             here, there = (NAT_TEXTS.get(nat, nat) for nat in (self._nat(), row["nat"]))
             yield "NAT", ok(f"{own}: {here}; {name}: {there}")
-        yield "packets", Finding(mark=Mark.SKIP, text=f"not tested: whether packets of {row['mtu']} bytes pass")
+        yield "packets", Finding(Mark.SKIP, f"not tested: whether packets of {row['mtu']} bytes pass")
 
 
 _FAULT_NAMES = {"direct": "direct way", "call": "call", "relay": "relay"}

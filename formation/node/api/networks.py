@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from formation.api.network import LIST_NETWORKS, NetworkDevice, NetworkRef, NetworkRule, ShownNetwork
-from formation.core.clock import NS_PER_MS
 from formation.core.errors import UsageError
 from formation.core.ids import NodeId
 from formation.core.model.vm_networks import Device, Network, Rule
@@ -14,7 +13,7 @@ from formation.net.config.acl import Networks
 from formation.net.config.acl_feed import read_networks
 from formation.net.config.external_peers import device_id
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 
 MS_PER_S = 1000
 
@@ -29,11 +28,8 @@ class Member(NamedTuple):
     mesh_ipv4: str = ""
 
 
-class NetworksApi:
+class NetworksApi(Handlers):
     """Handler for the network route."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -54,7 +50,7 @@ class NetworksApi:
             for vm in view.vms()
             if vm.owner == account
         ]
-        tunnels, now_ms = await self._reads.mesh.tunnels(), self._reads.clock.now_ns() // NS_PER_MS
+        tunnels, now_ms = await self._reads.mesh.tunnels(), self._reads.now_ms()
 
         def show_device(device: Device) -> NetworkDevice:
             tunnel = tunnels.get(self._reads.devices.tunnel_of(device))
@@ -70,7 +66,7 @@ class NetworksApi:
                 "heard_ago_s": round((now_ms - heard_ms) / MS_PER_S, 1) if heard_ms else None,
             }
 
-        return show_networks(read_networks(view), account, members, handle_of=self._handle, show_device=show_device)
+        return show_networks(read_networks(view), account, members, handle_of=self._reads.handle_of, show_device=show_device)
 
     def _state_of(self, device: Device, *, now_s: int) -> str:
         """Return `invited`, `expired`, `joined` or `left`; or "" if this node is not the device's gateway and cannot know."""
@@ -80,11 +76,6 @@ class NetworksApi:
         if devices.tunnel_of(device):
             return "joined"
         return "left" if devices.has_left(device) else "expired" if now_s >= device.expires_s else "invited"
-
-    def _handle(self, account: str) -> str:
-        state = self._reads.state.replica.state
-        handles = state.claims.of_owner("handle", account, state.time_ms)
-        return handles[0][0] if handles else ""
 
 
 def show_networks(

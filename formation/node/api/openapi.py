@@ -9,7 +9,7 @@ import inspect
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cache, partial
 from types import UnionType
 from typing import Annotated, Any, Literal, get_args
 
@@ -89,23 +89,16 @@ _SCHEMA_REF = "#/components/schemas/{name}"
 _ERROR_RESPONSE = {"$ref": "#/components/responses/Refused"}
 
 
-class DescriptionApi:
-    """Serves the OpenAPI document."""
+def description_route(others: Sequence[ApiRoute]) -> ApiRoute:
+    """Return the route that serves the OpenAPI document of itself and of the other routes."""
+    document = cache(lambda: describe((*others, route)))
 
-    def __init__(self, routes: Sequence[ApiRoute]) -> None:
-        self._others = tuple(routes)
-
-    def routes(self) -> tuple[ApiRoute, ...]:
-        """Return the HTTP route."""
-        return (ApiRoute("GET", "/v1/openapi.json", self.get_description, answer=dict[str, Any]),)
-
-    async def get_description(self, _: RouteRequest) -> RouteResponse:
+    async def get_description(_: RouteRequest) -> RouteResponse:
         """Get this OpenAPI document."""
-        return self._description
+        return document()
 
-    @cached_property
-    def _description(self) -> dict[str, Any]:
-        return describe((*self._others, *self.routes()))
+    route: ApiRoute = ApiRoute("GET", "/v1/openapi.json", get_description, answer=dict[str, Any])
+    return route
 
 
 def check_flags(query: Sequence[tuple[str, str]]) -> None:

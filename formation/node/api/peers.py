@@ -7,10 +7,10 @@ import math
 import trio
 
 from formation.api.cluster import BAN_PEER, GET_PEER, LIST_PEERS, PING_PEER, UNBAN_PEER, PeerPing, ShownPeer, UnbannedPeer
-from formation.core.errors import NotFoundError, UnavailableError, UsageError
+from formation.core.errors import UnavailableError, UsageError
 from formation.core.ids import NodeId, check_label, pick_by_name_or_prefix, public_key_of_node
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 from formation.p2p.kad.wire import role_key
 from formation.p2p.service import PeerState
 
@@ -21,12 +21,8 @@ ROLE_TIMEOUT_S = 30.0
 ROLE_PEER_COUNT_MAX = 32
 
 
-class PeerApi:
+class PeerApi(Handlers):
     """Handlers for the peer routes."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
-        self._p2p = reads.p2p
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -46,15 +42,15 @@ class PeerApi:
         """
         if role := request.query.get("role", ""):
             return await self._peers_of_role(check_label(role, what="role"))
-        states = {state.node_id: state for state in self._p2p.peers()}
-        ids = sorted(states.keys() | {stands.node_id for stands in self._p2p.scores()})
+        states = {state.node_id: state for state in self._reads.p2p.peers()}
+        ids = sorted(states.keys() | {stands.node_id for stands in self._reads.p2p.scores()})
         return [self._peer(node_id, states.get(node_id)) for node_id in ids]
 
     async def _peers_of_role(self, role: str) -> list[ShownPeer]:
         found: tuple[NodeId, ...] = ()
         with trio.move_on_after(ROLE_TIMEOUT_S):
-            found = await self._p2p.find_providers(role_key(role), count_max=ROLE_PEER_COUNT_MAX)
-        states = {state.node_id: state for state in self._p2p.peers()}
+            found = await self._reads.p2p.find_providers(role_key(role), count_max=ROLE_PEER_COUNT_MAX)
+        states = {state.node_id: state for state in self._reads.p2p.peers()}
         return [self._peer(node_id, states.get(node_id)) for node_id in sorted(found)]
 
     async def get_peer(self, request: RouteRequest) -> ShownPeer:
@@ -70,7 +66,7 @@ class PeerApi:
         """
         check_admin(request, "ban or unban peers")
         node_id = self._find(request.path["ref"])
-        await self._p2p.ban(node_id)
+        await self._reads.p2p.ban(node_id)
         return self._shown(node_id)
 
     async def post_unban(self, request: RouteRequest) -> UnbannedPeer:
@@ -81,7 +77,7 @@ class PeerApi:
         """
         check_admin(request, "ban or unban peers")
         node_id = self._find(request.path["ref"])
-        was_banned = await self._p2p.unban(node_id)
+        was_banned = await self._reads.p2p.unban(node_id)
         return {**self._shown(node_id), "was_banned": was_banned}
 
     async def post_ping(self, request: RouteRequest) -> PeerPing:
@@ -94,7 +90,7 @@ class PeerApi:
         if node_id == self._reads.node_id:
             raise UsageError("the target must be another node, not this one", hint="formation peer list shows the other nodes")
         with trio.move_on_after(PING_TIMEOUT_S) as scope:
-            latency_s = await self._p2p.ping(node_id)
+            latency_s = await self._reads.p2p.ping(node_id)
         if scope.cancelled_caught:
             raise UnavailableError(
                 f"{self._reads.node_name(node_id)} did not respond within {PING_TIMEOUT_S:.0f} s",
@@ -103,11 +99,11 @@ class PeerApi:
         return {"node_id": node_id, "name": self._reads.node_name(node_id), "latency_ms": round(latency_s * 1000, 2)}
 
     def _shown(self, node_id: NodeId) -> ShownPeer:
-        states = {state.node_id: state for state in self._p2p.peers()}
+        states = {state.node_id: state for state in self._reads.p2p.peers()}
         return self._peer(node_id, states.get(node_id))
 
     def _peer(self, node_id: NodeId, state: PeerState | None) -> ShownPeer:
-        stands = self._p2p.score_of(node_id)
+        stands = self._reads.p2p.score_of(node_id)
         addresses = () if state is None else state.addresses
         return {
             "node_id": node_id,
@@ -117,7 +113,7 @@ class PeerApi:
             "connected": state is not None and state.connected,
             "linked": state is not None and state.linked,
             "since_s": None if state is None else round(state.since_s, 1),
-            "addresses": list(dict.fromkeys((*addresses, *self._p2p.remembered_addresses(node_id)))),
+            "addresses": list(dict.fromkeys((*addresses, *self._reads.p2p.remembered_addresses(node_id)))),
             # Adding 0.0 turns -0.0 into 0.0.
             "score": round(stands.score, 1) + 0.0,
             "offence_count": stands.offence_count,
@@ -135,12 +131,8 @@ class PeerApi:
         try:
             public_key_of_node(wanted)
         except UsageError:
-            ids = {state.node_id for state in self._p2p.peers()} | {stands.node_id for stands in self._p2p.scores()}
+            ids = {state.node_id for state in self._reads.p2p.peers()} | {stands.node_id for stands in self._reads.p2p.scores()}
             candidates = [(node_id, self._reads.node_name(node_id)) for node_id in sorted(ids)]
-            try:
-                return NodeId(pick_by_name_or_prefix(wanted, candidates=candidates, what="peer"))
-            except NotFoundError as exc:
-                raise NotFoundError(
-                    exc.message, hint="formation peer list shows the known peers; for any other node, pass its full id"
-                ) from exc
+            hint = "formation peer list shows the known peers; for any other node, pass its full id"
+            return NodeId(pick_by_name_or_prefix(wanted, candidates=candidates, what="peer", hint=hint))
         return NodeId(wanted)

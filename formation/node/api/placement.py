@@ -12,8 +12,8 @@ from formation.core.ids import vm_id_of
 from formation.core.intent import parse_intent
 from formation.core.spec import Cordon, Recovery, VmSpec, check_vm_spec
 from formation.node.cluster.advertise import publish_change
-from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
+from formation.node.queries.node import Handlers
 
 
 class CordonWish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -22,11 +22,8 @@ class CordonWish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cordon: Cordon
 
 
-class PlacementApi:
+class PlacementApi(Handlers):
     """Handlers for the placement routes."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -79,10 +76,8 @@ class PlacementApi:
           QuorumError: the change is applied on this node, but not certified yet.
         """
         check_admin(request, "cordon, uncordon or drain it")
-        try:
-            cordon = msgspec.json.decode(request.body, type=CordonWish).cordon
-        except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
-            raise UsageError(f"invalid cordon request: {exc}", hint='{"cordon": "open", "cordoned" or "draining"}') from exc
+        hint = '{"cordon": "open", "cordoned" or "draining"}'
+        cordon = parse_body(request.body, CordonWish, what="cordon request", hint=hint).cordon
         await self._reads.vmm.set_cordon(cordon)
         await publish_change(self._reads, what=f"this node is {cordon}", cordon=cordon)
         return {"cordon": cordon}

@@ -9,17 +9,14 @@ import msgspec
 from formation.api.mesh import CHECK_REACHABILITY, GET_REACHABILITY, NodeReachability, PeerReason
 from formation.core.ids import NodeId
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers, NodeQueries
 from formation.p2p.service import Reach, Reachability
 
 FORWARD_HINT = "forward TCP port {port} to this host in the router, or open it in the firewall"
 
 
-class NetApi:
+class NetApi(Handlers):
     """Handlers for the reachability routes."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""

@@ -7,7 +7,7 @@ from formation.api.records import AccountRecordJson
 from formation.api.vms import GET_VM, LIST_VMS, STORE_SECRETS, Kept, ShownVm
 from formation.core.errors import DecodeError, UsageError
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
-from formation.node.http.route import ApiRoute, RawResponse, RouteRequest, RouteResponse, json_route
+from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RawResponse, RouteRequest, RouteResponse, json_route
 from formation.node.observability.metrics import metrics_text
 from formation.node.observability.prometheus import CONTENT_TYPE
 from formation.node.queries.node import NodeQueries
@@ -97,6 +97,4 @@ class RecordsApi:
         try:
             return {"digest": await self._reads.vmm.secrets.keep(request.body)}
         except DecodeError as exc:
-            raise UsageError(
-                f"invalid secrets: {exc.message}", hint="check that the client and the node run the same version"
-            ) from exc
+            raise UsageError(f"invalid secrets: {exc.message}", hint=CLIENT_VERSION_HINT) from exc

@@ -33,14 +33,7 @@ from formation.api.state import (
     StateDiff,
 )
 from formation.core.codec import encode
-from formation.core.errors import (
-    ConflictError,
-    DecodeError,
-    HostError,
-    QuorumError,
-    UnavailableError,
-    UsageError,
-)
+from formation.core.errors import ConflictError, DecodeError, HostError, QuorumError, UnavailableError, UsageError
 from formation.core.event import CheckpointWanted
 from formation.core.ids import NodeId, node_id_of
 from formation.node.cluster.invitation_api import InvitationApi
@@ -105,7 +98,7 @@ class StateApi:
         Raises:
           UnavailableError: the peer does not respond, or its response is invalid.
         """
-        peer = self._queries.find_node(request.query.get("peer", ""))
+        peer = self._reads.find_node(request.query.get("peer", ""))
         if peer == self._reads.node_id:
             raise UsageError("the target must be another node, not this one", hint="formation status shows the peers")
         index = self._state.replica.lanes.index

@@ -8,14 +8,11 @@ from formation.net.host.public_address import LOOPBACK
 from formation.net.routed.offers import local_name_of
 from formation.net.routed.table import PortStatus
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 
 
-class PortsApi:
+class PortsApi(Handlers):
     """Handler for the route."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""

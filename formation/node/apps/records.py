@@ -9,14 +9,11 @@ from formation.api.records import AppRecordJson
 from formation.core.app import AppRecord
 from formation.core.errors import ConflictError, NotFoundError
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 
 
-class AppRecords:
+class AppRecords(Handlers):
     """Handlers for these routes."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""

@@ -17,7 +17,7 @@ from formation.core.codec import decode, encode
 from formation.core.errors import FormationError
 from formation.core.ids import NodeId
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 
 PROTOCOL = "/formation/routing/1"
 MESSAGE_SIZE_MAX_BYTES = 256
@@ -38,11 +38,8 @@ class RoutingResponse(msgspec.Struct, array_like=True, frozen=True, forbid_unkno
     is_routed: bool
 
 
-class RoutingApi:
+class RoutingApi(Handlers):
     """The API route, and the protocol behind it."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""

@@ -17,18 +17,15 @@ from formation.node.backups.access import CREATE_VERB, check_permit
 from formation.node.backups.peer_jobs import request_job, serve_jobs, with_heartbeat
 from formation.node.http.route import Job, RouteRequest, SendLine
 from formation.node.proxy.permit import parse_permit
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 from formation.p2p.wire.rpc import ERROR_SIZE_MAX_BYTES
 
 PROTOCOL = "/formation/backup/1"
 RESPONSE_SIZE_MAX_BYTES = ERROR_SIZE_MAX_BYTES + 16
 
 
-class PointRequests:
+class PointRequests(Handlers):
     """Serves requests for a point from the HTTP API and from other nodes."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def serve(self) -> None:
         """Register the peer protocol."""

@@ -9,14 +9,11 @@ from formation.backup.key_bundle import BUNDLE_SIZE_MAX_BYTES
 from formation.core.errors import DecodeError, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import NodeId, public_key_of_node
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 
 
-class BackupKeysApi:
+class BackupKeysApi(Handlers):
     """Accepts encrypted keyrings from the API."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP route."""

@@ -9,20 +9,16 @@ import msgspec
 
 from formation.api.backups import GET_BACKUPS, LIST_BACKUPS, ShownBackups, ShownPoint
 from formation.api.records import PointJson
-from formation.core.clock import NS_PER_MS
 from formation.core.ids import NodeId
 from formation.core.model.copies import BackupSet, Point, PointRef
 from formation.node.backups.access import find_set
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 from formation.state.machine.copies.retention import kept_reasons
 
 
-class BackupRecords:
+class BackupRecords(Handlers):
     """Handlers for the routes that list backups."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -56,7 +52,7 @@ class BackupRecords:
 
     def _shown(self, backups: BackupSet, used: Mapping[PointRef, list[str]]) -> ShownBackups:
         reads = self._reads
-        reasons = kept_reasons(backups.points, backups.policy, now_ms=reads.clock.now_ns() // NS_PER_MS)
+        reasons = kept_reasons(backups.points, backups.policy, now_ms=reads.now_ms())
 
         def shown(point: Point) -> ShownPoint:
             users = used.get(PointRef(backups.set_id, point.number), ())

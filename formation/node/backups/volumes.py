@@ -15,14 +15,11 @@ from formation.core.spec import VmRecord, VolumeSpec
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.mounts import seen_at
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 
 
-class VolumeRecords:
+class VolumeRecords(Handlers):
     """Handlers for the routes that list volumes. Changes are intents."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""

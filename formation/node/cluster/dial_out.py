@@ -16,7 +16,6 @@ from typing import NamedTuple
 import structlog
 import trio
 
-from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, FormationError
 from formation.core.event import Topic
 from formation.core.ids import NodeId, node_id_of
@@ -65,7 +64,7 @@ def _members(reads: NodeQueries) -> list[Invitation]:
 
 
 def _joining(reads: NodeQueries) -> list[Invitation]:
-    invitations, now_ms = reads.state.replica.state.invitations, reads.clock.now_ns() // NS_PER_MS
+    invitations, now_ms = reads.state.replica.state.invitations, reads.now_ms()
     return [
         *(each for each in invitations.issued.values() if each.dial and invitations.status(each, now_ms) is Status.OPEN),
         *(e for e in _members(reads) if reads.state.view.node(e.node_id) is None and now_ms < e.redeemed_ms + RESUME_MS_MAX),

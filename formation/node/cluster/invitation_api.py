@@ -11,7 +11,6 @@ import msgspec
 import trio
 
 from formation.api.cluster import LIST_INVITATIONS, WRITE_INVITATION, InvitationResult, ShownInvitation
-from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode, sha256
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UnavailableError, UsageError
 from formation.core.event import InvitationIssued, InvitationRevoked
@@ -24,7 +23,7 @@ from formation.core.model.peer_address import DirectAddress
 from formation.node.cluster.addresses import evidence_for, reachable_members
 from formation.node.cluster.dial_out import check_dial_count
 from formation.node.cluster.owner_keys import OwnerKeys
-from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
 from formation.node.identity import read_network_key
 from formation.node.queries.node import NodeQueries
 from formation.p2p.limits.rate import Rate
@@ -88,7 +87,7 @@ class InvitationApi:
         return {
             "id": invitation.key.hex()[:ID_LENGTH],
             "key": invitation.key.hex(),
-            "status": reads.state.replica.state.invitations.status(invitation, reads.clock.now_ns() // NS_PER_MS).value,
+            "status": reads.state.replica.state.invitations.status(invitation, reads.now_ms()).value,
             "is_voter": invitation.is_voter,
             "expires_ms": invitation.expires_ms,
             "dial": invitation.dial,
@@ -110,10 +109,7 @@ class InvitationApi:
           QuorumError: the request did not become final in time.
         """
         check_admin(request, "issue or revoke invitations")
-        try:
-            asked = msgspec.json.decode(request.body, type=InvitationRequest)
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as exc:
-            raise UsageError(f"invalid request: {str(exc)[:200]}", hint="GET /v1/openapi.json describes the API") from exc
+        asked = parse_body(request.body, InvitationRequest)
         if asked.voter not in self._reads.state.view.voter_ids():
             raise DeniedError(f"{asked.voter!r} is not a voter", hint="formation voter list shows the voters")
         invitation_id = asked.key.hex()[:ID_LENGTH]
@@ -193,7 +189,7 @@ class InvitationApi:
             raise ConflictError("the invitation already exists", hint="generate a new key for each invitation")
         if asked.dial is not msgspec.UNSET:
             check_dial_count(self._reads)
-        left_ms = asked.expires_ms - self._reads.clock.now_ns() // NS_PER_MS
+        left_ms = asked.expires_ms - self._reads.now_ms()
         if not -FUTURE_MS_MAX < left_ms <= LIFETIME_MAX_MS + FUTURE_MS_MAX:
             raise UsageError(
                 "the invitation has already expired, or would last more than 30 days",

@@ -11,7 +11,6 @@ from functools import partial
 import structlog
 import trio
 
-from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event.base import release_of
@@ -108,7 +107,7 @@ class JoinServer:
     def _is_member(self, request: JoinRequest) -> bool:
         """Return whether the node is a member already, or False if it can become one. Otherwise raise the reason."""
         reads, event, node_id = self._reads, request.redemption, node_id_of(request.node_key)
-        state, now_ms = reads.state.replica.state, reads.clock.now_ns() // NS_PER_MS
+        state, now_ms = reads.state.replica.state, reads.now_ms()
         invitation = self._invitation(request)
         is_member = state.may_write(request.node_key)
         status = state.invitations.status(invitation, now_ms)

@@ -11,8 +11,8 @@ from formation.core.ids import NodeId, public_key_of_node
 from formation.core.spec import Cordon
 from formation.core.units import format_names
 from formation.node.cluster.proposer import write_final
-from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_object, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, check_admin, json_object, json_route
+from formation.node.queries.node import Handlers
 
 # VMs or disks named in one error.
 _NAMED_COUNT_MAX = 10
@@ -27,11 +27,8 @@ class LeaveRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """With `dry_run`: check nothing, and only describe the node."""
 
 
-class LeaveApi:
+class LeaveApi(Handlers):
     """Handler for the leave route."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -49,7 +46,7 @@ class LeaveApi:
         try:
             body = msgspec.convert(json_object(request.body), LeaveRequest)
         except (msgspec.ValidationError, UnicodeError) as exc:
-            raise UsageError(f"invalid request: {exc}", hint="GET /v1/openapi.json describes the API") from exc
+            raise UsageError(f"invalid request: {exc}", hint=API_HINT) from exc
         reads, settings = self._reads, self._reads.settings
         if not (body.dry_run and body.force):
             await self._check_possible()

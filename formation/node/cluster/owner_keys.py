@@ -17,18 +17,17 @@ import msgspec
 import trio
 
 from formation.api.cluster import STORE_OWNER_KEY, OwnerKeyStored
-from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.crypto.owner_key import SEALED_SIZE_MAX_BYTES
 from formation.core.crypto.sealed_box import seal
-from formation.core.errors import ConflictError, DecodeError, DeniedError, HostError, UsageError
+from formation.core.errors import ConflictError, DecodeError, DeniedError, HostError
 from formation.core.event.invitation import redeem_statement
 from formation.core.event.state import PublicKey
 from formation.core.files.atomic_write import replace_durably
 from formation.core.ids import NodeId, node_id_of
 from formation.node.cluster import join_wire
-from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
+from formation.node.queries.node import Handlers
 from formation.state.machine.members.invitations import Invitation, Status
 
 DIRECTORY_NAME = "owner-keys"
@@ -51,11 +50,8 @@ class OwnerKeyDeposit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     sealed: Annotated[bytes, msgspec.Meta(max_length=SEALED_SIZE_MAX_BYTES)]
 
 
-class OwnerKeys:
+class OwnerKeys(Handlers):
     """The keys on this node: at most one for each invitation in the state."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     @property
     def _directory(self) -> Path:
@@ -89,10 +85,7 @@ class OwnerKeys:
           HostError: the key cannot be stored.
         """
         check_admin(request, "issue or revoke invitations")
-        try:
-            deposit = msgspec.json.decode(request.body, type=OwnerKeyDeposit)
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as exc:
-            raise UsageError(f"invalid request: {str(exc)[:200]}", hint="GET /v1/openapi.json describes the API") from exc
+        deposit = parse_body(request.body, OwnerKeyDeposit)
         with trio.move_on_after(0 if self._reads.state.status().is_voter else ISSUE_TIMEOUT_S):
             while self._invitation(deposit.key) is None:  # noqa: ASYNC110 - it may come with a snapshot, which is no event
                 await trio.sleep(ISSUE_POLL_S)
@@ -125,7 +118,7 @@ class OwnerKeys:
 
     def _is_needed(self, deposit: OwnerKeyDeposit) -> bool:
         state, view = self._reads.state.replica.state, self._reads.state.view
-        invitation, now_ms = self._invitation(deposit.key), self._reads.clock.now_ns() // NS_PER_MS
+        invitation, now_ms = self._invitation(deposit.key), self._reads.now_ms()
         if invitation is None or state.accounts.key_in_force(invitation.account) != deposit.account_key:
             return False
         if not invitation.node_id:

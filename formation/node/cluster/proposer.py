@@ -11,7 +11,6 @@ from collections.abc import Sequence
 import structlog
 import trio
 
-from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.errors import ConflictError, DeniedError, FormationError, QuorumError
 from formation.core.event import CommitteeProposed, Event, Topic
@@ -71,7 +70,7 @@ def check_voter(reads: NodeQueries) -> None:
 
 def now_ms(reads: NodeQueries) -> int:
     """Return the time by which approvals expire. Spine time does not advance in an idle cluster."""
-    return max(reads.clock.now_ns() // NS_PER_MS, reads.state.replica.state.time_ms)
+    return max(reads.now_ms(), reads.state.replica.state.time_ms)
 
 
 def pending(reads: NodeQueries) -> list[PendingChange]:

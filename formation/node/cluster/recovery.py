@@ -15,7 +15,6 @@ import structlog
 import trio
 
 from formation.api.cluster import RECOVER_CLUSTER, RecoveryPlan
-from formation.core.clock import NS_PER_MS
 from formation.core.codec import encode, sha256, verify_ed25519
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import (
@@ -28,16 +27,13 @@ from formation.core.errors import (
     UsageError,
 )
 from formation.core.ids import NodeId, pick_by_name_or_prefix
-from formation.core.manifest import (
-    Hints,
-    Manifest,
-)
+from formation.core.manifest import Hints, Manifest
 from formation.core.model.recovered import CURRENT, FOLDER, MANIFEST_NAME, state_folder
 from formation.node.cluster.addresses import dialable_addresses
 from formation.node.cluster.recovery_choice import Action, Survey, choose, other_founders
 from formation.node.cluster.recovery_store import Successor, check_may_found, founder_seat, successor_of, switch_to
 from formation.node.cluster.recovery_summary import summarise
-from formation.node.http.route import ApiRoute, RouteRequest, json_route
+from formation.node.http.route import ApiRoute, RouteRequest, json_route, parse_body
 from formation.node.queries.node import NodeQueries
 from formation.state.lineage import Answer
 from formation.state.log.block import LaneId
@@ -94,10 +90,7 @@ class RecoveryApi:
             raise DeniedError(
                 "only this node's operator may recover its cluster", hint="run the command on the node's own machine"
             )
-        try:
-            wanted = msgspec.json.decode(request.body or b"{}", type=RecoveryRequest)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
-            raise UsageError(f"invalid request: {str(exc)[:120]}", hint="GET /v1/openapi.json describes the API") from exc
+        wanted = parse_body(request.body or b"{}", RecoveryRequest)
         async with self._lock:
             if self._lineage.switched.is_set():
                 raise UnavailableError("the node is restarting into the successor", hint="try again in a moment")
@@ -244,7 +237,7 @@ class RecoveryApi:
         seat = founder_seat(replica, key, name=self._reads.settings.name)
         derive = partial(initial_state, last_state(replica), founder=seat, survivors=tuple(survey.survivors))
         initial = await trio.to_thread.run_sync(derive)
-        addresses, now_ms = dialable_addresses(self._reads, key.node_id), self._reads.clock.now_ns() // NS_PER_MS
+        addresses, now_ms = dialable_addresses(self._reads, key.node_id), self._reads.now_ms()
         return successor_of(old, initial, key=key, seat=seat, addresses=addresses, now_ms=now_ms), initial.pending_count
 
     async def _fetch(self, source: NodeId, manifest: Manifest) -> Successor:

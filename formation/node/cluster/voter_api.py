@@ -25,7 +25,6 @@ from formation.api.cluster import (
     VoterPlan,
     VoterProposal,
 )
-from formation.core.clock import NS_PER_MS
 from formation.core.codec import encode, verify_ed25519
 from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError
 from formation.core.event import CommitteeProposed, NodeAdmitted, NodeDismissed
@@ -46,7 +45,7 @@ from formation.node.cluster.proposer import (
     write_final,
 )
 from formation.node.cluster.readiness import Obstacle, find_obstacle, online_voters
-from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_object, json_route
+from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, check_admin, json_object, json_route
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries, command_of
 from formation.state.machine.members.approvals import APPROVAL_COUNT_MAX, seats_after
@@ -303,7 +302,7 @@ class VoterApi:
             )
         except (ValueError, DecodeError) as exc:
             raise UsageError(f"invalid signed motion: {exc}", hint="formation account show lists the current key") from exc
-        check_intent(verify_ed25519, signed, network_id=reads.manifest.network_id, now_ms=reads.clock.now_ns() // NS_PER_MS)
+        check_intent(verify_ed25519, signed, network_id=reads.manifest.network_id, now_ms=reads.now_ms())
         return VoterApproved(motion=motion, at_ms=signed.intent.created_ms, intent=raw)
 
     async def _approve(self, events: Sequence[VoterApproved]) -> None:
@@ -396,4 +395,4 @@ def _parse(body: bytes) -> VoterRequest:
         return msgspec.convert(json_object(body), VoterRequest)
     except (msgspec.ValidationError, UnicodeError) as exc:
         reason = str(exc).replace("`array`", "a list")
-        raise UsageError(f"invalid request: {reason}", hint="GET /v1/openapi.json describes the API") from exc
+        raise UsageError(f"invalid request: {reason}", hint=API_HINT) from exc

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from http import HTTPStatus
-from typing import Any
+from typing import Any, TypeVar
 
 from formation.core.errors import FormationError
 
@@ -20,6 +20,7 @@ HTTP_STATUS = {
 
 
 MEDIA_TYPE = "application/problem+json"
+E = TypeVar("E", bound=BaseException)
 
 
 def problem_json(error: FormationError, *, status: int | None = None) -> dict[str, Any]:
@@ -45,11 +46,11 @@ def error_json(error: FormationError) -> dict[str, Any]:
 
 def only_formation_error(group: BaseExceptionGroup[BaseException]) -> FormationError | None:
     """Return the first error of a group that contains only `FormationError`s, otherwise None."""
-    _, others = group.split(FormationError)
-    if others is not None:
-        return None
-    first: BaseException = group
-    while isinstance(first, BaseExceptionGroup):
-        first = first.exceptions[0]
-    assert isinstance(first, FormationError)
-    return first
+    errors, others = group.split(FormationError)
+    return first_error(errors) if errors is not None and others is None else None
+
+
+def first_error(group: BaseExceptionGroup[E]) -> E:
+    """Return the first exception in a group, which may be nested."""
+    first = group.exceptions[0]
+    return first_error(first) if isinstance(first, BaseExceptionGroup) else first

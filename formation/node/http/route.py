@@ -5,16 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic
+from typing import Any, Generic, TypeVar
 
+import msgspec
 import trio
 
 from formation.api import Operation, Response
-from formation.core.errors import (
-    DeniedError,
-    FormationError,
-    UsageError,
-)
+from formation.core.errors import DeniedError, FormationError, UsageError
 from formation.node.http.caller import Caller
 from formation.node.http.problem import error_json, only_formation_error
 
@@ -22,6 +19,12 @@ REQUEST_SIZE_MAX_BYTES = 64 * 1024
 
 JSON_LINES = "application/x-ndjson"
 """The media type of a `Job`'s output."""
+API_HINT = "GET /v1/openapi.json describes the API"
+CLIENT_VERSION_HINT = "check that the client and the node run the same version"
+# A decoding error can quote the request.
+_REASON_LENGTH_MAX = 200
+
+T = TypeVar("T")
 
 SendBytes = Callable[[bytes], Awaitable[None]]
 RouteResponse = Any
@@ -165,12 +168,20 @@ def job_route(
     return ApiRoute(operation.method, operation.path, handle, answer=operation.response, is_job=True, **options)
 
 
+def parse_body(body: bytes, form: type[T], *, what: str = "request", hint: str = API_HINT) -> T:
+    """Decode a JSON request body, or raise `UsageError`."""
+    try:
+        return msgspec.json.decode(body, type=form)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
+        raise UsageError(f"invalid {what}: {str(exc)[:_REASON_LENGTH_MAX]}", hint=hint) from exc
+
+
 def json_object(body: bytes) -> dict[str, Any]:
     """Parse a request body as a JSON object, or raise `UsageError`."""
     try:
         value = json.loads(body)
     except (ValueError, RecursionError) as exc:
-        raise UsageError("the request body is not valid JSON", hint="GET /v1/openapi.json describes the API") from exc
+        raise UsageError("the request body is not valid JSON", hint=API_HINT) from exc
     if not isinstance(value, dict):
-        raise UsageError("the request body is not a JSON object", hint="GET /v1/openapi.json describes the API")
+        raise UsageError("the request body is not a JSON object", hint=API_HINT)
     return value

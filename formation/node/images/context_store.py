@@ -24,13 +24,9 @@ import msgspec
 import trio
 
 from formation.core.errors import HostError, NotFoundError, UsageError
-from formation.core.model.build_context import (
-    CONTEXT_COUNT_MAX,
-    FILE_HEAD_SIZE_BYTES,
-    ContextItem,
-    check_items,
-)
+from formation.core.model.build_context import CONTEXT_COUNT_MAX, FILE_HEAD_SIZE_BYTES, ContextItem, check_items
 from formation.core.units import KIB, MIB, format_size
+from formation.node.http.route import API_HINT
 from formation.pack.store.caches import TEMPORARY, WEEK_S, Cache, Caches
 
 # A client has this long to upload a context and start its build. Afterwards, the cached files may be evicted.
@@ -243,10 +239,7 @@ class _Source:
     async def take_some(self, size_max_bytes: int) -> bytes:
         """Return the next bytes, or raise `UsageError` if the stream has ended."""
         if not self._rest and not await self._fill():
-            raise UsageError(
-                "the upload of the build context was interrupted",
-                hint="run the build again; the upload resumes where it stopped",
-            )
+            raise _interrupted()
         data, self._rest = self._rest[:size_max_bytes], self._rest[size_max_bytes:]
         return data
 
@@ -255,10 +248,7 @@ class _Source:
         while len(self._rest) < size_bytes:
             if not await self._fill():
                 if self._rest:
-                    raise UsageError(
-                        "the upload of the build context was interrupted",
-                        hint="run the build again; the upload resumes where it stopped",
-                    )
+                    raise _interrupted()
                 return b""
         data, self._rest = self._rest[:size_bytes], self._rest[size_bytes:]
         return data
@@ -272,6 +262,11 @@ class _Source:
         return False
 
 
+def _interrupted() -> UsageError:
+    hint = "run the build again; the upload resumes where it stopped"
+    return UsageError("the upload of the build context was interrupted", hint=hint)
+
+
 def _is_own_scratch(path: Path) -> bool:
     return path.name.startswith(_SCRATCH_PREFIX)
 
@@ -280,9 +275,7 @@ def _parse(data: bytes) -> tuple[ContextItem, ...]:
     try:
         items = tuple(msgspec.json.decode(line, type=ContextItem) for line in data.splitlines())
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
-        raise UsageError(
-            f"invalid file list for the build context: {exc}", hint="GET /v1/openapi.json describes the API"
-        ) from exc
+        raise UsageError(f"invalid file list for the build context: {exc}", hint=API_HINT) from exc
     check_items(items)
     return items
 

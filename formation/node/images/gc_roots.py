@@ -4,48 +4,19 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Protocol
 
 from formation.core.app import AppRecord, Outcome
 from formation.core.ids import Digest, NodeId
 from formation.core.model.copies import BackupSet
 from formation.core.model.images.builds import BUILDS_KEY_PREFIX, read_builds
-from formation.core.model.images.tag import ImageTag
-from formation.core.spec import ImageRecord, ValueRecord, VmRecord
+from formation.core.spec import ImageRecord, VmRecord
 from formation.core.spec.architectures import architecture_of, images_of, running_architecture, running_image
 from formation.core.spec.image_variants import variants_of_name
 from formation.pack.store.gc_policy import ImageNeed, Protection
+from formation.state.view import View
 
 # Includes this node's copy. A VM that fails over needs a copy outside the node that was lost.
 COPY_COUNT_MIN = 2
-
-
-class View(Protocol):
-    """The part of the state view that this module reads."""
-
-    def vms(self) -> tuple[VmRecord, ...]:
-        """Return all VMs."""
-        ...
-
-    def backup_sets(self) -> tuple[BackupSet, ...]:
-        """Return all backup sets."""
-        ...
-
-    def apps(self) -> tuple[AppRecord, ...]:
-        """Return all apps."""
-        ...
-
-    def images(self) -> tuple[ImageRecord, ...]:
-        """Return all images."""
-        ...
-
-    def image_tags(self) -> tuple[ImageTag, ...]:
-        """Return all accounts' image tags."""
-        ...
-
-    def values_below(self, prefix: str) -> tuple[ValueRecord, ...]:
-        """Return all accounts' values with this key prefix."""
-        ...
 
 
 def image_needs(view: View, node_id: NodeId, digests: Collection[Digest]) -> Mapping[Digest, Sequence[ImageNeed]]:

@@ -13,19 +13,16 @@ from formation.core.linux.architecture import Architecture
 from formation.core.model.images.kernel import LISTED_VM_COUNT_MAX, KernelBuild, KernelChange, VmKernel
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route
 from formation.node.images.operations import with_progress
-from formation.node.queries.kernels import architectures_in_use, boot_kernel, local_vms
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.kernels import architectures_in_use, boot_kernel
+from formation.node.queries.node import Handlers
 from formation.pack.kernel.files import KERNEL_PACKAGE
 
 _Line = ImageJob[KernelChanges]
 _OnProgress = Callable[[_Line], None]
 
 
-class KernelApi:
+class KernelApi(Handlers):
     """Handlers for the kernel routes."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads, self._store = reads, reads.kernels
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -53,10 +50,10 @@ class KernelApi:
             trio.from_thread.check_cancelled()
             trio.from_thread.run_sync(lambda: on_progress({"text": text}))
 
-        before = self._store.newest(architecture.name)
-        old = boot_kernel(self._reads, architecture, await trio.to_thread.run_sync(self._store.built_in, architecture))
+        before = self._reads.kernels.newest(architecture.name)
+        old = boot_kernel(self._reads, architecture, await trio.to_thread.run_sync(self._reads.kernels.built_in, architecture))
         # A download takes minutes. An abandoned thread ends at its next report, and the next update waits for its lock.
-        update = partial(self._store.update, architecture, report)
+        update = partial(self._reads.kernels.update, architecture, report)
         after = await trio.to_thread.run_sync(update, abandon_on_cancel=True)  # type: ignore[call-arg]
         changed = dict(after.packages.items() - before.packages.items()) if before else {}
         changed.pop(KERNEL_PACKAGE, None)
@@ -66,16 +63,16 @@ class KernelApi:
         return self._with_vms(change, lambda kernel: kernel.order < after.kernel.order)
 
     async def _roll_back(self, architecture: Architecture, _: _OnProgress) -> KernelChange:
-        before = self._store.newest(architecture.name)
-        await trio.to_thread.run_sync(self._store.roll_back, architecture)
-        after = self._store.newest(architecture.name)
+        before = self._reads.kernels.newest(architecture.name)
+        await trio.to_thread.run_sync(self._reads.kernels.roll_back, architecture)
+        after = self._reads.kernels.newest(architecture.name)
         change = KernelChange(
             architecture=architecture.name, old=before.kernel if before else None, new=after.kernel if after else None
         )
         return self._with_vms(change, lambda kernel: kernel == change.old != change.new)
 
     def _with_vms(self, change: KernelChange, is_affected: Callable[[KernelBuild], bool]) -> KernelChange:
-        kernels = ((vm, self._reads.vmm.kernels.running(vm.vm_id)) for vm in local_vms(self._reads) if vm.spec.job is None)
+        kernels = ((vm, self._reads.vmm.kernels.running(vm.vm_id)) for vm in self._reads.local_vms() if vm.spec.job is None)
         vms = tuple(
             VmKernel(name=vm.spec.name, owner=vm.owner, kernel=kernel)
             for vm, kernel in kernels

@@ -76,7 +76,7 @@ class Mark(StrEnum):
     FAIL = "fail"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Finding:
     """The result of a check."""
 
@@ -97,7 +97,7 @@ class Host:
 
 def ok(text: str) -> Finding:
     """Return a passing finding."""
-    return Finding(mark=Mark.OK, text=text)
+    return Finding(Mark.OK, text)
 
 
 async def examine_host(settings: NodeSettings, can: Capabilities | None = None) -> list[ShownFinding]:
@@ -119,9 +119,7 @@ async def examine_host(settings: NodeSettings, can: Capabilities | None = None) 
 
     async def run(name: str, check: Callable[[Host], Finding]) -> None:
         found[name] = Finding(
-            mark=Mark.WARN,
-            text=f"the check timed out after {CHECK_DEADLINE_S:.0f} s",
-            fix="check for an unresponsive disk or mount",
+            Mark.WARN, f"the check timed out after {CHECK_DEADLINE_S:.0f} s", fix="check for an unresponsive disk or mount"
         )
         with trio.move_on_after(CHECK_DEADLINE_S):
             found[name] = await trio.to_thread.run_sync(_run_check, check, host, abandon_on_cancel=True)  # type: ignore[call-arg]
@@ -138,9 +136,9 @@ def _run_check(check: Callable[[Host], Finding], host: Host) -> Finding:
     try:
         return check(host)
     except FormationError as exc:
-        return Finding(mark=Mark.FAIL, text=exc.message, fix=exc.hint)
+        return Finding(Mark.FAIL, exc.message, fix=exc.hint)
     except OSError as exc:
-        return Finding(mark=Mark.WARN, text=f"the check failed: {exc}", fix="run formation doctor as the node's user")
+        return Finding(Mark.WARN, f"the check failed: {exc}", fix="run formation doctor as the node's user")
 
 
 def finding_json(name: str, finding: Finding) -> ShownFinding:
@@ -158,7 +156,7 @@ def _hypervisor(host: Host) -> Finding:
         return ok(f"{can.name} {can.version}: {can.why}")
     if host.settings.hypervisor == "none":
         return ok(f"none: {can.why}")
-    return Finding(mark=Mark.FAIL, text=f"this node cannot run VMs: {can.why}", fix=can.hint)
+    return Finding(Mark.FAIL, f"this node cannot run VMs: {can.why}", fix=can.hint)
 
 
 def _kvm(host: Host) -> Finding:
@@ -166,20 +164,16 @@ def _kvm(host: Host) -> Finding:
         return ok("VMs use hardware virtualisation")
     if architecture.HOST is None or host.settings.architecture is not architecture.HOST:
         text = f"VMs are emulated, which is many times slower: they are {host.settings.architecture}, and this host is not"
-        return Finding(mark=Mark.WARN, text=text, fix="see the architecture check")
+        return Finding(Mark.WARN, text, fix="see the architecture check")
     device = Path("/dev/kvm")
     if not device.exists():
         fix = _KVM_FIXES[architecture.NATIVE]
-        return Finding(mark=Mark.WARN, text=f"VMs are emulated, which is many times slower: {device} does not exist", fix=fix)
+        return Finding(Mark.WARN, f"VMs are emulated, which is many times slower: {device} does not exist", fix=fix)
     if not os.access(device, os.R_OK | os.W_OK):
         fix = "run usermod -aG kvm USER as root, then reboot, or log in again and start the node by hand"
-        return Finding(
-            mark=Mark.WARN, text=f"VMs are emulated, which is many times slower: no permission to open {device}", fix=fix
-        )
+        return Finding(Mark.WARN, f"VMs are emulated, which is many times slower: no permission to open {device}", fix=fix)
     why = host.can.why or "no hypervisor has tested KVM"
-    return Finding(
-        mark=Mark.WARN, text=f"VMs are emulated, which is many times slower: {why}", fix="use a host that supports nested KVM"
-    )
+    return Finding(Mark.WARN, f"VMs are emulated, which is many times slower: {why}", fix="use a host that supports nested KVM")
 
 
 def _architecture(host: Host) -> Finding:
@@ -189,34 +183,34 @@ def _architecture(host: Host) -> Finding:
         text = f"{'a 32-bit system' if is_32_bit else platform.machine()} cannot build images or confine VMs"
         fix = f"install a 64-bit system for {' or '.join(map(str, architecture.ARCHITECTURES))}"
         fix += "; a Raspberry Pi 3 or later can run the 64-bit Raspberry Pi OS" if is_32_bit else ""
-        return Finding(mark=Mark.WARN if host.settings.hypervisor == "none" else Mark.FAIL, text=text, fix=fix)
+        return Finding(Mark.WARN if host.settings.hypervisor == "none" else Mark.FAIL, text, fix=fix)
     if host.settings.hypervisor == "none":
         return ok(str(own))
     if offered is own:
         return ok(f"{own}; runs {own} VMs")
     fix = f"to run {own} VMs instead, remove the setting node.architecture"
-    return Finding(mark=Mark.NOTE, text=f"{own}; emulates {offered} VMs with {offered.qemu_program}", fix=fix)
+    return Finding(Mark.NOTE, f"{own}; emulates {offered} VMs with {offered.qemu_program}", fix=fix)
 
 
 def _service(host: Host) -> Finding:
     if not has_systemd():
         text = "this machine does not run systemd, so nothing that Formation knows of starts the node at boot"
-        return Finding(mark=Mark.NOTE, text=text, fix="have the container or the init system run formation node")
+        return Finding(Mark.NOTE, text, fix="have the container or the init system run formation node")
     try:
         problem = boot_problem(host.settings.data_dir)
     except HostError as exc:
         problem = f"cannot tell whether the node starts at boot: {exc.message}", "formation node install"
     if problem is None:
         return ok("systemd starts the node at boot")
-    return Finding(mark=Mark.WARN, text=problem[0], fix=problem[1])
+    return Finding(Mark.WARN, problem[0], fix=problem[1])
 
 
 def _gpus(host: Host) -> Finding:
     gpus, missing = examine_gpus(host.settings.gpus, can=host.can)
     if missing:
         return Finding(
-            mark=Mark.WARN,
-            text=f"node.gpus lists devices that this host does not have: {', '.join(missing)}",
+            Mark.WARN,
+            f"node.gpus lists devices that this host does not have: {', '.join(missing)}",
             fix="lspci -nn lists the host's devices",
         )
     stays = [
@@ -225,7 +219,7 @@ def _gpus(host: Host) -> Finding:
         if gpu.why_not not in ("", NOT_NAMED)
     ]
     if stays and host.settings.gpus:
-        return Finding(mark=Mark.WARN, text="; ".join(stays), fix="see the requirements in docs/reference/devices.md")
+        return Finding(Mark.WARN, "; ".join(stays), fix="see the requirements in docs/reference/devices.md")
     given = gpus_text(count_models(gpus))
     return ok("; ".join([f"offered to VMs: {given}" if given else "none offered to VMs", *stays]))
 
@@ -239,9 +233,7 @@ def _shares(host: Host) -> Finding:
         check_folder(share, private=(settings.data_dir, settings.cache_dir, settings.api_socket.parent))
     if why_not := why_not_shared(host.can):
         return Finding(
-            mark=Mark.WARN,
-            text=f"node.shares has no effect: {why_not}",
-            fix="see the requirements in docs/reference/devices.md",
+            Mark.WARN, f"node.shares has no effect: {why_not}", fix="see the requirements in docs/reference/devices.md"
         )
     return ok("; ".join(f"{share.name}: {share.path}{'' if share.is_read_only else ' (writable)'}" for share in shares))
 
@@ -253,12 +245,12 @@ def _versions(_: Host) -> Finding:
 def _mke2fs(_: Host) -> Finding:
     if find_program("mke2fs"):
         return ok("installed; formats VM disks")
-    return Finding(mark=Mark.FAIL, text="cannot create VM disks: mke2fs is not installed", fix=install_hint("mke2fs"))
+    return Finding(Mark.FAIL, "cannot create VM disks: mke2fs is not installed", fix=install_hint("mke2fs"))
 
 
 def _builds(host: Host) -> Finding:
     if architecture.HOST is None:
-        return Finding(mark=Mark.SKIP, text="not tested: the architecture is not supported")
+        return Finding(Mark.SKIP, "not tested: the architecture is not supported")
     problems: list[tuple[str, str]] = []
     missing = [*missing_build_packages(), *(name for name in _BUILD_NETWORK_PROGRAMS if find_program(name) is None)]
     if missing:
@@ -299,7 +291,7 @@ def _warn_of(effect: str, problems: list[tuple[str, str]]) -> Finding | None:
     if not problems:
         return None
     causes, fixes = zip(*problems, strict=True)
-    return Finding(mark=Mark.WARN, text=f"{effect}: {'; '.join(causes)}", fix="; ".join(fixes))
+    return Finding(Mark.WARN, f"{effect}: {'; '.join(causes)}", fix="; ".join(fixes))
 
 
 def _can_open_tun() -> bool:
@@ -322,14 +314,14 @@ def _disk(host: Host) -> Finding:
         there = _nearest_existing(path)
         if not there.is_dir() or not os.access(there, os.W_OK | os.X_OK):
             fix = f"run the node as the directory's owner, or set node.{name} to another directory"
-            return Finding(mark=Mark.FAIL, text=f"cannot write to {path}: {there} is not a writable directory", fix=fix)
+            return Finding(Mark.FAIL, f"cannot write to {path}: {there} is not a writable directory", fix=fix)
     directory = _nearest_existing(settings.data_dir)
     free = shutil.disk_usage(directory).free
     text = f"{format_size(free // MIB * MIB)} free for {host.settings.data_dir}"
     if free >= DISK_FREE_WARN_BYTES:
         return ok(text)
     fix = "free some space, or set node.data_dir to a directory on another disk"
-    return Finding(mark=Mark.FAIL if free < DISK_FREE_FAIL_BYTES else Mark.WARN, text=text, fix=fix)
+    return Finding(Mark.FAIL if free < DISK_FREE_FAIL_BYTES else Mark.WARN, text, fix=fix)
 
 
 def _nearest_existing(path: Path) -> Path:
@@ -345,30 +337,24 @@ def _memory(host: Host) -> Finding:
     if available >= reserve_bytes + MEMORY_FREE_WARN_BYTES:
         return ok(text)
     fix = "stop unneeded processes, or lower node.memory_mib"
-    return Finding(
-        mark=Mark.WARN, text=f"{text}, of which the node itself needs up to {MEMORY_RESERVE_MIB // 1024}GiB", fix=fix
-    )
+    return Finding(Mark.WARN, f"{text}, of which the node itself needs up to {MEMORY_RESERVE_MIB // 1024}GiB", fix=fix)
 
 
 def _keys(host: Host) -> Finding:
     path = host.settings.data_dir / KEY_FILE_NAME
     try:
         if not path.exists():
-            return Finding(mark=Mark.WARN, text=f"there is no node key at {path} yet", fix="formation init")
+            return Finding(Mark.WARN, f"there is no node key at {path} yet", fix="formation init")
         read_key_file(path)
         settings, own = host.settings, [host.settings.data_dir / name for name in ("api.token", "api.pem")]
         for secret in filter(None, (settings.network_key, settings.api_certificate, *own)):
             mode = stat.S_IMODE(secret.stat().st_mode) if secret.exists() else 0
             if mode & 0o077:
-                return Finding(
-                    mark=Mark.FAIL, text=f"other users can read {secret} (mode {mode:04o})", fix=f"chmod 600 {secret}"
-                )
+                return Finding(Mark.FAIL, f"other users can read {secret} (mode {mode:04o})", fix=f"chmod 600 {secret}")
     except PermissionError:
-        return Finding(
-            mark=Mark.WARN, text=f"no permission to read {path}", fix="run formation doctor as the user that runs the node"
-        )
+        return Finding(Mark.WARN, f"no permission to read {path}", fix="run formation doctor as the user that runs the node")
     except FormationError as exc:
-        return Finding(mark=Mark.FAIL, text=exc.message, fix=exc.hint)
+        return Finding(Mark.FAIL, exc.message, fix=exc.hint)
     return ok("other users cannot read the node's keys")
 
 
@@ -376,7 +362,7 @@ def _confinement(_: Host) -> Finding:
     jail = find_jail()
     if jail.kind is Kind.NONE:
         mark, effect = (Mark.FAIL, "VMs cannot start") if jail.is_broken else (Mark.WARN, UNCONFINED_TEXT)
-        return Finding(mark=mark, text=f"{effect}: {jail.why}", fix=jail.fix)
+        return Finding(mark, f"{effect}: {jail.why}", fix=jail.fix)
     groups = find_groups()
     lacks = [
         text
@@ -395,13 +381,13 @@ def _confinement(_: Host) -> Finding:
     if groups.fix:
         fix = groups.fix if jail.blocks_private_ranges else f"{groups.fix}; {fix}"
     why = "; ".join(filter(None, (groups.why, jail.why)))
-    return Finding(mark=Mark.WARN, text=f"{text}, but {', and '.join(lacks)}{': ' if why else ''}{why}", fix=fix)
+    return Finding(Mark.WARN, f"{text}, but {', and '.join(lacks)}{': ' if why else ''}{why}", fix=fix)
 
 
 def _clock(_: Host) -> Finding:
     is_synchronised = host_clock.is_synchronised()
     if is_synchronised is None:
-        return Finding(mark=Mark.SKIP, text="not tested: this process may not read the clock's state")
+        return Finding(Mark.SKIP, "not tested: this process may not read the clock's state")
     if is_synchronised and host_clock.keeps_time():
         return ok("the system clock is synchronised")
     at_boot = (
@@ -414,9 +400,9 @@ def _clock(_: Host) -> Finding:
     )
     if is_synchronised:
         fix = "to have the time without a network, add a real-time clock or its battery"
-        return Finding(mark=Mark.NOTE, text=f"the system clock is synchronised{at_boot}", fix=fix)
+        return Finding(Mark.NOTE, f"the system clock is synchronised{at_boot}", fix=fix)
     text = f"the system clock is not synchronised, and an error of half a second delays writes and leases{at_boot}"
-    return Finding(mark=Mark.WARN, text=text, fix=f"timedatectl set-ntp true, or {install_hint('chronyd')}")
+    return Finding(Mark.WARN, text, fix=f"timedatectl set-ntp true, or {install_hint('chronyd')}")
 
 
 CHECKS: dict[str, Callable[[Host], Finding]] = {

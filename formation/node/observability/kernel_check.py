@@ -26,7 +26,7 @@ async def kernel_findings(reads: NodeQueries) -> dict[str, Finding]:
         update = reads.kernels.newest(architecture.name)
         if update is not None and not await trio.to_thread.run_sync(reads.kernels.is_intact, update):
             text = f"the files of kernel {update.kernel.version} are damaged, so VMs boot an older one"
-            found[name] = Finding(mark=Mark.WARN, text=text, fix=UPDATE_COMMAND)
+            found[name] = Finding(Mark.WARN, text, fix=UPDATE_COMMAND)
         else:
             kernel = boot_kernel(reads, architecture, await trio.to_thread.run_sync(reads.kernels.built_in, architecture))
             found[name] = age_finding(kernel, now_s=reads.clock.now_ns() / NS_PER_S)
@@ -36,15 +36,15 @@ async def kernel_findings(reads: NodeQueries) -> dict[str, Finding]:
 def age_finding(found: BootKernel | None, *, now_s: float) -> Finding:
     """Assess the kernel that new boots get."""
     if found is None:
-        return Finding(mark=Mark.SKIP, text="not tested: this node has not built an image or booted a VM yet")
+        return Finding(Mark.SKIP, "not tested: this node has not built an image or booted a VM yet")
     age_days, unchecked_days = found.age_days(now_s), found.unchecked_days(now_s)
     checked = "never checked for updates" if found.checked_s is None else f"checked for updates {_ago(unchecked_days)}"
     text = f"VMs boot {found.kernel.version} ({found.kernel.release}), built {_ago(age_days)}, {checked}"
     if unchecked_days > UNCHECKED_DAYS_MAX:
-        return Finding(mark=Mark.WARN, text=f"{text}; the limit is {UNCHECKED_DAYS_MAX} days", fix=UPDATE_COMMAND)
+        return Finding(Mark.WARN, f"{text}; the limit is {UNCHECKED_DAYS_MAX} days", fix=UPDATE_COMMAND)
     if age_days > AGE_DAYS_MAX:
         fix = "check that node.debian_mirror is up to date; if Debian 12 is no longer supported, upgrade Formation"
-        return Finding(mark=Mark.WARN, text=f"{text}; the mirror has had no newer one for over {AGE_DAYS_MAX} days", fix=fix)
+        return Finding(Mark.WARN, f"{text}; the mirror has had no newer one for over {AGE_DAYS_MAX} days", fix=fix)
     return ok(text)
 
 
@@ -75,4 +75,4 @@ def _older_finding(vms: Sequence[tuple[str, KernelBuild]], *, is_any_node_behind
     names = format_names((f"{name} ({kernel.version})" for name, kernel in vms), count_max=_NAMED_COUNT_MAX)
     restart = f"formation vm restart {' '.join(name for name, _ in vms[:_NAMED_COUNT_MAX])}"
     fix = f"{UPDATE_COMMAND}, then {restart}" if is_any_node_behind else restart
-    return Finding(mark=Mark.WARN, text=f"these VMs still run an older kernel: {names}", fix=fix)
+    return Finding(Mark.WARN, f"these VMs still run an older kernel: {names}", fix=fix)

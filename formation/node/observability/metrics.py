@@ -162,7 +162,7 @@ COPY_BEHIND = _gauge(
 )
 COPY_AGE = _gauge(
     "formation_vm_copy_age_seconds",
-    "Age of the newest good copy of a VM on this node, for each holder. An idle VM's copy is old and still current.",
+    "Age of the newest good copy of a VM on this node, for each copy holder. An idle VM's copy is old and still current.",
     "vm_id",
     "vm",
     "holder",
@@ -173,7 +173,7 @@ COPY_PROGRESS = _gauge(
 COPY_POINTS = _counter("formation_copy_points_total", "Points that this node recorded for its VMs.")
 COPY_FAILURES = _counter("formation_copy_failures_total", "Failed attempts to copy this node's VMs.")
 COPY_STAGED = _counter(
-    "formation_copy_staged_bytes_total", "Stored size of the new objects of points, which each holder pulls."
+    "formation_copy_staged_bytes_total", "Stored size of the new objects of points, which each copy holder pulls."
 )
 COPY_SENT = _counter("formation_copy_sent_bytes_total", "Bytes of objects that this node served to other nodes.")
 COPY_CAPTURES = _counter("formation_copy_captures_total", "Captures of the disks of this node's VMs.")
@@ -342,21 +342,16 @@ def _put_images_and_vms(snapshot: MetricSnapshot, reads: NodeQueries, pack: Pack
 
 
 def _put_use(snapshot: MetricSnapshot, reads: NodeQueries) -> None:
-    vms = reads.state.view.vms()
-    snapshot.put(DISKS_FULL, sum(len(reads.full_disks(vm)) for vm in vms))
-    here = [vm for vm in vms if vm.placement is not None and vm.placement.node_id == reads.node_id]
-    for vm in here[:MEASURED_VM_COUNT_MAX]:
+    snapshot.put(DISKS_FULL, sum(len(reads.full_disks(vm)) for vm in reads.state.view.vms()))
+    for vm in reads.local_vms()[:MEASURED_VM_COUNT_MAX]:
         if (use := reads.vmm.uses.of(vm)) is None:
             continue
         snapshot.put(VM_CPU, use.cpu_percent / 100, vm.vm_id, vm.spec.name)
         snapshot.put(VM_MEMORY, use.memory_bytes, vm.vm_id, vm.spec.name)
         for disk in use.disks:
-            for family, size_bytes in (
-                (DISK_USED, disk.used_bytes),
-                (DISK_FREE, disk.free_bytes),
-                (DISK_STORED, disk.stored_bytes),
-            ):
-                snapshot.put(family, size_bytes, vm.vm_id, vm.spec.name, disk.name)
+            snapshot.put(DISK_USED, disk.used_bytes, vm.vm_id, vm.spec.name, disk.name)
+            snapshot.put(DISK_FREE, disk.free_bytes, vm.vm_id, vm.spec.name, disk.name)
+            snapshot.put(DISK_STORED, disk.stored_bytes, vm.vm_id, vm.spec.name, disk.name)
 
 
 def _put_copies(snapshot: MetricSnapshot, reads: NodeQueries) -> None:

@@ -19,7 +19,7 @@ from formation.api.host import (
 )
 from formation.core.crypto.ownership import Ownership
 from formation.core.errors import DeniedError, UsageError
-from formation.node.http.route import ApiRoute, RouteRequest, json_object, json_route
+from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, json_object, json_route
 from formation.node.owner.notifier import Destination
 from formation.node.queries.node import NodeQueries
 
@@ -117,4 +117,4 @@ def _body(request: RouteRequest, type_: type[T]) -> T:
     try:
         return msgspec.convert(json_object(request.body), type_)
     except (msgspec.ValidationError, UnicodeError) as exc:
-        raise UsageError(f"invalid request body: {exc}", hint="GET /v1/openapi.json describes the API") from exc
+        raise UsageError(f"invalid request body: {exc}", hint=API_HINT) from exc

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from formation.core.clock import NS_PER_MS, NS_PER_S
+from formation.core.clock import NS_PER_S
 from formation.core.ids import NodeId
 from formation.net.ingress.certificates import validity_of
 from formation.node.identity import KEY_FILE_NAME
@@ -49,7 +49,7 @@ def _nodes(reads: NodeQueries) -> Iterator[Problem]:
 
 
 def _vms(reads: NodeQueries) -> Iterator[Problem]:
-    now_ms = reads.clock.now_ns() // NS_PER_MS
+    now_ms = reads.now_ms()
     # Without a quorum, a node's reports about its VMs stay uncertified.
     for vm in reads.state.view.vms(Level.OBSERVED):
         node_name = reads.node_name(vm.placement.node_id) if vm.placement else ""

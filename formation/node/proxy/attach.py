@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
-from typing import Literal, Protocol
+from typing import Literal
 
 import msgspec
 import structlog
@@ -40,23 +40,18 @@ from formation.core.model.guest_exec import Program
 from formation.core.model.workload.runs import Count, RunLogChunk
 from formation.core.model.workload.sleep import SLEEPING
 from formation.core.spec import VmRecord
+from formation.node.http.route import CLIENT_VERSION_HINT
 from formation.node.proxy.guest_exec import TEXT_LENGTH_MAX, fault, relay, serve_session
 from formation.node.proxy.log_reader import CHUNK_SIZE_BYTES, LOG_TAIL_LINES_MAX, LogReader, close_console
-from formation.node.proxy.permit import (
-    OWNER_HINT,
-    check_placed_here,
-    has_role,
-    parse_permit,
-    verify_permit,
-)
+from formation.node.proxy.permit import OWNER_HINT, check_placed_here, has_role, parse_permit, verify_permit
 from formation.node.proxy.relay import holder_of, open_stream, reading_response
 from formation.node.proxy.sleep import WAIT_S_MAX as WAKE_S_MAX
 from formation.node.queries.node import NodeQueries
 from formation.node.sharing.restriction import check_relay
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
-from formation.p2p.service import P2pService
 from formation.p2p.transport import ByteStream
+from formation.vmm.guest.console import ConsoleStream
 from formation.vmm.guest.run_log import CHUNK_SIZE_MAX_BYTES as RUN_CHUNK_SIZE_MAX_BYTES
 
 log = structlog.get_logger(__name__)
@@ -88,14 +83,6 @@ _NEEDS = {
 """The permit verb and minimum role for each kind of access."""
 # The only command that `use` may run. It reports the guest's processes, disks and memory, which a viewer may see.
 USAGE_COMMAND = Program(arguments=("/run/formation/formation/agent", "use"))
-
-
-class Readable(Protocol):
-    """A console, or a stream to another node."""
-
-    async def receive_some(self, size_max_bytes: int) -> bytes:
-        """Return the next bytes, or b"" at the end."""
-        ...
 
 
 class AttachRequest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -131,15 +118,14 @@ _Form = type[AttachRequest]
 class Attach:
     """Attaches to VMs on this node or on others, and serves other nodes' attach requests."""
 
-    def __init__(self, *, reads: NodeQueries, p2p: P2pService) -> None:
+    def __init__(self, reads: NodeQueries) -> None:
         self._reads = reads
-        self._p2p = p2p
         self._slots = Slots(count_max=SESSION_COUNT_MAX, per_peer_max=SESSION_PER_PEER_MAX)
         self._consoles: dict[str, list[ByteStream]] = {}
         """Remote consoles open through this node, by VM id. Several users may open the same console."""
-        p2p.serve_stream(PROTOCOL, partial(self._serve, AttachRequest), is_bulk=True)
-        p2p.serve_stream(TIMED_PROTOCOL, partial(self._serve, TimedRequest), is_bulk=True)
-        p2p.serve_requests(RUN_LOG_PROTOCOL, self._serve_run_log, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
+        reads.p2p.serve_stream(PROTOCOL, partial(self._serve, AttachRequest), is_bulk=True)
+        reads.p2p.serve_stream(TIMED_PROTOCOL, partial(self._serve, TimedRequest), is_bulk=True)
+        reads.p2p.serve_requests(RUN_LOG_PROTOCOL, self._serve_run_log, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
 
     @asynccontextmanager
     async def open(self, vm: VmRecord, request: AttachRequest) -> AsyncIterator[AsyncIterator[bytes]]:
@@ -189,7 +175,7 @@ class Attach:
         self._check_remote(vm, request.permit)
         try:
             with trio.fail_after(RESPONSE_TIMEOUT_S):
-                response = await self._p2p.request(
+                response = await self._reads.p2p.request(
                     NodeId(run.node_id),
                     RUN_LOG_PROTOCOL,
                     encode(request),
@@ -295,10 +281,8 @@ class Attach:
     async def _request(self, holder: NodeId, request: AttachRequest, *, timeout_s: float) -> ByteStream:
         protocol, hint = PROTOCOL, "formation status"
         if isinstance(request, TimedRequest):
-            protocol, hint = (
-                TIMED_PROTOCOL,
-                "check the node with formation node list; older versions do not support log timestamps",
-            )
+            protocol = TIMED_PROTOCOL
+            hint = "check the node with formation node list; older versions do not support log timestamps"
         stream = await open_stream(self._reads, holder, protocol, problem=", which runs the VM, is unreachable", hint=hint)
         try:
             with reading_response(self._reads, holder), trio.move_on_after(timeout_s):
@@ -348,10 +332,7 @@ class Attach:
         permit = verify_permit(self._reads, raw)
         vm = self._reads.find_vm(permit.intent.object_id)
         if permit.intent.verb != _NEEDS[kind][0]:
-            raise DeniedError(
-                "the permit was signed for a different operation",
-                hint="check that the client and the node run the same version",
-            )
+            raise DeniedError("the permit was signed for a different operation", hint=CLIENT_VERSION_HINT)
         self.check_role(vm, kind, permit.account_id)
         return vm
 
@@ -379,7 +360,7 @@ class Attach:
             log.debug("attach.ended", vm_id=vm_id, reason=str(ended.exceptions[0]))
 
 
-async def _chunks(stream: Readable) -> AsyncIterator[bytes]:
+async def _chunks(stream: ByteStream | ConsoleStream) -> AsyncIterator[bytes]:
     while chunk := await stream.receive_some(CHUNK_SIZE_BYTES):
         yield chunk
 

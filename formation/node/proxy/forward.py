@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Annotated, Any, Literal, Protocol
+from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
 
 import msgspec
@@ -23,28 +24,16 @@ import structlog
 import trio
 
 from formation.core.codec import decode, encode
-from formation.core.errors import (
-    DecodeError,
-    DeniedError,
-    FormationError,
-    NotFoundError,
-    UnavailableError,
-    UsageError,
-)
+from formation.core.errors import DecodeError, DeniedError, FormationError, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import NodeId
 from formation.node.http.problem import HTTP_STATUS, MEDIA_TYPE, problem_json
-from formation.node.http.route import ApiRoute, RawResponse, RouteRequest, RouteResponse
-from formation.node.proxy.permit import (
-    PERMIT_SIZE_MAX_BYTES,
-    verify_node_permit,
-)
+from formation.node.http.route import API_HINT, ApiRoute, RawResponse, RouteRequest, RouteResponse, SendBytes
+from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, verify_node_permit
 from formation.node.proxy.relay import open_stream, reading_response
 from formation.node.queries.node import NodeQueries
-from formation.node.queries.state import StateQueries
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.router.handlers import run_while
-from formation.p2p.service import P2pService
 from formation.p2p.transport import READ_SIZE_MAX_BYTES, ByteStream
 
 log = structlog.get_logger(__name__)
@@ -110,28 +99,10 @@ class ForwardedResponse(msgspec.Struct, array_like=True, frozen=True, forbid_unk
     media_type: Annotated[str, msgspec.Meta(max_length=100, pattern="^[ -~]*$")]
 
 
-class Serve(Protocol):
-    """Calls this node's own API in-process."""
-
-    async def __call__(self, method: str, path: str, query: str, begin: StartResponse, send: Send, /) -> None:
-        """Serve a request by calling `begin` once, then `send` for each chunk of the body."""
-        ...
-
-
-class StartResponse(Protocol):
-    """Receives a response's status and media type."""
-
-    async def __call__(self, status: int, media_type: str, /) -> None:
-        """Start the response."""
-        ...
-
-
-class Send(Protocol):
-    """Receives a response's body."""
-
-    async def __call__(self, data: bytes, /) -> None:
-        """Send the next chunk."""
-        ...
+StartResponse = Callable[[int, str], Awaitable[None]]
+"""Receives a response's status and media type."""
+Serve = Callable[[str, str, str, StartResponse, SendBytes], Awaitable[None]]
+"""Calls this node's own API with a method, path and query. It starts the response once, then sends each chunk of the body."""
 
 
 def check_route(method: str, path: str) -> None:
@@ -146,13 +117,12 @@ def check_route(method: str, path: str) -> None:
 class RequestForwarder:
     """Forwards requests to other nodes, and serves the requests that they forward."""
 
-    def __init__(self, *, reads: NodeQueries, p2p: P2pService) -> None:
+    def __init__(self, reads: NodeQueries) -> None:
         self._reads = reads
-        self._p2p = p2p
         self._slots = Slots(count_max=SERVED_COUNT_MAX, per_peer_max=SERVED_PER_PEER_MAX)
         self._outbound = trio.CapacityLimiter(OUTBOUND_COUNT_MAX)
         self._serve_here: Serve | None = None
-        p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
+        reads.p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
 
     def serve_with(self, serve: Serve) -> None:
         """Set the API that serves forwarded requests. Until then, they fail with a "still starting" error."""
@@ -162,6 +132,34 @@ class RequestForwarder:
     def served_count(self) -> int:
         """Number of forwarded requests being served."""
         return len(self._slots)
+
+    def routes(self) -> tuple[ApiRoute, ...]:
+        """Return the GET and POST routes, which share a handler."""
+        path = "/v1/nodes/{ref}/api/{path:path}"
+        # The response is that of the forwarded operation.
+        return tuple(
+            ApiRoute(method, path, partial(self.forward_request, method), query=QUERY, answer=Any) for method in ("GET", "POST")
+        )
+
+    async def forward_request(self, method: str, request: RouteRequest) -> RouteResponse:
+        """Forward a diagnostic request to another node. Requires a permit from one of that node's operators.
+
+        Raises:
+          NotFoundError: the route cannot be forwarded.
+          UnavailableError: the node does not respond.
+        """
+        node_id = self._reads.find_node(request.path["ref"])
+        if node_id == self._reads.node_id:
+            raise UsageError("the target must be another node, not this one", hint="omit --on")
+        try:
+            wanted = msgspec.convert(
+                (method, f"/{request.path['path']}", urlencode(request.items), request.permit), ForwardedRequest
+            )
+        except msgspec.ValidationError as exc:
+            raise UsageError(f"cannot forward the request to another node: {exc}", hint=API_HINT) from exc
+        # If the client disconnects, cancel the request on the other node too.
+        response, body = await run_while(partial(self.request, node_id, wanted), request.wait_gone)
+        return RawResponse(response.media_type, body, response.status)
 
     async def request(self, node_id: NodeId, request: ForwardedRequest) -> tuple[ForwardedResponse, bytes]:
         """Send a request to a node and return its complete response. Cancelling also cancels the remote handler.
@@ -185,7 +183,7 @@ class RequestForwarder:
         try:
             stream = await open_stream(self._reads, node_id, PROTOCOL, problem=" is unreachable", hint=_HINT)
         except UnavailableError as exc:
-            if any(peer.node_id == node_id and peer.connected for peer in self._p2p.peers()):
+            if any(peer.node_id == node_id and peer.connected for peer in self._reads.p2p.peers()):
                 raise UnavailableError(
                     f"node {name} is connected but does not accept forwarded requests; it may run an older version",
                     hint="run the command on that node's machine",
@@ -247,43 +245,6 @@ class RequestForwarder:
         account_id = verify_node_permit(self._reads, raw, verb=PERMIT_VERB, hint=hint)
         if account_id not in self._reads.settings.operators:
             raise DeniedError(f"account {account_id} is not an operator of the node", hint=hint)
-
-
-class ForwardApi:
-    """The API route that forwards requests to other nodes."""
-
-    def __init__(self, reads: NodeQueries, forward: RequestForwarder) -> None:
-        self._reads, self._forward = reads, forward
-
-    def routes(self) -> tuple[ApiRoute, ...]:
-        """Return the GET and POST routes, which share a handler."""
-        path = "/v1/nodes/{ref}/api/{path:path}"
-        # The response is that of the forwarded operation.
-        return tuple(
-            ApiRoute(method, path, partial(self.forward_request, method), query=QUERY, answer=Any) for method in ("GET", "POST")
-        )
-
-    async def forward_request(self, method: str, request: RouteRequest) -> RouteResponse:
-        """Forward a diagnostic request to another node. Requires a permit from one of that node's operators.
-
-        Raises:
-          NotFoundError: the route cannot be forwarded.
-          UnavailableError: the node does not respond.
-        """
-        node_id = StateQueries(self._reads).find_node(request.path["ref"])
-        if node_id == self._reads.node_id:
-            raise UsageError("the target must be another node, not this one", hint="omit --on")
-        try:
-            wanted = msgspec.convert(
-                (method, f"/{request.path['path']}", urlencode(request.items), request.permit), ForwardedRequest
-            )
-        except msgspec.ValidationError as exc:
-            raise UsageError(
-                f"cannot forward the request to another node: {exc}", hint="GET /v1/openapi.json describes the API"
-            ) from exc
-        # If the client disconnects, cancel the request on the other node too.
-        response, body = await run_while(partial(self._forward.request, NodeId(node_id), wanted), request.wait_gone)
-        return RawResponse(response.media_type, body, response.status)
 
 
 async def _wait_end(stream: ByteStream) -> None:

@@ -24,6 +24,7 @@ from formation.core.model.guest_exec import (
     parse_start,
 )
 from formation.node.http.problem import only_formation_error
+from formation.node.http.route import CLIENT_VERSION_HINT
 from formation.p2p.transport import ByteStream
 from formation.vmm.guest.agent import GuestAgent, GuestProgram
 
@@ -47,9 +48,7 @@ async def serve_session(agent: GuestAgent, client: ByteStream, fixed: Program | 
             raise
         log.info("program.failed", reason=error.message)
         if isinstance(error, DecodeError):
-            error = UsageError(
-                f"invalid exec session: {error.message}", hint="check that the client and the node run the same version"
-            )
+            error = UsageError(f"invalid exec session: {error.message}", hint=CLIENT_VERSION_HINT)
         await session.send(fault(error))
 
 

@@ -27,17 +27,23 @@ import trio
 from formation.core.codec import decode, encode
 from formation.core.errors import DecodeError, DeniedError, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import NodeId
-from formation.node.http.route import JSON_LINES, ApiRoute, Job, RouteRequest, RouteResponse, SendLine, stream_job
-from formation.node.proxy.permit import (
-    PERMIT_SIZE_MAX_BYTES,
-    verify_node_permit,
+from formation.node.http.route import (
+    API_HINT,
+    CLIENT_VERSION_HINT,
+    JSON_LINES,
+    ApiRoute,
+    Job,
+    RouteRequest,
+    RouteResponse,
+    SendLine,
+    stream_job,
 )
+from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, verify_node_permit
 from formation.node.proxy.relay import VERSION_HINT, open_stream, reading_response
 from formation.node.queries.node import NodeQueries
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.router.handlers import run_while
-from formation.p2p.service import P2pService
 from formation.p2p.transport import READ_SIZE_MAX_BYTES, ByteStream
 
 log = structlog.get_logger(__name__)
@@ -73,19 +79,43 @@ class WorkRequest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
 class ImageRelay:
     """Forwards image operations to other nodes, and serves the operations that they forward."""
 
-    def __init__(self, *, reads: NodeQueries, p2p: P2pService) -> None:
+    def __init__(self, reads: NodeQueries) -> None:
         self._reads = reads
         self._slots = Slots(count_max=SERVED_COUNT_MAX, per_peer_max=SERVED_PER_PEER_MAX)
         self._handlers: dict[str, Callable[[RouteRequest], Awaitable[RouteResponse]]] = {}
         self.query: tuple[str, ...] = ()
         """Every query parameter that an operation accepts."""
-        p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
+        reads.p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
 
     def serve_with(self, routes: Sequence[ApiRoute]) -> None:
         """Set the routes that serve forwarded operations. Until then, these fail with a "still starting" error."""
         work = [route for route in routes if route.method == "POST"]
         self._handlers = {route.path.rpartition("/")[2]: route.handle for route in work}
         self.query = tuple(sorted({name for route in work for name in route.query}))
+
+    def routes(self) -> tuple[ApiRoute, ...]:
+        """Return the HTTP routes."""
+        return (
+            ApiRoute(
+                "POST",
+                "/v1/nodes/{ref}/images/{verb}",
+                self.forward_operation,
+                takes_stream=True,
+                query=self.query,
+                answer=JSON_LINES,
+            ),
+        )
+
+    async def forward_operation(self, request: RouteRequest) -> RouteResponse:
+        """Run `POST /v1/images/VERB` on another node. Requires a permit."""
+        node_id = self._reads.find_node(request.path["ref"])
+        if node_id == self._reads.node_id:
+            raise UsageError("the target must be another node, not this one", hint="omit --on")
+        try:
+            operation = msgspec.convert((request.path["verb"], dict(request.query), request.permit), WorkRequest)
+        except msgspec.ValidationError as exc:
+            raise NotFoundError(f"cannot forward the request to another node: {exc}", hint=API_HINT) from exc
+        return Job(partial(self.request, node_id, operation, request.chunks))
 
     async def request(self, node_id: NodeId, request: WorkRequest, body: AsyncIterator[bytes], send: SendLine[Any]) -> None:
         """Run an operation on another node, and pass its output lines to `send`.
@@ -144,8 +174,7 @@ class ImageRelay:
                 f"node {name} requires a signed permit for image requests",
                 hint="set FORMATION_ACCOUNT_KEY to an account key file",
             )
-        hint = "check that the client and the node run the same version"
-        account_id = verify_node_permit(self._reads, request.permit, verb=PERMIT_VERB, hint=hint)
+        account_id = verify_node_permit(self._reads, request.permit, verb=PERMIT_VERB, hint=CLIENT_VERSION_HINT)
         if request.verb in OWNER_VERBS and account_id in self._reads.owners.accounts():
             return
         if request.verb not in FREE_VERBS and account_id not in self._reads.settings.operators:
@@ -214,36 +243,3 @@ async def _lines(stream: ByteStream) -> AsyncIterator[dict[str, Any]]:
             yield value
     if rest:
         raise UnavailableError("the response ended in the middle of a line", hint="try again")
-
-
-class RelayApi:
-    """The API route that forwards image operations to other nodes."""
-
-    def __init__(self, reads: NodeQueries, relay: ImageRelay, find_node: Callable[[str], str]) -> None:
-        self._reads, self._relay, self._find_node = reads, relay, find_node
-
-    def routes(self) -> tuple[ApiRoute, ...]:
-        """Return the HTTP routes."""
-        return (
-            ApiRoute(
-                "POST",
-                "/v1/nodes/{ref}/images/{verb}",
-                self.forward_operation,
-                takes_stream=True,
-                query=self._relay.query,
-                answer=JSON_LINES,
-            ),
-        )
-
-    async def forward_operation(self, request: RouteRequest) -> RouteResponse:
-        """Run `POST /v1/images/VERB` on another node. Requires a permit."""
-        node_id = NodeId(self._find_node(request.path["ref"]))
-        if node_id == self._reads.node_id:
-            raise UsageError("the target must be another node, not this one", hint="omit --on")
-        try:
-            operation = msgspec.convert((request.path["verb"], dict(request.query), request.permit), WorkRequest)
-        except msgspec.ValidationError as exc:
-            raise NotFoundError(
-                f"cannot forward the request to another node: {exc}", hint="GET /v1/openapi.json describes the API"
-            ) from exc
-        return Job(partial(self._relay.request, node_id, operation, request.chunks))

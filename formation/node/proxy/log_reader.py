@@ -7,7 +7,6 @@ from functools import partial
 
 import trio
 
-from formation.core.clock import NS_PER_MS
 from formation.node.queries.node import NodeQueries
 from formation.vmm.guest.console import ConsoleStream
 from formation.vmm.guest.timestamps import lines_since, timed_chunk
@@ -23,7 +22,7 @@ class LogReader:
     """One request for a log. Call `open`, read `chunks`, and call `aclose` in any case."""
 
     def __init__(self, reads: NodeQueries, vm_id: str, *, follow: bool, since_ms: int, is_timed: bool) -> None:
-        self._vmm, self._clock, self._vm_id = reads.vmm, reads.clock, vm_id
+        self._vmm, self._reads, self._vm_id = reads.vmm, reads, vm_id
         self._follow, self._since_ms, self._is_timed = follow, since_ms, is_timed
         self._stored = b""
         self._live: ConsoleStream | None = None
@@ -43,12 +42,12 @@ class LogReader:
         yield before
         while True:
             while self._live is not None and (chunk := await self._live.receive_some(CHUNK_SIZE_BYTES)):
-                yield timed_chunk(chunk, self._now_ms(), before=before) if self._is_timed else chunk
+                yield timed_chunk(chunk, self._reads.now_ms(), before=before) if self._is_timed else chunk
                 before = chunk
             if not (self._follow and (self._was_asleep or self._vmm.guests.is_asleep(self._vm_id))):
                 return
             await self.aclose()
-            self._since_ms = max(self._since_ms, self._now_ms() + 1)
+            self._since_ms = max(self._since_ms, self._reads.now_ms() + 1)
             while self._vmm.guests.is_asleep(self._vm_id):  # noqa: ASYNC110 - watching must not involve the VM's worker
                 await trio.sleep(WAKE_POLL_INTERVAL_S)
             await self.open(LOG_TAIL_LINES_MAX)
@@ -67,9 +66,6 @@ class LogReader:
             self._stored = lines_since(timed, self._since_ms, is_timed=self._is_timed)
         else:
             self._stored = await self._vmm.guests.read_log(self._vm_id, line_count)
-
-    def _now_ms(self) -> int:
-        return self._clock.now_ns() // NS_PER_MS
 
 
 async def close_console(console: ConsoleStream) -> None:

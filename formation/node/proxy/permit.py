@@ -12,13 +12,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from formation.core.clock import NS_PER_MS
 from formation.core.codec import verify_ed25519
 from formation.core.errors import ConflictError, DecodeError, DeniedError, UsageError
 from formation.core.grants import Role
 from formation.core.intent import SignedIntent, check_intent, parse_intent
 from formation.core.spec import VmRecord
-from formation.node.http.route import RouteRequest
+from formation.node.http.route import CLIENT_VERSION_HINT, RouteRequest
 from formation.node.queries.node import NodeQueries
 
 # A permit with an empty body takes about 250 bytes.
@@ -37,9 +36,7 @@ def parse_permit(raw: bytes) -> SignedIntent:
     try:
         return parse_intent(raw)
     except DecodeError as exc:
-        raise UsageError(
-            f"invalid permit: {exc.message}", hint="check that the client and the node run the same version"
-        ) from exc
+        raise UsageError(f"invalid permit: {exc.message}", hint=CLIENT_VERSION_HINT) from exc
 
 
 def read_permit_body(request: RouteRequest, form: type[Body], *, what: str, hint: str) -> tuple[Body, bytes]:
@@ -111,7 +108,7 @@ def check_placed_here(reads: NodeQueries, vm: VmRecord) -> None:
 
 def _signed_permit(reads: NodeQueries, raw: bytes) -> SignedIntent:
     permit = parse_permit(raw)
-    check_intent(verify_ed25519, permit, network_id=reads.manifest.network_id, now_ms=reads.clock.now_ns() // NS_PER_MS)
+    check_intent(verify_ed25519, permit, network_id=reads.manifest.network_id, now_ms=reads.now_ms())
     return permit
 
 

@@ -27,10 +27,8 @@ from formation.core.model.secret import (
     changed_secrets,
     encode_secrets,
 )
-from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, json_route
-from formation.node.proxy.permit import (
-    verify_permit,
-)
+from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, RouteResponse, json_route
+from formation.node.proxy.permit import verify_permit
 from formation.node.queries.node import NodeQueries
 from formation.p2p.limits.rate import Rate
 
@@ -123,9 +121,7 @@ class SealedSecretsApi:
                 return await self._change(decode(data, PermittedChange))
             await self._reads.vmm.secrets.keep(data)
         except DecodeError as exc:
-            raise UsageError(
-                f"invalid secrets: {exc.message}", hint="check that the client and the node run the same version"
-            ) from exc
+            raise UsageError(f"invalid secrets: {exc.message}", hint=CLIENT_VERSION_HINT) from exc
         return b""
 
     async def _change(self, request: PermittedChange) -> bytes:

@@ -20,13 +20,9 @@ from formation.core.event.base import release_of
 from formation.core.ids import NodeId
 from formation.core.spec import VmRecord
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.proxy.permit import (
-    PERMIT_SIZE_MAX_BYTES,
-    read_permit_body,
-    verify_operator_permit,
-)
+from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, read_permit_body, verify_operator_permit
 from formation.node.proxy.relay import find_holder
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 from formation.vmm.lifecycle.sleeper import REQUEST_S_MAX
 
 log = structlog.get_logger(__name__)
@@ -48,11 +44,8 @@ class SleepRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The signed permit, in base64url. It is not needed on the unix socket of the VM's node."""
 
 
-class SleepApi:
+class SleepApi(Handlers):
     """Serves these requests from the API and from other nodes."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def serve(self) -> None:
         """Register the peer protocol."""

@@ -32,7 +32,7 @@ from formation.core.model.images.tag import LATEST, ImageTag, TagName, is_tag, p
 from formation.core.spec import ImageRecord
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.image_variants import Variant, variants_of, variants_of_name
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.node import Handlers
 from formation.pack.oci.platforms import platform_error
 from formation.pack.reference import BaseReference
 from formation.state.view import View
@@ -60,11 +60,8 @@ class ImageMatch(NamedTuple):
         return next((each for each in self.variants if each.record == self.record), Variant(self.record))
 
 
-class ImageQueries:
+class ImageQueries(Handlers):
     """Image queries for the API."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     @property
     def _view(self) -> View:
@@ -110,7 +107,7 @@ class ImageQueries:
         shown["architecture"] = architecture_of(record)
         shown["nodes"] = [self._reads.node_name(holder) for holder in record.holders]
         shown["built_on"] = self._reads.node_name(record.built_by)
-        shown["builders"] = [{"account": account, "handle": self._handle(account)} for account in builders]
+        shown["builders"] = [{"account": account, "handle": self._reads.handle_of(account)} for account in builders]
         shown["tags"] = [
             {"name": str(tag.name), "account": tag.account, "account_label": labels.get(tag.account, "")} for tag in tags
         ]
@@ -118,10 +115,6 @@ class ImageQueries:
 
     def _builds(self) -> tuple[ImageBuilds, ...]:
         return read_builds(self._view.values_below(BUILDS_KEY_PREFIX))
-
-    def _handle(self, account: str) -> str:
-        state = self._reads.state.replica.state
-        return next((handle for handle, _ in state.claims.of_owner("handle", account, state.time_ms)), "")
 
     def find(self, reference: str, *, account: str = "", architecture: Architecture | None = None) -> ImageRecord:
         """Return the image of `match`."""
@@ -198,7 +191,7 @@ class ImageQueries:
         ]
         if not is_contested and not rivals:
             return chosen
-        choices = [f"{self._handle(builder) or builder}/{name}" for builder in recorded]
+        choices = [f"{self._reads.handle_of(builder) or builder}/{name}" for builder in recorded]
         choices += [
             f"{image.digest[:19]} (built on {self._reads.node_name(image.built_by)})"
             for image in sorted(unrecorded, key=_age_order, reverse=True)
@@ -217,7 +210,7 @@ class ImageQueries:
             if (builds.account, builds.name) == (account, name) and (variants := variants_of_name(builds, self._view.image)):
                 return variants
         raise NotFoundError(
-            f"account {self._handle(account) or account} has built no image named {name[:80]!r}",
+            f"account {self._reads.handle_of(account) or account} has built no image named {name[:80]!r}",
             hint="formation image list shows who built each image",
         )
 

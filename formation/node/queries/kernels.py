@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from formation.core.clock import NS_PER_S
 from formation.core.linux.architecture import ARCHITECTURES, Architecture
 from formation.core.model.images.kernel import KernelBuild
-from formation.core.spec import VmRecord
 from formation.node.owner.problem import Problem
 from formation.node.queries.node import NodeQueries
 from formation.pack.store.caches import DAY_S
@@ -40,14 +39,9 @@ def _days(then_s: float, now_s: float) -> int:
     return max(0, int((now_s - then_s) // DAY_S))
 
 
-def local_vms(reads: NodeQueries) -> list[VmRecord]:
-    """Return the VMs that are placed on this node."""
-    return [vm for vm in reads.state.view.vms() if vm.placement is not None and vm.placement.node_id == reads.node_id]
-
-
 def architectures_in_use(reads: NodeQueries) -> list[Architecture]:
     """Return the architecture that this node offers, and any other that its VMs have."""
-    used = {kernel.architecture for vm in local_vms(reads) if (kernel := reads.vmm.kernels.last(vm.vm_id))}
+    used = {kernel.architecture for vm in reads.local_vms() if (kernel := reads.vmm.kernels.last(vm.vm_id))}
     return [each for each in ARCHITECTURES if each is reads.settings.architecture or each.name in used]
 
 
@@ -57,7 +51,7 @@ def boot_kernel(
     """Return the node's update or else the oldest kernel of its VMs' images and of `built_in`; None if there is none."""
     if update := reads.kernels.newest(architecture.name):
         return BootKernel(update.kernel, update.checked_s)
-    kernels = filter(None, (reads.vmm.kernels.last(vm.vm_id) for vm in local_vms(reads)))
+    kernels = filter(None, (reads.vmm.kernels.last(vm.vm_id) for vm in reads.local_vms()))
     found = [BootKernel(*built_in)] if built_in else []
     found += [BootKernel(kernel) for kernel in kernels if kernel.architecture == architecture.name]
     return min(found, key=lambda one: one.kernel.order, default=None)
@@ -66,7 +60,7 @@ def boot_kernel(
 def kernel_problems(reads: NodeQueries, *, set_up_s: float) -> Iterator[Problem]:
     """Report VMs whose kernel has not been checked for too long. The time before the node was set up does not count."""
     now_s = reads.clock.now_ns() / NS_PER_S
-    if _days(set_up_s, now_s) <= UNCHECKED_DAYS_MAX or not any(reads.vmm.kernels.last(vm.vm_id) for vm in local_vms(reads)):
+    if _days(set_up_s, now_s) <= UNCHECKED_DAYS_MAX or not any(reads.vmm.kernels.last(vm.vm_id) for vm in reads.local_vms()):
         return
     for architecture in architectures_in_use(reads):
         if (found := boot_kernel(reads, architecture)) and found.unchecked_days(now_s) > UNCHECKED_DAYS_MAX:

@@ -20,7 +20,7 @@ from formation.core.clock import NS_PER_MS, NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.event.base import release_of
 from formation.core.event.pins import Pin
-from formation.core.ids import AccountId, NodeId, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
+from formation.core.ids import AccountId, NodeId, node_id_of, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
 from formation.core.linux.architecture import AMD64
 from formation.core.manifest import Manifest
 from formation.core.model.copies import CopySummary
@@ -102,6 +102,10 @@ class NodeQueries:
     clock: Clock
     started_ns: int
 
+    def now_ms(self) -> int:
+        """Return this node's Unix time in milliseconds."""
+        return self.clock.now_ns() // NS_PER_MS
+
     def status(self) -> Status:
         """Return a summary of the node, cluster, state, host and VMs, with warnings."""
         state = self.state.status()
@@ -167,6 +171,10 @@ class NodeQueries:
 
     def _stranded(self) -> dict[str, str]:
         return find_stranded(self.state.view, is_reachable=self._is_reachable_member, name_of=self.node_name)
+
+    def local_vms(self) -> list[VmRecord]:
+        """Return the VMs that are placed on this node."""
+        return [vm for vm in self.state.view.vms() if vm.placement is not None and vm.placement.node_id == self.node_id]
 
     def sole_backups(self) -> list[SoleBackup]:
         """Describe the backup sets with points that only this node holds."""
@@ -371,8 +379,7 @@ class NodeQueries:
             shown["no_standby"] = {"text": standby.text, "hint": standby.hint}
         shown["only_on_names"] = [self.node_name(node_id) for node_id in record.spec.only_on]
         if record.spec.active_job is not None and record.spec.desired is Desired.RUNNING:
-            now_ms = self.clock.now_ns() // NS_PER_MS
-            shown["next_tick_ms"] = upcoming_tick(record.spec.active_job, record.status.job, now_ms=now_ms) or 0
+            shown["next_tick_ms"] = upcoming_tick(record.spec.active_job, record.status.job, now_ms=self.now_ms()) or 0
         shown["service"] = self._service(record)
         shown["copies"] = msgspec.to_builtins(self.copies(record))
         shown["use"] = msgspec.to_builtins(self.vmm.uses.of(record))
@@ -388,7 +395,7 @@ class NodeQueries:
         """Return a problem if only its architecture keeps the other nodes from taking a VM over."""
         view = self.state.view
         members = [node for node in view.nodes() if view.may_write(node.node_id)] if self._is_mixed() else []
-        return missing_standby(record, members, now_ms=self.clock.now_ns() // NS_PER_MS)
+        return missing_standby(record, members, now_ms=self.now_ms())
 
     def full_disks(self, record: VmRecord) -> list[Problem]:
         """Return the problems of a VM's disks that are nearly full."""
@@ -413,7 +420,7 @@ class NodeQueries:
             is_confirmed=is_confirmed,
             has_quorum=has_quorum,
             name_of=self.node_name,
-            now_ms=self.clock.now_ns() // NS_PER_MS,
+            now_ms=self.now_ms(),
         )
 
     def _has_other_member(self) -> bool:
@@ -475,6 +482,24 @@ class NodeQueries:
                 hint=f"specify a replica, such as {first.spec.name}",
             ) from None
 
+    def find_node(self, wanted: str) -> NodeId:
+        """Resolve the id, name or unique prefix of a voter or advertised node. A full id is accepted even if it is unknown.
+
+        Raises:
+          NotFoundError, ConflictError: no node matches, or several do.
+        """
+        try:
+            public_key_of_node(wanted)
+        except UsageError:
+            known = {record.node_id: record.name for record in self.state.view.nodes()}
+            for node_id, joined in self.state.replica.state.invitations.members.items():
+                known.setdefault(NodeId(node_id), joined.name)
+            for seat in self.state.replica.state.committee.seats:
+                known.setdefault(node_id_of(seat.public_key), seat.name)
+            hint = "choose a node from formation status, or pass a full node id"
+            return NodeId(pick_by_name_or_prefix(wanted, candidates=known.items(), what="node", hint=hint))
+        return NodeId(wanted)
+
     def find_account(self, wanted: str) -> AccountId:
         """Resolve a registered account's id, label or unique prefix. A full id is accepted even if it is not registered.
 
@@ -485,10 +510,13 @@ class NodeQueries:
             public_key_of_account(wanted)
         except UsageError:
             known = ((account.account_id, account.label) for account in self.state.view.accounts())
-            try:
-                return AccountId(pick_by_name_or_prefix(wanted, candidates=known, what="account"))
-            except NotFoundError as exc:
-                raise NotFoundError(
-                    exc.message, hint="choose an account from formation key list, or pass a full account id"
-                ) from exc
+            hint = "choose an account from formation key list, or pass a full account id"
+            return AccountId(pick_by_name_or_prefix(wanted, candidates=known, what="account", hint=hint))
         return AccountId(wanted)
+
+
+class Handlers:
+    """Base class of the request handlers that keep no state of their own."""
+
+    def __init__(self, reads: NodeQueries) -> None:
+        self._reads = reads

@@ -11,18 +11,11 @@ from typing import TypeVar
 from formation.api.accounts import ShownAccount, ShownClaim, ShownGrant, ShownGrants, ShownValue
 from formation.api.cluster import NamedNode, ShownVoters, VoterProposal, VoterSeat
 from formation.api.state import BannedNode, ShownCheckpoint, ShownLane, ShownOp, ShownState
-from formation.core.clock import NS_PER_MS, hlc_ms
+from formation.core.clock import hlc_ms
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.event import event_fields
 from formation.core.event.state import Seat
-from formation.core.ids import (
-    NodeId,
-    check_label,
-    node_id_of,
-    pick_by_name_or_prefix,
-    public_key_of_account,
-    public_key_of_node,
-)
+from formation.core.ids import check_label, node_id_of, public_key_of_account, public_key_of_node
 from formation.core.manifest import without_placeholders
 from formation.core.spec import ValueRecord
 from formation.node.http.sse import json_fields
@@ -56,17 +49,13 @@ class StateQueries:
         """The current view of the replicated state."""
         return self.reads.state.view
 
-    def now_ms(self) -> int:
-        """Return this node's Unix time in milliseconds."""
-        return self.reads.clock.now_ns() // NS_PER_MS
-
     # ── replication status ──
 
     def state(self) -> ShownState:
         """Return the replication status: lanes, consensus, voters, checkpoint and disk usage."""
         service = self.reads.state
         status, replica = service.status(), service.replica
-        now_ms = self.now_ms()
+        now_ms = self.reads.now_ms()
         lanes = sorted(
             (self._lane(lane, now_ms) for lane in replica.lanes),
             key=lambda lane: (-lane["lag_count"], lane["name"], -lane["opened_ms"]),
@@ -135,7 +124,7 @@ class StateQueries:
         ref = parse_final_chain(replica.checkpoint_proof).first.proposal if replica.checkpoint_proof else None
         if ref is None or ref.checkpoint is None:
             return None
-        age_ms = max(0, self.now_ms() - ref.time_ms)
+        age_ms = max(0, self.reads.now_ms() - ref.time_ms)
         return {"height": ref.checkpoint.height, "root": ref.checkpoint.root.hex(), "time_ms": ref.time_ms, "age_ms": age_ms}
 
     # ── committee ──
@@ -173,26 +162,6 @@ class StateQueries:
             "height": state.height,
             "proposals": proposals,
         }
-
-    def find_node(self, wanted: str) -> NodeId:
-        """Resolve the id, name or unique prefix of a voter or advertised node. A full id is accepted even if it is unknown.
-
-        Raises:
-          NotFoundError, ConflictError: no node matches, or several do.
-        """
-        try:
-            public_key_of_node(wanted)
-        except UsageError:
-            known = {record.node_id: record.name for record in self.view.nodes()}
-            for node_id, joined in self.reads.state.replica.state.invitations.members.items():
-                known.setdefault(NodeId(node_id), joined.name)
-            for seat in self.reads.state.replica.state.committee.seats:
-                known.setdefault(node_id_of(seat.public_key), seat.name)
-            try:
-                return NodeId(pick_by_name_or_prefix(wanted, candidates=known.items(), what="node"))
-            except NotFoundError as exc:
-                raise NotFoundError(exc.message, hint="choose a node from formation status, or pass a full node id") from exc
-        return NodeId(wanted)
 
     def node(self, node_id: str) -> NamedNode:
         """Return a node's id with its name."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 import trio
@@ -12,12 +12,11 @@ from formation.api.host import CHANGE_ACCESS, EVICT_VM, GET_SHARING, LIST_USAGE,
 from formation.core.errors import UsageError
 from formation.core.ids import public_key_of_account
 from formation.core.model.sharing import OTHERS, OTHERS_TOTAL, Access, Amount, Limits, with_access
-from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
+from formation.node.queries.node import Handlers
 from formation.node.sharing.eviction import evict, permit
 from formation.node.sharing.usage import cluster_usage, usage_on
 
-T = TypeVar("T")
 # The policy is in force at once. This wait only lets the caller's next command see it on other nodes.
 PUBLISH_WAIT_S = 3.0
 _POLL_S = 0.02
@@ -43,11 +42,8 @@ class EvictionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     action: Literal["move", "stop", "permit"]
 
 
-class SharingApi:
+class SharingApi(Handlers):
     """Handlers for the sharing routes."""
-
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -81,7 +77,7 @@ class SharingApi:
           HostError: the policy cannot be stored.
         """
         check_admin(request, "manage its sharing policy")
-        body = parse_body(request, AccessChange, example='{"account": "others", "access": "allow", "vcpus": 2}')
+        body = parse_body(request.body, AccessChange, hint='for example: {"account": "others", "access": "allow", "vcpus": 2}')
         if body.account not in (OTHERS, OTHERS_TOTAL):
             public_key_of_account(body.account)
         changes = {name: value for name in Limits.__struct_fields__ if (value := getattr(body, name)) is not UNSET}
@@ -102,7 +98,8 @@ class SharingApi:
           HostError: the policy cannot be stored.
         """
         check_admin(request, "evict or permit VMs")
-        reads, body = self._reads, parse_body(request, EvictionRequest, example='{"vm": "web", "action": "move"}')
+        reads = self._reads
+        body = parse_body(request.body, EvictionRequest, hint='for example: {"vm": "web", "action": "move"}')
         if body.action == "permit" and body.vm in reads.vmm.sharing.current.policy.evicted and not reads.state.view.vm(body.vm):
             result = await permit(reads, body.vm, "")
         elif body.action == "permit":
@@ -127,11 +124,3 @@ class SharingApi:
             usage=usage_on(reads, reads.node_id),
             unpublished="" if sharing.is_published else sharing.publish_error or "no quorum has confirmed it",
         )
-
-
-def parse_body(request: RouteRequest, type_: type[T], *, example: str) -> T:
-    """Decode a JSON body, or raise `UsageError`."""
-    try:
-        return msgspec.json.decode(request.body, type=type_)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
-        raise UsageError(f"invalid request: {exc}", hint=f"for example: {example}") from exc

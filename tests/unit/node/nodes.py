@@ -22,7 +22,7 @@ from formation.core.ids import AccountId, NodeId
 from formation.core.intent import NONCE_SIZE_BYTES, Intent, SignedIntent, sign_intent
 from formation.core.manifest import Manifest, found_network
 from formation.core.spec import Resources
-from formation.node.api.app import ApiParts, Application, make_api
+from formation.node.api.app import Application, make_api
 from formation.node.cluster.proposer import Proposer
 from formation.node.dashboard.server import Dashboard
 from formation.node.proxy.attach import PERMIT_VERB
@@ -113,20 +113,7 @@ class Nodes:
 
     def api(self, index: int = 0, dashboard: Dashboard | None = None) -> Application:
         node = self.running[index]
-        return make_api(
-            ApiParts(
-                reads=node.reads,
-                pack=node.pack,
-                attach=node.attach,
-                submitter=node.submitter,
-                cells=node.cells,
-                forward=node.forward,
-                relay=node.relay,
-                targets=node.targets,
-                key=node.key,
-                dashboard=dashboard or Dashboard(),
-            )
-        )
+        return make_api(node, dashboard)
 
     async def start(self, nursery: trio.Nursery, *indices: int) -> None:
         for index in indices:

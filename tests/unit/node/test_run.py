@@ -27,7 +27,7 @@ from formation.core.event import NodeAdmitted
 from formation.core.manifest import found_network
 from formation.node.api.app import _StreamResponse, _wait_disconnect
 from formation.node.http.route import SendBytes
-from formation.node.run import _advertise, _DirectoryLock, _http_config, _publish, api_token, remove_stale_socket, run_node
+from formation.node.run import _advertise, _directory_lock, _http_config, _publish, api_token, remove_stale_socket, run_node
 from formation.node.settings import NodeSettings
 from formation.node.wiring import Node
 from formation.state.change_feed import Level
@@ -89,8 +89,8 @@ def test_a_damaged_token_file_is_rejected(tmp_path: Path, content: bytes) -> Non
 HOLD = """
 import sys, time
 from pathlib import Path
-from formation.node.run import _DirectoryLock
-with _DirectoryLock(Path(sys.argv[1])):
+from formation.node.run import _directory_lock
+with _directory_lock(Path(sys.argv[1])):
     print("held", flush=True)
     time.sleep(60)
 """
@@ -103,14 +103,14 @@ def test_only_one_node_can_lock_a_directory(tmp_path: Path) -> None:
         try:
             assert first.stdout is not None
             assert first.stdout.readline() == b"held\n"
-            with pytest.raises(ConflictError, match="another node is running in") as caught, _DirectoryLock(tmp_path):
+            with pytest.raises(ConflictError, match="another node is running in") as caught, _directory_lock(tmp_path):
                 raise AssertionError
             assert "--data-dir" in caught.value.hint
         finally:
             first.kill()
-    with _DirectoryLock(tmp_path):
+    with _directory_lock(tmp_path):
         pass
-    with _DirectoryLock(tmp_path):
+    with _directory_lock(tmp_path):
         pass
 
 
@@ -215,7 +215,7 @@ async def test_a_node_starts_serves_and_shuts_down(number: signal.Signals, tmp_p
                 await trio.sleep(0.01)
             os.kill(os.getpid(), number)
     assert not settings.api_socket.exists()
-    with _DirectoryLock(settings.data_dir):
+    with _directory_lock(settings.data_dir):
         pass
     with pytest.raises(FormationError):
         await nodes[0].state.append_event(advertised(nodes[0]), VOTER.node_id)

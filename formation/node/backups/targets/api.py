@@ -38,11 +38,10 @@ from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.download import Download
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.backups.targets.settings import AppResult
-from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, check_admin, job_route, json_route
+from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, check_admin, job_route, json_route, parse_body
 from formation.node.queries.node import NodeQueries
 from formation.pack.service import PackService
 
-T = TypeVar("T")
 Line = TypeVar("Line", bound=BackupProgress)
 
 # The keyrings and image files of the largest app.
@@ -108,7 +107,7 @@ class TargetApi:
           UsageError: the name or the body is invalid.
         """
         check_admin(request, "add backup targets")
-        account, name, settings = self._account(request), _name(request), _body(request, AddTarget)
+        account, name, settings = self._account(request), _name(request), parse_body(request.body, AddTarget)
 
         async def add(_: object) -> AddedTargetLine:
             await self._targets.add(account, name, settings)
@@ -141,7 +140,7 @@ class TargetApi:
           DeniedError: the `backup.targets` permit is missing.
           UsageError: the name or the body is invalid.
         """
-        account, name, options = self._account(request), _name(request), _body(request, CheckTarget)
+        account, name, options = self._account(request), _name(request), parse_body(request.body, CheckTarget)
 
         async def check(_: object) -> CheckedBackupsLine:
             return {"result": await self._targets.check(account, name, options)}
@@ -185,7 +184,7 @@ class TargetApi:
           NotFoundError: this node has no such target.
           UsageError: the body is invalid.
         """
-        account, body = self._account(request), _body(request, ReadTarget)
+        account, body = self._account(request), parse_body(request.body, ReadTarget)
         access = self._access(request, account, body)
 
         async def read(send: SendLine[BackupTransferLine]) -> BackupTransferLine:
@@ -209,7 +208,7 @@ class TargetApi:
           UsageError: the body is invalid.
         """
         check_admin(request, "restore from a backup target")
-        account, body, status = self._account(request), _body(request, FetchBackup), BackupProgress()
+        account, body, status = self._account(request), parse_body(request.body, FetchBackup), BackupProgress()
         access, name = self._access(request, account, body), _backup_name(body)
 
         async def fetch(send: SendLine[BackupTransferLine]) -> BackupTransferLine:
@@ -254,13 +253,6 @@ def _job(work: Callable[[SendLine[Line]], Awaitable[Line]], status: Callable[[],
 
 def _name(request: RouteRequest) -> str:
     return check_label(request.path["name"], what="target name")
-
-
-def _body(request: RouteRequest, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(request.body, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
-        raise UsageError(f"invalid request: {exc}", hint="GET /v1/openapi.json describes the API") from exc
 
 
 def _backup_name(body: ReadTarget) -> BackupName:

@@ -22,7 +22,6 @@ from formation.backup.target.entries import APP_VERB, KEY_PREFIX, split_target_k
 from formation.backup.target.messages import AddTarget, CheckTarget
 from formation.backup.target.storage import check_writable, read_marker
 from formation.core.app import AppRecord
-from formation.core.clock import NS_PER_MS
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, UnavailableError
 from formation.core.files.atomic_write import replace_durably, sync_directory
@@ -308,4 +307,4 @@ class BackupTargets:
                 )
 
     def _now_ms(self) -> int:
-        return self._reads.clock.now_ns() // NS_PER_MS
+        return self._reads.now_ms()

@@ -15,7 +15,6 @@ from formation.backup.target.record import AppBackup, SavedVolume
 from formation.backup.target.repository import Repository, list_backups
 from formation.backup.target.storage import check_writable
 from formation.core.app import AppRecord, release_in_use, succeeded_jobs
-from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.intent import TIME_MS_MAX
 from formation.core.units import format_count
@@ -82,7 +81,7 @@ class Upload:
         # Nothing is pruned while attempts fail, so those must not keep sending the changes of an incomplete backup.
         has_failed = app.name in self.target.apps and self.target.apps[app.name].error
         volumes = await self.sources.volumes(app, release, (lambda *_: None) if has_failed else packs.offer)
-        taken_ms, images = self.reads.clock.now_ns() // NS_PER_MS, {}
+        taken_ms, images = self.reads.now_ms(), {}
         async with AsyncExitStack() as pins:
             for volume in volumes:
                 await pins.enter_async_context(self.reads.vmm.copies.stores.pin(volume.set_id, volume.root))

@@ -45,18 +45,18 @@ def _listen(reads: NodeQueries) -> dict[str, Finding]:
     if not (notices := reads.p2p.listen_notices()):
         return {}
     fix = "remove node.listen, so that the node follows this machine's addresses, or correct it"
-    return {"listen": Finding(mark=Mark.WARN, text="; ".join(notices), fix=fix)}
+    return {"listen": Finding(Mark.WARN, "; ".join(notices), fix=fix)}
 
 
 def _port_mapping(reads: NodeQueries, evidence: Evidence) -> dict[str, Finding]:
     if (mapping := reads.p2p.reachability().mapping) is None:
         return {}
     if mapping.hint:
-        found = Finding(mark=Mark.WARN, text=mapping.text, fix=mapping.hint)
+        found = Finding(Mark.WARN, mapping.text, fix=mapping.hint)
     elif _is_open_from_internet(evidence):
         found = ok(f"{mapping.text}; a peer has connected from the internet")
     else:
-        found = Finding(mark=Mark.SKIP, text=f"{mapping.text}; not confirmed by a peer on the internet")
+        found = Finding(Mark.SKIP, f"{mapping.text}; not confirmed by a peer on the internet")
     return {"port mapping": found}
 
 
@@ -67,7 +67,7 @@ def _is_open_from_internet(evidence: Evidence) -> bool:
 
 async def _mesh(reads: NodeQueries) -> Finding:
     if (lack := reads.mesh.lack) is not None:
-        return Finding(mark=Mark.WARN, text=f"{NO_MESH_TEXT}: {lack.message}", fix=lack.hint or "restart the node")
+        return Finding(Mark.WARN, f"{NO_MESH_TEXT}: {lack.message}", fix=lack.hint or "restart the node")
     if reads.mesh.end is None:
         return ok("disabled: VMs reach VMs on other nodes only through published ports")
     return await probe_mesh(reads)
@@ -84,7 +84,7 @@ def _blame_firewall(mesh: Finding, evidence: Evidence) -> Finding:
 def _reach(reads: NodeQueries, evidence: Evidence) -> Finding:
     results = [result for result in evidence.of(Purpose.PEERS) if not result.is_loopback]
     if not results:
-        return Finding(mark=Mark.SKIP, text="not tested: this node listens only on loopback; node.listen changes that")
+        return Finding(Mark.SKIP, "not tested: this node listens only on loopback; node.listen changes that")
     found, earlier = ports_finding(results, evidence.known), reads.p2p.reachability()
     if found.mark is Mark.WARN:
         return found
@@ -96,7 +96,7 @@ def _reach(reads: NodeQueries, evidence: Evidence) -> Finding:
             f'forward {results[0].port} to this machine in the router, set node.port_mapping = "on", '
             "or add a public server with formation cluster invite --dial SERVER"
         )
-        return Finding(mark=Mark.WARN, text=f"not every peer can connect, and this node found no relay; {found.text}", fix=fix)
+        return Finding(Mark.WARN, f"not every peer can connect, and this node found no relay; {found.text}", fix=fix)
     return found
 
 
@@ -109,10 +109,10 @@ def _published_ports(reads: NodeQueries, evidence: Evidence) -> Finding:
     ]:
         text = f"this node does not answer on {'; '.join(unanswered[:_CAUSE_COUNT_MAX])}" + f"; {found.text}" * bool(results)
         fix = "; ".join(filter(None, ("free the port here, or publish another", found.fix)))
-        found = Finding(mark=Mark.WARN, text=text, fix=fix)
+        found = Finding(Mark.WARN, text, fix=fix)
     if (error := reads.net.kernel_error) is not None:
         text = f"{found.text}; they take the slower user-mode path, without IPv6: {error.message}"
-        return Finding(mark=Mark.WARN, text=text, fix="; ".join(filter(None, (error.hint or "see the node's log", found.fix))))
+        return Finding(Mark.WARN, text, fix="; ".join(filter(None, (error.hint or "see the node's log", found.fix))))
     if results and not reads.net.has_kernel_path:
         return replace(found, text=f"{found.text}; they take the user-mode path, without IPv6")
     return found
@@ -140,7 +140,7 @@ def _unserved(problems: Mapping[str, str]) -> Finding:
         fix = "see the node's log; the ingress needs HAProxy 2.6 or later"
     elif all(what.startswith("certificate of ") for what in problems):
         fix = "check that the hostname's DNS record leads to an ingress node, and that the internet can reach its port 80"
-    return Finding(mark=Mark.WARN, text=f"some published hostnames or ports are not served: {'; '.join(lacks)}", fix=fix)
+    return Finding(Mark.WARN, f"some published hostnames or ports are not served: {'; '.join(lacks)}", fix=fix)
 
 
 def _ingress_ports(reads: NodeQueries, evidence: Evidence) -> Finding:
@@ -149,7 +149,7 @@ def _ingress_ports(reads: NodeQueries, evidence: Evidence) -> Finding:
         text = (
             f"no visitor can reach it: it listens only on loopback, because node.public_address is {reads.net.public_address}"
         )
-        return Finding(mark=Mark.WARN, text=text, fix=LISTEN_FIX)
+        return Finding(Mark.WARN, text, fix=LISTEN_FIX)
     if reads.ingress.settings.acme:
         # The authority must reach it, whatever the public address is.
         results = [replace(result, announced=result.announced or "its public hostnames") for result in results]
@@ -173,4 +173,4 @@ def _public_address(announced: str, evidence: Evidence) -> dict[str, Finding]:
         fix = "update the DNS record" if leads_to else "set it to a dynamic DNS name, or to that address"
     else:
         return {}
-    return {"public address": Finding(mark=Mark.WARN, text=f"node.public_address {announced}{leads_to} {cause}", fix=fix)}
+    return {"public address": Finding(Mark.WARN, f"node.public_address {announced}{leads_to} {cause}", fix=fix)}

@@ -93,29 +93,29 @@ def ports_finding(results: Sequence[PortResult], known: Circumstances) -> Findin
             for (_, fix), ports in problems.items()
         )
         # A command may end with a comment.
-        return Finding(mark=Mark.WARN, text="; ".join(texts), fix="; ".join(sorted(fixes, key=lambda fix: "#" in fix)))
+        return Finding(Mark.WARN, "; ".join(texts), fix="; ".join(sorted(fixes, key=lambda fix: "#" in fix)))
     text = "; ".join(f"{_some(ports)}: {fact}" for fact, ports in facts.items())
     if any(result.is_loopback for result in results):
-        return Finding(mark=Mark.NOTE, text=text, fix=f"to reach them from other machines, {LISTEN_FIX}")
-    return Finding(mark=Mark.OK if all(result.is_reached for result in results) else Mark.SKIP, text=text)
+        return Finding(Mark.NOTE, text, fix=f"to reach them from other machines, {LISTEN_FIX}")
+    return Finding(Mark.OK if all(result.is_reached for result in results) else Mark.SKIP, text)
 
 
 def firewall_finding(results: Sequence[tuple[str, PortResult]], known: Circumstances) -> Finding:
     """Assess the host's firewall, given each port with its purpose."""
     exposed = [(purpose, result) for purpose, result in results if not result.is_loopback]
     if not exposed:
-        return Finding(mark=Mark.OK, text="not needed: this node listens only on loopback")
+        return Finding(Mark.OK, "not needed: this node listens only on loopback")
     name = f"this host's firewall ({known.firewall.name})" if known.firewall else "this host's firewall"
     if closed := [(purpose, result.port) for purpose, result in exposed if result.is_firewalled]:
         text = f"{name} drops {_some(f'{port} ({purpose})' for purpose, port in closed)}"
-        return Finding(mark=Mark.WARN, text=text, fix=known.open_command(port for _, port in closed))
+        return Finding(Mark.WARN, text, fix=known.open_command(port for _, port in closed))
     if admitted := [result.port for _, result in exposed if result.is_dropped is not None]:
-        return Finding(mark=Mark.OK, text=f"this host admits {_some(admitted)} at {known.address}")
+        return Finding(Mark.OK, f"this host admits {_some(admitted)} at {known.address}")
     text = f"not tested: {known.why_no_firewall_test}"
     if known.firewall is None:
-        return Finding(mark=Mark.SKIP, text=text)
+        return Finding(Mark.SKIP, text)
     fix = f"unless they are open already: {known.open_command(result.port for _, result in exposed)}"
-    return Finding(mark=Mark.SKIP, text=f"{text}; {name} is active, and may drop this node's ports", fix=fix)
+    return Finding(Mark.SKIP, f"{text}; {name} is active, and may drop this node's ports", fix=fix)
 
 
 def _problem(result: PortResult, known: Circumstances) -> tuple[str, str] | None:

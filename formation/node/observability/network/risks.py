@@ -19,7 +19,7 @@ def address_change_finding(topology: Topology, *, name_of: Callable[[str], str])
     if not topology.spans_homes:
         return None
     if not topology.public_nodes:
-        return Finding(mark=Mark.SKIP, text="not tested: no node is known to be reachable from the internet")
+        return Finding(Mark.SKIP, "not tested: no node is known to be reachable from the internet")
     if not (bound := topology.bound_to_address()):
         return ok("the cluster does not depend on one home's numeric public address")
     hub = name_of(topology.public_nodes[0])
@@ -28,7 +28,7 @@ def address_change_finding(topology: Topology, *, name_of: Callable[[str], str])
         f"get a dynamic DNS name for that home, and set node.public_address on {hub} to it; "
         "or make a node in another home reachable"
     )
-    return Finding(mark=Mark.WARN, text=f"{text}; if the provider changes it, the cluster splits", fix=fix)
+    return Finding(Mark.WARN, f"{text}; if the provider changes it, the cluster splits", fix=fix)
 
 
 def visitors_finding(
@@ -52,7 +52,7 @@ def visitors_finding(
     if not risks:
         return None
     text = f"single point of failure for visitors: {'; '.join(text for text, _ in risks)}"
-    return Finding(mark=Mark.NOTE, text=text, fix="; ".join(fix for _, fix in risks))
+    return Finding(Mark.NOTE, text, fix="; ".join(fix for _, fix in risks))
 
 
 def recovery_finding(
@@ -73,7 +73,7 @@ def recovery_finding(
         return None
     if host_count < 2:
         fix = "add a machine with formation cluster invite --same-owner, or keep backups with formation backup target add"
-        return Finding(mark=Mark.NOTE, text="only one machine runs VMs, so apps stop when it does", fix=fix)
+        return Finding(Mark.NOTE, "only one machine runs VMs, so apps stop when it does", fix=fix)
     groups: dict[tuple[str, str], list[str]] = {}
     for vm, copy in services:
         spec = vm.spec
@@ -93,7 +93,7 @@ def recovery_finding(
     text = "; ".join(f"{'each of ' * (len(names) > 1)}{_some(names)} {what}" for (what, _), names in groups.items())
     edits = "; ".join(fix for _, fix in groups if fix)
     fix = f"in the Compose file, {edits}" if edits else "add a machine of that architecture: formation cluster invite"
-    return Finding(mark=Mark.NOTE, text=f"if its machine is lost, {text}", fix=fix)
+    return Finding(Mark.NOTE, f"if its machine is lost, {text}", fix=fix)
 
 
 def _some(names: Iterable[str]) -> str:

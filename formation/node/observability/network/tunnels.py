@@ -90,7 +90,7 @@ async def probe_mesh(reads: NodeQueries) -> Finding:
         for node in tested:
             nursery.start_soon(probe, node)
     if errors and not results:
-        return Finding(mark=Mark.SKIP, text=f"not tested: {errors[0].message}", fix=errors[0].hint)
+        return Finding(Mark.SKIP, f"not tested: {errors[0].message}", fix=errors[0].hint)
     untested = {node.name for node in others} - {result.name for result in results}
     return mesh_finding(results, untested=sorted(untested), port=reads.mesh.end.port)
 
@@ -112,12 +112,12 @@ def mesh_finding(results: Sequence[TunnelResult], *, untested: Sequence[str], po
         problems.append((text, fix))
     if problems:
         mark = Mark.FAIL if any(one.is_used for one in (*dead, *narrow)) else Mark.WARN
-        return Finding(mark=mark, text="; ".join(text for text, _ in problems), fix="; ".join(fix for _, fix in problems))
+        return Finding(mark, "; ".join(text for text, _ in problems), fix="; ".join(fix for _, fix in problems))
     rest = format_names(untested, count_max=_NAMED_COUNT_MAX)
     if not results:
-        return Finding(mark=Mark.SKIP, text=f"not tested: {f'cannot reach {rest}' if rest else 'no other node is on the mesh'}")
+        return Finding(Mark.SKIP, f"not tested: {f'cannot reach {rest}' if rest else 'no other node is on the mesh'}")
     text = f"small and full-size packets ({MTU} bytes) reach {_names(results)}"
-    return Finding(mark=Mark.SKIP, text=f"not tested: {rest}; {text}") if rest else ok(text)
+    return Finding(Mark.SKIP, f"not tested: {rest}; {text}") if rest else ok(text)
 
 
 def _names(results: Sequence[TunnelResult]) -> str:

@@ -28,7 +28,7 @@ from formation.core.event import (
 from formation.core.grants import Role
 from formation.core.ids import node_id_of
 from formation.core.intent import sign_intent
-from formation.node.api.app import ApiParts, make_api
+from formation.node.api.app import make_api
 from formation.state.change_feed import Level
 from formation.state.consensus.equivocation import make_equivocation
 from formation.state.consensus.messages import Kind, Vote, sign_vote
@@ -257,19 +257,7 @@ async def test_an_invalid_committee_change_is_rejected(tmp_path: Path, autojump_
 async def test_only_a_voters_local_operator_can_change_membership(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=1, observers=1) as nodes:
         node = nodes[0]
-        app = make_api(
-            ApiParts(
-                reads=node.reads,
-                pack=node.pack,
-                attach=node.attach,
-                submitter=node.submitter,
-                cells=node.cells,
-                forward=node.forward,
-                relay=node.relay,
-                targets=node.targets,
-                key=node.key,
-            )
-        )
+        app = make_api(node)
         remote = Client(from_elsewhere(app))
         request = json.dumps({"action": "admit", "node": nodes.keys[1].node_id}).encode()
         assert (await remote.post("/v1/voters", request)).error() == (403, "denied")
