@@ -21,7 +21,6 @@ from functools import partial
 from typing import Annotated, Any
 
 import msgspec
-import structlog
 import trio
 
 from formation.core.codec import decode, encode
@@ -45,8 +44,6 @@ from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.router.handlers import run_while
 from formation.p2p.transport import READ_SIZE_MAX_BYTES, ByteStream
-
-log = structlog.get_logger(__name__)
 
 PROTOCOL = "/formation/image-work/1"
 PERMIT_VERB = "image.work"

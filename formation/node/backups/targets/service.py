@@ -201,12 +201,12 @@ class BackupTargets:
             with suppress(FormationError):
                 async with self._using(entry):
                     current, keys = self.find_app(app.owner, app.name), self._reads.state.view.account_keys(app.owner)
-                    if is_due(entry.target, current, keys, self._now_ms()):
+                    if is_due(entry.target, current, keys, self._reads.now_ms()):
                         await self._upload(entry, current)
         entry.is_scheduled = False
 
     async def _upload(self, entry: _Entry, app: AppRecord) -> tuple[int, int]:
-        target, tried_ms, failure = entry.target, self._now_ms(), None
+        target, tried_ms, failure = entry.target, self._reads.now_ms(), None
         keys = self._reads.state.view.account_keys(app.owner)
         is_down = all(
             vm.owner != app.owner or not vm.spec.app or vm.spec.app.app != app.name for vm in self._reads.state.view.vms()
@@ -288,7 +288,7 @@ class BackupTargets:
                 text = f"your former key still opens the images and definitions in new backups at {target.name}"
                 hint = f"{_FIX}; keep the former key for the earlier backups"
                 yield Problem(kind="backup", subject=target.id, text=text, hint=hint, account=target.account)
-            yield from filter(None, (problem_of(target, app, self._now_ms()) for app in self.apps_of(target.account)))
+            yield from filter(None, (problem_of(target, app, self._reads.now_ms()) for app in self.apps_of(target.account)))
 
     def _find_orphans(self) -> Iterator[Problem]:
         """Yield the targets that the cluster knows, but that no member serves."""
@@ -305,6 +305,3 @@ class BackupTargets:
                     account=record.account,
                     is_shared=not is_lost,
                 )
-
-    def _now_ms(self) -> int:
-        return self._reads.now_ms()

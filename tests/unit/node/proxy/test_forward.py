@@ -12,6 +12,7 @@ import trio
 from formation.core.codec import encode
 from formation.core.errors import NotFoundError
 from formation.core.intent import LIFETIME_MS
+from formation.node.http.route import SendBytes
 from formation.node.proxy.forward import (
     BODY_SIZE_MAX_BYTES,
     PERMIT_VERB,
@@ -20,7 +21,6 @@ from formation.node.proxy.forward import (
     REQUEST_TIMEOUT_S,
     SERVE_TIMEOUT_S,
     SERVED_PER_PEER_MAX,
-    Send,
     StartResponse,
     check_route,
 )
@@ -159,7 +159,7 @@ async def test_a_forwarded_request_times_out_on_both_nodes(tmp_path: Path, autoj
     async with running(tmp_path, observers=1) as nodes:
         ended: list[float] = []
 
-        async def never(method: str, path: str, query: str, begin: StartResponse, send: Send) -> None:
+        async def never(method: str, path: str, query: str, begin: StartResponse, send: SendBytes) -> None:
             try:
                 await trio.sleep_forever()
             finally:
@@ -176,7 +176,7 @@ async def test_a_client_disconnect_cancels_the_work_on_the_target_node(tmp_path:
     async with running(tmp_path, observers=1) as nodes:
         began, ended = trio.Event(), trio.Event()
 
-        async def never(method: str, path: str, query: str, begin: StartResponse, send: Send) -> None:
+        async def never(method: str, path: str, query: str, begin: StartResponse, send: SendBytes) -> None:
             began.set()
             try:
                 await trio.sleep_forever()
@@ -196,7 +196,7 @@ async def test_a_client_disconnect_cancels_the_work_on_the_target_node(tmp_path:
 async def test_an_oversized_response_is_rejected(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, observers=1) as nodes:
 
-        async def endless(method: str, path: str, query: str, begin: StartResponse, send: Send) -> None:
+        async def endless(method: str, path: str, query: str, begin: StartResponse, send: SendBytes) -> None:
             await begin(200, "application/json")
             for _ in range(BODY_SIZE_MAX_BYTES // 65_536 + 1):
                 await send(b" " * 65_536)
