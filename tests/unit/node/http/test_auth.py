@@ -30,7 +30,8 @@ async def show_caller(scope: Any, receive: Any, send: Any) -> None:
     request = Request(scope, receive)
     caller = caller_of(scope)
     shown = [caller.account_id, caller.is_local, caller.is_operator, (await request.body()).decode()]
-    await JSONResponse(shown)(scope, receive, send)
+    # As JSON, the client would check it against the type of the real route.
+    await JSONResponse(shown, media_type="text/plain")(scope, receive, send)
 
 
 class Harness:
