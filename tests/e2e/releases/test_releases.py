@@ -59,6 +59,8 @@ class Session:
         return [line.strip() for text in texts for line in text.strip().splitlines()]
 
     def run(self, commands, line, *more, may_fail=False):
+        if "{op}" in line:
+            self.values["op"] = self.new_operation()
         command, _, expected = line.format(**self.values).partition(" => ")
         statuses = [int(word) for word in expected.split()[1:]] if expected.startswith("exit ") else [0]
         done = commands._run((*shlex.split(command), *more), None, 300)
@@ -73,10 +75,13 @@ class Session:
     def change(self, commands):
         for line in self.lines(scripts.CHANGES):
             self.run(commands, line)
-        # Only an operation after the checkpoint can be proven.
-        commands("vm", "rename", "web", "www")
-        commands("vm", "rename", "www", "web")
-        self.values["op"] = [event for event in commands.json("vm", "events", "web") if event["verb"] == "vm.renamed"][-1]["op"]
+
+    def new_operation(self):
+        """Only an operation after the last checkpoint can be proven, and the next one follows a minute after that."""
+        self.old("state", "checkpoint", status=None)
+        self.old("vm", "rename", "web", "www")
+        self.old("vm", "rename", "www", "web")
+        return [event for event in self.old.json("vm", "events", "web") if event["verb"] == "vm.renamed"][-1]["op"]
 
     def compare(self, line):
         """Today's command line prints each field and column of the release, and the newest release's columns come first."""
