@@ -28,7 +28,17 @@ def plan(*, secrets=b"", name="copy", vms=(), restriction=None, set_only_on=(), 
         name=name,
         only_on=restriction,
         around=Surroundings(
-            nodes=[{"node_id": NODE, "name": "n1", "labels": LABELS, "hypervisor": "qemu/tcg", "version": "0.2.0"}],
+            nodes=[
+                {
+                    "node_id": NODE,
+                    "name": "n1",
+                    "labels": LABELS,
+                    "hypervisor": "qemu/tcg",
+                    "version": "0.2.0",
+                    "live": True,
+                    "capacity": {},
+                }
+            ],
             vms=vms,
             networks={"front"},
         ),
