@@ -6,9 +6,9 @@ For anything without a method here, use `get` or `post_json` of `Cloud.api`, or 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from formation.api.host import LIST_USAGE
 from formation.api.image_jobs import ROLLBACK_KERNEL, UPDATE_KERNEL
@@ -22,6 +22,7 @@ from formation.client.images.api import Images as Images
 from formation.client.images.kernel import change_kernels
 from formation.client.images.lookup import needs_of_new_vm
 from formation.client.intents import Account
+from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.polling import POLL_INTERVAL_S as POLL_INTERVAL_S
 from formation.client.vm_request import request_of
@@ -36,16 +37,11 @@ from formation.client.vms.private import named_secrets, upload_named
 from formation.client.vms.restriction import resolve_only_on
 from formation.client.vms.waiting import late_error
 from formation.core.errors import QuorumError, UsageError
+from formation.core.model.images.kernel import NodeKernel
 from formation.core.model.images.origin import is_own, origin_text
 from formation.core.model.process import ProcessSpec
 from formation.core.model.workload.job import JobSpec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from formation.client.keystore import Signer
-    from formation.core.model.images.kernel import NodeKernel
-    from formation.core.spec import PortMap
+from formation.core.spec import PortMap
 
 
 class Cloud(Account):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Protocol
 
@@ -20,29 +21,23 @@ class ConnectionTracker:
 
     def __init__(self) -> None:
         self._sockets: list[Shuttable] = []
-        self._is_over = False
-
-    @property
-    def is_over(self) -> bool:
+        self.is_over = False
         """Whether the call has been ended."""
-        return self._is_over
 
     def add(self, connection: Shuttable) -> None:
         """Register the call's new connection."""
         # A call has one connection at a time. Store it before the check, so that a concurrent `end` cannot miss it.
         self._sockets = [connection]
-        if self._is_over:
+        if self.is_over:
             self.end()
 
     def end(self) -> None:
         """Shut down the current connection and any that the call opens later."""
-        self._is_over = True
+        self.is_over = True
         for connection in self._sockets:
-            try:
+            # It may be closed already.
+            with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
-            except OSError:
-                # Already closed.
-                pass
 
 
 CURRENT_TRACKER: ContextVar[ConnectionTracker | None] = ContextVar("CURRENT_TRACKER", default=None)

@@ -34,11 +34,7 @@ class Contexts:
 
 
 def load_contexts(path: Path) -> Contexts:
-    """Load the contexts. A missing file has none.
-
-    Raises:
-      UsageError: the file is unreadable or malformed.
-    """
+    """Load the contexts. A missing file has none. Raises UsageError."""
     hint = "move the file away and add your contexts again: formation context add"
     try:
         table = read_user_toml(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint=hint)
@@ -51,11 +47,7 @@ def load_contexts(path: Path) -> Contexts:
 
 
 def save_contexts(path: Path, contexts: Contexts) -> None:
-    """Write the contexts atomically.
-
-    Raises:
-      HostError: the write failed.
-    """
+    """Write the contexts atomically. Raises HostError."""
     from formation.core.files.atomic_write import replace_durably
 
     # JSON strings are valid TOML strings. Names are labels, so they need no quotes.
@@ -71,9 +63,7 @@ def save_contexts(path: Path, contexts: Contexts) -> None:
 def pick_address(settings: Mapping[str, Value], path: Path) -> str:
     """Choose the node's address: `--host` or FORMATION_HOST first, then the named context, then the current context.
 
-    Args:
-      settings: this process's settings.
-      path: the contexts file.
+    `path` is the contexts file.
 
     Raises:
       NotFoundError: the context does not exist.
@@ -89,11 +79,7 @@ def pick_address(settings: Mapping[str, Value], path: Path) -> str:
 
 
 def address_of(contexts: Contexts, name: str) -> str:
-    """Return a context's address.
-
-    Raises:
-      NotFoundError: the context does not exist.
-    """
+    """Return a context's address. Raises NotFoundError."""
     if name not in contexts.addresses:
         known = ", ".join([LOCAL, *sorted(contexts.addresses)])
         raise NotFoundError(

@@ -97,11 +97,7 @@ def new_tunnel(invitation: Invitation, *, kept: Tunnel | None = None) -> Tunnel:
 
 
 def read_tunnel(text: str) -> Tunnel:
-    """Parse a file that `write_tunnel` or `write_partial_tunnel` produced.
-
-    Raises:
-      UsageError: the text is not such a file.
-    """
+    """Parse a file that `write_tunnel` or `write_partial_tunnel` produced. Raises UsageError."""
     found = {mark: line.removeprefix(mark) for line in text.splitlines() for mark in (_MARK, _KEY) if line.startswith(mark)}
     try:
         secret = b64decode(found[_KEY], validate=True)

@@ -88,11 +88,7 @@ class Finished:
 
 
 def vm_fields(record: Any) -> dict[str, Any]:
-    """Extract the fields of `VmFacts` from an API record.
-
-    Raises:
-      UnavailableError: the record is malformed.
-    """
+    """Extract the fields of `VmFacts` from an API record. Raises UnavailableError."""
     try:
         status = record["status"]
         return {
@@ -117,11 +113,7 @@ def vm_fields(record: Any) -> dict[str, Any]:
 
 
 def image_of(record: Any) -> Image:
-    """Convert an API record to an `Image`.
-
-    Raises:
-      UnavailableError: the record is malformed.
-    """
+    """Convert an API record to an `Image`. Raises UnavailableError."""
     try:
         return Image(
             digest=str(record["digest"]),

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
+from itertools import chain, repeat
 from typing import TYPE_CHECKING
 
 from formation.api.accounts import GET_VALUE
@@ -99,15 +100,7 @@ def optional_permit(client: Client, find_signer: Callable[[], Signer], verb: str
 
 
 def build_signed_intent(signer: Signer, network_id: NetworkId, *, verb: str, body: bytes, object_id: str = "") -> SignedIntent:
-    """Build and sign an intent, timestamped now.
-
-    Args:
-      signer: the account and its key.
-      network_id: the cluster in which the intent is valid.
-      verb: the verb of the requested event, or of a permit.
-      body: CBOR map of the event's fields.
-      object_id: the target object; empty for an intent that creates a VM.
-    """
+    """Build and sign an intent, timestamped now. `body` is a CBOR map, and `object_id` is empty for a new VM."""
     import secrets
 
     from formation.core.intent import LIFETIME_MS, NONCE_SIZE_BYTES, Intent, sign_intent
@@ -167,10 +160,8 @@ def put_value(client: Client, signer: Signer, network_id: NetworkId, key: str, v
 
 
 def retry_delays() -> Iterator[float]:
-    """Yield the delay in seconds before each retry, forever."""
-    yield from _RETRY_DELAY_S
-    while True:
-        yield _RETRY_DELAY_S[-1]
+    """Return the delay in seconds before each retry, forever."""
+    return chain(_RETRY_DELAY_S, repeat(_RETRY_DELAY_S[-1]))
 
 
 def network_id_of(client: Client) -> NetworkId:

@@ -43,11 +43,7 @@ class EncryptedKey:
 
     @classmethod
     def parse(cls, text: str, *, where: str) -> EncryptedKey:
-        """Parse the text of an encrypted key file.
-
-        Raises:
-          UsageError: the file is corrupt.
-        """
+        """Parse the text of an encrypted key file. Raises UsageError."""
         try:
             parts = [bytes.fromhex(line) for line in text.split()[1:]]
         except ValueError:

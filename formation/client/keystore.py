@@ -147,19 +147,11 @@ class Keystore:
         return self._id_in_use() or str(account_id_of(self.public_key()))
 
     def is_encrypted(self) -> bool:
-        """Whether the key needs a passphrase.
-
-        Raises:
-          NotFoundError, UsageError: no usable key.
-        """
+        """Whether the key needs a passphrase. Raises NotFoundError or UsageError."""
         return _encrypted(self.text(), self.where) is not None
 
     def public_key(self) -> bytes:
-        """Return the public half of the signing key, without needing a passphrase.
-
-        Raises:
-          NotFoundError, UsageError: there is no usable key.
-        """
+        """Return the public half of the signing key, without needing a passphrase. Raises NotFoundError or UsageError."""
         return (_encrypted(self.text(), self.where) or self.key()).public_key
 
     def key(self) -> KeyPair:
@@ -210,22 +202,15 @@ class Keystore:
             # Resolve symlinks: replacing the link itself would leave its target with the old passphrase.
             replace_durably(self.path.resolve(), text.encode(), mode=0o600)
 
-    def restore(self, key: KeyPair, account_id: str) -> None:
-        """Write a key restored from a backup. Never overwrites an existing key.
+    def install(self, copy: KeyCopy) -> None:
+        """Write a key from a backup or another machine. Never overwrites an existing key.
 
-        Args:
-          account_id: if empty, the stored id is used, or else the id derived from the key.
+        If the copy names no account, the stored id is used, or else the id derived from the key.
 
         Raises:
           ConflictError: a key already exists, or another account's id is stored here.
           HostError: the write failed.
         """
-        from formation.client.key_forms import KeyCopy
-
-        self.install(KeyCopy(text=_text_of(key, ""), public_key=key.public_key, account_id=account_id))
-
-    def install(self, copy: KeyCopy) -> None:
-        """Like `restore`, for a key that may be encrypted."""
         from formation.core.crypto.keys import write_key_text
         from formation.core.ids import account_id_of
 
@@ -269,11 +254,7 @@ class Keystore:
                 replace_durably(self.id_path, f"{account_id}\n".encode(), mode=0o600)
 
     def finish_rotation(self) -> None:
-        """Make the new key current, and keep the current key as the old one.
-
-        Raises:
-          HostError: a file operation failed.
-        """
+        """Make the new key current, and keep the current key as the old one. Raises HostError."""
         from formation.core.files.atomic_write import sync_directory
 
         with _disk_errors(self.path):

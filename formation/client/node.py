@@ -330,11 +330,7 @@ class Client:
                     self._consistency.note_write(is_applied_here=target == SUBMIT_INTENT.path)
 
     def _signature(self, method: str, target: str, body: bytes | None) -> dict[str, str]:
-        """Return the headers that authenticate the caller.
-
-        Raises:
-          NotFoundError, UsageError: there is no usable key.
-        """
+        """Return the headers that authenticate the caller. Raises NotFoundError or UsageError."""
         import secrets
 
         from formation.core.crypto.http_signature import sign_request

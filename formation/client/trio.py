@@ -263,15 +263,12 @@ async def _in_thread(call: Callable[[], T], held: ConnectionTracker | None = Non
     own = held or ConnectionTracker()
     context = copy_context()
     context.run(CURRENT_TRACKER.set, own)
-    is_done = False
     try:
         job = partial(context.run, call)
-        result = await trio.to_thread.run_sync(job, abandon_on_cancel=True)  # type: ignore[call-arg] # newer than its stubs
-        is_done = True
-        return result
-    finally:
-        if not is_done:
-            own.end()
+        return await trio.to_thread.run_sync(job, abandon_on_cancel=True)  # type: ignore[call-arg] # newer than its stubs
+    except BaseException:
+        own.end()
+        raise
 
 
 async def _each(begin: Callable[[], Iterator[T]]) -> AsyncIterator[T]:

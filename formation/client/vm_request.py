@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import string
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from formation.api.node import ShownNode
@@ -12,63 +12,33 @@ from formation.api.records import VmRecordJson
 
 if TYPE_CHECKING:
     from formation.core.event import VmDesired, VmRequested, VmUpdated
-    from formation.core.model.copies import CopyPolicy, PointRef
     from formation.core.model.process import ProcessSpec
-    from formation.core.spec import VmSpec, WhenCutOff
+    from formation.core.spec import VmSpec
 
 _SUFFIX_LENGTH = 4
 
 
-def request_event(
-    *,
-    process: ProcessSpec | None = None,
-    when_cut_off: WhenCutOff | None = None,
-    only_on: Sequence[str] = (),
-    copies: CopyPolicy | None = None,
-    from_point: PointRef | None = None,
-    named_volumes: Sequence[str] = (),
-    **fields: Any,
-) -> VmRequested:
-    """Build the oldest event type that can carry this request for a VM.
+def request_event(**fields: Any) -> VmRequested:
+    """Build the oldest event type that can carry a request for a VM, given the fields of `VmSubmitted`.
 
     `vm.submitted` needs version 0.2.0 on every member, and programs written for 0.1.0 watch for `vm.requested`.
-
-    Args:
-      process: overrides of the image's service; one that overrides nothing counts as None.
-      when_cut_off: None if the owner did not choose.
-      only_on: ids of the nodes to which the VM is restricted.
-      copies: None if the owner did not choose.
-      from_point: the backup point to start from, if any.
-      named_volumes: the names of those volumes that are the account's named volumes.
-      fields: the other fields of `VmSubmitted`.
     """
     from formation.core.event import VmRequested, VmSubmitted
     from formation.core.model.guest_path import is_plain_guest_path
     from formation.core.model.process import ProcessSpec
     from formation.core.spec import repeats_guest_port
 
-    if process == ProcessSpec():
-        process = None
     # A field that `vm.requested` lacks overrides nothing if it is empty.
     newer = VmSubmitted.__struct_fields__[len(VmRequested.__struct_fields__) :]
-    fields = {name: value for name, value in fields.items() if value or name not in newer}
+    fields = {name: value for name, value in fields.items() if name not in newer or (value and value != ProcessSpec())}
     if (
-        (process, when_cut_off, copies, from_point) == (None,) * 4
-        and not (only_on or named_volumes or fields.keys() & newer)
+        not fields.keys() & newer
         and not _has_newline(fields.get("env"))
         and not repeats_guest_port(fields.get("publish", ()))
         and all(is_plain_guest_path(volume.path) for volume in fields.get("volumes", ()))
     ):
         return VmRequested(**fields)
-    return VmSubmitted(
-        **fields,
-        process=process,
-        when_cut_off=when_cut_off,
-        only_on=tuple(only_on),
-        copies=copies,
-        from_point=from_point,
-        named_volumes=tuple(named_volumes),
-    )
+    return VmSubmitted(**fields | {name: tuple(fields.get(name, ())) for name in ("only_on", "named_volumes")})
 
 
 def update_event(*, process: ProcessSpec | None = None, **fields: Any) -> VmUpdated:
@@ -169,14 +139,7 @@ def image_fields_of(image: Mapping[str, Any], *, keeps_data: bool) -> dict[str, 
 
 
 def desire_of(vm: VmRecordJson, phase: str, *, is_restart: bool = False, restore: str = "") -> VmDesired:
-    """Build the event that sets a VM's desired phase.
-
-    Args:
-      vm: the VM's current API record.
-      phase: a value of `formation.core.spec.Desired`.
-      is_restart: boot the VM again even if it is running.
-      restore: the snapshot to boot from, if any.
-    """
+    """Build the event that sets a VM's desired phase. `is_restart` boots it again, and `restore` does so from a snapshot."""
     from formation.core.event import VmDesired
     from formation.core.spec import Desired
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from formation.api.disks import LIST_DISKS, RetainedDisks
 from formation.api.node import LIST_NODES
 from formation.api.volumes import GET_VOLUME, LIST_VOLUMES, ShownVolume
+from formation.client.intents import network_id_of, sign_and_submit
 from formation.client.node import Client
 from formation.client.polling import poll
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UsageError
@@ -272,8 +273,6 @@ class Volumes:
         return self._refresh(volume)
 
     def _submit(self, event: Event, object_id: str) -> None:
-        from formation.client.intents import network_id_of, sign_and_submit
-
         sign_and_submit(self._api, self._find_signer(), network_id_of(self._api), event, object_id)
 
 

@@ -15,6 +15,8 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, TypedDict
 
+import msgspec
+
 from formation.api.accounts import GET_ACCOUNT
 from formation.api.backups import GET_BACKUPS, GET_POINT_ROOT, IMPORT_POINT, LIST_BACKUPS, TAKE_POINT, ShownBackups, ShownPoint
 from formation.api.network import LIST_NETWORKS
@@ -35,6 +37,7 @@ from formation.core.errors import (
     UsageError,
     error_from_code,
 )
+from formation.core.ids import check_label
 
 if TYPE_CHECKING:
     from formation.backup.attachment import Attachment
@@ -329,7 +332,6 @@ class Backups:
         from formation.client.backups.files import VerifiedFile, no_progress, read_chunks, sealed_to
         from formation.core.codec import decode
         from formation.core.event.copies import BackupImported, Receipt, import_set_id
-        from formation.core.ids import check_label
 
         signer = self._find_signer()
         file = VerifiedFile(read_chunks(source, what), key or signer.key, what=what)
@@ -352,8 +354,6 @@ class Backups:
 
     def _with_dependencies(self, plan: NewVm) -> VmRequested:
         """Create the networks and upload the secrets of a planned VM, and return its request."""
-        import msgspec
-
         from formation.client.vms.private import upload_named
         from formation.core.event import ValuePut
         from formation.core.model.vm_networks import network_key

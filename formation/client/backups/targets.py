@@ -38,7 +38,7 @@ class Targets:
     """A target belongs to the node through which it was added."""
 
     def __init__(self, api: Client, find_signer: Callable[[], Signer]) -> None:
-        self._api, self._find_signer, self._account = api, find_signer, Account(api, find_signer)
+        self._api, self._account = api, Account(api, find_signer)
 
     @cached_property
     def node_id(self) -> str:
@@ -68,12 +68,12 @@ class Targets:
         except msgspec.ValidationError as exc:
             raise UsageError(f"invalid schedule: {exc}", hint="give an interval of 10s to 31d, and counts up to 1000") from exc
         access = find_access(location) if isinstance(location, str) else location
-        body = AddTarget(access=access, schedule=plan, key=WriterKey.derive(self._find_signer().key, self.node_id))
+        body = AddTarget(access=access, schedule=plan, key=WriterKey.derive(self._account.signer.key, self.node_id))
         line = await_line(self.start(backups.ADD_TARGET, check_label(name, what="target name"), body=body), "result", None)
-        self._put(self.node_id, name, b"")
+        self._account.put(target_key(self.node_id, name), b"")
         for row in same:
             if not row["is_node_up"]:
-                self._put(row["node_id"], name, None)
+                self._account.put(target_key(row["node_id"], name), None)
         return {"name": name, "location": access.location, "schedule": msgspec.to_builtins(plan), **line["result"]}
 
     def remove(self, name: str) -> None:
@@ -86,7 +86,7 @@ class Targets:
             await_line(self.start(backups.REMOVE_TARGET, name, body={}), "result", None)
         elif row["is_node_up"]:
             raise ConflictError(f"target {name} belongs to node {row['node']}", hint="run the command there")
-        self._put(row["node_id"], name, None)
+        self._account.put(target_key(row["node_id"], name), None)
 
     def check(
         self, name: str, *, quick: bool = False, remove_damaged: bool = False, on_progress: OnProgress | None = None
@@ -111,6 +111,3 @@ class Targets:
         """Start a job that needs a `backup.targets` permit."""
         permit = self._account.permit(TARGETS_VERB, self.node_id)
         return start_job(self._api, operation, *arguments, body=[msgspec.json.encode(body)], permit=permit)
-
-    def _put(self, node_id: str, name: str, value: bytes | None) -> None:
-        self._account.put(target_key(node_id, name), value)

@@ -2,34 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import cast
 
 from formation.api.images import LIST_IMAGES, FoundImage
 from formation.client.facts import Image, image_of
 from formation.client.images.lookup import get_image, image_to_inspect
 from formation.client.images.platforms import Needs, named_platform
 from formation.client.images.session import ImageSession, OnLine, ignore_line
-from formation.client.node import Client
-
-if TYPE_CHECKING:
-    from formation.client.keystore import Signer
-
-
-class _Connection(Protocol):
-    """The part of a `Cloud` that images need."""
-
-    api: Client
-    _find_signer: Callable[[], Signer]
+from formation.client.intents import Account
 
 
 @dataclass(frozen=True, slots=True)
 class Images:
     """The cluster's images."""
 
-    _cloud: _Connection
+    _cloud: Account
 
     @property
     def session(self) -> ImageSession:

@@ -16,6 +16,7 @@ from formation.api.vms import ShownVm
 from formation.api.volumes import LIST_VOLUMES
 from formation.client.images.platforms import Needs, Variants, architecture_in, outdated_text, variants_in
 from formation.client.images.session import ImageSession
+from formation.client.intents import network_id_of, put_value
 from formation.core.errors import NotFoundError
 from formation.core.linux.architecture import AMD64
 from formation.core.spec import VmSpec
@@ -137,7 +138,6 @@ def _variants_of_tag(session: ImageSession, name: TagName) -> Variants:
 
 def _write_tag(session: ImageSession, name: TagName, variants: Variants) -> None:
     """The list comes first. Until the tag itself follows, its old digest counts as the newest, so nothing has changed."""
-    from formation.client.intents import network_id_of, put_value
     from formation.core.model.images.builds import encode_builds
 
     signer, network_id = session.find_signer(), network_id_of(session.api)

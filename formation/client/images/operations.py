@@ -7,7 +7,6 @@ It has the best architecture for the session's needs that its base is available 
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -25,6 +24,8 @@ from formation.client.images.names import docker_reference
 from formation.client.images.platforms import architecture_in, architecture_named, outdated_text, variants_in
 from formation.client.images.session import ImageSession, OnLine, ProgressLine, ignore_line, verb_of
 from formation.client.images.upload import describe_files, send_context
+from formation.client.intents import network_id_of, put_value
+from formation.client.polling import SHORT_INTERVAL_S, poll
 from formation.client.vm_request import nodes_older_than
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError, UsageError, error_from_code
 from formation.core.files.text_file import decode_text
@@ -46,7 +47,6 @@ _RUNS_PROGRAMS = re.compile(r"^[ \t]*(RUN\s|INSTALL\s|FROM\s+debian\b)", re.IGNO
 _FORMFILE_START_BYTES = 1024 * 1024
 # How long the connected node gets to learn of an image that another node has built.
 _REPLICATION_S_MAX = 10.0
-_POLL_INTERVAL_S = 0.1
 
 
 class _LackingError(UsageError):
@@ -247,12 +247,10 @@ def _build_elsewhere(
     except DeniedError as exc:
         hint = "choose a node that you operate with formation image build --on NODE, or write a Dockerfile"
         raise DeniedError(f"cannot build for {platform} on {node['name']}: {exc.message}", hint=hint) from exc
-    deadline_s = time.monotonic() + _REPLICATION_S_MAX
-    while time.monotonic() < deadline_s:
+    for _ in poll(lambda: None, timeout_s=_REPLICATION_S_MAX, interval_s=SHORT_INTERVAL_S):
         with suppress(NotFoundError):
             if get_image(session, last["image"]["digest"])["holders"]:
                 break
-        time.sleep(_POLL_INTERVAL_S)
     return last
 
 
@@ -294,8 +292,6 @@ def _record_build(session: ImageSession, image: FoundImage, on_line: OnLine) -> 
     Raises:
       FormationError: the cluster rejected the record, so the name still means the account's previous build.
     """
-    from formation.client.intents import network_id_of, put_value
-
     api, name = session.api, image["name"]
     try:
         signer = session.find_signer()

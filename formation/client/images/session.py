@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from formation.api import Operation, Response
 from formation.api.image_jobs import ImageJob, Result
 from formation.api.node import GET_STATUS, LIST_NODES, ShownNode
 from formation.client.images.platforms import Choice, Needs, choose, offer_of
 from formation.client.intents import optional_permit
+from formation.client.keystore import Signer
 from formation.client.node import Client, segment
 from formation.core.errors import NotFoundError, UnavailableError, UsageError, error_from_code
 from formation.core.units import format_size
-
-if TYPE_CHECKING:
-    from formation.client.keystore import Signer
 
 # Required to manage a node's images through another node.
 _PERMIT_VERB = "image.work"
@@ -85,10 +83,8 @@ class ImageSession:
         """Run an image operation, yielding its messages and raising its error."""
         path, permit = f"/v1/images/{verb}", b""
         if self.node_id:
-            path, permit = (
-                f"/v1/nodes/{segment(self.node_id)}/images/{verb}",
-                optional_permit(self.api, self.find_signer, _PERMIT_VERB, self.node_id),
-            )
+            path = f"/v1/nodes/{segment(self.node_id)}/images/{verb}"
+            permit = optional_permit(self.api, self.find_signer, _PERMIT_VERB, self.node_id)
         for line in self.api.post_stream(path, query, body, permit=permit):
             if isinstance(error := line.get("error"), dict):
                 raise error_from_code(str(error.get("code", "")), str(error.get("message", "")), str(error.get("hint", "")))

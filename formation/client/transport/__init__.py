@@ -59,11 +59,7 @@ class Address:
 
 
 def parse_address(text: str) -> Address:
-    """Parse a unix socket path, `ssh://[USER@]HOST[:PORT][/SOCKET]` or `https://HOST:PORT#NODE_ID`.
-
-    Raises:
-      UsageError: the text is none of these.
-    """
+    """Parse a unix socket path, `ssh://[USER@]HOST[:PORT][/SOCKET]` or `https://HOST:PORT#NODE_ID`. Raises UsageError."""
     if text.startswith(SCHEME):
         return Address(ssh=parse_ssh_address(text))
     if text.startswith("https://"):

@@ -10,11 +10,13 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
+from formation.client.keystore import Signer
+from formation.client.node import Client
 from formation.client.trees.channel import Channel, Connect, connector, open_channel
 from formation.client.trees.databases import find_databases
 from formation.client.trees.download import WORK_NAME, download
@@ -48,10 +50,6 @@ from formation.client.trees.staging import Staging, check_not_importing, is_impo
 from formation.client.trees.undo import decode_undo, previous_name, replaced_name, undo_name, undo_of
 from formation.core.errors import ConflictError, UsageError
 from formation.core.units import format_names
-
-if TYPE_CHECKING:
-    from formation.client.keystore import Signer
-    from formation.client.node import Client
 
 Prefer = Literal["local", "service"]
 # Databases and sockets lie near the top, and the survey goes level by level.

@@ -25,9 +25,10 @@ Only the first five have a response. If a request fails, the guest sends FAILURE
 
 from __future__ import annotations
 
+import hashlib
 import struct
 from enum import IntEnum
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from formation.client.trees.entries import Entry
 from formation.core.errors import DecodeError
@@ -73,11 +74,7 @@ class Message(NamedTuple):
     entry: Entry
 
 
-class _Hash(Protocol):
-    def update(self, data: bytes, /) -> None: ...
-
-
-def add_block(digest: _Hash, offset: int, block: bytes) -> None:
+def add_block(digest: hashlib._Hash, offset: int, block: bytes) -> None:
     """Add a block that is not all zero to a file's SHA-256 digest. Leaving the others out makes a sparse file cheap."""
     digest.update(offset.to_bytes(8, "little"))
     digest.update(block)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -17,6 +17,7 @@ from formation.client.images.lookup import needs_of_new_vm
 from formation.client.images.operations import build_formfile
 from formation.client.images.session import ImageSession
 from formation.client.intents import network_id_of, sign_and_submit
+from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.trees.channel import Connect, connector, open_channel
 from formation.client.trees.progress import Meter
@@ -31,9 +32,6 @@ from formation.core.event import Event, VmDeleted
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import Desired, VmPhase
 from formation.core.spec.mounts import mounted_at
-
-if TYPE_CHECKING:
-    from formation.client.keystore import Signer
 
 # Beyond the service's own stop timeout: the guest's last writes, and its node's report.
 STOP_TIMEOUT_S = 180.0
@@ -80,7 +78,7 @@ class Access:
             if self.is_temporary:
                 vm_id, path = stack.enter_context(self._temporary(may_write=may_write, node=node)), _MOUNT_PATH
             self._meter.begin("booting a guest without its service")
-            stack.enter_context(maintenance.opened(self._api, self._signer, vm_id, on_tick=lambda _: self._meter.tick()))
+            stack.enter_context(maintenance.opened(self._api, self._signer, vm_id, on_tick=self._tick))
             yield connector(self._api, self._signer, vm_id, path)
 
     def stop(self, vms: Sequence[ShownVm]) -> None:
@@ -90,14 +88,7 @@ class Access:
             self._meter.begin(f"stopping {spec.name}")
             self._submit(desire_of(self._read(vm["vm_id"]), Desired.STOPPED), vm["vm_id"])
             timeout_s = STOP_TIMEOUT_S + ((spec.process and spec.process.stop_timeout_s) or 0)
-            await_vm(
-                self._api,
-                vm["vm_id"],
-                _is_resting,
-                what="has not stopped",
-                timeout_s=timeout_s,
-                on_tick=lambda _: self._meter.tick(),
-            )
+            await_vm(self._api, vm["vm_id"], _is_resting, what="has not stopped", timeout_s=timeout_s, on_tick=self._tick)
 
     def start(self, vms: Sequence[ShownVm]) -> None:
         """Ask for VMs that `stop` has stopped to run again."""
@@ -138,7 +129,7 @@ class Access:
             "require": self._placement(volume, nodes, node),
         }
         session = session.needing(needs_of_new_vm(session, where))
-        image = build_formfile(session, _CONTEXT, on_line=lambda _: self._meter.tick())
+        image = build_formfile(session, _CONTEXT, on_line=self._tick)
         policy = CopyPolicy() if volume.state == "new" else None
         if copy is not None:
             policy = msgspec.convert(self._api.fetch(GET_BACKUPS, copy["set_id"])["policy"], CopyPolicy)
@@ -169,13 +160,16 @@ class Access:
             return
         self._meter.begin("backing up the volume")
         try:
-            Backups(self._api, lambda: self._signer).take_point(vm_id, on_progress=lambda *_: self._meter.tick())
+            Backups(self._api, lambda: self._signer).take_point(vm_id, on_progress=self._tick)
         except FormationError as exc:
             self._warn(f"the volume's copy lacks the import until a VM uses it: {exc.message}")
 
     def _mount_path(self) -> str:
         """Return where the guest has the whole volume. The volume's record says only where the service sees its files."""
         return _MOUNT_PATH if self.vm is None else mounted_at(spec_of(self.vm), self._volume.name)
+
+    def _tick(self, *_: object) -> None:
+        self._meter.tick()
 
     def _read(self, vm_id: str) -> ShownVm:
         return self._api.fetch(GET_VM, vm_id)

@@ -12,6 +12,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from formation.api.apps import LIST_APPS, ShownApp
 from formation.api.records import BindMountJson
+from formation.client.trees.progress import Meter, OnProgress
 from formation.client.volumes import Volume, Volumes
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.model.workload.copied import DATA_DIRECTORY
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from formation.client.backups.volume_files.access import Access
     from formation.client.trees.archive import Archive
     from formation.client.trees.local import LocalTree
-    from formation.client.trees.progress import Meter, OnProgress
     from formation.client.trees.transfer import Transferred
 
 _GZIP_SUFFIXES = (".tar.gz", ".tgz")
@@ -93,7 +93,6 @@ class VolumesWithFiles(Volumes):
           ConflictError: the volume has data, or is in use, and that is not allowed for.
         """
         from formation.client.backups.volume_files.importing import run_import
-        from formation.client.trees.progress import Meter
 
         content, meter = self._content_of(name), Meter(on_progress, "starting")
         volume = content.volume
@@ -112,7 +111,6 @@ class VolumesWithFiles(Volumes):
     def abort_import(self, name: str | Content, *, on_progress: OnProgress | None = None) -> bool:
         """Discard an incomplete import, and start the VMs that it has stopped. Returns whether there was one."""
         from formation.client.backups.volume_files.importing import abort_import
-        from formation.client.trees.progress import Meter
 
         content, meter = self._content_of(name), Meter(on_progress, "starting")
         return content.volume.state != "new" and abort_import(self._access(content, meter, lambda _: None), meter)
@@ -129,7 +127,6 @@ class VolumesWithFiles(Volumes):
         """
         from formation.client.backups.volume_files.access import is_active
         from formation.client.trees.channel import open_channel
-        from formation.client.trees.progress import Meter
         from formation.client.trees.transfer import export_tree
 
         content, meter = self._content_of(name), Meter(on_progress, "starting")
