@@ -18,9 +18,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from formation.api.apps import GET_ROUTING
 from formation.cli.demo.local_network import LocalCluster
 from formation.client import connect
-from formation.client.apps.routing import await_routed
 from formation.client.vm_request import request_like
 from formation.core.manifest import read_draft
 from formation.core.spec import VmSpec
@@ -66,6 +66,10 @@ until [ -e /tmp/done ]; do
     wget -q -O /dev/null "http://$address/" && echo "ok $address" || echo "lost $address"
 done
 """
+
+
+def await_routed(api, vm_id):
+    wait_for(lambda: not api.fetch(GET_ROUTING, vm_id)["pending"], what="all nodes route to it", timeout_s=CREATE_TIMEOUT_S)
 
 
 def request(connection: http.client.HTTPConnection, method: str, path: str) -> str:
@@ -155,10 +159,10 @@ def swap_with_stand_in(formation: Commands, port: int) -> None:
         try:
             with no_request_lost(port, "a swap with a stand-in"):
                 stand_in = cloud.submit(request_like(spec, name="next", scaling=None, replica=0, stands_in_for="shop-1"))
-                assert not await_routed(cloud.api, stand_in, timeout_s=CREATE_TIMEOUT_S)
+                await_routed(cloud.api, stand_in)
                 formation("vm", "stop", "shop-1")
                 formation("vm", "start", "shop-1")
-                assert not await_routed(cloud.api, real["vm_id"], timeout_s=CREATE_TIMEOUT_S)
+                await_routed(cloud.api, real["vm_id"])
                 cloud.vms.get("next").delete()
                 wait_for(lambda: not hypervisors_of(stand_in), what="the stand-in is gone", timeout_s=CREATE_TIMEOUT_S)
             formation("vm", "exec", "shop-2", "--", "touch", "/tmp/done")

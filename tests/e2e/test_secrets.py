@@ -104,7 +104,7 @@ def test_private_configuration_reaches_the_guest_and_nothing_else(remote: Remote
             publish=[PortMap(8080, "tcp", 0)],
             volumes=(VolumeSpec(name="data", size_gib=1, path="/my data"), VolumeSpec(name="run", size_gib=1, path="/run/db")),
             health=HealthCheck(command=("false",), interval_s=1, retries=100, start_period_s=0, timeout_s=60),
-            secrets=send_secrets(cloud.api, signer, encode_private(CONFIG, signer, label="shop/web")),
+            secrets=send_secrets(cloud.api, encode_private(CONFIG, signer, label="shop/web")),
             guest=OPTIONS,
             app=AppMember(app="shop", service="web"),
         ).wait_ready(timeout_s=300)

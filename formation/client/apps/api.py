@@ -11,6 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from formation.client.apps.progress import OnProgress, Reporter
+from formation.client.apps.records import get_app, list_apps
+from formation.client.images.platforms import named_platform
+from formation.client.images.session import ImageSession
+from formation.client.keystore import Signer
+from formation.client.node import Client
+from formation.core.app import AppRecord, AppRelease, release_in_use
 from formation.core.errors import NotFoundError, UsageError, error_from_code
 
 if TYPE_CHECKING:
@@ -18,7 +25,6 @@ if TYPE_CHECKING:
     from formation.client.apps.backups.choice import ListedBackup, Source
     from formation.client.apps.backups.plan import RestorePlan
     from formation.client.apps.logs import LogLine
-    from formation.client.apps.progress import OnProgress
     from formation.client.apps.proposal import AppPlan
     from formation.client.apps.removal import Removal
     from formation.client.apps.services.outdated import TagStatus
@@ -26,11 +32,7 @@ if TYPE_CHECKING:
     from formation.client.apps.status import AppStatus
     from formation.client.apps.urls import Endpoint
     from formation.client.backups import files
-    from formation.client.images.session import ImageSession
-    from formation.client.keystore import Signer
-    from formation.client.node import Client
     from formation.compose.definition import AppDefinition
-    from formation.core.app import AppRecord, AppRelease
     from formation.core.crypto.keys import KeyPair
 
 StrPath = str | os.PathLike[str]
@@ -123,20 +125,16 @@ class Apps:
             raise UsageError(f"{min(options)} has no effect on an app that is already loaded", hint="pass it to load")
         definition = app if isinstance(app, AppDefinition) else self.load(app, **options)
         names = [service.name for service in definition.services]
-        return plan_files(
-            self._session(definition.name),
-            self._images,
-            definition,
+        request = Request(
             build=build,
             pull=pull,
-            request=Request(
-                recreated=frozenset(names if force_recreate is True else force_recreate or ()),
-                stopped=frozenset(stopped),
-                files_only=None if files_only is None else frozenset(files_only),
-                prefer=prefer,
-            ),
             may_remove_all=remove_orphans,
+            recreated=frozenset(names if force_recreate is True else force_recreate or ()),
+            stopped=frozenset(stopped),
+            files_only=None if files_only is None else frozenset(files_only),
+            prefer=prefer,
         )
+        return plan_files(self._session(definition.name), self._images, definition, request)
 
     def plan_rollback(self, name: str, *, to: int | None = None) -> AppPlan:
         """Plan the return to a release: by default the newest that was applied and differs from the current one."""
@@ -168,7 +166,6 @@ class Apps:
         """
         from formation.client.apps.operations import apply_plan
         from formation.client.images.staged import StagedImages
-        from formation.core.app import release_in_use
 
         session = self._session(plan.name)
         fetched = {source.digest for source in plan.sources.by_service.values() if source.work} if plan.sources else set()
@@ -255,7 +252,6 @@ class Apps:
         Args:
           stop_timeout_s: shortens the time between the stop signal and SIGKILL.
         """
-        from formation.client.apps.progress import Reporter
         from formation.client.apps.services.lifecycle import stop_services, stopping_within
 
         session, report = self._session(name), Reporter(on_progress)
@@ -276,7 +272,6 @@ class Apps:
         Args:
           must_run: raise if a service does not become healthy. Otherwise that is a warning, unless another one needs it.
         """
-        from formation.client.apps.progress import Reporter
         from formation.client.apps.services.lifecycle import start_services
 
         report = Reporter(on_progress)
@@ -293,7 +288,6 @@ class Apps:
         on_progress: OnProgress | None = None,
     ) -> tuple[str, ...]:
         """Restart all or some services, keeping their root disks. The arguments are those of `stop` and `start`."""
-        from formation.client.apps.progress import Reporter
         from formation.client.apps.services.lifecycle import start_services, stopping_within
 
         session, report = self._session(name), Reporter(on_progress)
@@ -311,11 +305,10 @@ class Apps:
         on_progress: OnProgress | None = None,
     ) -> dict[str, str]:
         """Pull what the tags mean now, and return the digests by service. Only the next `up` puts the images to use."""
-        from formation.client.apps.progress import Reporter
-        from formation.client.apps.services.upgrades import pull_images
+        from formation.client.apps.services.upgrades import Upgrade
 
-        options = {"only_missing": only_missing, "ignore_buildable": ignore_buildable, "ignore_failures": ignore_failures}
-        return pull_images(self._session(app.name), self._images, app, services, Reporter(on_progress), **options)
+        upgrade = Upgrade(self._session(app.name), self._images, app, services, Reporter(on_progress))
+        return upgrade.pull(only_missing=only_missing, ignore_buildable=ignore_buildable, ignore_failures=ignore_failures)
 
     def build(
         self,
@@ -328,11 +321,10 @@ class Apps:
         on_progress: OnProgress | None = None,
     ) -> dict[str, str]:
         """Build the services' images, and return the digests by service. Only the next `up` puts the images to use."""
-        from formation.client.apps.progress import Reporter
-        from formation.client.apps.services.upgrades import build_images
+        from formation.client.apps.services.upgrades import Upgrade
 
-        session, report = self._session(app.name), Reporter(on_progress)
-        return build_images(session, self._images, app, services, report, args=args or {}, no_cache=no_cache, pull=pull)
+        upgrade = Upgrade(self._session(app.name), self._images, app, services, Reporter(on_progress))
+        return upgrade.build(args=args or {}, no_cache=no_cache, pull=pull)
 
     def outdated(self, name: str = "") -> tuple[TagStatus, ...]:
         """Ask the registries whether the tags of an app's images, or of all apps', have moved. Nothing is downloaded."""
@@ -381,7 +373,6 @@ class Apps:
           platform: such as `linux/arm64`, to use the volumes with the images of another architecture.
         """
         from formation.client.apps.backups.plan import plan_restore
-        from formation.client.images.platforms import named_platform
 
         return plan_restore(self._session(name), source, at, key or self._find_signer().key, *named_platform(platform))
 
@@ -390,7 +381,6 @@ class Apps:
     ) -> Deployment:
         """Restore an app, and wait until its services are healthy. The arguments are as for `apply`."""
         from formation.client.apps.backups.restore import Restore
-        from formation.client.apps.progress import Reporter
 
         if plan.questions and not yes:
             raise UsageError(f"{'; '.join(plan.questions)}; nothing was changed", hint="confirm it with yes=True")
@@ -412,8 +402,6 @@ class Apps:
 
     def get(self, name: str) -> AppRecord:
         """Return an app's record. Raises `NotFoundError` if there is none."""
-        from formation.client.apps.records import get_app
-
         if (found := get_app(self._api, self._find_signer().account_id, name)) is None:
             raise NotFoundError(f"there is no app named {name[:64]!r}", hint="formation app list")
         return found
@@ -438,8 +426,6 @@ class Apps:
 
     def list(self) -> tuple[AppRecord, ...]:
         """List the account's apps, including those that are down but keep their volumes."""
-        from formation.client.apps.records import list_apps
-
         return list_apps(self._api, self._find_signer().account_id)
 
     def _deployment(self, session: Session, number: int, *, has_changed: bool) -> Deployment:

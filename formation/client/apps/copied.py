@@ -14,12 +14,14 @@ import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from formation.api.images import FoundImage
 from formation.client.images.names import unique_name
 from formation.client.images.operations import build_formfile
+from formation.client.images.session import ImageSession, OnLine
 from formation.client.intents import network_id_of, sign_permit
+from formation.client.keystore import Signer
+from formation.client.node import Client
 from formation.client.session import run_program
 from formation.compose.definition import CopiedPath
 from formation.core.errors import ConflictError, FormationError, UsageError
@@ -29,12 +31,6 @@ from formation.core.model.workload import copied as archive
 from formation.core.model.workload.guest import NFS_VARIABLE, CopiedMount
 from formation.core.model.workload.private import FILES_SIZE_MAX_BYTES, PrivateFile
 from formation.core.units import GIB, KIB, MIB, format_size
-
-if TYPE_CHECKING:
-    from formation.client.facts import Finished
-    from formation.client.images.session import ImageSession, OnLine
-    from formation.client.keystore import Signer
-    from formation.client.node import Client
 
 # Every release reads all of it, and the guest unpacks it before the service starts. Larger data belongs in a volume.
 SIZE_MAX_BYTES = 2 * GIB
@@ -48,6 +44,7 @@ _SECRET_NAME = re.compile(
 )
 _TOO_LARGE_HINT = "mount only what the service needs, or use a named volume and fill it with formation vm cp"
 _SHOWN_NOTE_COUNT_MAX = 64
+_READ_NOTES = Program(arguments=(BUSYBOX, "head", "-c", "32768", f"{archive.GUEST_HOME}/notes"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,18 +171,14 @@ def add_layer(images: ImageSession, image: FoundImage, prepared: PreparedCopies,
 def unapplied_edits(api: Client, signer: Signer, vm_id: str) -> tuple[str, ...]:
     """Return a warning for each path that the guest left as it was, to protect the service's data. The text is untrusted."""
     try:
-        output = _run(api, signer, vm_id, BUSYBOX, "head", "-c", "32768", f"{archive.GUEST_HOME}/notes").output
+        permit = sign_permit(signer, network_id_of(api), "vm.exec", vm_id)
+        output = run_program(api, vm_id, _READ_NOTES, permit=permit).output
     except FormationError:
         return ()
     lines = output.decode(errors="replace").splitlines()[:_SHOWN_NOTE_COUNT_MAX]
     return tuple(
         f"{line.removeprefix('formation: ')}; to merge them, set that path to `data` in x-formation.mounts" for line in lines
     )
-
-
-def _run(api: Client, signer: Signer, vm_id: str, *arguments: str) -> Finished:
-    permit = sign_permit(signer, network_id_of(api), "vm.exec", vm_id)
-    return run_program(api, vm_id, Program(arguments=arguments), permit=permit)
 
 
 def _scan(paths: Sequence[CopiedPath]) -> list[_Tree]:

@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
+from dataclasses import KW_ONLY, dataclass
 
 import msgspec
 from msgspec import UNSET
@@ -54,6 +55,7 @@ class SupersededError(ConflictError):
     """Someone else has deployed or removed the app meanwhile."""
 
 
+@dataclass(eq=False)
 class Deployer:
     """Applies plans on behalf of one release.
 
@@ -63,22 +65,19 @@ class Deployer:
       beat: called often while the deployer works.
     """
 
-    def __init__(
-        self,
-        session: Session,
-        report: Reporter,
-        *,
-        number: int,
-        timeout_s: float | None = None,
-        is_removal: bool = False,
-        is_first: bool = False,
-        needs_backups: bool = False,
-        beat: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._session, self._report, self._number, self._is_removal = session, report, number, is_removal
-        self._is_first, self._needs_backups, self._beat = is_first, needs_backups, beat
-        self._waiter = Waiter(session, report, timeout_s)
-        self.data = DataSteps(session, self._waiter, report, beat)
+    session: Session
+    report: Reporter
+    _: KW_ONLY
+    number: int
+    timeout_s: float | None = None
+    is_removal: bool = False
+    is_first: bool = False
+    needs_backups: bool = False
+    beat: Callable[[], None] = lambda: None
+
+    def __post_init__(self) -> None:
+        self._waiter = Waiter(self.session, self.report, self.timeout_s)
+        self.data = DataSteps(self.session, self._waiter, self.report, self.beat)
         self.skipped: list[str] = []
         """The services of a first release that were neither changed nor left to their nodes."""
         self.backed_up: set[str] = set()
@@ -101,13 +100,13 @@ class Deployer:
 
     def check_is_newest(self) -> None:
         """Raise `SupersededError` if the app has a newer release, or has been taken down."""
-        name = self._session.name
-        app = get_app(self._session.api, self._session.owner, name)
+        name = self.session.name
+        app = get_app(self.session.api, self.session.owner, name)
         number, outcome = (app.releases[-1].number, app.releases[-1].outcome) if app else (0, Outcome.REMOVED)
-        if number > self._number or (number < self._number and app is not None):
+        if number > self.number or (number < self.number and app is not None):
             message = f"release {number} of {name} was started elsewhere and has taken over, so this command stopped"
             raise SupersededError(message, hint=f"formation app history {name}")
-        if outcome is Outcome.REMOVED and not self._is_removal:
+        if outcome is Outcome.REMOVED and not self.is_removal:
             raise SupersededError(
                 f"{name} was taken down meanwhile, so this command stopped", hint=f"formation app history {name}"
             )
@@ -135,19 +134,19 @@ class Deployer:
                 except FormationError as exc:
                     del running[name]
                     failures.append(exc)
-                    self._report("failed", name, exc.message.partition("\n")[0], since_s=started_s)
+                    self.report("failed", name, exc.message.partition("\n")[0], since_s=started_s)
             if awaited:
-                self._report("waiting", "", ", ".join(awaited), since_s=started_s)
+                self.report("waiting", "", ", ".join(awaited), since_s=started_s)
                 time.sleep(POLL_INTERVAL_S)
                 self._poll(is_checked=True)
         if failures:
             error = next((each for each in failures if not isinstance(each, LateError)), failures[0])
-            if self._is_first and isinstance(error, LateError):
+            if self.is_first and isinstance(error, LateError):
                 self._leave_to_nodes(waiting)
             raise error
 
     def _members(self, service: str) -> list[ObservedVm]:
-        member = AppMember(app=self._session.name, service=service)
+        member = AppMember(app=self.session.name, service=service)
         return [vm for vm in self._waiter.vms.values() if vm.spec.app == member]
 
     def _leave_to_nodes(self, services: Sequence[ServicePlan]) -> None:
@@ -162,7 +161,7 @@ class Deployer:
 
     def _service(self, service: ServicePlan) -> Wait:
         try:
-            for awaited in self._each(service.steps, is_patient=self._is_first or not service.action.is_update):
+            for awaited in self._each(service.steps, is_patient=self.is_first or not service.action.is_update):
                 for vm in self._members(service.name) if service.is_optional else ():
                     if vm.is_current and vm.is_failing:
                         raise ServiceError(f"{vm.spec.name} has a problem: {vm.reason}")
@@ -171,7 +170,7 @@ class Deployer:
             if not service.is_optional:
                 raise
             cause = exc.message.partition("\n")[0]
-            self._report("warning", service.name, f"{cause}; no service requires it, so the release goes on")
+            self.report("warning", service.name, f"{cause}; no service requires it, so the release goes on")
 
     def _poll(self, *, is_checked: bool = False) -> None:
         def read() -> None:
@@ -179,7 +178,7 @@ class Deployer:
             # After the poll, so that what another release did is never mistaken for a failure of this one.
             if is_checked:
                 self.check_is_newest()
-            self._beat()
+            self.beat()
 
         next(poll(read))
 
@@ -189,15 +188,15 @@ class Deployer:
             yield from self._apply(step, is_patient=is_patient) or ()
 
     def _apply(self, step: Step, *, is_patient: bool) -> Wait | None:
-        session = self._session
+        session = self.session
         match step:
             case steps.CreateNetwork():
-                self._do("", f"created network {step.name}", lambda: self._session.put(network_key(step.name), b""))
+                self._do(f"created network {step.name}", lambda: self.session.put(network_key(step.name), b""))
             case steps.RemoveNetwork():
                 self._remove_network(step.name)
             case steps.CreateVolume():
                 event = VolumeCreated(name=step.name, size_gib=step.size_gib, is_growing=step.is_growing or UNSET)
-                self._do("", f"created volume {step.name}", lambda: session.submit(event, session.owner))
+                self._do(f"created volume {step.name}", lambda: session.submit(event, session.owner))
             case steps.CreateVm():
                 self._create(step)
             case steps.ChangeVm():
@@ -231,36 +230,36 @@ class Deployer:
             case steps.SetAliases():
                 target = step.name if step.is_service else self._vm(step.name).record.vm_id
                 entry = Aliases(Network(session.owner, step.network), target, step.names)
-                self._session.put(entry.key, entry.value if step.names else None)
+                self.session.put(entry.key, entry.value if step.names else None)
             case steps.SetRoute(key=key, to=None):
-                self._do("", f"unpublished {key}", lambda: session.submit(ClaimReleased(), f"ingress/{key}"))
+                self._do(f"unpublished {key}", lambda: session.submit(ClaimReleased(), f"ingress/{key}"))
             case steps.SetRoute(key=key, to=to) if to is not None:
                 claim = ClaimMade(ttl_ms=0, note=publication_note(to))
-                self._do("", f"routed {key} to {to.target}", lambda: session.submit(claim, f"ingress/{key}"))
+                self._do(f"routed {key} to {to.target}", lambda: session.submit(claim, f"ingress/{key}"))
                 return self._waiter.route(to.target)
         return None
 
-    def _do(self, service: str, done: str, action: Callable[[], object]) -> None:
-        with self._report.task(service, done):
+    def _do(self, done: str, action: Callable[[], object]) -> None:
+        with self.report.task("", done):
             action()
 
     def _vm(self, name: str) -> ObservedVm:
         vm = self._waiter.vms.get(name)
-        if vm is None or vm.spec.app is None or vm.spec.app.app != self._session.name:
+        if vm is None or vm.spec.app is None or vm.spec.app.app != self.session.name:
             raise NotFoundError(f"{name} was deleted meanwhile", hint="run the command again")
         return vm
 
     def _desire(self, vm: ObservedVm, desired: Desired, *, is_restart: bool = False) -> None:
-        self._session.submit(desire_of(msgspec.to_builtins(vm.record), desired, is_restart=is_restart), vm.record.vm_id)
+        self.session.submit(desire_of(msgspec.to_builtins(vm.record), desired, is_restart=is_restart), vm.record.vm_id)
 
     def _create(self, step: steps.CreateVm) -> None:
         spec = (
             msgspec.structs.replace(step.spec, desired=Desired.STOPPED) if step.has_succeeded or step.is_stopped else step.spec
         )
-        vm_id = self._session.submit(request_for(spec))
+        vm_id = self.session.submit(request_for(spec))
         if step.has_succeeded:
-            self._session.submit(JobSkipped(generation=spec.generation + 1), vm_id)
-            self._session.submit(VmDesired(desired=Desired.RUNNING, generation=spec.generation + 1), vm_id)
+            self.session.submit(JobSkipped(generation=spec.generation + 1), vm_id)
+            self.session.submit(VmDesired(desired=Desired.RUNNING, generation=spec.generation + 1), vm_id)
 
     def _stop(self, name: str) -> Wait:
         if (vm := self._waiter.vms.get(name)) is not None and vm.phase is VmPhase.STOPPING:
@@ -275,7 +274,7 @@ class Deployer:
         yield from self._waiter.stopped(name)
 
     def _redefine(self, step: steps.RedefineVm) -> None:
-        vm, session = self._vm(step.spec.name), self._session
+        vm, session = self._vm(step.spec.name), self.session
         trial_s = min(max(1, round(self._waiter.timeout_s(step.spec))), TRIAL_TIMEOUT_S_MAX) if step.has_trial else 0
         definition = definition_of(step.spec)
         redefine(session.api, session.signer, vm.record, definition, fresh_root=step.has_fresh_root, trial_timeout_s=trial_s)
@@ -285,28 +284,28 @@ class Deployer:
         name, deadline_s = step.volume.name, time.monotonic() + RELEASE_TIMEOUT_S
         # After the deadline, the node's rejection names the cause.
         while time.monotonic() < deadline_s and any(
-            (row["name"], row["state"]) == (name, "releasing") for row in self._session.volumes()
+            (row["name"], row["state"]) == (name, "releasing") for row in self.session.volumes()
         ):
             yield f"the release of volume {name}"
-        self._session.submit(VolumeAttached(volume=step.volume), self._vm(step.name).record.vm_id)
+        self.session.submit(VolumeAttached(volume=step.volume), self._vm(step.name).record.vm_id)
 
     def _adopt(self, step: steps.AdoptVolumes) -> Wait:
         vm = self._waiter.vms.get(step.name)
         if vm is None or vm.record.vm_id != step.vm_id or vm.record.status.has is None:
             raise ConflictError(f"{step.name} has changed, or has not got its disks yet", hint="run the command again")
-        with self._report.task("", f"took over the volumes of {step.name}"):
+        with self.report.task("", f"took over the volumes of {step.name}"):
             for name in sorted({volume.name for volume in vm.spec.volumes} - set(vm.spec.named_volumes)):
-                self._session.submit(VolumeKept(name=name), step.vm_id)
+                self.session.submit(VolumeKept(name=name), step.vm_id)
             if not vm.has_ended and vm.spec.desired is not Desired.STOPPED:
                 self._desire(vm, Desired.STOPPED)
                 yield from self._waiter.stopped(step.name)
-            self._session.submit(VmDeleted(), step.vm_id)
+            self.session.submit(VmDeleted(), step.vm_id)
 
     def _take_point(self, step: steps.TakePoint) -> None:
         vm = self._waiter.vms.get(step.name)
         if vm is None or step.name in self.points:
             return
-        is_required = step.is_required and self._needs_backups
+        is_required = step.is_required and self.needs_backups
         for attempts_left in reversed(range(POINT_ATTEMPT_COUNT if is_required else 1)):
             try:
                 self._back_up(vm, is_kept=step.is_kept)
@@ -314,7 +313,7 @@ class Deployer:
             except FormationError as exc:
                 message = f"the backup of {step.name} failed: {exc.message}"
                 if not is_required:
-                    self._report("warning", service_of(vm.spec), f"{message}; its copies may lack its last writes")
+                    self.report("warning", service_of(vm.spec), f"{message}; its copies may lack its last writes")
                 elif attempts_left:
                     time.sleep(POINT_PAUSE_S)
                     self._poll(is_checked=True)
@@ -322,27 +321,27 @@ class Deployer:
                     raise FormationError(message, hint=f"{exc.hint}; {_BACKUP_HINT}".removeprefix("; ")) from exc
 
     def _back_up(self, vm: ObservedVm, *, is_kept: bool) -> None:
-        vm_id, backups = vm.record.vm_id, Backups(self._session.api, lambda: self._session.signer)
-        name, done, started_s = f"{POINT_PREFIX}{self._number}", f"backed up {vm.spec.name}", time.monotonic()
+        vm_id, backups = vm.record.vm_id, Backups(self.session.api, lambda: self.session.signer)
+        name, done, started_s = f"{POINT_PREFIX}{self.number}", f"backed up {vm.spec.name}", time.monotonic()
 
         def tick(*_: object) -> None:
-            self._beat()
-            self._report("waiting", "", f"the backup of {vm.spec.name}", since_s=started_s)
+            self.beat()
+            self.report("waiting", "", f"the backup of {vm.spec.name}", since_s=started_s)
 
         # A repair has the number of the release that it restores, whose point must stay.
-        if is_kept and self._number not in (own := self._named_points(vm_id)):
+        if is_kept and self.number not in (own := self._named_points(vm_id)):
             self._expire_old_points(vm_id, own)
             backups.create(vm_id, name=name, on_progress=tick)
             self.points[vm.spec.name], done = name, f"{done} as {name}"
         else:
             backups.take_point(vm_id, on_progress=tick)
         self.backed_up.add(vm.spec.name)
-        self._report("done", service_of(vm.spec), done, since_s=started_s)
+        self.report("done", service_of(vm.spec), done, since_s=started_s)
 
     def _named_points(self, vm_id: str) -> dict[int, int]:
         """Return the numbers of the points that releases have taken, by release."""
         try:
-            points = self._session.api.fetch(GET_BACKUPS, vm_id)["points"]
+            points = self.session.api.fetch(GET_BACKUPS, vm_id)["points"]
         except NotFoundError:
             return {}
         return {int(found[1]): point["number"] for point in points if (found := _POINT_NAME.fullmatch(point["name"]))}
@@ -352,36 +351,36 @@ class Deployer:
 
         Three stay: the last applied release's, the newest, and the first one after that release, from before any failure.
         """
-        app = get_app(self._session.api, self._session.owner, self._session.name)
+        app = get_app(self.session.api, self.session.owner, self.session.name)
         applied = max((each.number for each in app.releases if each.outcome is Outcome.APPLIED), default=0) if app else 0
         with suppress(NotFoundError):
             kept = {applied, min((number for number in own if number > applied), default=0), max(own, default=0)}
             for number in own.keys() - kept:
-                self._session.submit(PointNamed(number=own[number], name=""), vm_id)
+                self.session.submit(PointNamed(number=own[number], name=""), vm_id)
 
     def _delete(self, name: str) -> None:
         if name not in self._waiter.vms:
             return
         vm, started_s = self._vm(name), time.monotonic()
         # The aliases go first, because nothing would lead to them after an interruption.
-        for network in self._session.networks():
+        for network in self.session.networks():
             if any(each["target"] == vm.record.vm_id for each in network.get("aliases", ())):
-                self._session.put(Aliases(Network(self._session.owner, network["name"]), vm.record.vm_id).key, None)
-        self._session.submit(VmDeleted(), vm.record.vm_id)
-        self._report("done", service_of(vm.spec), f"deleted {name}", since_s=started_s)
+                self.session.put(Aliases(Network(self.session.owner, network["name"]), vm.record.vm_id).key, None)
+        self.session.submit(VmDeleted(), vm.record.vm_id)
+        self.report("done", service_of(vm.spec), f"deleted {name}", since_s=started_s)
 
     def _remove_network(self, name: str) -> None:
-        found = next((row for row in self._session.networks() if row["name"] == name), None)
+        found = next((row for row in self.session.networks() if row["name"] == name), None)
         if found is None:
             return
         if found["vms"] or found["devices"]:
             user = (*found["vms"], *found["devices"])[0]["name"]
-            self._report("note", "", f"network {name} stays, because {user} is in it")
+            self.report("note", "", f"network {name} stays, because {user} is in it")
             return
-        own = Network(self._session.owner, name)
+        own = Network(self.session.owner, name)
         joined = (each for each in found["associations"] if each["is_wanted"])
         keys = [Association(own, Network(each["account"], each["name"])).key for each in joined]
         keys += [Aliases(own, each["target"]).key for each in found.get("aliases", ())]
-        with self._report.task("", f"deleted network {name}"):
+        with self.report.task("", f"deleted network {name}"):
             for key in (*keys, *(rule["key"] for rule in found["rules"]), network_key(name)):
-                self._session.put(key, None)
+                self.session.put(key, None)

@@ -16,19 +16,16 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from formation.api.vms import ShownVm
 from formation.client.apps.status import app_vms, find_app
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.intents import network_id_of, sign_permit
-from formation.client.vms.condition import service_of
+from formation.client.keystore import Signer
+from formation.client.node import Client
+from formation.client.vms.condition import ENDED_PHASES, service_of
 from formation.client.vms.log_lines import TAIL_COUNT_MAX, LogCursor
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError
-
-if TYPE_CHECKING:
-    from formation.client.keystore import Signer
-    from formation.client.node import Client
 
 TAIL_COUNT_DEFAULT = 200
 POLL_INTERVAL_S = 1.0
@@ -43,7 +40,6 @@ _RESPONSE_TIMEOUT_S = 30.0
 _QUEUED_COUNT_MAX = 10_000
 # Lines that are read before those asked for, so that a resumed request does not take them for new.
 _EARLIER_COUNT = 1000
-_ENDED = ("stopped", "failed")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,7 +128,7 @@ class _Reader:
 
     @property
     def may_have_more(self) -> bool:
-        return bool(self.vm.get("placement")) and (self.vm["phase"] not in _ENDED or self._read_in != self._state)
+        return bool(self.vm.get("placement")) and (self.vm["phase"] not in ENDED_PHASES or self._read_in != self._state)
 
     @property
     def _state(self) -> object:
@@ -157,7 +153,7 @@ class _Reader:
         is_open = False
         try:
             if self.vm["phase"] == "unknown":
-                raise UnavailableError(str(self.vm["reason"]), hint="")
+                raise UnavailableError(self.vm["reason"])
             for data in self._request(self.vm["vm_id"], query | ({"follow": "1"} if self.is_following else {})):
                 is_open, self._has_noticed, self.next_tail = True, False, TAIL_COUNT_MAX
                 for time_ms, text in self._cursor.feed(data):
@@ -181,21 +177,20 @@ class _Reader:
         self._read_in = state
 
     def _line(self, time_ms: int, text: str, *, is_notice: bool = False) -> LogLine:
-        name = str(self.vm["spec"]["name"])
+        name = self.vm["spec"]["name"]
         return LogLine(service=service_of(self.vm), vm=name, time_ms=time_ms, text=text, is_notice=is_notice)
 
 
+@dataclass(eq=False)
 class _Interleaver:
     """Owns the readers of one call."""
 
-    def __init__(
-        self,
-        request: Callable[[str, Mapping[str, str]], Iterator[bytes]],
-        since: str,
-        may_end: Callable[[Sequence[ShownVm]], bool] = lambda _: False,
-        omitted: re.Pattern[str] | None = None,
-    ) -> None:
-        self._request, self._since, self._may_end, self._omitted = request, since, may_end, omitted
+    request: Callable[[str, Mapping[str, str]], Iterator[bytes]]
+    since: str
+    may_end: Callable[[Sequence[ShownVm]], bool] = lambda _: False
+    omitted: re.Pattern[str] | None = None
+
+    def __post_init__(self) -> None:
         self._readers: dict[str, _Reader] = {}
         self._queue: queue.Queue[LogLine] = queue.Queue(_QUEUED_COUNT_MAX)
         self._is_over = False
@@ -203,7 +198,7 @@ class _Interleaver:
     def run(self, vms: Sequence[ShownVm], lines: int, poll: Callable[[], Sequence[ShownVm]] | None) -> Iterator[LogLine]:
         try:
             self._update(vms)
-            is_exact = poll is None and self._omitted is None
+            is_exact = poll is None and self.omitted is None
             yield from self._history(lines, tail=lines if is_exact else min(lines + _EARLIER_COUNT, TAIL_COUNT_MAX))
             if poll is not None:
                 yield from self._follow(poll)
@@ -241,7 +236,7 @@ class _Interleaver:
             try:
                 self._update(vms := poll())
                 seen_s = time.monotonic()
-                if self._may_end(vms) and not any(each.is_busy or each.may_have_more for each in self._readers.values()):
+                if self.may_end(vms) and not any(each.is_busy or each.may_have_more for each in self._readers.values()):
                     yield from self._drain()
                     return
             except UnavailableError:
@@ -255,7 +250,7 @@ class _Interleaver:
             if not self._readers[vm_id].is_busy:
                 del self._readers[vm_id]
         for vm_id, vm in current.items():
-            reader = self._readers.setdefault(vm_id, _Reader(vm, self._request, self._since))
+            reader = self._readers.setdefault(vm_id, _Reader(vm, self.request, self.since))
             if reader.is_following and (vm["node"] != reader.vm["node"] or vm["phase"] == "unknown"):
                 # A connection through a dead node can stay open for minutes.
                 reader.stop()
@@ -268,12 +263,12 @@ class _Interleaver:
             if reader.error is not None:
                 raise reader.error
             if reader not in busy and reader.may_have_more:
-                follow = reader.vm["phase"] not in _ENDED and streams[reader.vm["node"]] < STREAM_COUNT_MAX
+                follow = reader.vm["phase"] not in ENDED_PHASES and streams[reader.vm["node"]] < STREAM_COUNT_MAX
                 streams[reader.vm["node"]] += follow
                 reader.start(self._filtered(self._put), tail=reader.next_tail, follow=follow)
 
     def _filtered(self, take: Callable[[LogLine], None]) -> Callable[[LogLine], None]:
-        return lambda line: None if self._omitted and self._omitted.fullmatch(line.text) else take(line)
+        return lambda line: None if self.omitted and self.omitted.fullmatch(line.text) else take(line)
 
     def _put(self, line: LogLine) -> None:
         while not self._is_over:

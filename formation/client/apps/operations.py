@@ -8,7 +8,6 @@ import os
 import socket
 from collections.abc import Collection, Iterable, Iterator, Set
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from formation.client.apps.data.history import as_deployed
 from formation.client.apps.data.losses import renaming_questions
@@ -25,15 +24,13 @@ from formation.client.apps.proposal import AppPlan
 from formation.client.apps.records import list_apps
 from formation.client.apps.rollout import Rollout
 from formation.client.apps.session import Session
-from formation.client.apps.sources import Pull, Sources
+from formation.client.apps.sources import Sources
 from formation.client.images.session import ImageSession
 from formation.client.vms.private import send_secrets
 from formation.client.vms.updates import nodes_without_trials
+from formation.compose.definition import AppDefinition
 from formation.core.app import AppRecord
 from formation.core.errors import ConflictError, UsageError
-
-if TYPE_CHECKING:
-    from formation.compose.definition import AppDefinition
 
 
 def origin_of(directory: Path | None) -> str:
@@ -51,29 +48,20 @@ def former_origins(directory: Path, services: Set[str], apps: Iterable[AppRecord
                 yield origin_of(sibling)
 
 
-def plan_files(
-    session: Session,
-    images: ImageSession,
-    app: AppDefinition,
-    *,
-    build: bool,
-    pull: Pull | None,
-    request: Request,
-    may_remove_all: bool,
-) -> AppPlan:
+def plan_files(session: Session, images: ImageSession, app: AppDefinition, request: Request) -> AppPlan:
     """Plan the deployment of an app's files."""
     if old := nodes_without_trials(session.nodes()):
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
     observed, origin = session.observe(), origin_of(app.directory)
     loaded, app = app, as_deployed(app, observed)
     folders = plan_folders(session, app, observed)
-    if request.files_only is not None:
+    if is_files_only := request.files_only is not None:
         folders = FolderPlan(app=folders.app)
     app, notes = folders.app, [*folders.notes, *(each.message for each in app.warnings if each not in loaded.warnings)]
-    if app.is_selection and not may_remove_all:
+    if app.is_selection and not request.may_remove_all:
         app = targets.with_orphans_untouched(app, observed)
-    sources = Sources(session, images, app, observed, build=build, pull=pull, keeps_images=request.files_only is not None)
-    if request.files_only is not None:
+    sources = Sources(session, images, app, observed, build=request.build, pull=request.pull, keeps_images=is_files_only)
+    if is_files_only:
         sources.by_service = {name: each for name, each in sources.by_service.items() if not each.work}
     wanted = wanted_by(session, app, sources, observed, request)
     target = wanted.target
@@ -83,7 +71,7 @@ def plan_files(
     # This checks that the release is not too large.
     targets.event_of(target, observed, origin=origin)
     signs = list(
-        targets.takeover_questions(plan, observed, origin=origin * app.has_default_name, may_remove_all=may_remove_all)
+        targets.takeover_questions(plan, observed, origin=origin * app.has_default_name, may_remove_all=request.may_remove_all)
     )
     if observed.app is None and app.directory is not None and (app.has_default_name or app.has_name_from_file):
         others = list_apps(session.api, session.owner)
@@ -166,7 +154,7 @@ def apply_plan(
     is_release = targets.needs_release(target, plan, observed)
     if shown.sources is not None and (is_release or plan.steps):
         for source in shown.sources.by_service.values():
-            send_secrets(session.api, session.signer, source.secrets, source.only_on)
+            send_secrets(session.api, source.secrets, source.only_on)
     rollout = Rollout(
         session,
         report,

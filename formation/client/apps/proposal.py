@@ -81,8 +81,7 @@ class AppPlan:
         specs = [spec for service in self.target.services for spec in _running(service.spec)]
         mounted = {each.name: f"{service_of(spec)}:{seen_at(spec, each)}" for spec in specs for each in spec.volumes}
         paths = path_volumes(self.observed)
-        earlier = (name for name in (self.observed.app.volumes if self.observed.app else ()) if name in self.observed.volumes)
-        actions = dict.fromkeys(earlier, "unused") | dict.fromkeys(self.target.external_volumes, "external")
+        actions = dict.fromkeys(self.observed.own_volumes, "unused") | dict.fromkeys(self.target.external_volumes, "external")
         actions |= {name: "create" if name in created else "keep" for name in self.target.volumes}
         sizes = {name: volume.size_gib for name, volume in self.observed.volumes.items()}
         lasting = total_of(amounts_of(spec) for spec in specs if spec.job is None)

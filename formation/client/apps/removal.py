@@ -46,12 +46,11 @@ def prepare_removal(session: Session, *, volumes: bool, named: Collection[str] =
     deleted = deletable_volumes(observed, list_apps(session.api, session.owner)) if volumes else []
     paths = {name: path for name, path in path_volumes(observed, named=named).items() if name in observed.volumes}
     deleted = [name for name in deleted if name not in paths]
-    own = [name for name in (observed.app.volumes if observed.app else ()) if name in observed.volumes]
     return Removal(
         name=session.name,
         vms=tuple(vm.spec.name for vm in observed.members()),
         deleted_volumes=tuple(deleted),
-        kept_volumes=tuple(name for name in own if name not in deleted),
+        kept_volumes=tuple(name for name in observed.own_volumes if name not in deleted),
         losses=plan_removal(observed).losses,
         paths=paths,
         # The releases say where the data of each path is.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 
 from formation.client.apps.deployer import Deployer, SupersededError
 from formation.client.apps.heartbeat import Heartbeat
@@ -13,7 +13,7 @@ from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.observed import Observed, service_of
 from formation.client.apps.planning.service_planner import lost_with
 from formation.client.apps.planning.steps import DeleteVm, Plan, Target
-from formation.client.apps.planning.targets import event_of, once, target_of_release, working_release
+from formation.client.apps.planning.targets import event_of, target_of_release, working_release
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.client.apps.waiting import LateError
@@ -26,28 +26,26 @@ from formation.core.spec import VmPhase
 TAKEOVER_PAUSE_S = 1.0
 
 
+@dataclass(eq=False)
 class Rollout:
     """One attempt to bring an app to a target. It deletes no data except `confirmed_losses`."""
 
-    def __init__(
-        self,
-        session: Session,
-        report: Reporter,
-        target: Target,
-        *,
-        confirmed_losses: Collection[str],
-        timeout_s: float | None,
-        needs_backups: bool,
-        command: str,
-    ) -> None:
-        self._session, self._report, self._target, self._timeout_s = session, report, target, timeout_s
-        self._confirmed_losses, self._needs_backups = confirmed_losses, needs_backups
-        self._heartbeat = Heartbeat(session, command)
+    session: Session
+    report: Reporter
+    target: Target
+    _: KW_ONLY
+    confirmed_losses: Collection[str]
+    timeout_s: float | None
+    needs_backups: bool
+    command: str
+
+    def __post_init__(self) -> None:
+        self._heartbeat = Heartbeat(self.session, self.command)
 
     def repair(self, plan: Plan, observed: Observed) -> None:
         """Apply a plan that only restores the current release."""
         deployer = Deployer(
-            self._session, self._report, number=observed.number, timeout_s=self._timeout_s, needs_backups=self._needs_backups
+            self.session, self.report, number=observed.number, timeout_s=self.timeout_s, needs_backups=self.needs_backups
         )
         self._converge(deployer, plan)
 
@@ -61,28 +59,28 @@ class Rollout:
         """
         self._heartbeat.beat()
         try:
-            self._session.submit(event_of(self._target, observed, origin=origin, rollback_of=rollback_of), self._session.owner)
+            self.session.submit(event_of(self.target, observed, origin=origin, rollback_of=rollback_of), self.session.owner)
             return self._apply(plan, observed)
         except KeyboardInterrupt:
             self._heartbeat.abandon()
             raise
 
     def _apply(self, plan: Plan, observed: Observed) -> int:
-        session, number, applied = self._session, observed.number + 1, working_release(observed)
+        session, number, applied = self.session, observed.number + 1, working_release(observed)
         deployer = Deployer(
             session,
-            self._report,
+            self.report,
             number=number,
-            timeout_s=self._timeout_s,
+            timeout_s=self.timeout_s,
             is_first=applied is None,
-            needs_backups=self._needs_backups,
+            needs_backups=self.needs_backups,
             beat=self._heartbeat.beat,
         )
         try:
             if observed.releases and observed.releases[-1].outcome is Outcome.APPLYING:
-                self._report("note", "", f"taking over from release {observed.number}, which is unfinished")
+                self.report("note", "", f"taking over from release {observed.number}, which is unfinished")
                 time.sleep(TAKEOVER_PAUSE_S)
-                plan = self._plan_again(self._target)
+                plan = self._plan_again(self.target)
             self._converge(deployer, plan)
         except SupersededError:
             raise
@@ -100,21 +98,21 @@ class Rollout:
         except SupersededError:
             raise
         except (ConflictError, NotFoundError):
-            # Something may have changed since the plan was made.
+            # Something may have changed since the plan was made. A further pass does not recreate anything again.
             deployer.check_is_newest()
-            deployer.apply(self._plan_again(once(self._target)))
+            deployer.apply(self._plan_again(replace(self.target, recreated=frozenset())))
 
     def _plan_again(self, target: Target, *, is_revert: bool = False) -> Plan:
-        plan, _ = plan_with_placement(self._session, target, self._session.observe(), is_revert=is_revert)
+        plan, _ = plan_with_placement(self.session, target, self.session.observe(), is_revert=is_revert)
         if plan.problems:
             raise ConflictError(plan.problems[0].message, hint=plan.problems[0].hint)
-        if unseen := set(plan.losses).difference(self._confirmed_losses):
+        if unseen := set(plan.losses).difference(self.confirmed_losses):
             raise ConflictError(f"the plan would now also delete {min(unseen)}", hint="run the command again")
         return plan
 
     def _fail(self, deployer: Deployer, number: int, error: FormationError, applied: AppRelease | None) -> FormationError:
         """Go back to the last release that worked, if there is one, and return the error to raise."""
-        session, outcome = self._session, Outcome.FAILED
+        session, outcome = self.session, Outcome.FAILED
         observed = session.observe()
         lines = [
             f"Release {number} failed. Its VMs stay for inspection; run the command again, or formation down -p {session.name}."
@@ -126,14 +124,14 @@ class Rollout:
                 f"See formation app show {session.name}, or run the command again to wait for them and complete the release.",
             ]
         # Its backups are not required, because a failed one may be the reason to go back.
-        reverter = Deployer(session, self._report, number=number, beat=self._heartbeat.beat)
+        reverter = Deployer(session, self.report, number=number, beat=self._heartbeat.beat)
         reverter.points = deployer.points
         if applied is not None:
-            self._report("note", "", f"going back to release {applied.number}")
+            self.report("note", "", f"going back to release {applied.number}")
             try:
                 # A service whose data is out of reach must not keep the others from going back.
                 lost = {service_of(vm.spec) for vm in observed.members() if vm.phase is VmPhase.UNKNOWN and vm.spec.volumes}
-                target = target_of_release(applied, observed, untouched=self._target.untouched | lost)
+                target = target_of_release(applied, observed, untouched=self.target.untouched | lost)
                 target = replace(target, sends=tuple(replace(each, is_undo=True) for each in deployer.data.edited))
                 reverter.apply(self._plan_again(target, is_revert=True))
                 outcome, lines = Outcome.REVERTED, [f"Release {number} was reverted, and release {applied.number} runs again."]
@@ -156,13 +154,13 @@ class Rollout:
     def _remove_stand_ins(self, deployer: Deployer) -> None:
         """Delete the stand-ins, except one that is all that serves or has data that was added by hand."""
         with suppress(FormationError):
-            observed = self._session.observe()
+            observed = self.session.observe()
             serving = {service_of(vm.spec) for vm in observed.members() if vm.is_serving and not vm.spec.stands_in_for}
             stand_ins = (vm for vm in observed.members() if vm.spec.stands_in_for and not lost_with(vm))
             unneeded = (vm.spec.name for vm in stand_ins if not vm.is_serving or service_of(vm.spec) in serving)
             deployer.apply(Plan(last=tuple(map(DeleteVm, unneeded))))
 
     def _conclude(self, number: int, outcome: Outcome, reason: str = "") -> None:
-        event = AppConcluded(name=self._session.name, number=number, outcome=outcome, reason=reason[:REASON_LENGTH_MAX])
-        self._session.submit(event, self._session.owner)
+        event = AppConcluded(name=self.session.name, number=number, outcome=outcome, reason=reason[:REASON_LENGTH_MAX])
+        self.session.submit(event, self.session.owner)
         self._heartbeat.end()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -20,6 +20,8 @@ from formation.client.apps.records import get_app
 from formation.client.apps.urls import node_ports
 from formation.client.images.platforms import labels_of
 from formation.client.intents import Account
+from formation.client.keystore import Signer
+from formation.client.node import Client
 from formation.client.vm_request import nodes_older_than
 from formation.client.volumes import TRANSFER_NAME
 from formation.core.errors import NotFoundError
@@ -27,10 +29,6 @@ from formation.core.model.ingress import publication_in
 from formation.core.model.workload.runs import has_completed
 from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import VmPhase, VmRecord
-
-if TYPE_CHECKING:
-    from formation.client.keystore import Signer
-    from formation.client.node import Client
 
 
 class Session(Account):

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -32,16 +32,13 @@ from formation.client.images.source import source_digest, source_salt
 from formation.client.images.staged import StagedImages
 from formation.client.vms.private import encode_private, private_digest
 from formation.client.vms.restriction import resolve_only_on
+from formation.compose.definition import AppDefinition, Build, ServiceDefinition
 from formation.core.app import ServiceRelease, release_in_use
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError, error_from_code
 from formation.core.spec.architectures import images_of
 from formation.core.spec.kept_data import keeps_data
 
-if TYPE_CHECKING:
-    from formation.compose.definition import AppDefinition, Build, ServiceDefinition
-
 Pull = Literal["missing", "always", "never"]
-Image = FoundImage
 # A VM has these once, whichever of its images runs.
 _SHARED_KEYS = ("volumes", "expose", "health", "resources")
 
@@ -59,14 +56,14 @@ class Source:
     secrets: bytes
     only_on: tuple[str, ...]
     choice: Choice
-    bases: list[Image] = field(default_factory=list)
+    bases: list[FoundImage] = field(default_factory=list)
     """Its image for each architecture, the best one first; empty: it is yet to be pulled or built."""
     layered: dict[str, str] = field(default_factory=dict)
     """For the digest of a base, that of the image with the layer of copied files, once it exists."""
     is_own: bool = False
     """Its image is one that the account has built or tagged."""
     notes: list[str] = field(default_factory=list)
-    previous: Image | None = None
+    previous: FoundImage | None = None
     """The service's last image, whose ports and volumes a plan assumes for one that is not known yet."""
 
     def __repr__(self) -> str:
@@ -74,7 +71,7 @@ class Source:
         return f"Source({self.service.name!r})"
 
     @property
-    def base(self) -> Image | None:
+    def base(self) -> FoundImage | None:
         """The best of `bases`."""
         return self.bases[0] if self.bases else None
 
@@ -147,8 +144,8 @@ class Sources:
         deployed = release_in_use(observed.releases).services if keeps_images and observed.releases else ()
         self._kept = {service.name: service for service in deployed}
         self._session, self._images, self._app, self._observed = session, images, app, observed
-        self._described: dict[str, Image | None] = {}
-        self._made: dict[tuple[str, str], Image] = {}
+        self._described: dict[str, FoundImage | None] = {}
+        self._made: dict[tuple[str, str], FoundImage] = {}
         self._nodes = session.nodes()
         self._here = images.working_node() if is_mixed(self._nodes) else ""
         self._staged = StagedImages(session.api, session.signer, app.name).by_source
@@ -164,7 +161,7 @@ class Sources:
             except FormationError as exc:
                 raise error_from_code(exc.code, f"service {name}: {exc.message}", exc.hint) from exc
 
-    def make(self, source: Source, reporter: Reporter) -> list[Image]:
+    def make(self, source: Source, reporter: Reporter) -> list[FoundImage]:
         """Pull or build a service's images, and return the best one first. Services with the same source share them."""
         name, session = source.service.name, self._images.needing(source.choice.needs)
         first = self._make(source, session, reporter)
@@ -176,7 +173,7 @@ class Sources:
 
         return _alike([first, *other_architectures(session, first, lambda each: self._make(source, each, reporter), note)])
 
-    def _make(self, source: Source, session: ImageSession, reporter: Reporter) -> Image:
+    def _make(self, source: Source, session: ImageSession, reporter: Reporter) -> FoundImage:
         service, architecture = source.service, session.choice().architectures[0]
         if (image := self._made.get((source.digest, architecture))) is not None:
             return image
@@ -194,10 +191,8 @@ class Sources:
 
     def _add_layers(self, source: Source, reporter: Reporter) -> None:
         self._find_layers(source)
-        name, done = (
-            source.service.name,
-            "copied its files into its image" if source.copies.layer_parts else "added NFS to its image",
-        )
+        name = source.service.name
+        done = "copied its files into its image" if source.copies.layer_parts else "added NFS to its image"
         for base in [each for each in source.bases if source.copies.needs_layer and each["digest"] not in source.layered]:
             architecture, is_other = architecture_in(base), base is not source.base
             try:
@@ -267,7 +262,7 @@ class Sources:
         for release in sorted(self._observed.releases, key=lambda each: (has_failed(each), -each.number)):
             yield from sorted(release.services, key=lambda service: service.name != name)
 
-    def _pinned(self, source: Source) -> list[Image]:
+    def _pinned(self, source: Source) -> list[FoundImage]:
         """Return the newest images of this source that suit. They do not if only nodes of another architecture are up."""
         choice = source.choice
         staged = {
@@ -280,9 +275,9 @@ class Sources:
                 return bases
         return []
 
-    def _describe_all(self, architectures: Iterable[str], digests: Mapping[str, str]) -> list[Image]:
+    def _describe_all(self, architectures: Iterable[str], digests: Mapping[str, str]) -> list[FoundImage]:
         """Return those images that are still stored. A further one stays pinned while the nodes that have it are down."""
-        found: list[Image] = []
+        found: list[FoundImage] = []
         for name in architectures:
             try:
                 found += filter(None, [self._describe(digests[name])])
@@ -309,7 +304,7 @@ class Sources:
                 raise
             return True
 
-    def _own_variants(self, source: Source) -> list[Image]:
+    def _own_variants(self, source: Source) -> list[FoundImage]:
         service, choice = source.service, source.choice
         if (found := self.own_image(service.image)) is None:
             return []
@@ -325,7 +320,7 @@ class Sources:
         source.notes += [outdated_text(what, name, variants) for name in names if variants[name]["is_outdated"]]
         return self._describe_all(names, {name: each["digest"] for name, each in variants.items()})
 
-    def own_image(self, reference: str) -> Image | None:
+    def own_image(self, reference: str) -> FoundImage | None:
         """Return the account's own image of this name or tag. As in Docker, it takes precedence over a registry's."""
         if "/" in reference or "@" in reference:
             return None
@@ -336,7 +331,7 @@ class Sources:
                 return found if is_stored else None
         return None
 
-    def _describe(self, digest: str) -> Image | None:
+    def _describe(self, digest: str) -> FoundImage | None:
         if digest not in self._described:
             try:
                 self._described[digest] = describe_image(self._images, digest)
@@ -351,6 +346,6 @@ class Sources:
         return self._described[digest]
 
 
-def _alike(images: list[Image]) -> list[Image]:
+def _alike(images: list[FoundImage]) -> list[FoundImage]:
     """Leave out the images that declare other things than the first."""
     return [each for each in images if all(each.get(key) == images[0].get(key) for key in _SHARED_KEYS)]

@@ -10,7 +10,7 @@ from formation.api.apps import GET_NODE_PORTS, NodePorts
 from formation.api.cluster import LIST_PEERS
 from formation.api.dns import GET_INGRESS
 from formation.api.vms import ShownVm
-from formation.client.vms.condition import app_of, service_of
+from formation.client.vms.condition import app_of, label_of, service_name, service_of
 from formation.core.errors import NotFoundError
 from formation.core.units import format_endpoint
 
@@ -54,9 +54,7 @@ def node_ports(api: Client) -> NodePorts:
 def app_urls(api: Client, owner: str, members: Sequence[ShownVm]) -> tuple[Endpoint, ...]:
     """Return an app's routes, and then its published ports. `members` is the result of `status.app_vms`."""
     vms = [vm for vm in members if not vm["spec"].get("stands_in_for")]
-    services = {
-        scaling["service"] if (scaling := vm["spec"].get("scaling")) else vm["spec"]["name"]: service_of(vm) for vm in vms
-    }
+    services = {service_name(vm) or label_of(vm): service_of(vm) for vm in vms}
     ingress = api.fetch(GET_INGRESS)
     routes = [each for each in ingress["published"] if each["owner"] == owner and each["to"] in services]
     missing = "" if not routes or ingress["is_ingress"] or api.fetch(LIST_PEERS, query={"role": "ingress"}) else _NO_INGRESS

@@ -7,11 +7,11 @@ import re
 import time
 from collections.abc import Generator, Iterator
 
+from formation.api.apps import GET_ROUTING
 from formation.client.apps.copied import unapplied_edits
 from formation.client.apps.planning.changes import definition_changes
 from formation.client.apps.planning.observed import ObservedVm, service_of, target_of
 from formation.client.apps.progress import Reporter
-from formation.client.apps.routing import await_routed
 from formation.client.apps.session import Session
 from formation.client.vms.ports import port_warnings
 from formation.client.vms.updates import reverted_log
@@ -189,9 +189,9 @@ class Waiter:
             yield f"the route to {target}"
 
     def routed(self, vm: ObservedVm) -> Wait:
-        """Wait until every node sends traffic to a VM, so that another one can be taken away."""
+        """Wait until the DNS and the ingress of every reachable member use a VM, so that another one can be taken away."""
         deadline_s = time.monotonic() + ROUTED_WAIT_S
-        while behind := await_routed(self._session.api, vm.record.vm_id, timeout_s=0):
+        while behind := self._session.api.fetch(GET_ROUTING, vm.record.vm_id)["pending"]:
             if time.monotonic() > deadline_s:
                 return self._report(
                     "warning", service_of(vm.spec), f"{', '.join(behind)} sent no traffic to {vm.spec.name} yet"

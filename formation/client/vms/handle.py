@@ -98,11 +98,11 @@ class Vm(VmFacts):
 
     def start(self) -> Vm:
         """Request that the VM starts."""
-        return self._desire("running")
+        return self._change(desire_of(self.refresh().record, "running"))
 
     def stop(self) -> Vm:
         """Request that the VM shuts down. Its disks are kept."""
-        return self._desire("stopped")
+        return self._change(desire_of(self.refresh().record, "stopped"))
 
     def sleep(self) -> Vm:
         """Save the VM to disk until the next connection, and wait for that. It needs no quorum.
@@ -133,9 +133,6 @@ class Vm(VmFacts):
     def _change(self, event: Event) -> Vm:
         self._account.submit(event, self.id)
         return self.refresh()
-
-    def _desire(self, phase: str) -> Vm:
-        return self._change(desire_of(self.refresh().record, phase))
 
     def update(
         self,

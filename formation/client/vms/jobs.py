@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -99,6 +100,7 @@ def await_start(api: Client, vm_id: str, number: int, *, timeout_s: float, on_ti
     )
 
 
+@dataclass(eq=False)
 class RunOutput:
     """The output of one run, as an iterable of bytes. Afterwards `run` is the run as it was last seen.
 
@@ -109,46 +111,41 @@ class RunOutput:
       on_gap: gets the number of bytes that are skipped, because the node no longer has them.
     """
 
-    run: JobRun
+    api: Client
+    vm_id: str
+    number: int | None
+    _: KW_ONLY
+    make_permit: Callable[[], bytes]
+    follow: bool
+    on_gap: Callable[[int], object] = lambda _: None
 
-    def __init__(
-        self,
-        api: Client,
-        vm_id: str,
-        number: int | None,
-        *,
-        make_permit: Callable[[], bytes],
-        follow: bool,
-        on_gap: Callable[[int], object] = lambda _: None,
-    ) -> None:
-        self._api, self._vm_id, self._number = api, vm_id, number
-        self._make_permit, self._follow, self._on_gap = make_permit, follow, on_gap
+    def __post_init__(self) -> None:
         self._permit, self._signed_s = b"", -math.inf
         self._node_id, self._offset = "", 0
 
     def __iter__(self) -> Iterator[bytes]:
         """Raises `NotFoundError` for an unknown run, and `UnavailableError` if the node with its log does not respond."""
         read_s = time.monotonic()
-        for vm in watch_vm(self._api, self._vm_id):
+        for vm in watch_vm(self.api, self.vm_id):
             # The run is read before its output, so the output of a run that has ended is complete.
             self.run = run = self._find_run(vm)
             try:
                 yield from self._read(run)
             except (UnavailableError, NotFoundError):
-                if not self._follow or run.outcome is RunOutcome.INTERRUPTED or time.monotonic() - read_s > ABSENCE_S_MAX:
+                if not self.follow or run.outcome is RunOutcome.INTERRUPTED or time.monotonic() - read_s > ABSENCE_S_MAX:
                     raise
                 continue
-            if not self._follow or run.outcome is not RunOutcome.RUNNING:
+            if not self.follow or run.outcome is not RunOutcome.RUNNING:
                 return
             read_s = time.monotonic()
 
     def _find_run(self, vm: ShownVm) -> JobRun:
         name, runs = vm["spec"]["name"], job_status(vm).runs
         for run in reversed(runs):
-            if self._number in (None, run.number):
-                self._number = run.number
+            if self.number in (None, run.number):
+                self.number = run.number
                 return run
-        what = f"no recent run {self._number}" if runs else "not run yet"
+        what = f"no recent run {self.number}" if runs else "not run yet"
         raise NotFoundError(f"{name} has {what}", hint=f"formation job runs {name}")
 
     def _read(self, run: JobRun) -> Iterator[bytes]:
@@ -157,12 +154,12 @@ class RunOutput:
             self._node_id, self._offset = run.node_id, 0
         while True:
             if time.monotonic() - self._signed_s > _PERMIT_AGE_S_MAX:
-                self._permit, self._signed_s = self._make_permit(), time.monotonic()
+                self._permit, self._signed_s = self.make_permit(), time.monotonic()
             query = {"run": str(run.number), "offset": str(self._offset)}
-            chunk = msgspec.convert(self._api.fetch(READ_RUN_LOG, self._vm_id, query=query, permit=self._permit), RunLogChunk)
+            chunk = msgspec.convert(self.api.fetch(READ_RUN_LOG, self.vm_id, query=query, permit=self._permit), RunLogChunk)
             if not chunk.data:
                 return
             if chunk.offset > self._offset:
-                self._on_gap(chunk.offset - self._offset)
+                self.on_gap(chunk.offset - self._offset)
             self._offset = chunk.offset + len(chunk.data)
             yield chunk.data

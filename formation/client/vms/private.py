@@ -5,12 +5,12 @@ from __future__ import annotations
 import hmac
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from formation.api.node import LIST_NODES
 from formation.api.vms import ShownVm
 from formation.client.intents import build_signed_intent, network_id_of
-from formation.client.vms import restriction
+from formation.client.keystore import Signer
+from formation.client.node import Client
 from formation.client.vms.condition import node_id_of
 from formation.core.codec import encode, sha256
 from formation.core.crypto.sealed_box import seal
@@ -27,10 +27,6 @@ from formation.core.model.secret import (
     private_secret,
 )
 from formation.core.model.workload.private import PrivateConfig
-
-if TYPE_CHECKING:
-    from formation.client.keystore import Signer
-    from formation.client.node import Client
 
 # Nodes that are asked in turn for a VM's secrets. The first or second one normally has them.
 ASKED_COUNT_MAX = 32
@@ -59,16 +55,30 @@ def private_digest(data: bytes) -> str:
     return digest_of(data) if data else ""
 
 
-def send_secrets(api: Client, signer: Signer, data: bytes, only_on: Sequence[str] = ()) -> str:
+def send_secrets(api: Client, data: bytes, only_on: Sequence[str] = ()) -> str:
     """Upload encoded secrets and return their digest. They expire unless a VM or a release names it within an hour.
 
-    Args:
-      only_on: ids of the only nodes that may read and store them.
+    With `only_on`, only those nodes can read and store them. One that is down gets them from the others when it returns.
 
     Raises:
       UnavailableError: none of the named nodes is reachable.
     """
-    return restriction.send_secrets(api, data, only_on) if data else ""
+    if not data:
+        return ""
+    if not only_on:
+        return api.post_secrets(data)
+    failures = []
+    for node_id in only_on:
+        try:
+            api.post_sealed_secrets(node_id, seal(data, node_id))
+        except UnavailableError as exc:
+            failures.append(exc.message)
+    if len(failures) == len(only_on):
+        raise UnavailableError(
+            f"no named node can store the VM's secrets, so nothing was created: {failures[0]}",
+            hint="start one of the nodes that the VM is restricted to, then try again",
+        )
+    return digest_of(data)
 
 
 def named_secrets(files: Mapping[str, str | bytes] | None, variables: Mapping[str, str | bytes] | None) -> tuple[Secret, ...]:
@@ -82,7 +92,7 @@ def named_secrets(files: Mapping[str, str | bytes] | None, variables: Mapping[st
 
 def upload_named(api: Client, signer: Signer, given: tuple[Secret, ...], only_on: Sequence[str] = ()) -> str:
     """Upload secrets with a random salt, and return their digest. Raises UsageError if they are invalid."""
-    return restriction.send_secrets(api, _encode_named(signer, given), only_on)
+    return send_secrets(api, _encode_named(signer, given), only_on)
 
 
 def change_secrets(api: Client, signer: Signer, vm: ShownVm, *, put: tuple[Secret, ...] = (), unset: Iterable[str] = ()) -> str:

@@ -17,7 +17,7 @@ from formation.client.intents import network_id_of, sign_and_submit
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.polling import poll
-from formation.client.vms.condition import app_of, copy_count, is_failing
+from formation.client.vms.condition import ENDED_PHASES, app_of, copy_count, is_failing
 from formation.client.vms.recovery import find_point, fitting_nodes, prepare_recovery
 from formation.client.volumes import Volume, Volumes
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UnavailableError
@@ -92,7 +92,7 @@ class StrandedRecovery:
         for vms in poll(self._vms, interval_s=POLL_S):
             late = [vm for vm in vms if (vm["vm_id"] in ids or app_of(vm) in apps) and not _is_back(vm)]
             yield {vm["spec"]["name"]: vm["reason"] or vm["phase"] for vm in late}
-            if all(vm["phase"] in ("failed", "stopped") for vm in late):
+            if all(vm["phase"] in ENDED_PHASES for vm in late):
                 return
 
     def _stranded(self) -> Mapping[str, str]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -19,6 +18,7 @@ from formation.client.keystore import Signer
 from formation.client.node import Client, segment
 from formation.client.vm_request import image_fields_of, nodes_older_than, update_event
 from formation.client.vms.condition import is_change_applied, is_request_applied, start_failure
+from formation.client.vms.log_lines import format_time
 from formation.client.vms.waiting import LOG_LINE_COUNT, OnTick, late_error, watch_vm
 from formation.core.errors import ConflictError, FormationError
 from formation.core.event import VmRedefined, VmTrialRequested, VmUpdated
@@ -202,21 +202,15 @@ def reverted_log(api: Client, vm: Vm, signer: Signer | None = None) -> str:
     if revert is None or not revert.booted_ms:
         return ""
     try:
-        permit = b""
-        if signer is not None:
-            permit = sign_permit(signer, network_id_of(api), "vm.attach", vm_id)
+        permit = b"" if signer is None else sign_permit(signer, network_id_of(api), "vm.attach", vm_id)
         query = {"tail": str(_LOG_READ_LINE_COUNT), "timestamps": "1"}
         log = b"".join(api.stream(f"/v1/vms/{segment(vm_id)}/logs", query, permit=permit, timeout_s=_LOG_TIMEOUT_S))
-        first, last = _stamp(revert.booted_ms), _stamp(revert.reverted_ms)
+        # These timestamps sort chronologically.
+        first, last = format_time(revert.booted_ms), format_time(revert.reverted_ms)
     except (FormationError, OverflowError):
         return ""
     lines = (line.rstrip("\r").partition(" ") for line in log.decode(errors="replace").split("\n"))
     return "\n".join([text for stamp, _, text in lines if first <= stamp <= last][-LOG_LINE_COUNT:])
-
-
-def _stamp(at_ms: int) -> str:
-    """Format a time like the timestamps of a log, which sort chronologically."""
-    return (datetime.fromisoformat("1970-01-01") + timedelta(milliseconds=at_ms)).isoformat(timespec="milliseconds") + "Z"
 
 
 def _id_of(vm: Vm) -> str:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TypedDict
 
+import msgspec
+
+from formation.api.accounts import GET_VALUE
 from formation.backup.keyring import Keyring
 from formation.backup.target.history import BackupName, candidates, parse_backup_name
 from formation.backup.target.location import Access
@@ -18,12 +22,15 @@ from formation.client.backups.targets import Targets
 from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError, DeniedError, FormationError, NotFoundError, UnavailableError, UsageError
+from formation.core.model.activity import restore_key
 from formation.core.units import format_names
 
 Source = str | Access
 """The name of a target of the connected node, or a location."""
 CLUSTER = "the cluster"
 _NAMED_COUNT_MAX = 8
+# How long an unfinished restore is resumed: long enough to repair a disk or a link.
+LIFETIME_MS = 3 * 86_400_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,10 +98,8 @@ class Finder:
             return max(found, key=lambda each: each.backup.taken_ms)
         app, when = self._session.name, "" if until_ms is None else f" from {time_text(max(until_ms, 0))} or earlier"
         if self.doubts:
-            error, more = (
-                self.doubts[0],
-                "; --at TIME also considers the cluster's points" if self._cluster and not when else "",
-            )
+            error = self.doubts[0]
+            more = "; --at TIME also considers the cluster's points" if self._cluster and not when else ""
             raise type(error)(error.message, hint=error.hint + more)
         apps = sorted({name.app for names in self._names.values() for name in names})
         hint = f"there are backups of {format_names(apps, count_max=_NAMED_COUNT_MAX)}" if apps else "give --from LOCATION"
@@ -132,3 +137,27 @@ class Finder:
 
     def _list(self, source: Source) -> list[BackupName]:
         return list(filter(None, map(parse_backup_name, self._targets.read(source).decode().split())))
+
+
+class Attempt(msgspec.Struct, frozen=True, kw_only=True):
+    """An unfinished restore's choice. By the next attempt, the newest backup may have the mistake that it undoes."""
+
+    request: str
+    """A digest of the time and the source as the user gave them."""
+    until_ms: int
+    started_ms: int
+
+
+def remember(session: Session, attempt: Attempt | None) -> None:
+    """Record an attempt, or forget the last one."""
+    session.put(restore_key(session.name), None if attempt is None else msgspec.json.encode(attempt))
+
+
+def resumed_ms(session: Session, request: str) -> int | None:
+    """Return the time that an unfinished attempt with the same request has chosen."""
+    with suppress(NotFoundError, msgspec.DecodeError):
+        found = session.api.fetch(GET_VALUE, query={"account": session.owner, "key": restore_key(session.name)})
+        attempt = msgspec.json.decode(found["text"] or "", type=Attempt)
+        if attempt.request == request and abs(now_ms() - attempt.started_ms) < LIFETIME_MS:
+            return attempt.until_ms
+    return None

@@ -9,9 +9,8 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from formation.client.apps.backups.choice import Finder, Found, Source, source_text
+from formation.client.apps.backups.choice import Attempt, Finder, Found, Source, resumed_ms, source_text
 from formation.client.apps.backups.platform import Conversion, check_nodes, converted, plan_conversion
-from formation.client.apps.backups.resumption import Attempt, resumed_ms
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.folders import offer_command
 from formation.client.apps.planning.conflicts import shared_ports

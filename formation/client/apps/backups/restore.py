@@ -16,9 +16,9 @@ from formation.api.backups import FETCH_APP_BACKUP
 from formation.backup.target.location import Access
 from formation.backup.target.messages import FetchBackup, WantedVolume
 from formation.backup.target.record import SavedVolume
+from formation.client.apps.backups.choice import remember
 from formation.client.apps.backups.plan import RestorePlan
 from formation.client.apps.backups.platform import converted
-from formation.client.apps.backups.resumption import remember
 from formation.client.apps.deployer import Deployer, SupersededError
 from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Plan
@@ -73,7 +73,7 @@ class Restore:
         images = ImageSession(self._session.api, lambda: self._session.signer).only(plan.conversion.architecture)
         for name, reference in plan.conversion.pulled.items():
             with self._report.task(name, f"pulled {reference}", awaited=f"the pull of {reference}") as on_line:
-                digests[name] = str(pull_image(images, reference, on_line=on_line)["digest"])
+                digests[name] = pull_image(images, reference, on_line=on_line)["digest"]
         services = tuple(converted(service, plan.conversion, digests) for service in plan.target.services)
         self._plan = dataclasses.replace(plan, target=dataclasses.replace(plan.target, services=services))
 
@@ -194,7 +194,7 @@ class Restore:
             if volume.point is not None:
                 send_keys(session.api, get_set(session.api, volume.point.set_id), volume.node_id, key)
         for service in plan.target.services:
-            send_secrets(session.api, session.signer, plan.secrets.get(service.spec.secrets, b""), service.spec.only_on)
+            send_secrets(session.api, plan.secrets.get(service.spec.secrets, b""), service.spec.only_on)
 
     def _delete_vms(self) -> None:
         """Unlike `down`, keep the routes and the networks."""

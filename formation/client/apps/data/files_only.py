@@ -28,10 +28,8 @@ def with_files_only(target: Target, observed: Observed, services: Collection[str
     servers = {mount.server for each in deployed if each.spec.guest for mount in each.spec.guest.shared}
     active = {each.name for each in release.services if each in deployed or each.spec.name in servers}
     others = {*(each.name for each in release.services), *(vm.spec.app.service for vm in observed.members() if vm.spec.app)}
-    kept, wanted = (
-        target_of_release(release, observed, untouched=others - active),
-        {each.name: each for each in target.services},
-    )
+    kept = target_of_release(release, observed, untouched=others - active)
+    wanted = {each.name: each for each in target.services}
     found, notes = [], []
     for old in kept.services:
         new = wanted.get(old.name, old) if old.name in active else old

@@ -25,7 +25,7 @@ def has_run(release: AppRelease) -> bool:
 
 def history_of(observed: Observed) -> History:
     """Return the decisions that still hold. A reverted release yields to every other."""
-    volumes = frozenset(name for name in (observed.app.volumes if observed.app else ()) if name in observed.volumes)
+    volumes = frozenset(observed.own_volumes)
     services = [service for release in sorted(observed.releases, key=has_run) for service in release.services]
     recorded = (each for service in services for each in service.bind_mounts or ())
     newest = {service.name: service for service in services}

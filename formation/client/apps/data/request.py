@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from formation.client.apps.data.files_only import with_files_only
 from formation.client.apps.data.losses import data_questions
@@ -15,17 +14,18 @@ from formation.client.apps.planning.release import release_service
 from formation.client.apps.planning.steps import Target
 from formation.client.apps.planning.targets import target_of_files
 from formation.client.apps.session import Session
-from formation.client.apps.sources import Sources
-
-if TYPE_CHECKING:
-    from formation.client.trees.guest import Prefer
-    from formation.compose.definition import AppDefinition
+from formation.client.apps.sources import Pull, Sources
+from formation.client.trees.guest import Prefer
+from formation.compose.definition import AppDefinition
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """The options of `Apps.plan` that decide the target."""
+    """The options of `Apps.plan` that decide the target and its images."""
 
+    build: bool = False
+    pull: Pull | None = None
+    may_remove_all: bool = False
     recreated: frozenset[str] = frozenset()
     stopped: frozenset[str] = frozenset()
     files_only: frozenset[str] | None = None

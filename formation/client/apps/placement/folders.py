@@ -10,19 +10,16 @@ import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, OfferResult, ShownFolders
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.steps import Problem
 from formation.client.apps.session import Session
 from formation.client.vms.restriction import resolve_only_on
+from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 from formation.core.errors import ConflictError, DeniedError, HostError, NotFoundError, UsageError
 from formation.core.model.restriction import permits
 from formation.core.share import NODE_ID_LABEL, ShareSpec, folder_share_name, lacking_share
-
-if TYPE_CHECKING:
-    from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 
 _ALTERNATIVE = "or keep the files in a volume with `data` in x-formation.mounts"
 

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from formation.client.apps.planning.observed import Observed
 from formation.client.images.platforms import Needs, platforms_text
+from formation.compose.definition import ServiceDefinition
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import ServiceRelease
 from formation.core.model.restriction import permits
 from formation.core.spec import VmSpec
 from formation.core.spec.architectures import images_of, offered_architecture, running_architecture
 from formation.core.spec.kept_data import keeps_data
-
-if TYPE_CHECKING:
-    from formation.compose.definition import ServiceDefinition
 
 
 def needs_of_service(service: ServiceDefinition, only_on: Sequence[str], observed: Observed) -> Needs:

@@ -69,11 +69,7 @@ def shortage(needs: Amounts, free: Amounts) -> str:
 
 
 def estimate(candidates: Sequence[Candidate], free: Mapping[str, Amounts]) -> Estimate:
-    """Try to place the candidates, the most constrained and the largest first.
-
-    Args:
-      free: by node id.
-    """
+    """Try to place the candidates, the most constrained and the largest first. `free` is by node id."""
     found, cluster = Estimate(), _Cluster(dict(free))
     lasting = [each for each in candidates if not each.spec.stands_in_for]
     found.problems += _clear_shortages(lasting, free)

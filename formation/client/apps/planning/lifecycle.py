@@ -8,16 +8,7 @@ from collections.abc import Collection, Iterator, Mapping
 from formation.client.apps.planning.conditions import with_conditions
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of, target_of
 from formation.client.apps.planning.planner import plan_removal, reachable, removal_order
-from formation.client.apps.planning.steps import (
-    Action,
-    AwaitReplicas,
-    AwaitVm,
-    Plan,
-    ServicePlan,
-    StartVm,
-    Step,
-    StopVm,
-)
+from formation.client.apps.planning.steps import Action, AwaitReplicas, AwaitVm, Plan, ServicePlan, StartVm, Step, StopVm
 from formation.core.app import ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.member import Condition
@@ -39,11 +30,7 @@ def reversed_edges(edges: Edges) -> dict[str, set[str]]:
 
 
 def selected(observed: Observed, services: Collection[str]) -> set[str]:
-    """Return the named services that have VMs; all of them if none is named.
-
-    Raises:
-      NotFoundError: the app has never had such a service.
-    """
+    """Return the named services that have VMs; all of them if none is named. Raises NotFoundError."""
     existing = {service_of(vm.spec) for vm in observed.members()}
     known = existing | {service.name for release in observed.releases for service in release.services}
     if unknown := sorted(set(services) - known):

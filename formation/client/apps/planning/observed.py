@@ -179,6 +179,11 @@ class Observed:
         return self.app.releases if self.app else ()
 
     @property
+    def own_volumes(self) -> list[str]:
+        """The names of the existing volumes that the app has created."""
+        return [name for name in (self.app.volumes if self.app else ()) if name in self.volumes]
+
+    @property
     def number(self) -> int:
         """The number of the newest release; 0: there is none."""
         return self.releases[-1].number if self.releases else 0

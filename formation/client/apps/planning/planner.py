@@ -11,11 +11,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from formation.client.apps.planning.adoption import adopt
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.conditions import with_conditions
 from formation.client.apps.planning.conflicts import find_conflicts, own_targets, port_warnings
-from formation.client.apps.planning.observed import Observed, ObservedVm, service_of, target_of
+from formation.client.apps.planning.observed import Observed, ObservedVm, ObservedVolume, service_of, target_of
 from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.service_planner import ServicePlanner, lost_with, retire
 from formation.client.apps.planning.steps import (
@@ -56,7 +55,7 @@ def plan_release(
       removes_first: VMs that the target lacks are deleted first, because their capacity is needed.
       is_revert: a service goes before the running ones that it depends on, the reverse of a deployment.
     """
-    adopted, target, observed = adopt(target, observed)
+    adopted, target, observed = _adopt(target, observed)
     services = [service for service in target.services if service.name not in target.untouched]
     problems = list(find_conflicts(target, services, observed))
     wanted = {spec.name: spec for service in services for spec in replicas_of(service.spec)}
@@ -294,3 +293,26 @@ def _leftovers(target: Target, observed: Observed) -> Iterator[Step]:
     staying += [vm.spec for vm in observed.vms.values() if vm not in members]
     used = {*target.networks, *(name for spec in staying for name in spec.networks)}
     yield from (RemoveNetwork(name) for name in sorted(own_networks(observed) - used))
+
+
+def _adopt(target: Target, observed: Observed) -> tuple[list[ObservedVm], Target, Observed]:
+    """Return the VMs to take over, and the target and the account as they are afterwards.
+
+    `backup restore` makes such a VM from one of the app's services. It is in no app, has a service's name, and has only
+    volumes of that service, with the same names and paths.
+    """
+    vms, volumes = [], {}
+    for service in target.services:
+        vm = observed.vms.get(service.spec.name)
+        if vm is None or vm.spec.app or vm.spec.snapshots or not vm.node_id or service.name in target.untouched:
+            continue
+        has = {(each.name, each.path) for each in vm.spec.volumes}
+        are_names_free = all(name in vm.spec.named_volumes or name not in observed.volumes for name, _ in has)
+        if has and are_names_free and has <= {(each.name, each.path) for each in service.spec.volumes}:
+            vms.append(vm)
+            for each in vm.spec.volumes:
+                is_up = vm.phase is not VmPhase.UNKNOWN
+                volumes[each.name] = ObservedVolume(size_gib=each.size_gib, node_id=vm.node_id, node=vm.node, is_node_up=is_up)
+    others = {name: vm for name, vm in observed.vms.items() if vm not in vms}
+    after = dataclasses.replace(observed, vms=others, volumes={**observed.volumes, **volumes})
+    return vms, dataclasses.replace(target, adopted=target.adopted.union(volumes)), after

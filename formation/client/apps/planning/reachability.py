@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from formation.client.apps.planning.observed import target_of
+from formation.compose.definition import AppDefinition
 from formation.compose.mapping.known_images import DATABASE_PORTS
 from formation.core.app import ServiceRelease
-
-if TYPE_CHECKING:
-    from formation.compose.definition import AppDefinition
 
 _HINT = "list its port under ports, or give it an x-formation.hostname"
 

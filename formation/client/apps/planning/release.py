@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec import UNSET
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from formation.client.vm_request import request_event, request_of
 from formation.client.vms.growing_disks import UNSTATED_DISK_GIB
+from formation.compose.definition import ServiceDefinition
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import MountKind, ServiceRelease
 from formation.core.errors import UsageError
@@ -24,9 +25,6 @@ from formation.core.model.workload.guest import CopiedMount, GuestOptions
 from formation.core.spec import PUBLISH_COUNT_MAX, VOLUME_COUNT_MAX, PortMap, VmSpec, VolumeSpec, check_vm_spec
 from formation.core.spec.architectures import architecture_of
 from formation.core.units import GIB
-
-if TYPE_CHECKING:
-    from formation.compose.definition import ServiceDefinition
 
 UNKNOWN_IMAGE = "sha256:" + "0" * 64
 """In a plan, the digest of an image that is yet to be pulled or built."""
@@ -51,11 +49,7 @@ class Resolved:
 
 
 def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRelease:
-    """Return a service's part of a release.
-
-    Raises:
-      UsageError: its VM would be invalid.
-    """
+    """Return a service's part of a release. Raises UsageError."""
     fields, image = dict(service.fields), resolved.image
     exposed = [(int(port), str(transport)) for port, transport in image.get("expose") or ()]
     published = tuple(fields.get("publish", ()))

@@ -57,14 +57,10 @@ def with_usable_sizes(
     names = format_names(fixed, count_max=_NAMED_COUNT_MAX)
     if older := observed.nodes_without_sizing:
         nodes = format_names(older, count_max=_NAMED_COUNT_MAX)
-        return found, [
-            *notes,
-            f"the size of {names} is fixed until {nodes} runs version {SIZING_SINCE}; x-formation.memory sets it",
-        ]
-    return found, [
-        *notes,
-        f"the size of {names} stays fixed; to let it follow the file and its use: formation up --force-recreate",
-    ]
+        notes.append(f"the size of {names} is fixed until {nodes} runs version {SIZING_SINCE}; x-formation.memory sets it")
+    else:
+        notes.append(f"the size of {names} stays fixed; to let it follow the file and its use: formation up --force-recreate")
+    return found, notes
 
 
 def _with_real_growth(wanted: VmSpec, has: VmSpec | None, observed: Observed, *, is_recreated: bool) -> VmSpec:

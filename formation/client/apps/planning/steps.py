@@ -18,21 +18,26 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class CreateNetwork:
+class Step:
+    """One step of a plan. No step deletes a named volume."""
+
+
+@dataclass(frozen=True, slots=True)
+class CreateNetwork(Step):
     """Create a VM network."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class RemoveNetwork:
+class RemoveNetwork(Step):
     """Delete a network that has no members, with its rules and aliases."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class CreateVolume:
+class CreateVolume(Step):
     """Create a named volume."""
 
     name: str
@@ -41,7 +46,7 @@ class CreateVolume:
 
 
 @dataclass(frozen=True, slots=True)
-class CreateVm:
+class CreateVm(Step):
     """Request a VM."""
 
     spec: VmSpec
@@ -51,7 +56,7 @@ class CreateVm:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeVm:
+class ChangeVm(Step):
     """Submit an event that needs no restart."""
 
     name: str
@@ -59,7 +64,7 @@ class ChangeVm:
 
 
 @dataclass(frozen=True, slots=True)
-class AttachVolume:
+class AttachVolume(Step):
     """Attach a named volume, once its last VM has released it."""
 
     name: str
@@ -67,7 +72,7 @@ class AttachVolume:
 
 
 @dataclass(frozen=True, slots=True)
-class RedefineVm:
+class RedefineVm(Step):
     """Give a VM this definition."""
 
     spec: VmSpec
@@ -77,7 +82,7 @@ class RedefineVm:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SendData:
+class SendData(Step):
     """Boot a VM without its service, and merge local files into one of its volumes."""
 
     name: str = ""
@@ -93,7 +98,7 @@ class SendData:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FetchData:
+class FetchData(Step):
     """Boot a VM without its service, and merge the changes in one of its volumes into a local directory."""
 
     name: str
@@ -104,14 +109,14 @@ class FetchData:
 
 
 @dataclass(frozen=True, slots=True)
-class StopVm:
+class StopVm(Step):
     """Stop a VM, and wait until it is off."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class StartVm:
+class StartVm(Step):
     """Start or resume a VM, unless it is running or on its way there."""
 
     name: str
@@ -120,7 +125,7 @@ class StartVm:
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitVm:
+class AwaitVm(Step):
     """Wait until a VM runs with this definition and has passed its trial, or until a job has succeeded."""
 
     spec: VmSpec
@@ -131,14 +136,14 @@ class AwaitVm:
 
 
 @dataclass(frozen=True, slots=True)
-class AwaitReplicas:
+class AwaitReplicas(Step):
     """Wait until the minimum number of a service's replicas run."""
 
     spec: VmSpec
 
 
 @dataclass(frozen=True, slots=True)
-class TakePoint:
+class TakePoint(Step):
     """Back up a VM's disks."""
 
     name: str
@@ -149,14 +154,14 @@ class TakePoint:
 
 
 @dataclass(frozen=True, slots=True)
-class DeleteVm:
+class DeleteVm(Step):
     """Delete a VM and its aliases. Its named volumes stay."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class AdoptVolumes:
+class AdoptVolumes(Step):
     """Make the volumes of a VM outside the app named volumes, and delete that VM."""
 
     name: str
@@ -164,7 +169,7 @@ class AdoptVolumes:
 
 
 @dataclass(frozen=True, slots=True)
-class SetAliases:
+class SetAliases(Step):
     """Replace the aliases of a VM or of a service with replicas in one network. No names remove the entry."""
 
     network: str
@@ -174,34 +179,11 @@ class SetAliases:
 
 
 @dataclass(frozen=True, slots=True)
-class SetRoute:
+class SetRoute(Step):
     """Claim a hostname or port, or release it if `to` is None."""
 
     key: str
     to: Publication | None
-
-
-Step = (
-    CreateNetwork
-    | RemoveNetwork
-    | CreateVolume
-    | CreateVm
-    | ChangeVm
-    | AttachVolume
-    | RedefineVm
-    | SendData
-    | FetchData
-    | StopVm
-    | StartVm
-    | AwaitVm
-    | AwaitReplicas
-    | TakePoint
-    | DeleteVm
-    | AdoptVolumes
-    | SetAliases
-    | SetRoute
-)
-"""No step deletes a named volume."""
 
 
 class Action(StrEnum):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -14,12 +13,10 @@ from formation.client.apps.planning.observed import Observed, has_failed, servic
 from formation.client.apps.planning.planner import missing_networks, own_networks, plan_release
 from formation.client.apps.planning.sizes import with_usable_sizes
 from formation.client.apps.planning.steps import Action, DeleteVm, Plan, RedefineVm, SendData, Target
+from formation.compose.definition import AppDefinition
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event.apps import AppReleased, release_event
-
-if TYPE_CHECKING:
-    from formation.compose.definition import AppDefinition
 
 
 def with_orphans_untouched(app: AppDefinition, observed: Observed) -> AppDefinition:
@@ -152,9 +149,8 @@ def takeover_questions(plan: Plan, observed: Observed, *, origin: str, may_remov
 
 def is_from_elsewhere(observed: Observed, origin: str) -> bool:
     """Whether the app has VMs or volumes, and was last deployed from another directory."""
-    has_volumes = any(name in observed.volumes for name in (observed.app.volumes if observed.app else ()))
     last = observed.releases[-1].origin if observed.releases else ""
-    return bool(origin and last and origin != last and (has_volumes or observed.members()))
+    return bool(origin and last and origin != last and (observed.own_volumes or observed.members()))
 
 
 def deletable_volumes(observed: Observed, apps: Sequence[AppRecord]) -> list[str]:
@@ -167,13 +163,7 @@ def deletable_volumes(observed: Observed, apps: Sequence[AppRecord]) -> list[str
     for other in (app for app in apps if app.name != observed.name):
         external |= {*other.volumes, *other.releases[-1].external_volumes}
     users = {"", *(vm.record.vm_id for vm in observed.members())}
-    names = (name for name in (observed.app.volumes if observed.app else ()) if name not in external)
-    return [name for name in names if name in observed.volumes and observed.volumes[name].vm_id in users]
-
-
-def once(target: Target) -> Target:
-    """Return the target for a further pass, which does not recreate anything again."""
-    return dataclasses.replace(target, recreated=frozenset())
+    return [name for name in observed.own_volumes if name not in external and observed.volumes[name].vm_id in users]
 
 
 def _volumes_of(services: Sequence[ServiceRelease], external: Collection[str]) -> dict[str, int]:

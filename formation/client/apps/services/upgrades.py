@@ -3,99 +3,81 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, replace
 
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
-from formation.client.apps.sources import Pull, Source, Sources
+from formation.client.apps.sources import Source, Sources
 from formation.client.images.session import ImageSession
 from formation.client.images.staged import StagedImages
+from formation.compose.definition import AppDefinition
+from formation.compose.mapping import file_server
 from formation.core.errors import FormationError, error_from_code
 
-if TYPE_CHECKING:
-    from formation.compose.definition import AppDefinition
 
+@dataclass(frozen=True, slots=True)
+class Upgrade:
+    """Makes the images of all or some of an app's services. Its methods return the digests by service."""
 
-def pull_images(
-    session: Session,
-    images: ImageSession,
-    app: AppDefinition,
-    services: Collection[str],
-    report: Reporter,
-    *,
-    only_missing: bool,
-    ignore_buildable: bool,
-    ignore_failures: bool,
-) -> dict[str, str]:
-    """Pull the images of all or some services, and return their digests by service. One failure does not stop the others."""
-    sources = _sources(session, images, app, is_forced=not only_missing)
-    pulled, failures = dict[str, str](), list[FormationError]()
-    for group in _distinct(sources, services):
-        source = group[0]
-        service = source.service
-        is_excluded = service.pull in ("never", "build") or (source.build is not None and ignore_buildable)
-        if not service.image or is_excluded or source.base is not None:
-            continue
-        if sources.own_image(service.image):
-            report("note", service.name, f"{service.image} is your own image, so it is not pulled")
-            continue
-        try:
-            pulled |= _make(session, sources, [replace(each, build=None) for each in group], report)
-        except FormationError as exc:
-            if source.build is not None:
-                report("warning", service.name, f"its image must be built, because it cannot be pulled: {exc.message}")
-            elif ignore_failures:
-                report("warning", service.name, exc.message)
-            else:
-                failures.append(error_from_code(exc.code, f"service {service.name}: {exc.message}", exc.hint))
-    if failures:
-        raise error_from_code(failures[0].code, "\n".join(each.message for each in failures), failures[0].hint)
-    return pulled
+    session: Session
+    images: ImageSession
+    app: AppDefinition
+    services: Collection[str]
+    report: Reporter
 
+    def pull(self, *, only_missing: bool, ignore_buildable: bool, ignore_failures: bool) -> dict[str, str]:
+        """Pull the images. One failure does not stop the others."""
+        sources = self._sources(is_forced=not only_missing)
+        pulled, failures = dict[str, str](), list[FormationError]()
+        for group in self._distinct(sources):
+            source = group[0]
+            service = source.service
+            is_excluded = service.pull in ("never", "build") or (source.build is not None and ignore_buildable)
+            if not service.image or is_excluded or source.base is not None:
+                continue
+            if sources.own_image(service.image):
+                self.report("note", service.name, f"{service.image} is your own image, so it is not pulled")
+                continue
+            try:
+                pulled |= self._make(sources, [replace(each, build=None) for each in group])
+            except FormationError as exc:
+                if source.build is not None:
+                    self.report("warning", service.name, f"its image must be built, because it cannot be pulled: {exc.message}")
+                elif ignore_failures:
+                    self.report("warning", service.name, exc.message)
+                else:
+                    failures.append(error_from_code(exc.code, f"service {service.name}: {exc.message}", exc.hint))
+        if failures:
+            raise error_from_code(failures[0].code, "\n".join(each.message for each in failures), failures[0].hint)
+        return pulled
 
-def build_images(
-    session: Session,
-    images: ImageSession,
-    app: AppDefinition,
-    services: Collection[str],
-    report: Reporter,
-    *,
-    args: Mapping[str, str],
-    no_cache: bool,
-    pull: bool,
-) -> dict[str, str]:
-    """Build the images of all or some services, and return their digests by service."""
-    sources, built = _sources(session, images, app, is_forced=True), dict[str, str]()
-    for group in _distinct(sources, services):
-        if (build := group[0].build) is None:
-            continue
-        build = replace(build, args={**build.args, **args}, no_cache=build.no_cache or no_cache, pull=build.pull or pull)
-        try:
-            built |= _make(session, sources, [replace(each, build=build) for each in group], report)
-        except FormationError as exc:
-            raise error_from_code(exc.code, f"service {group[0].service.name}: {exc.message}", exc.hint) from exc
-    return built
+    def build(self, *, args: Mapping[str, str], no_cache: bool, pull: bool) -> dict[str, str]:
+        """Build the images."""
+        sources, built = self._sources(is_forced=True), dict[str, str]()
+        for group in self._distinct(sources):
+            if (build := group[0].build) is None:
+                continue
+            build = replace(build, args={**build.args, **args}, no_cache=build.no_cache or no_cache, pull=build.pull or pull)
+            try:
+                built |= self._make(sources, [replace(each, build=build) for each in group])
+            except FormationError as exc:
+                raise error_from_code(exc.code, f"service {group[0].service.name}: {exc.message}", exc.hint) from exc
+        return built
 
+    def _sources(self, *, is_forced: bool) -> Sources:
+        """Leave out the file server, whose image comes with Formation, and the mounted files, which need not exist yet."""
+        services = tuple(replace(each, copied=()) for each in self.app.services if each.name != file_server.NAME or each.image)
+        app, observed = replace(self.app, services=services), self.session.observe()
+        return Sources(self.session, self.images, app, observed, build=is_forced, pull="always" if is_forced else "missing")
 
-def _sources(session: Session, images: ImageSession, app: AppDefinition, *, is_forced: bool) -> Sources:
-    """Leave out the file server, whose image comes with Formation, and the mounted files, which need not exist yet."""
-    from formation.compose.mapping.file_server import NAME
+    def _distinct(self, sources: Sources) -> Iterator[list[Source]]:
+        """Yield the services that have the same source together."""
+        chosen = [source for name, source in sources.by_service.items() if not self.services or name in self.services]
+        for digest in dict.fromkeys(source.digest for source in chosen):
+            yield [source for source in chosen if source.digest == digest]
 
-    services = tuple(replace(each, copied=()) for each in app.services if each.name != NAME or each.image)
-    pull: Pull = "always" if is_forced else "missing"
-    return Sources(session, images, replace(app, services=services), session.observe(), build=is_forced, pull=pull)
-
-
-def _distinct(sources: Sources, services: Collection[str]) -> Iterator[list[Source]]:
-    """Yield the services that have the same source together."""
-    chosen = [source for name, source in sources.by_service.items() if not services or name in services]
-    for digest in dict.fromkeys(source.digest for source in chosen):
-        yield [source for source in chosen if source.digest == digest]
-
-
-def _make(session: Session, sources: Sources, group: Sequence[Source], report: Reporter) -> dict[str, str]:
-    made = {source.service.name: sources.make(source, report) for source in group}
-    digests = dict.fromkeys(str(image["digest"]) for images in made.values() for image in images)
-    StagedImages(session.api, session.signer, session.name).add(group[0].digest, list(digests))
-    return {name: str(images[0]["digest"]) for name, images in made.items()}
+    def _make(self, sources: Sources, group: Sequence[Source]) -> dict[str, str]:
+        made = {source.service.name: sources.make(source, self.report) for source in group}
+        digests = dict.fromkeys(image["digest"] for images in made.values() for image in images)
+        StagedImages(self.session.api, self.session.signer, self.session.name).add(group[0].digest, list(digests))
+        return {name: images[0]["digest"] for name, images in made.items()}
