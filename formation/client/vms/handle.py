@@ -41,7 +41,7 @@ READY_TIMEOUT_S = 300.0
 class Vm(VmFacts):
     """A VM's state at the time of the request, with methods to control it. Methods that change it return the new state."""
 
-    _account: Account = field(repr=False, compare=False)
+    _cloud: Account = field(repr=False, compare=False)
 
     def refresh(self) -> Vm:
         """Fetch the VM's current state.
@@ -49,7 +49,7 @@ class Vm(VmFacts):
         Raises:
           NotFoundError: the VM no longer exists.
         """
-        return vm_of(self._account, self._account.api.fetch(GET_VM, self.id))
+        return vm_of(self._cloud, self._cloud.api.fetch(GET_VM, self.id))
 
     look = refresh
 
@@ -64,7 +64,7 @@ class Vm(VmFacts):
 
     def wait(self, phase: str, *, timeout_s: float = READY_TIMEOUT_S) -> Vm:
         """Wait until the VM reaches `phase`, which may also be `sleeping`. Raises the same errors as `wait_ready`."""
-        return vm_of(self._account, await_phase(self._account.api, self.id, phase, timeout_s=timeout_s))
+        return vm_of(self._cloud, await_phase(self._cloud.api, self.id, phase, timeout_s=timeout_s))
 
     def wait_completed(self, *, timeout_s: float = READY_TIMEOUT_S) -> int:
         """Wait until a job has ended, and return its exit status.
@@ -73,7 +73,7 @@ class Vm(VmFacts):
           ConflictError: it was interrupted or stopped, or could not be started.
           QuorumError: the timeout expired.
         """
-        return await_job(self._account.api, self.id, generation=self.record["spec"]["generation"], timeout_s=timeout_s)
+        return await_job(self._cloud.api, self.id, generation=self.record["spec"]["generation"], timeout_s=timeout_s)
 
     def runs(self) -> tuple[JobRun, ...]:
         """Fetch a job's recent runs; the newest is last."""
@@ -87,14 +87,14 @@ class Vm(VmFacts):
           QuorumError: the timeout expired.
         """
         event, number = run_request(self.refresh().record)
-        self._account.submit(event, self.id)
-        await_start(self._account.api, self.id, number, timeout_s=timeout_s)
+        self._cloud.submit(event, self.id)
+        await_start(self._cloud.api, self.id, number, timeout_s=timeout_s)
         return number
 
     def run_output(self, number: int | None = None, *, follow: bool = False) -> Iterator[bytes]:
         """Yield the output of a job's run, by default the newest. With `follow`, go on until the run has ended."""
-        permit = partial(self._account.permit, "vm.attach", self.id)
-        return iter(RunOutput(self._account.api, self.id, number, make_permit=permit, follow=follow))
+        permit = partial(self._cloud.permit, "vm.attach", self.id)
+        return iter(RunOutput(self._cloud.api, self.id, number, make_permit=permit, follow=follow))
 
     def start(self) -> Vm:
         """Request that the VM starts."""
@@ -118,8 +118,8 @@ class Vm(VmFacts):
         return self._sleep_or_wake("wake")
 
     def _sleep_or_wake(self, action: SleepAction) -> Vm:
-        permit = self._account.permit(f"vm.{action}", self.id)
-        return vm_of(self._account, request_sleep_action(self._account.api, self.id, action, permit=permit))
+        permit = self._cloud.permit(f"vm.{action}", self.id)
+        return vm_of(self._cloud, request_sleep_action(self._cloud.api, self.id, action, permit=permit))
 
     def set_sleep_after(self, sleep_after_s: int) -> Vm:
         """Let the VM sleep after this many seconds without traffic, up to a week; 0: never. It is not restarted.
@@ -131,7 +131,7 @@ class Vm(VmFacts):
         return self._change(VmSleepSet(sleep_after_s=check_sleep_after(sleep_after_s)))
 
     def _change(self, event: Event) -> Vm:
-        self._account.submit(event, self.id)
+        self._cloud.submit(event, self.id)
         return self.refresh()
 
     def update(
@@ -162,10 +162,10 @@ class Vm(VmFacts):
         definition = definition_of(updates.spec_of(record))
         if image is not None:
             try:
-                old_image = Images(self._account).get(definition.image).record
+                old_image = Images(self._cloud).get(definition.image).record
             except NotFoundError:
                 old_image = {}
-            session = Images(self._account).session_for(platform)
+            session = Images(self._cloud).session_for(platform)
             session = session.needing(needs_of_vm(session, record))
             found = image_for(session, image)
             definition = updates.with_image(definition, found, old_image=old_image, keeps_data=bool(session.needs.data))
@@ -173,8 +173,8 @@ class Vm(VmFacts):
             definition = msgspec.convert(msgspec.to_builtins(definition) | msgspec.to_builtins(fields), Definition)
         except (msgspec.ValidationError, TypeError) as exc:
             raise UsageError(f"cannot update {self.name}: {exc}", hint="see formation.core.spec.Definition") from exc
-        signer = self._account.signer
-        updates.update(self._account.api, signer, record, definition, fresh_root=fresh_root, trial_timeout_s=revert_after_s)
+        signer = self._cloud.signer
+        updates.update(self._cloud.api, signer, record, definition, fresh_root=fresh_root, trial_timeout_s=revert_after_s)
         return self._await_update(timeout_s)
 
     def set_secrets(
@@ -195,7 +195,7 @@ class Vm(VmFacts):
         """
         if isinstance(unset, str):
             raise UsageError("unset: expected a list of names, found a string", hint=f"write [{unset!r}]")
-        api, signer, record = self._account.api, self._account.signer, self.refresh().record
+        api, signer, record = self._cloud.api, self._cloud.signer, self.refresh().record
         digest = change_secrets(api, signer, record, put=named_secrets(secrets, secret_env), unset=unset)
         definition = msgspec.structs.replace(definition_of(updates.spec_of(record)), secrets=digest)
         updates.redefine(api, signer, record, definition, trial_timeout_s=revert_after_s)
@@ -203,16 +203,16 @@ class Vm(VmFacts):
 
     def rollback(self, *, timeout_s: float = READY_TIMEOUT_S) -> Vm:
         """Return to the definition before the last update. Waits and raises like `update`."""
-        updates.rollback(self._account.api, self._account.signer, self.refresh().record)
+        updates.rollback(self._cloud.api, self._cloud.signer, self.refresh().record)
         return self._await_update(timeout_s)
 
     def _await_update(self, timeout_s: float) -> Vm:
-        result = updates.await_update(self._account.api, self.id, timeout_s=timeout_s)
+        result = updates.await_update(self._cloud.api, self.id, timeout_s=timeout_s)
         if result.is_reverted:
             raise ConflictError(
                 f"the update of {self.name} was reverted: {result.reason}", hint=f"formation vm logs {self.name}"
             )
-        return vm_of(self._account, result.vm)
+        return vm_of(self._cloud, result.vm)
 
     def restrict(self, only_on: Iterable[str]) -> Vm:
         """Replace the nodes that may have the VM, by name or id. An empty list lifts the restriction.
@@ -221,7 +221,7 @@ class Vm(VmFacts):
           DeniedError: this account is not the VM's owner.
           ConflictError: a name is ambiguous, or the VM is on another node and must move first.
         """
-        return self._change(VmRestricted(only_on=resolve_only_on(self._account.api, only_on)))
+        return self._change(VmRestricted(only_on=resolve_only_on(self._cloud.api, only_on)))
 
     def set_copies(
         self,
@@ -269,7 +269,7 @@ class Vm(VmFacts):
         """
         if empty and point is not None:
             raise UsageError("point and empty exclude each other", hint="give one of them")
-        api, record = self._account.api, self.refresh().record
+        api, record = self._cloud.api, self.refresh().record
         node_id = resolve_only_on(api, (to,))[0] if to else ""
         if point is None and not to:
             check_needs_recovery(api, record)
@@ -278,19 +278,19 @@ class Vm(VmFacts):
         if source is None:
             fitting_nodes(api, record, to=node_id)
         else:
-            event = prepare_recovery(api, record, source[0], source[1].number, self._account.signer.key, to=node_id)
-        self._account.submit(event, self.id)
+            event = prepare_recovery(api, record, source[0], source[1].number, self._cloud.signer.key, to=node_id)
+        self._cloud.submit(event, self.id)
         return self.refresh() if record["spec"]["desired"] == "running" else self.start()
 
     def delete(self) -> None:
         """Request that the VM and its disks are deleted. Its backups and named volumes are kept."""
-        self._account.submit(VmDeleted(), self.id)
+        self._cloud.submit(VmDeleted(), self.id)
 
     def logs(self, *, lines: int = 200, follow: bool = False) -> Iterator[bytes]:
         """Yield the guest's console output as it arrives."""
         query = {"tail": str(lines), "follow": "1" if follow else "0"}
-        permit = self._account.permit("vm.attach", self.id)
-        pieces = self._account.api.stream(f"/v1/vms/{self.id}/logs", query, permit=permit, timeout_s=None if follow else 30.0)
+        permit = self._cloud.permit("vm.attach", self.id)
+        pieces = self._cloud.api.stream(f"/v1/vms/{self.id}/logs", query, permit=permit, timeout_s=None if follow else 30.0)
         return (piece for piece in pieces if piece)
 
     def run(self, *arguments: str, data: bytes = b"", user: str = "") -> Finished:
@@ -305,12 +305,12 @@ class Vm(VmFacts):
           FormationError: the command could not be started, or its exit status was lost.
         """
         program = Program(arguments=arguments, user=user)
-        return run_program(self._account.api, self.id, program, data=data, permit=self._account.permit("vm.exec", self.id))
+        return run_program(self._cloud.api, self.id, program, data=data, permit=self._cloud.permit("vm.exec", self.id))
 
 
 def vm_of(account: Account, record: ShownVm) -> Vm:
     """Wrap a VM's API record."""
-    return Vm(**vm_fields(record), _account=account)
+    return Vm(**vm_fields(record), _cloud=account)
 
 
 def image_for(session: ImageSession, reference: str) -> ImageToRun:
