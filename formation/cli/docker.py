@@ -32,11 +32,6 @@ from formation.core.units import parse_duration_s
 _RESTART_POLICIES = {"no": "never", "unless-stopped": "always"}
 
 
-def _unsupported(*rows: tuple[str, str]) -> dict[str, str]:
-    """Map each of the space-separated flags in a row to the row's hint."""
-    return {flag: hint for flags, hint in rows for flag in flags.split()}
-
-
 def _inherit_options(base: Callable[..., Any], *, without: Collection[str] = ()) -> Callable[[F], F]:
     """Replace a command's `**options` with those parameters of `base` that it does not declare itself."""
 
@@ -60,16 +55,16 @@ def _inherit_options(base: Callable[..., Any], *, without: Collection[str] = ())
         "formation run --rm alpine -- uname -a              print the output, then delete the VM",
     ),
     passes_on=True,
-    unsupported=_unsupported(
-        ("-i -t --interactive --tty", "start the VM with -d, then open a shell: formation exec -it VM sh"),
-        ("-c --cpu-shares", "set the number of vCPUs with --cpus"),
-        ("--mount --tmpfs --volumes-from", "use -v NAME=SIZE:PATH for a volume, or --share for a directory on the node"),
-        ("--privileged --cap-add --cap-drop --security-opt --init", "omit it: each VM has its own kernel and init"),
-        ("--hostname", "use --name"),
-        ("--net", "use --network"),
-        ("--gpus", "use --gpu MODEL[:COUNT]"),
-        ("--health-cmd --no-healthcheck", "use --health CHECK, or --health none"),
-    ),
+    unsupported={
+        "-i -t --interactive --tty": "start the VM with -d, then open a shell: formation exec -it VM sh",
+        "-c --cpu-shares": "set the number of vCPUs with --cpus",
+        "--mount --tmpfs --volumes-from": "use -v NAME=SIZE:PATH for a volume, or --share for a directory on the node",
+        "--privileged --cap-add --cap-drop --security-opt --init": "omit it: each VM has its own kernel and init",
+        "--hostname": "use --name",
+        "--net": "use --network",
+        "--gpus": "use --gpu MODEL[:COUNT]",
+        "--health-cmd --no-healthcheck": "use --health CHECK, or --health none",
+    },
 )
 @_inherit_options(create_vm, without=("no_publish", "no_start", "no_wait"))
 def run_image(
@@ -155,23 +150,23 @@ command(
     examples=("formation exec web ls -l /www", "formation exec -it web sh", "formation exec -i web sh <setup.sh"),
     output=False,
     passes_on=True,
-    unsupported=_unsupported(
-        ("-d --detach", "start it in the background in the guest: formation exec VM sh -c 'nohup CMD >/dev/null 2>&1 &'"),
-        ("--privileged", "use -u root"),
-        ("--env-file", "pass each variable with -e"),
-    ),
+    unsupported={
+        "-d --detach": "start it in the background in the guest: formation exec VM sh -c 'nohup CMD >/dev/null 2>&1 &'",
+        "--privileged": "use -u root",
+        "--env-file": "pass each variable with -e",
+    },
 )(run_in_vm)
 command(
     root,
     "stop",
     examples=("formation stop web", "formation stop web db"),
-    unsupported=_unsupported(("-t --time -s --signal", "the grace period is set at creation: formation run --stop-timeout")),
+    unsupported={"-t --time -s --signal": "the grace period is set at creation: formation run --stop-timeout"},
 )(stop_vm)
 command(
     root,
     "start",
     examples=("formation start web", "formation start web db"),
-    unsupported=_unsupported(("-a --attach -i --interactive", "start the VM, then follow its log: formation logs -f VM")),
+    unsupported={"-a --attach -i --interactive": "start the VM, then follow its log: formation logs -f VM"},
 )(start_vm)
 
 
@@ -183,7 +178,7 @@ command(
         "formation rm -f web db     ask only if a VM has volumes or snapshots",
         "formation rm -y db         never ask",
     ),
-    unsupported=_unsupported(("--volumes", "omit it: a VM's own volumes are always deleted with it, and named ones never")),
+    unsupported={"--volumes": "omit it: a VM's own volumes are always deleted with it, and named ones never"},
 )
 @_inherit_options(delete_vm)
 def remove_vms(
@@ -218,10 +213,10 @@ def _has_own_data(vm: ShownVm) -> bool:
     root,
     "build",
     examples=("formation build -t web .", "formation build -t web:1.0 -f deploy/Formfile ."),
-    unsupported=_unsupported(
-        ("--ssh", "pass a key with --secret, or build with docker and then use formation image import"),
-        ("--push --load", "omit it: every node can run an image once it is built"),
-    ),
+    unsupported={
+        "--ssh": "pass a key with --secret, or build with docker and then use formation image import",
+        "--push --load": "omit it: every node can run an image once it is built",
+    },
 )
 @_inherit_options(build_image, without=("name",))
 def build_and_tag(

@@ -187,9 +187,9 @@ class _Lines:
             out.headers = False
         elif out.format is Format.YAML:
             out.line(to_yaml([data]))
-        elif out.format is Format.JSON:
-            out.line(to_json_line(data)) if self.was_open else self._all.append(data)
-        elif out.format is Format.JSONL:
+        elif out.format is Format.JSON and not self.was_open:
+            self._all.append(data)
+        elif out.format in (Format.JSON, Format.JSONL):
             out.line(to_json_line(data))
         elif out.format is Format.WIDE or (has_happened(change) and event_key(change) not in self._seen):
             self._seen.append(event_key(change))

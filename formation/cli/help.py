@@ -111,7 +111,4 @@ def print_version(cli: Cli) -> None:
     import platform
 
     shown = {"version": __version__, "python": platform.python_version()}
-    if cli.out.is_for_people:
-        cli.out.line(f"formation {__version__}")
-    else:
-        cli.out.record(shown, (Column("Version", lambda row: str(row["version"])),), name="version")
+    cli.out.result(f"formation {__version__}", shown, (Column("Version", lambda row: str(row["version"])),), name="version")

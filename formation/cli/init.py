@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from formation.core.crypto.keys import KeyPair
     from formation.core.manifest import Manifest
 
-_MS_PER_S = 1000
 _LOOPBACK = "127.0.0.1"
 # A host with many bridges would fill the manifest with addresses that no peer can reach.
 _INTERFACE_COUNT_MAX = 4
@@ -130,12 +129,8 @@ def _manifests(path: Path, given: Path | None) -> tuple[Manifest | None, Manifes
             joined = read_manifest(given)
         except UsageError as error:
             if not _is_single_draft(given):
-                raise UsageError(
-                    error.message,
-                    hint=error.hint
-                    if "cluster sign" in error.hint
-                    else "get the signed manifest from a cluster member; drafts are only for formation demo",
-                ) from error
+                hint = "get the signed manifest from a cluster member; drafts are only for formation demo"
+                raise UsageError(error.message, hint=error.hint if "cluster sign" in error.hint else hint) from error
     if existing is not None and given is not None and (joined is None or joined.network_id != existing.network_id):
         raise ConflictError(
             f"this machine already belongs to cluster {existing.name!r} ({path})",
@@ -174,7 +169,7 @@ def _found(cli: Cli, chosen: dict[str, object], given: Path | None, network: str
     if given is not None:
         draft = read_draft(given)
         network, (name, addresses) = draft.name, (draft.voters[0][0], list(draft.voters[0][1]))
-    founded_ms = int(time.time() * _MS_PER_S)
+    founded_ms = int(time.time() * 1000)
     return found_network(network, voters=[(name, key, addresses)], founded_ms=founded_ms, signs_addresses=False)
 
 

@@ -87,12 +87,8 @@ def run_command_line(argv: Sequence[str], *, on_loaded: Callable[[], None] = lam
             )
             _drop_output()
             return 1
-        _report(
-            arguments,
-            "failed",
-            f"internal error: {type(error).__name__}: {error}",
-            hint="please report this bug, with the output of the same command run with --debug",
-        )
+        hint = "please report this bug, with the output of the same command run with --debug"
+        _report(arguments, "failed", f"internal error: {type(error).__name__}: {error}", hint=hint)
         return 1
 
 

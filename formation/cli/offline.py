@@ -135,10 +135,8 @@ def _install(found: StateEvidence, data_dir: Path, key: KeyPair) -> None:
 
 
 def _members(found: StateEvidence, key: KeyPair) -> set[str]:
-    replica, snapshot = (
-        empty_replica(found.manifest, key),
-        Snapshot(ref=found.ref, offer=found.offer, buckets=dict(found.buckets)),
-    )
+    replica = empty_replica(found.manifest, key)
+    snapshot = Snapshot(ref=found.ref, offer=found.offer, buckets=dict(found.buckets))
     replica.recover_checkpoint(replica.install_plan(snapshot)[0], snapshot.buckets.items())
     return set(replica.view.member_ids())
 
@@ -188,10 +186,7 @@ def _shown_state(found: StateEvidence) -> dict[str, Any]:
         "height": found.ref.height,
         "root": found.ref.root.hex(),
         "time_ms": found.time_ms,
-        "epoch": found.quorum.epoch,
-        "signers": _names(found.manifest, found.quorum),
-        "voter_count": len(found.quorum.committee.voters),
-        "quorum_size": found.quorum.committee.quorum_size,
+        **_shown_quorum(found.manifest, found.quorum),
         "item_count": sum(found.item_counts.values()),
         "items": dict(found.item_counts),
         "size_bytes": found.size_bytes,
@@ -213,15 +208,13 @@ def _shown_op(found: OpEvidence) -> dict[str, Any]:
         "at_ms": hlc_ms(op.hlc),
         "block_hash": found.entry.hash.hex(),
         "void": op.void,
-        "certified": _shown_quorum(found.manifest, found.certified),
-        "final": _shown_quorum(found.manifest, found.final),
+        "certified": None if found.certified is None else _shown_quorum(found.manifest, found.certified),
+        "final": None if found.final is None else _shown_quorum(found.manifest, found.final),
         "final_height_max": found.final_height,
     }
 
 
-def _shown_quorum(manifest: Manifest, quorum: Quorum | None) -> dict[str, Any] | None:
-    if quorum is None:
-        return None
+def _shown_quorum(manifest: Manifest, quorum: Quorum) -> dict[str, Any]:
     return {
         "epoch": quorum.epoch,
         "signers": _names(manifest, quorum),

@@ -1,6 +1,6 @@
-"""`formation account` and `formation grant`: an account's keys, delegations and handle, and roles on its VMs.
+"""`formation account`: an account's keys, delegations, handle and usage.
 
-These are ordered intents, so each command waits until its intent is final.
+Changes are ordered intents, so each command waits until its intent is final.
 """
 
 from __future__ import annotations
@@ -14,8 +14,11 @@ import typer
 
 from formation.api.accounts import GET_ACCOUNT, ShownAccount, ShownDelegation
 from formation.api.cells import IMPORT_ACCOUNT, ImportedAccount
-from formation.cli.actions.lookup import find_account, node_names, own_id
+from formation.api.host import LIST_USAGE
+from formation.cli.actions.lookup import find_account, find_node_id, node_names, own_id
+from formation.cli.actions.usage_columns import ACCOUNT_COLUMN, AMOUNT_COLUMNS, NODE_COLUMN
 from formation.cli.framework.command import command, root_group
+from formation.cli.framework.completion import complete_nodes
 from formation.cli.framework.context import Cli
 from formation.cli.framework.key_warnings import print_key_warning
 from formation.cli.framework.output import Column
@@ -26,7 +29,6 @@ from formation.core.units import format_duration, format_size, parse_duration_s
 
 group = root_group("account")
 
-_MS_PER_S = 1000
 # The connected node may apply a final intent slightly later than the voters.
 FOLLOW_TIMEOUT_S = 10.0
 _FOLLOW_PAUSE_S = 0.1
@@ -60,7 +62,7 @@ def show_account(
     cli: Cli, account: Annotated[str | None, typer.Argument(metavar="[ACCOUNT]", help="Default: your own account.")] = None
 ) -> None:
     """Show an account's keys and usage."""
-    account_id = own_id(cli) if account is None else find_account(cli, account)
+    account_id = find_account(cli, account)
     shown = cli.client.fetch(GET_ACCOUNT, account_id)
     cli.out.record(shown, ACCOUNT_FIELDS, name="account_id")
     if account is None:
@@ -160,7 +162,7 @@ def import_account(
     The account's keys are verified with a proof. After a rotation in the root cell, run this in each cell that uses the
     account.
     """
-    account_id = own_id(cli) if account is None else find_account(cli, account)
+    account_id = find_account(cli, account)
     shown = cli.client.post(IMPORT_ACCOUNT, account_id, body={})
     cli.out.record(shown, IMPORT_FIELDS, name="account_id")
 
@@ -238,8 +240,8 @@ def delegate(
             raise UsageError(f"{each[:40]!r} cannot be delegated", hint=f"delegable verbs: {', '.join(allowed)}")
     account_id = own_id(cli)
     # Expiry is checked against spine time, which does not advance in an idle cluster. Use the later of the two clocks.
-    now_ms = max(int(time.time() * _MS_PER_S), cli.client.fetch(GET_ACCOUNT, account_id)["spine_time_ms"])
-    expires_ms = now_ms + int(parse_duration_s(for_, what="--for") * _MS_PER_S)
+    now_ms = max(int(time.time() * 1000), cli.client.fetch(GET_ACCOUNT, account_id)["spine_time_ms"])
+    expires_ms = now_ms + int(parse_duration_s(for_, what="--for") * 1000)
     node_id = _find_node(cli, node)
     event = DelegationGiven(node_id=node_id, verbs=tuple(verb), prefix=prefix, expires_ms=expires_ms)
     cli.account.submit(event, account_id)
@@ -285,6 +287,24 @@ def set_handle(
         raise NotFoundError("the account has no handle", hint="formation account handle NAME")
     cli.account.submit(ClaimReleased(), f"handle/{handle}")
     _print_account(cli, account_id, f"The handle {handle} is released.")
+
+
+@command(group, "usage", examples=("formation account usage", "formation account usage alice --node attic -o json"))
+def show_usage(
+    cli: Cli,
+    account: Annotated[str, typer.Argument(metavar="[ACCOUNT]", help="Account id or handle. Default: all accounts.")] = "",
+    node: Annotated[str, typer.Option("--node", metavar="NODE", help="Only this node.", autocompletion=complete_nodes)] = "",
+) -> None:
+    """Show who uses what on which node.
+
+    Amounts are shown as used/limit where the node has a limit. A stopped VM uses only disk. DISK counts root disks and volumes
+    at their stated size, or by their data if they grow, plus snapshots and retained disks.
+    """
+    account_id = account and find_account(cli, account)
+    node_id = find_node_id(cli, node)
+    rows = [row for row in cli.client.fetch(LIST_USAGE) if account_id in ("", row["account"])]
+    rows = [row for row in rows if node_id in ("", row["node_id"])]
+    cli.out.rows(rows, (ACCOUNT_COLUMN, NODE_COLUMN, *AMOUNT_COLUMNS), name="account", empty="Nothing is in use.")
 
 
 def _record_while_rotating(cli: Cli, account_id: str) -> ShownAccount:
@@ -353,7 +373,7 @@ def _key(account: ShownAccount) -> str:
 
 
 def _delegation(given: ShownDelegation) -> str:
-    left_s = (given["expires_ms"] - time.time() * _MS_PER_S) / _MS_PER_S
+    left_s = (given["expires_ms"] - time.time() * 1000) / 1000
     end = "ended" if given["has_ended"] or left_s <= 0 else f"expires in {format_duration(left_s)}"
     about = f" for {given['prefix']}…" if given["prefix"] else ""
     return f"{given['name']}: {', '.join(given['verbs'])}{about}, {end}"

@@ -23,7 +23,6 @@ claim_group = root_group("claim")
 
 # The limit of `ValuePut`.
 VALUE_SIZE_MAX_BYTES = 32 * 1024
-_MS_PER_S = 1000
 
 Key = Annotated[str, typer.Argument(metavar="KEY", help="1 to 128 printable characters.")]
 Of = Annotated[str | None, typer.Option("--account", metavar="ACCOUNT", help="Read another account, by id or handle.")]
@@ -78,7 +77,10 @@ def put(
     if len(data) > VALUE_SIZE_MAX_BYTES:
         raise UsageError(f"the value exceeds the limit of {VALUE_SIZE_MAX_BYTES} bytes", hint="use a volume")
     cli.account.submit(ValuePut(value=data), f"{own_id(cli)}/{_checked(key)}")
-    _print_result(cli, key, f"{key} is written.")
+    if cli.out.is_for_people:
+        cli.out.line(f"{key} is written.")
+    else:
+        cli.out.record(_value(cli, own_id(cli), key, "observed"), VALUE_FIELDS, name="key")
 
 
 @command(
@@ -91,7 +93,7 @@ def get(cli: Cli, key: Key, account: Of = None, level: At = "certified") -> None
 
     Prints the key's counter if it has no value.
     """
-    value = _value(cli, _account(cli, account), key, level)
+    value = _value(cli, find_account(cli, account), key, level)
     if not cli.out.is_for_people:
         cli.out.record(value, VALUE_FIELDS, name="key")
         return
@@ -111,7 +113,7 @@ def list_values(
     level: At = "certified",
 ) -> None:
     """List an account's values."""
-    query = {"account": _account(cli, account), "prefix": prefix, "level": level}
+    query = {"account": find_account(cli, account), "prefix": prefix, "level": level}
     rows = cli.client.fetch(LIST_VALUES, query=query)
     cli.out.rows(rows, VALUE_COLUMNS, name="key", empty="No values. Write one: formation value put KEY VALUE")
 
@@ -123,10 +125,7 @@ def remove(cli: Cli, key: Key) -> None:
     Removes the writes that this node has seen. A concurrent write that it has not seen survives.
     """
     remove_value(cli, key)
-    if cli.out.is_for_people:
-        cli.out.line(f"{key} is removed.")
-    else:
-        cli.out.record({"key": key, "removed": True}, (), name="key")
+    cli.out.result(f"{key} is removed.", {"key": key, "removed": True}, name="key")
 
 
 def remove_value(cli: Cli, key: str) -> None:
@@ -158,10 +157,7 @@ def count(
 
     cli.account.submit(ValueCounted(delta=delta), f"{own_id(cli)}/{_checked(key)}")
     value = _value(cli, own_id(cli), key, "certified")
-    if cli.out.is_for_people:
-        cli.out.line(str(value["count"]))
-    else:
-        cli.out.record(value, VALUE_FIELDS, name="key")
+    cli.out.result(str(value["count"]), value, VALUE_FIELDS, name="key")
 
 
 @command(
@@ -185,10 +181,6 @@ def list_claims(
     cli.out.rows(claims, CLAIM_COLUMNS, name="id", empty="Nothing is claimed.")
 
 
-def _account(cli: Cli, account: str | None) -> str:
-    return own_id(cli) if account is None else find_account(cli, account)
-
-
 def _value(cli: Cli, account_id: str, key: str, level: str) -> ShownValue:
     return cli.client.fetch(GET_VALUE, query={"account": account_id, "key": key, "level": level})
 
@@ -205,13 +197,6 @@ def _read(text: str | None, file: Path | None) -> bytes:
     return read_user_bytes(file, size_max_bytes=VALUE_SIZE_MAX_BYTES, hint="give a small file; large data belongs in a volume")
 
 
-def _print_result(cli: Cli, key: str, text: str) -> None:
-    if cli.out.is_for_people:
-        cli.out.line(text)
-    else:
-        cli.out.record(_value(cli, own_id(cli), key, "observed"), VALUE_FIELDS, name="key")
-
-
 def _text(value: ShownValue) -> str:
     if value["value_base64"] is None:
         return ""
@@ -222,4 +207,4 @@ def _text(value: ShownValue) -> str:
 
 def _end(claim: ShownClaim) -> str:
     left_ms = claim["left_ms"]
-    return "never" if left_ms is None else f"in {format_duration(left_ms / _MS_PER_S)}"
+    return "never" if left_ms is None else f"in {format_duration(left_ms / 1000)}"

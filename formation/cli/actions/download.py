@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 from formation.cli.framework.context import Cli
@@ -14,11 +15,8 @@ EXPORT_TRY_COUNT = 3
 
 def download(cli: Cli, path: str, file: Path) -> int:
     """Download a file from the node atomically, with retries, and return its size in bytes."""
-    for left in range(EXPORT_TRY_COUNT - 1, -1, -1):
-        try:
+    for _ in range(EXPORT_TRY_COUNT - 1):
+        # The node may have stored a newer checkpoint while it was sending the previous one.
+        with suppress(UnavailableError):
             return write_stream(cli.client.stream(path), file)
-        except UnavailableError:
-            # The node may have stored a newer checkpoint while it was sending the previous one.
-            if left == 0:
-                raise
-    raise AssertionError("the last try returns or raises")
+    return write_stream(cli.client.stream(path), file)

@@ -1,4 +1,4 @@
-"""Parses `--publish`."""
+"""The arguments and options that several commands share, and their parsers."""
 
 from __future__ import annotations
 
@@ -37,6 +37,11 @@ Lines = Annotated[
     ),
 ]
 Since = Annotated[str | None, typer.Option("--since", metavar="TIME", help="Start time: 10m, or 2026-01-31T12:00:00Z.")]
+Env = Annotated[list[str] | None, typer.Option("--env", "-e", metavar="NAME=VALUE", help="Set an environment variable.")]
+SecretEnv = Annotated[
+    list[str] | None,
+    typer.Option("--secret-env", metavar="NAME=@FILE", help="Like --secret, and also set it as an environment variable."),
+]
 SleepAfter = Annotated[
     str | None,
     typer.Option(

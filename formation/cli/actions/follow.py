@@ -10,8 +10,9 @@ import queue
 import threading
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from formation.api.vms import GET_VM, ShownVm
 from formation.cli.actions.lookup import node_names
@@ -27,6 +28,8 @@ from formation.core.event import VmDeleted, VmDesired
 if TYPE_CHECKING:
     from formation.core.intent import SignedIntent
 
+T = TypeVar("T")
+
 # Polling detects what no event reports, such as an unreachable node.
 POLL_INTERVAL_S = 2.0
 # The poll interval while a terminal event awaits its certificate.
@@ -40,30 +43,14 @@ _QUEUE_SIZE_MAX = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class _Opened:
-    """The event stream is open."""
+class _Submitted:
+    """The intent is certified, or its submission failed with `error`."""
+
+    error: FormationError | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class _Lost:
-    """The event stream broke."""
-
-    error: FormationError
-
-
-@dataclass(frozen=True, slots=True)
-class _Accepted:
-    """The intent is certified."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Rejected:
-    """Submitting the intent failed."""
-
-    error: FormationError
-
-
-_Message = ServerEvent | _Opened | _Lost | _Accepted | _Rejected
+_Message = ServerEvent | FormationError | _Submitted | None
+"""An item of `read_events`, or the outcome of the submission."""
 
 
 def submit_and_follow(cli: Cli, intent: SignedIntent, watch: IntentTracker, *, no_wait: bool = False, timeout_s: float) -> None:
@@ -115,50 +102,47 @@ def _follow(client: Client, intent: SignedIntent, watch: IntentTracker, progress
         raise watch.failure
 
 
+@dataclass
 class _Follower:
     """The main thread's loop."""
 
-    def __init__(self, client: Client, watch: IntentTracker, progress: Progress, messages: queue.Queue[_Message]) -> None:
-        self._client = client
-        self._watch = watch
-        self._progress = progress
-        self._messages = messages
-        self._last_poll_s = 0.0
+    client: Client
+    watch: IntentTracker
+    progress: Progress
+    messages: queue.Queue[_Message]
+    _last_poll_s: float = 0.0
 
     def wait_open(self) -> None:
         """Wait briefly for the stream to open, so that the first steps are not missed."""
-        try:
-            message = self._messages.get(timeout=OPEN_WAIT_S)
-        except queue.Empty:
-            return
-        self._take(message)
+        with suppress(queue.Empty):
+            self._take(self.messages.get(timeout=OPEN_WAIT_S))
 
     def run(self, *, deadline_s: float, timeout_s: float) -> None:
         """Process messages and poll the VM until there is an outcome."""
         self._last_poll_s = time.monotonic()
-        while not self._watch.is_over:
+        while not self.watch.is_over:
             now_s = time.monotonic()
             if now_s >= deadline_s:
-                if self._watch.is_accepted:
+                if self.watch.is_accepted:
                     # The VM may be ready by now. If not, the poll shows what it is waiting for.
                     self._poll()
-                if not self._watch.is_over:
-                    self._watch.on_timeout(timeout_s)
+                if not self.watch.is_over:
+                    self.watch.on_timeout(timeout_s)
                 break
             try:
-                self._take(self._messages.get(timeout=min(FRAME_S, deadline_s - now_s)))
+                self._take(self.messages.get(timeout=min(FRAME_S, deadline_s - now_s)))
             except queue.Empty:
-                self._progress.tick(self._watch.waiting_for, self._watch.started_s)
-            if self._watch.is_accepted and not self._watch.is_over:
+                self.progress.tick(self.watch.waiting_for, self.watch.started_s)
+            if self.watch.is_accepted and not self.watch.is_over:
                 self._poll_if_due()
         self._drain_events()
 
     def _drain_events(self) -> None:
         """Wait for the remaining events if a poll saw the outcome first, so that the last steps are shown."""
         until_s = time.monotonic() + LAST_EVENTS_S
-        while self._watch.misses_event and (left_s := until_s - time.monotonic()) > 0:
+        while self.watch.misses_event and (left_s := until_s - time.monotonic()) > 0:
             try:
-                self._take(self._messages.get(timeout=left_s))
+                self._take(self.messages.get(timeout=left_s))
             except queue.Empty:
                 return
 
@@ -166,40 +150,40 @@ class _Follower:
         now_s = time.monotonic()
         match message:
             case ServerEvent(data=data):
-                self._remark(self._watch.on_reconnect())
-                self._progress.steps(self._watch.on_event(data, now_s))
-            case _Accepted():
-                self._progress.steps(self._watch.on_accepted(now_s))
-            case _Opened():
-                self._remark(self._watch.on_reconnect())
-            case _Rejected(error=error):
-                self._watch.on_rejected(error)
-            case _Lost(error=error):
-                self._remark(self._watch.on_disconnect(error, now_s))
+                self._remark(self.watch.on_reconnect())
+                self.progress.steps(self.watch.on_event(data, now_s))
+            case _Submitted(error=FormationError() as error):
+                self.watch.on_rejected(error)
+            case _Submitted():
+                self.progress.steps(self.watch.on_accepted(now_s))
+            case None:
+                self._remark(self.watch.on_reconnect())
+            case FormationError() as error:
+                self._remark(self.watch.on_disconnect(error, now_s))
 
     def _poll_if_due(self) -> None:
         now_s = time.monotonic()
-        interval_s = CONFIRM_INTERVAL_S if self._watch.needs_poll else POLL_INTERVAL_S
-        if now_s - self._last_poll_s < interval_s and not self._watch.must_poll:
+        interval_s = CONFIRM_INTERVAL_S if self.watch.needs_poll else POLL_INTERVAL_S
+        if now_s - self._last_poll_s < interval_s and not self.watch.must_poll:
             return
         self._poll()
-        if not self._progress.moves:
+        if not self.progress.moves:
             # On a terminal the spinner line already shows the reason.
-            self._remark(self._watch.pending_remark())
+            self._remark(self.watch.pending_remark())
 
     def _poll(self) -> None:
         try:
-            self._watch.on_poll(self._client.fetch(GET_VM, self._watch.vm_id, timeout_s=POLL_INTERVAL_S), time.monotonic())
-            self._remark(self._watch.on_reconnect())
+            self.watch.on_poll(self.client.fetch(GET_VM, self.watch.vm_id, timeout_s=POLL_INTERVAL_S), time.monotonic())
+            self._remark(self.watch.on_reconnect())
         except NotFoundError:
-            self._watch.on_poll(None, time.monotonic())
+            self.watch.on_poll(None, time.monotonic())
         except UnavailableError as error:
-            self._remark(self._watch.on_disconnect(error, time.monotonic()))
+            self._remark(self.watch.on_disconnect(error, time.monotonic()))
         self._last_poll_s = time.monotonic()
 
     def _remark(self, remark: str) -> None:
         if remark:
-            self._progress.print_message(remark)
+            self.progress.print_message(remark)
 
 
 def read_events(
@@ -242,26 +226,22 @@ def read_events(
 def _read_events(client: Client, query: dict[str, str], messages: queue.Queue[_Message], stopped: threading.Event) -> None:
     # Replaying all events of one VM is cheap, and the tracker ignores steps that it has already shown.
     for item in read_events(client, query, stopped, since_after_break="0"):
-        if item is None:
-            message: _Message = _Opened()
-        elif isinstance(item, FormationError):
-            message = _Lost(item)
-        elif not item.kind:
-            continue
-        else:
-            message = item
-        while not stopped.is_set():
-            try:
-                messages.put(message, timeout=1.0)
-                break
-            except queue.Full:
-                continue
+        if not isinstance(item, ServerEvent) or item.kind:
+            put_until_stopped(messages, item, stopped)
+
+
+def put_until_stopped(items: queue.Queue[T], item: T, stopped: threading.Event) -> None:
+    """Put an item into a bounded queue, and give up once its reader has stopped."""
+    while not stopped.is_set():
+        with suppress(queue.Full):
+            items.put(item, timeout=1.0)
+            return
 
 
 def _send(client: Client, intent: SignedIntent, messages: queue.Queue[_Message]) -> None:
     try:
         submit_with_retry(client, intent)
     except FormationError as error:
-        messages.put(_Rejected(error))
+        messages.put(_Submitted(error))
     else:
-        messages.put(_Accepted())
+        messages.put(_Submitted())

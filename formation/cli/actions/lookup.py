@@ -70,8 +70,10 @@ def own_id(cli: Cli) -> str:
     return cli.keystore.account_id()
 
 
-def find_account(cli: Cli, wanted: str) -> str:
-    """Resolve an account id or handle to an id. Raises NotFoundError for an unknown handle."""
+def find_account(cli: Cli, wanted: str | None) -> str:
+    """Resolve an account id or handle to an id; None means the caller. Raises NotFoundError for an unknown handle."""
+    if wanted is None:
+        return own_id(cli)
     if wanted.startswith("did:key:"):
         return wanted
     for claim in cli.client.fetch(LIST_CLAIMS, query={"space": "handle"}):

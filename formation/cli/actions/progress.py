@@ -30,13 +30,9 @@ class Progress:
         self._color = out.color_err
         self._is_json = out.progress == "json"
         is_watched = self._stream.isatty() and os.environ.get("TERM") != "dumb"
-        self._moves = not out.quiet and (is_watched if out.progress == "auto" else out.progress == "tty")
-        self._live: Live | None = None
-
-    @property
-    def moves(self) -> bool:
+        self.moves = not out.quiet and (is_watched if out.progress == "auto" else out.progress == "tty")
         """Whether `tick` draws anything."""
-        return self._moves
+        self._live: Live | None = None
 
     def __enter__(self) -> Progress:
         return self
@@ -67,7 +63,7 @@ class Progress:
 
     def tick(self, text: str, started_s: float) -> None:
         """Redraw the spinner line. `text` names what is awaited; `started_s` is on the monotonic clock."""
-        if not self._moves:
+        if not self.moves:
             return
         from rich.console import Console
         from rich.live import Live

@@ -268,10 +268,10 @@ class IntentTracker:
             case "image.ready":
                 if fields.get("cached"):
                     return f"image is already on {node}"
-                source = self._node(str(fields.get("pulled_from", "")))
-                return f"image pulled from {source} ({format_size(_int(fields.get('pulled_bytes')))})"
+                source, size_bytes = self._node(str(fields.get("pulled_from", ""))), fields.get("pulled_bytes")
+                return f"image pulled from {source} ({format_size(size_bytes if isinstance(size_bytes, int) else 0)})"
             case "net.leased":
-                return "network attached" + _ports_suffix(fields)
+                return ": ".join(filter(None, ("network attached", ", ".join(port_texts(fields)))))
             case "vm.created":
                 return f"machine created ({fields.get('hypervisor', '')})"
             case "vm.booted":
@@ -345,12 +345,3 @@ def port_endpoints(status: Mapping[str, Any]) -> list[tuple[str, str]]:
 def port_texts(vm: Mapping[str, Any]) -> list[str]:
     """Format each published port of a VM or an event as `127.0.0.1:40123->80/tcp`."""
     return [f"{endpoint}->{guest}" for endpoint, guest in port_endpoints(vm.get("status") or vm)]
-
-
-def _ports_suffix(fields: Mapping[str, Any]) -> str:
-    texts = port_texts(fields)
-    return f": {', '.join(texts)}" if texts else ""
-
-
-def _int(value: Any) -> int:
-    return value if isinstance(value, int) else 0

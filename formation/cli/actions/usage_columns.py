@@ -26,12 +26,6 @@ def _amount(row: Row, used: str, limit: str, unit_bytes: int = 0) -> str:
     return in_use if allowed is None else f"{in_use}/{text(allowed, unit_bytes)}"
 
 
-def _access(row: Row) -> str:
-    if row["limits"] is None:
-        return "denied"
-    return "listed" if row["is_listed"] else "unlisted"
-
-
 ACCOUNT_COLUMN = Column("ACCOUNT", account_text, whole=True)
 NODE_COLUMN: Column[Row] = Column("NODE", lambda row: str(row["node"]))
 AMOUNT_COLUMNS: tuple[Column[Row], ...] = (
@@ -39,7 +33,7 @@ AMOUNT_COLUMNS: tuple[Column[Row], ...] = (
     Column("CPUS", lambda row: _amount(row, "vcpus", "vcpus")),
     Column("MEMORY", lambda row: _amount(row, "memory_mib", "memory_mib", MIB)),
     Column("DISK", lambda row: _amount(row, "disk_mib", "disk_gib", GIB)),
-    Column("ACCESS", _access),
+    Column("ACCESS", lambda row: "denied" if row["limits"] is None else "listed" if row["is_listed"] else "unlisted"),
     Column("OVER LIMIT", lambda row: ", ".join(row["over"]), style=lambda _: "red"),
     Column("ID", lambda row: str(row["account"]), wide=True),
 )

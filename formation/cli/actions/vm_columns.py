@@ -28,7 +28,7 @@ from formation.client.vms.condition import app_of, label_of, reason_of, running_
 from formation.core.linux.architecture import AMD64
 from formation.core.model.gpu import gpus_text
 from formation.core.model.images.origin import builders_text
-from formation.core.units import format_duration, format_size
+from formation.core.units import format_duration
 
 
 def phase_style(vm: ShownVm) -> str:
@@ -280,8 +280,3 @@ def print_vm(cli: Cli, vm: ShownVm, text: str, *, is_last_step: bool = True) -> 
         cli.out.line(text)
     elif is_last_step:
         cli.out.record(vm, VM_FIELDS, name="vm_id")
-
-
-def describe_size(size_bytes: int | None) -> str:
-    """Format a size for a table; empty if it is unknown."""
-    return format_size(size_bytes) if isinstance(size_bytes, int) else ""

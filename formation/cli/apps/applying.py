@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from formation.client.apps.progress import AppProgress, OnProgress
     from formation.client.apps.proposal import AppPlan
 
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 IgnoreBackupFailure = Annotated[
     bool, typer.Option("--ignore-backup-failure", help="Go on even if the backup before an update fails.")
 ]

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from formation.cli.actions.vm_columns import since_text
-from formation.cli.apps.applying import Timeout, Yes, apps_of, live_progress, parse_timeout_s, print_urls
+from formation.cli.apps.applying import Timeout, apps_of, live_progress, parse_timeout_s, print_urls
 from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
-from formation.cli.framework.command import command
+from formation.cli.framework.command import Yes, command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.cli.apps.applying import Yes, live_progress, parse_timeout_s
+from formation.cli.apps.applying import live_progress, parse_timeout_s
 from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName
 from formation.cli.apps.suggestions import ProjectOptions
-from formation.cli.framework.command import command, root
+from formation.cli.framework.command import Yes, command, root
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.core.errors import UsageError

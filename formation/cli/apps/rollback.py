@@ -6,10 +6,10 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, Yes, apply_plan, apps_of, parse_timeout_s, preview_plan
+from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, apply_plan, apps_of, parse_timeout_s, preview_plan
 from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
-from formation.cli.framework.command import command
+from formation.cli.framework.command import Yes, command
 from formation.cli.framework.context import Cli
 
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, Yes, apply_plan, apps_of, parse_timeout_s, preview_plan
+from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, apply_plan, apps_of, parse_timeout_s, preview_plan
 from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName, Strict, check, load_definition
 from formation.cli.apps.suggestions import ProjectOptions
-from formation.cli.framework.command import command, root
+from formation.cli.framework.command import Yes, command, root
 from formation.cli.framework.context import Cli
 
 if TYPE_CHECKING:

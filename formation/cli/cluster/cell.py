@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
 group = root_group("cell")
 
-_MS_PER_S = 1000
 _ROOT = "@root"
 # The default is the API's.
 _AGE_HELP = "Maximum age of the cell's checkpoint; 0 for any age. Default: 1d."
@@ -111,7 +110,7 @@ def add_cell(
     for links in _links(cli, found, server, name):
         event = CellRecorded(manifest=found.to_cbor(), servers=servers, links=links)
         cli.account.submit(event, f"cell/{name}")
-    _show_cell(cli, name)
+    show_cell(cli, name)
     cli.out.hint(f"\nRead from it: formation cell read {name} value ACCOUNT/KEY")
 
 
@@ -125,10 +124,7 @@ def remove_cell(cli: Cli, name: Name) -> None:
 
     check_label(name, what="cell name")
     cli.account.submit(CellRemoved(), f"cell/{name}")
-    if cli.out.is_for_people:
-        cli.out.line(f"Cell {name} is removed.")
-    else:
-        cli.out.record({"name": name, "removed": True}, (), name="name")
+    cli.out.result(f"Cell {name} is removed.", {"name": name, "removed": True}, name="name")
 
 
 @command(group, "list", examples=("formation cell list", "formation cell list -o wide"), aliases=("ls",))
@@ -144,7 +140,9 @@ def show_cell(cli: Cli, name: Name, max_age: MaxAge = None) -> None:
 
     Outside the root cell, the record is verified with a proof from the root.
     """
-    _show_cell(cli, name, max_age)
+    check_label(name, what="cell name")
+    query = {} if max_age is None else {"max_age_ms": str(_age_ms(max_age))}
+    cli.out.record(cli.client.fetch(GET_CELL, name, query=query), CELL_FIELDS, name="name")
 
 
 @command(
@@ -266,12 +264,6 @@ def _links(cli: Cli, manifest: Manifest, servers: list[str], name: str) -> list[
     return [tuple(base64.b64decode(link) for link in group) for group in groups] or [()]
 
 
-def _show_cell(cli: Cli, name: str, max_age: str | None = None) -> None:
-    check_label(name, what="cell name")
-    query = {} if max_age is None else {"max_age_ms": str(_age_ms(max_age))}
-    cli.out.record(cli.client.fetch(GET_CELL, name, query=query), CELL_FIELDS, name="name")
-
-
 def _seat(text: str) -> Seat:
     from formation.core.event.state import Seat
     from formation.core.ids import public_key_of_node
@@ -284,15 +276,15 @@ def _seat(text: str) -> Seat:
 
 
 def _age_ms(text: str) -> int:
-    return 0 if text == "0" else int(parse_duration_s(text, what="--max-age") * _MS_PER_S)
+    return 0 if text == "0" else int(parse_duration_s(text, what="--max-age") * 1000)
 
 
 def _since(proof: CellProof) -> str:
-    return format_duration(proof["age_ms"] / _MS_PER_S)
+    return format_duration(proof["age_ms"] / 1000)
 
 
 def _proof(proof: CellProof) -> str:
-    at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(proof["time_ms"] / _MS_PER_S))
+    at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(proof["time_ms"] / 1000))
     return (
         f"height {proof['height']}, {at} ({_since(proof)} ago)\n"
         f"signed by {len(proof['signers'])} voters of epoch {proof['epoch']}, {proof['quorum_size']} needed\n"

@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from formation.client.keystore import Signer
     from formation.core.model.join_token import JoinToken, Member
 
-_MS_PER_S = 1000
 _S_PER_DAY = 24 * 3600
 
 COLUMNS: tuple[Column[ShownInvitation], ...] = (
@@ -94,7 +93,7 @@ def invite(
         parse_address(each, what="--address")
     dialled = "" if dial is None else _dial_address(dial)
     key, signer, network_id = KeyPair.generate(), cli.signer() if same_owner else _signer(cli), network_id_of(cli.client)
-    expires_ms = int((time.time() + lifetime_s) * _MS_PER_S)
+    expires_ms = int((time.time() + lifetime_s) * 1000)
     node_id, issued = _post(
         cli,
         {"key": _base64(key.public_key), "expires_ms": expires_ms, "is_voter": voter} | ({"dial": dialled} if dialled else {}),
@@ -125,12 +124,8 @@ def invite(
             claim_node(cli)
     audience = audience_of(token, issued.get("evidence", {}), mapping=issued.get("port_mapping"), port=port)
     text = format_token(token)
-    if not cli.out.is_for_people:
-        shown = {"token": text, "id": issued["id"], "expires_ms": expires_ms, "is_voter": voter, "audience": audience.name}
-        cli.out.record(shown, (Column("TOKEN", lambda _: text, whole=True),), name="token")
-        cli.out.remark(audience.text)
-        return
-    cli.out.line(text)
+    shown = {"token": text, "id": issued["id"], "expires_ms": expires_ms, "is_voter": voter, "audience": audience.name}
+    cli.out.result(text, shown, (Column("TOKEN", lambda _: text, whole=True),), name="token")
     cli.out.hint(
         f"\nOn the new machine, run: formation join TOKEN\nThe token is secret, works once, and expires in {expires}. "
         f"To revoke it: formation cluster revoke {issued['id']}"
@@ -140,7 +135,7 @@ def invite(
         if same_owner
         else "That machine cannot manage or recover your apps. If it is your own, invite it with --same-owner instead."
     )
-    cli.out.remark(f"\n{audience.text}")
+    cli.out.remark(f"\n{audience.text}" if cli.out.is_for_people else audience.text)
 
 
 def _with_account_key(cli: Cli, token: JoinToken) -> JoinToken:
@@ -244,7 +239,7 @@ def _lifetime_s(text: str) -> float:
 
     days = re.fullmatch(r"([0-9]{1,4})d", text.strip())
     lifetime_s = int(days[1]) * _S_PER_DAY if days else parse_duration_s(text, what="--expires")
-    if not 0 < lifetime_s * _MS_PER_S <= LIFETIME_MAX_MS:
+    if not 0 < lifetime_s * 1000 <= LIFETIME_MAX_MS:
         raise UsageError(f"--expires: {text} is out of range", hint="give a duration of up to 30d, such as 10m or 24h")
     return lifetime_s
 
@@ -280,5 +275,5 @@ def _base64(data: bytes) -> str:
 
 
 def _expiry(row: ShownInvitation) -> str:
-    left_s = row["expires_ms"] / _MS_PER_S - time.time()
+    left_s = row["expires_ms"] / 1000 - time.time()
     return f"in {format_duration(left_s)}" if row["status"] == "open" and left_s > 0 else ""

@@ -21,7 +21,7 @@ from formation.api.cluster import LEAVE_CLUSTER, PLAN_VOTERS, LeavingNode
 from formation.cli.actions.setup import NODE_KEY_NAME, Setup
 from formation.cli.cluster.network import group
 from formation.cli.cluster.voter import change_voters, show_proposal
-from formation.cli.framework.command import command
+from formation.cli.framework.command import Yes, command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.node.cordon import drain, hand_over_backups, warn_of_sole_backups
@@ -72,7 +72,7 @@ class Departure:
 @command(group, "leave", examples=EXAMPLES, output=False)
 def leave_cluster(
     cli: Cli,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
     force: Annotated[
         bool, typer.Option("--force", help="Do not drain the node or tell the cluster. Shuts down the VMs here.")
     ] = False,

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 group = root_group("cluster")
 
 _MODE = 0o644
-_MS_PER_S = 1000
 
 DataDir = Annotated[
     Path | None, typer.Option("--data-dir", metavar="DIR", help="The node's data directory, which contains its key.")
@@ -54,10 +53,7 @@ def show_node_id(cli: Cli, data_dir: DataDir = None) -> None:
         write_key_file(path, KeyPair.generate())
         cli.out.remark(f"created {path}")
     shown = {"node_id": str(read_key_file(path).node_id), "path": str(path)}
-    if cli.out.is_for_people:
-        cli.out.line(shown["node_id"])
-    else:
-        cli.out.record(shown, (), name="node_id")
+    cli.out.result(shown["node_id"], shown, name="node_id")
 
 
 @command(
@@ -85,7 +81,7 @@ def create_network(
     from formation.core.manifest import FORMAT, Founding, Genesis, move_addresses_to_hints
 
     voters, hints = move_addresses_to_hints(tuple(map(_voter, voter)))
-    founding = Founding(Genesis(FORMAT, name, int(time.time() * _MS_PER_S), voters), hints=hints)
+    founding = Founding(Genesis(FORMAT, name, int(time.time() * 1000), voters), hints=hints)
     if out.exists():
         raise ConflictError(f"{out} already exists", hint="a manifest is never overwritten: choose another file name")
     _write(out, founding.to_toml())
@@ -192,16 +188,11 @@ def _key_path(cli: Cli, data_dir: Path | None) -> Path:
 def _write(path: Path, text: str) -> None:
     from formation.core.files.atomic_write import replace_durably
 
+    os.umask(umask := os.umask(0o022))
     try:
-        replace_durably(path, text.encode(), mode=_MODE & ~_umask())
+        replace_durably(path, text.encode(), mode=_MODE & ~umask)
     except OSError as exc:
         raise HostError(f"cannot write {path}: {exc.strerror}", hint="check the directory's owner and mode") from exc
-
-
-def _umask() -> int:
-    mask = os.umask(0o022)
-    os.umask(mask)
-    return mask
 
 
 def _voters(network: Row) -> str:

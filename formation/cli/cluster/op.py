@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from formation.api.state import GET_OP, ShownOp
+from formation.cli.cluster.state import Manifest, signers_text
 from formation.cli.events import clock_text
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
@@ -40,7 +41,7 @@ EVIDENCE_FIELDS: tuple[Column[Row], ...] = (
     Column("Event", lambda op: f"{op['verb']} {op['object_id']}", released="Says"),
     Column("", lambda op: "\n".join(f"  {key}: {value}" for key, value in op["fields"].items())),
     Column("Written by", lambda op: str(op["node_id"]) + (f"\nfor {op['account']}" if op["account"] else "")),
-    Column("Certified", lambda op: _quorum(op["certified"]) or "not proven by this file"),
+    Column("Certified", lambda op: signers_text(op["certified"]) if op["certified"] else "not proven by this file"),
     Column("Final", lambda op: _final(op)),
     Column("Void", lambda op: str(op["void"]), style=lambda _: "red"),
     Column("Proves", lambda op: _meaning(op), released="So"),
@@ -93,10 +94,7 @@ def save_bundle(
 def verify_bundle(
     cli: Cli,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="A file from formation op bundle.")],
-    manifest: Annotated[
-        Path | None,
-        typer.Option("--manifest", metavar="FILE", help="Require this cluster. Default: accept any cluster."),
-    ] = None,
+    manifest: Manifest = None,
 ) -> None:
     """Verify an operation's proof offline."""
     found = import_module("formation.cli.offline").verify_op_file(file, manifest)
@@ -148,17 +146,10 @@ def _effect(op: ShownOp) -> str:
     )
 
 
-def _quorum(quorum: Row | None) -> str:
-    if quorum is None:
-        return ""
-    count = f"{len(quorum['signers'])} of {quorum['voter_count']} voters of epoch {quorum['epoch']}"
-    return f"{', '.join(quorum['signers'])}\n{count}, {quorum['quorum_size']} needed"
-
-
 def _final(op: Row) -> str:
     if op["final"] is None:
         return "not proven by this file"
-    return f"at or before height {op['final_height_max']}\n{_quorum(op['final'])}"
+    return f"at or before height {op['final_height_max']}\n{signers_text(op['final'])}"
 
 
 def _meaning(op: Row) -> str:

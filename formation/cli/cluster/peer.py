@@ -76,10 +76,7 @@ def ban_peer(cli: Cli, peer: Peer) -> None:
     The ban applies only on this node, and lasts across restarts until you lift it.
     """
     banned = cli.client.post(BAN_PEER, peer, body={})
-    if not cli.out.is_for_people:
-        cli.out.record(banned, (), name="node_id")
-        return
-    cli.out.line(f"Banned {banned['name']} on this node.")
+    cli.out.result(f"Banned {banned['name']} on this node.", banned, name="node_id")
     if banned["is_voter"]:
         cli.out.hint("It is a voter, so this node now depends on the others. To remove it everywhere: formation voter replace")
     cli.out.hint(f"To undo: formation peer unban {banned['node_id']}")
@@ -89,10 +86,8 @@ def ban_peer(cli: Cli, peer: Peer) -> None:
 def unban_peer(cli: Cli, peer: Peer) -> None:
     """Unban a peer, resetting its score."""
     freed = cli.client.post(UNBAN_PEER, peer, body={})
-    if not cli.out.is_for_people:
-        cli.out.record(freed, (), name="node_id")
-        return
-    cli.out.line(f"Unbanned {freed['name']}." if freed["was_banned"] else f"{freed['name']} was not banned.")
+    text = f"Unbanned {freed['name']}." if freed["was_banned"] else f"{freed['name']} was not banned."
+    cli.out.result(text, freed, name="node_id")
     if freed["refused_by"]:
         cli.out.hint(f"It is still blocked by the setting node.{freed['refused_by']}.")
 

@@ -11,7 +11,7 @@ import typer
 from formation.api.cluster import RECOVER_CLUSTER, AffectedVm, NamedNode, RecoveryPlan
 from formation.api.node import GET_STATUS
 from formation.cli.cluster.network import group
-from formation.cli.framework.command import command
+from formation.cli.framework.command import Yes, command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -38,7 +38,7 @@ _CHANGES = {
 )
 def recover_cluster(
     cli: Cli,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
     exclude: Annotated[
         list[str] | None, typer.Option("--exclude", metavar="NODE", help="Treat this node as lost. Can be repeated.")
     ] = None,

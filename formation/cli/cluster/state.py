@@ -29,7 +29,6 @@ from formation.core.units import format_duration, format_size
 
 group = root_group("state")
 _CLOCK_AHEAD_WARNING_MS = 500
-_MS_PER_S = 1000
 
 Manifest = Annotated[
     Path | None, typer.Option("--manifest", metavar="FILE", help="Require this cluster. Default: accept any cluster.")
@@ -76,7 +75,7 @@ EVIDENCE_FIELDS: tuple[Column[Row], ...] = (
     Column("Height", lambda found: str(found["height"])),
     Column("Root", lambda found: str(found["root"])),
     Column("Time", lambda found: _when(found["time_ms"])),
-    Column("Signed by", lambda found: _signed(found)),
+    Column("Signed by", lambda found: signers_text(found)),
     Column("Items", lambda found: _items(found)),
 )
 
@@ -103,7 +102,7 @@ def show_state(cli: Cli) -> None:
     if more > 0:
         cli.out.remark(f"and {more} more lanes with less lag")
     if (ahead_ms := state["clock_ahead_ms"]) > _CLOCK_AHEAD_WARNING_MS:
-        cli.out.warn(f"a block is {format_duration(ahead_ms / _MS_PER_S)} in the future, so a clock is wrong")
+        cli.out.warn(f"a block is {format_duration(ahead_ms / 1000)} in the future, so a clock is wrong")
         cli.out.hint("Hint: enable NTP on this machine and on the nodes listed above")
 
 
@@ -239,12 +238,12 @@ def repair_state(
 
 
 def _when(at_ms: int) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / _MS_PER_S)) if at_ms else "-"
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / 1000)) if at_ms else "-"
 
 
 def _lag(lane: ShownLane) -> str:
     count = lane["lag_count"]
-    return f"{count} in {format_duration(lane['lag_ms'] / _MS_PER_S)}" if count else "-"
+    return f"{count} in {format_duration(lane['lag_ms'] / 1000)}" if count else "-"
 
 
 def _head(row: LaneHead | None) -> str:
@@ -253,7 +252,8 @@ def _head(row: LaneHead | None) -> str:
     return f"{row['head_seq']}, certified {row['certified_seq']}" + (", frozen" if row["is_frozen"] else "")
 
 
-def _signed(found: Row) -> str:
+def signers_text(found: Row) -> str:
+    """Name the voters that signed a proof, and the number that a quorum needs."""
     count = f"{len(found['signers'])} of {found['voter_count']} voters of epoch {found['epoch']}"
     return f"{', '.join(map(str, found['signers']))}\n{count}, {found['quorum_size']} needed"
 
@@ -283,7 +283,7 @@ def _checkpoint_text(state: ShownState) -> str:
     checkpoint = state["checkpoint"]
     if not checkpoint:
         return "none yet"
-    return f"height {checkpoint['height']}, {format_duration(checkpoint['age_ms'] / _MS_PER_S)} old\n{checkpoint['root']}"
+    return f"height {checkpoint['height']}, {format_duration(checkpoint['age_ms'] / 1000)} old\n{checkpoint['root']}"
 
 
 def _voters_text(state: ShownState) -> str:

@@ -46,7 +46,9 @@ SEAT_COLUMNS: tuple[Column[VoterSeat], ...] = (
         style=lambda seat: "" if seat["online"] else "red",
         released="ANSWERS",
     ),
-    Column("LAST ACK", lambda seat: _age(seat["last_ack_age_s"])),
+    Column(
+        "LAST ACK", lambda seat: "none yet" if (age_s := seat["last_ack_age_s"]) is None else f"{format_duration(age_s)} ago"
+    ),
     Column("ADDRESSES", lambda seat: ", ".join(seat["addresses"]), wide=True, whole=True),
 )
 
@@ -346,7 +348,3 @@ def show_proposal(cli: Cli, proposal: VoterProposal) -> None:
     if agreed < needed:
         what = "this" if "change_id" in proposal else "the same command"
         cli.out.hint(f"Run {what} on {needed - agreed} more of {', '.join(proposal['missing'])}:\n  {proposal['command']}")
-
-
-def _age(age_s: float | None) -> str:
-    return "none yet" if age_s is None else f"{format_duration(age_s)} ago"

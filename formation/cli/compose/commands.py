@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from formation.cli.apps.applying import Yes, apply_plan
+from formation.cli.apps.applying import apply_plan
 from formation.cli.apps.up import Build
 from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import WaitTimeout
 from formation.cli.compose.project import Index, Project, Service
 from formation.cli.compose.states import has_ended, state_of
+from formation.cli.framework.command import Yes
 from formation.core.errors import ConflictError, FormationError, UsageError
 
 if TYPE_CHECKING:

@@ -6,13 +6,14 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from formation.cli.apps.applying import Yes, live_progress
+from formation.cli.apps.applying import live_progress
 from formation.cli.apps.down import is_removal_confirmed, print_removal
 from formation.cli.apps.project import named_volumes
 from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import StopTimeout, stop_timeout_of
 from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_file_server
+from formation.cli.framework.command import Yes
 from formation.cli.framework.confirm import is_confirmed
 from formation.client.vms.condition import service_of
 from formation.core.errors import UsageError

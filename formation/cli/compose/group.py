@@ -90,10 +90,9 @@ def verb(
 
     Args:
       has_dry_run: the verb honours `Project.is_dry_run`, or changes nothing. The others refuse `--dry-run`.
-      unsupported: Docker's flags that the verb rejects, separated by spaces, each with a hint.
     """
     hints = {flag: f"put it before the verb: formation compose {flag} … {name}" for flag in _BEFORE_THE_VERB}
-    hints |= {flag: hint for flags, hint in (unsupported or {}).items() for flag in flags.split()}
+    hints |= unsupported or {}
 
     def register(function: F) -> F:
         @wraps(function)

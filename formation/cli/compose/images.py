@@ -33,7 +33,7 @@ def pull_images(
 
     Nothing that runs changes until the next up.
     """
-    cli, app = _messages(project, quiet=quiet), project.definition(services)
+    cli, app = replace(project.cli, quiet=quiet or project.cli.quiet), project.definition(services)
     names = () if include_deps else services or ()
     if project.is_dry_run:
         images = dict.fromkeys(each.image for each in app.services if each.image and (not names or each.name in names))
@@ -80,7 +80,7 @@ def build_images(
 
     Nothing that runs changes until the next up.
     """
-    cli, app = _messages(project, quiet=quiet or progress == "quiet"), project.definition(services)
+    cli, app = replace(project.cli, quiet=quiet or progress == "quiet" or project.cli.quiet), project.definition(services)
     names = () if with_dependencies else services or ()
     if project.is_dry_run:
         buildable = [each.name for each in app.services if each.build and (not names or each.name in names)]
@@ -93,10 +93,6 @@ def build_images(
     if not built:
         cli.out.warn("no service has an image to build")
     _say_what_is_new(project, cli, built)
-
-
-def _messages(project: Project, *, quiet: bool) -> Cli:
-    return replace(project.cli, quiet=quiet or project.cli.quiet)
 
 
 def _say_what_is_new(project: Project, cli: Cli, digests: Mapping[str, str]) -> None:

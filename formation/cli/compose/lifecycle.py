@@ -7,12 +7,13 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.apps.applying import Yes, live_progress
+from formation.cli.apps.applying import live_progress
 from formation.cli.apps.up import Prefer
 from formation.cli.compose.edits import deliver_edits
 from formation.cli.compose.group import verb
 from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_file_server
+from formation.cli.framework.command import Yes
 from formation.client.vms.condition import service_of
 from formation.core.errors import FormationError, UsageError
 from formation.core.linux.signals import SIGNAL_NUMBERS

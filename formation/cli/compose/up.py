@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from formation.cli.apps.applying import IgnoreBackupFailure, Yes, apply_plan, live_progress, preview_plan
+from formation.cli.apps.applying import IgnoreBackupFailure, apply_plan, live_progress, preview_plan
 from formation.cli.apps.up import Build, NoDeps, Prefer, Recreate
 from formation.cli.compose.attached import Attachment, run_attached
 from formation.cli.compose.group import verb
@@ -19,6 +19,7 @@ from formation.cli.compose.lifecycle import StopTimeout, WaitTimeout, stop_timeo
 from formation.cli.compose.logs import NoColor, NoPrefix
 from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_file_server
+from formation.cli.framework.command import Yes
 from formation.client.vms.condition import service_of
 from formation.core.errors import NotFoundError, UsageError
 
@@ -111,11 +112,8 @@ def bring_up(
     from formation.client.apps.progress import Reporter
     from formation.client.apps.services.lifecycle import stopping_within
 
-    aborts, is_detached, stop_timeout_s = (
-        abort_on_exit or abort_on_failure or bool(exit_code_from),
-        detach or wait,
-        stop_timeout_of(timeout),
-    )
+    aborts = abort_on_exit or abort_on_failure or bool(exit_code_from)
+    is_detached, stop_timeout_s = detach or wait, stop_timeout_of(timeout)
     _refuse_both(is_detached and (aborts or attach or attach_dependencies), "-d or --wait", "the options that abort or attach")
     _refuse_both(abort_on_exit and abort_on_failure, "--abort-on-container-exit", "--abort-on-container-failure")
     request = _Request(
@@ -235,11 +233,8 @@ def _plan(project: Project, model: Model, request: _Request, *, is_attached: boo
     idle = {each.name for each in plan.plan.services if not each.steps}
     needed = {name for node in declared.values() for name in node.value_at("depends_on", default={})}
     again = [name for name in named if name in idle - running and (request.services or (is_attached and name not in needed))]
-    later = (
-        []
-        if request.no_start
-        else [*stopped, *again, *(existing.intersection(wanted) - running if request.no_recreate else ())]
-    )
+    resting = existing.intersection(wanted) - running if request.no_recreate else ()
+    later = [] if request.no_start else [*stopped, *again, *resting]
     return replace(plan, command=_command(project, request)), later
 
 

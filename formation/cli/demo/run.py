@@ -24,8 +24,7 @@ from formation.api.state import GET_OP
 from formation.api.vms import GET_VM
 from formation.cli.demo.local_network import LocalCluster, LocalNode, end_processes_of
 from formation.cli.demo.machines import Machines
-from formation.cli.framework.bundled import bundled_path
-from formation.core.errors import FormationError, HostError, UsageError
+from formation.core.errors import FormationError, HostError, NotFoundError, UsageError
 from formation.core.linux.architecture import NATIVE
 from formation.core.linux.packages import find_program, install_hint
 from formation.core.manifest import Draft, read_draft
@@ -55,7 +54,7 @@ def run_demo(*, keep: bool = False, stop: Path | None = None) -> None:
         _stop_kept(stop)
         return
     _check_host()
-    draft = read_draft(bundled_path("peers/demo.toml"))
+    draft = read_draft(_bundled_path("peers/demo.toml"))
     # Turn SIGTERM into an exception, so that the `finally` block cleans up.
     signal.signal(signal.SIGTERM, _interrupt)
     machines = Machines(show=lambda command: _print(f"$ {command}"))
@@ -87,16 +86,14 @@ class _Demo:
         network = self._network
         with self._step(f"{len(draft.voters) - 1} more voters and a worker joined by invitation"):
             voters, worker = self._invite(draft)
-        names, quorum_size = (
-            ", ".join(node.name for node in voters),
-            voters[0].client.fetch(GET_STATUS)["network"]["quorum_size"],
-        )
+        names = ", ".join(node.name for node in voters)
+        quorum_size = voters[0].client.fetch(GET_STATUS)["network"]["quorum_size"]
         _print(f"Cluster {draft.name}: voters {names}; quorum {quorum_size} of {len(voters)}; {worker.name} does not vote")
         for warning in network.nodes[0].client.fetch(GET_STATUS)["warnings"]:
             if "sandbox" in warning["text"]:
                 _print(f"warning: {warning['text']}\n  → {warning['hint']}")
         with self._step("image built"):
-            self._formation("image", "build", str(bundled_path("examples/hello")))
+            self._formation("image", "build", str(_bundled_path("examples/hello")))
         with self._step(f"first VM announced by gossip, and running on {worker.name}"):
             self._create_by_gossip("web", worker)
         with self._step("page fetched over the published port"):
@@ -252,3 +249,13 @@ def _stop_kept(folder: Path) -> None:
 
 def _interrupt(_signal: int, _frame: object) -> NoReturn:
     raise KeyboardInterrupt
+
+
+def _bundled_path(name: str) -> Path:
+    """Locate a bundled file: inside the package when installed, or beside it in a checkout."""
+    package = Path(__file__).resolve().parents[2]
+    # In that order, because libp2p installs a directory named `examples` beside the package.
+    for base in (package / "share", package.parent):
+        if (base / name).exists():
+            return base / name
+    raise NotFoundError(f"{name} is missing from this installation", hint="reinstall Formation")

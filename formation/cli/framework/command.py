@@ -46,6 +46,7 @@ Progress = Annotated[ProgressForm, typer.Option("--progress", help="Progress for
 _VERBOSE_HELP = "Log each API request to stderr."
 Verbose = Annotated[bool, typer.Option("--verbose", "-v", help=_VERBOSE_HELP)]
 LongVerbose = Annotated[bool, typer.Option("--verbose", help=_VERBOSE_HELP)]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 NoInput = Annotated[bool, typer.Option("--no-input", help="Never prompt, as if there were no terminal.")]
 
 _COMMON: tuple[tuple[str, Any, Any], ...] = (
@@ -132,22 +133,20 @@ def command(
     """Register a function as a command.
 
     Args:
-      group: the parent group.
-      name: the command's name.
       examples: complete command lines, shown at the end of its help.
       aliases: other names, hidden from help.
-      hidden: omit the command from help.
       output: add the output options.
       common: add the connection options.
       forwarded: add `--on`, which forwards the request to another node.
       passes_on: treat everything after the first argument, options included, as another program's arguments.
       trailing_args: pass the words after `--` as the parameter `args`.
-      unsupported: Docker flags that the command rejects, each with a hint.
+      unsupported: Docker flags that the command rejects, separated by spaces, with the hint for them.
     """
     settings = {**HELP_NAMES, "allow_interspersed_args": not passes_on}
     kind: Any = TrailingArgsCommand if trailing_args else PlainCommand
     if unsupported:
-        kind = type(kind.__name__, (kind,), {"unsupported": unsupported})
+        hints = {flag: hint for flags, hint in unsupported.items() for flag in flags.split()}
+        kind = type(kind.__name__, (kind,), {"unsupported": hints})
 
     def register(function: F) -> F:
         added = (
@@ -157,9 +156,8 @@ def command(
         )
         shown = _with_options(function, added)
         epilog = _epilog(examples)
-        group.command(name, epilog=epilog, hidden=hidden, cls=kind, context_settings=settings)(shown)
-        for alias in aliases:
-            group.command(alias, epilog=epilog, hidden=True, cls=kind, context_settings=settings)(shown)
+        for each in (name, *aliases):
+            group.command(each, epilog=epilog, hidden=hidden or each != name, cls=kind, context_settings=settings)(shown)
         return function
 
     return register

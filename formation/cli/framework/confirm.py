@@ -9,13 +9,11 @@ from formation.cli.framework.terminal_text import printable_lines
 from formation.core.errors import UsageError
 
 
-def is_confirmed(cli: Cli, question: str, *, refusal: UsageError, declined: str = "Nothing was changed.") -> bool:
-    """Ask the user, and print `declined` if the answer is no.
-
-    Raises:
-      UsageError: `refusal`, if there is no terminal to ask on.
-    """
+def is_confirmed(cli: Cli, question: str, *, refusal: UsageError | None, declined: str = "Nothing was changed.") -> bool:
+    """Ask the user, and print `declined` if the answer is no. Without a terminal, raise `refusal`, or go on if it is None."""
     if not cli.is_interactive():
+        if refusal is None:
+            return True
         raise refusal
     if typer.confirm(printable_lines(question), err=True):
         return True

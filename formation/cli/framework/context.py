@@ -42,11 +42,7 @@ class Cli:
 
     @cached_property
     def settings(self) -> dict[str, Value]:
-        """The settings merged from flags, environment, configuration file and defaults.
-
-        Raises:
-          UsageError: a value is malformed.
-        """
+        """The settings merged from flags, environment, configuration file and defaults. Raises UsageError for a bad value."""
         from formation.core.config import load_settings
 
         flags = {"client.host": self.host, "client.context": self.context}
@@ -74,11 +70,7 @@ class Cli:
 
     @cached_property
     def client(self) -> Client:
-        """The client for the target node: the one that `on` names, or else the connected node.
-
-        Raises:
-          NotFoundError, ConflictError: `on` matches no node, or several.
-        """
+        """The client for the target node: the one that `on` names, or else the connected node. Raises like `on_id`."""
         return self.own_client.at_node(self.on_id(), partial(self.permit, "node.read")) if self.on else self.own_client
 
     def at(self, node: str) -> Cli:
@@ -98,12 +90,12 @@ class Cli:
           NotFoundError, ConflictError: `on` matches no node, or several.
         """
         from formation.api.node import LIST_NODES
-        from formation.core.errors import UsageError as NoIdError
+        from formation.core.errors import UsageError
         from formation.core.ids import pick_by_name_or_prefix, public_key_of_node
 
         try:
             public_key_of_node(self.on)
-        except NoIdError:
+        except UsageError:
             known = [(node["node_id"], node["name"]) for node in self.own_client.fetch(LIST_NODES)]
             return pick_by_name_or_prefix(self.on, candidates=known, what="peer")
         return self.on

@@ -71,12 +71,12 @@ SECTIONS = {
         "net": _entry(
             "Manage VM networks, ingress and connectivity.", "net.check net.path net.networks net.ingress net.devices"
         ),
-        "dns": _entry("Look up and configure DNS names.", "net.dns net.dns_setup"),
+        "dns": _entry("Look up and configure DNS names.", "net.dns"),
         "value": _entry("Manage an account's key-value data.", "account.value"),
         "claim": _entry("Manage exclusive claims (locks).", "account.value"),
     },
     "Accounts and access": {
-        "account": _entry("Manage accounts, delegations and recovery.", "account.commands account.usage"),
+        "account": _entry("Manage accounts, delegations and recovery.", "account.commands"),
         "key": _entry("Manage account keys.", "account.key"),
         "grant": _entry("Manage other accounts' access to VMs.", "vm.grants"),
         "context": _entry("Manage named node addresses.", "node.contexts"),

@@ -178,6 +178,13 @@ class Printer:
             for line in record_lines(row, columns, color=self.color_out):
                 self.styled_line(line)
 
+    def result(self, text: str, row: Shown, columns: Sequence[Column[Shown]] = (), *, name: str) -> None:
+        """Print the outcome of a change: a sentence for people, and the record for programs."""
+        if self.is_for_people:
+            self.line(text)
+        else:
+            self.record(row, columns, name=name)
+
     def _chosen(self, columns: Sequence[Column[Shown]]) -> Sequence[Column[Shown]]:
         by_title = {title.lower().replace(" ", "-"): c for c in columns for title in (c.title, c.released) if title}
         try:

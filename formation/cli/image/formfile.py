@@ -16,7 +16,7 @@ from formation.core.errors import FormationError, HostError, UsageError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.user_file import read_user_bytes
 from formation.core.model.build_context import ContextItem
-from formation.core.units import format_size
+from formation.core.units import format_count, format_size
 from formation.pack.builder.context import describe_context, read_small_file
 from formation.pack.builder.context_check import CheckedBuild, check_build
 from formation.pack.builder.warnings import WARNING_COUNT_MAX
@@ -55,7 +55,8 @@ def context_items(
     Args:
       read_from: the Formfile's real path, if that may be outside `folder`.
     """
-    own = msgspec.structs.replace(describe_file(read_from or folder / formfile), path=formfile)
+    real = read_from or folder / formfile
+    own = msgspec.structs.replace(describe_context(real.parent, [real.name])[0], path=formfile)
     items = describe_context(folder, (entry.path for entry in checked.entries))
     return tuple(sorted((own, *items), key=lambda item: item.path))
 
@@ -66,11 +67,6 @@ def unused_name(name: str, checked: CheckedBuild) -> str:
     while name in used:
         name = f"_{name}"
     return name
-
-
-def describe_file(path: Path) -> ContextItem:
-    """Hash one file as the only item of its directory. Raises UsageError if it is unusable."""
-    return describe_context(path.parent, [path.name])[0]
 
 
 def layout_path(source: str) -> tuple[Path, str]:
@@ -92,17 +88,14 @@ def show_check(cli: Cli, folder: Path, formfile_path: Path) -> None:
         for warning in formfile.warnings:
             cli.out.warn(warning)
         count = sum(entry.kind == "file" for entry in checked.entries)
-        steps = f"{len(formfile.steps)} step{'' if len(formfile.steps) == 1 else 's'}"
-        files = f"{count} file{'' if count == 1 else 's'} of {format_size(checked.size_bytes)}"
+        steps = format_count(len(formfile.steps), "step")
+        files = f"{format_count(count, 'file')} of {format_size(checked.size_bytes)}"
         cli.out.line(f"{formfile_path} is valid: {formfile.name} from {formfile.base}, {steps}, {files}")
     for mistake in checked.mistakes if cli.out.is_for_people else ():
         cli.out.line(format_formfile_error(mistake))
     if checked.mistakes:
-        count = len(checked.mistakes)
-        raise UsageError(
-            f"{count} error{'' if count == 1 else 's'} in {formfile_path}",
-            hint="docs/reference/formfile.md describes all directives",
-        )
+        errors = format_count(len(checked.mistakes), "error")
+        raise UsageError(f"{errors} in {formfile_path}", hint="docs/reference/formfile.md describes all directives")
 
 
 def format_formfile_error(mistake: FormfileError) -> str:

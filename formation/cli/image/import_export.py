@@ -54,11 +54,8 @@ def export_image(
     size_bytes = download(cli, f"/v1/exports/{segment(digest)}", part)
     if is_directory:
         _unpack(part, target)
-    if cli.out.is_for_people:
-        cli.out.line(f"Exported {found['name']} to {target}: {format_size(size_bytes)}")
-    else:
-        shown = {"path": str(target), "digest": digest, "size_bytes": size_bytes, "builders": found.get("builders", [])}
-        cli.out.record(shown, (), name="path")
+    shown = {"path": str(target), "digest": digest, "size_bytes": size_bytes, "builders": found.get("builders", [])}
+    cli.out.result(f"Exported {found['name']} to {target}: {format_size(size_bytes)}", shown, name="path")
 
 
 def _unpack(part: Path, folder: Path) -> None:

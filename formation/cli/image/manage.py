@@ -11,8 +11,9 @@ import typer
 from formation.api import Operation
 from formation.api import image_jobs as jobs
 from formation.cli.actions.vm_columns import since_text
-from formation.cli.framework.command import command
+from formation.cli.framework.command import Yes, command
 from formation.cli.framework.completion import complete_images
+from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format
 from formation.cli.image.lookup import find_image, look_up_image, report_builder
@@ -50,15 +51,8 @@ def run_image_operation(
         return image_session(cli).run(operation, query, lambda line: progress.tick(f"{what}{line}", started_s))
 
 
-def _digest_of(cli: Cli, image: str, platform: str | None) -> str:
-    return find_image(cli, image, platform)["digest"]
-
-
 def _print_result(cli: Cli, result: Mapping[str, object], text: str) -> None:
-    if cli.out.is_for_people:
-        cli.out.line(text)
-    else:
-        cli.out.record(result, (), name="digest" if "digest" in result else "node")
+    cli.out.result(text, result, name="digest" if "digest" in result else "node")
 
 
 @command(
@@ -72,10 +66,6 @@ def pull_image(cli: Cli, image: Image, platform: Platform = None) -> None:
 
     An interrupted pull resumes where it stopped.
     """
-    _pull(cli, image, platform)
-
-
-def _pull(cli: Cli, image: str, platform: str | None) -> None:
     from formation.client.images.operations import HOLDER_COUNT_MAX
 
     found = find_image(cli, image, platform)
@@ -108,7 +98,7 @@ def push_image(
     Each node pulls the image from any node that stores it.
     """
     for node in nodes:
-        _pull(cli.at(node), image, platform)
+        pull_image(cli.at(node), image, platform)
 
 
 @command(
@@ -138,7 +128,7 @@ def remove_images(
         if is_tag(image.rpartition("/")[2]):
             _untag(cli, image, platform)
         else:
-            for digest in [_digest_of(cli, image, platform)] if platform else _stored_variants(cli, image):
+            for digest in [find_image(cli, image, platform)["digest"]] if platform else _stored_variants(cli, image):
                 _remove(cli, digest, is_forced=force)
 
 
@@ -197,7 +187,7 @@ def prune_images(
     cli: Cli,
     all_: Annotated[bool, typer.Option("--all", "-a", help="Also named images, if other nodes store them.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", "-n", help="Only show what would be removed.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
 ) -> None:
     """Remove a node's unused images and caches."""
     query = {"all": str(int(all_))}
@@ -205,8 +195,8 @@ def prune_images(
     if cli.out.is_for_people and found["images"]:
         cli.out.rows(found["images"], _USED_COLUMNS[:4], name="digest")
     if not dry_run and found["freed_bytes"]:
-        if cli.is_interactive() and not yes and not typer.confirm(f"Free {format_size(found['freed_bytes'])}?", err=True):
-            cli.out.remark("Nothing was removed.")
+        question = f"Free {format_size(found['freed_bytes'])}?"
+        if not yes and not is_confirmed(cli, question, refusal=None, declined="Nothing was removed."):
             return
         found = run_image_operation(cli, jobs.PRUNE_IMAGES, query)
     if cli.out.quiet or cli.out.format is Format.NAME:
@@ -262,7 +252,9 @@ def pin_image(
 
     A pinned image is kept even when the disk is full.
     """
-    result = run_image_operation(cli, jobs.PIN_IMAGE, {"image": _digest_of(cli, image, platform), "unpin": str(int(remove))})
+    result = run_image_operation(
+        cli, jobs.PIN_IMAGE, {"image": find_image(cli, image, platform)["digest"], "unpin": str(int(remove))}
+    )
     _print_result(cli, result, f"{result['name']} is {'pinned' if result['is_pinned'] else 'unpinned'} on {result['node']}.")
 
 
@@ -283,7 +275,7 @@ def verify_image(
     Checks one node's copy. Exits with status 1 if it is damaged.
     """
     result = run_image_operation(
-        cli, jobs.VERIFY_IMAGE, {"image": _digest_of(cli, image, platform), "repair": str(int(repair))}, what=image
+        cli, jobs.VERIFY_IMAGE, {"image": find_image(cli, image, platform)["digest"], "repair": str(int(repair))}, what=image
     )
     name, node, damaged = result["name"], result["node"], len(result["damaged"])
     if not damaged:

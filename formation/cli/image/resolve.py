@@ -151,7 +151,9 @@ def _look_up_base(cli: Cli, reference: str) -> FoundImage:
 def _unambiguous_source(cli: Cli, reference: str) -> Fetch | None:
     """Return the importer for a reference that is clearly a built-in base, a file or a registry image; otherwise None."""
     if reference in _BUILT_IN_BASES:
-        return partial(_build_base, cli, reference)
+        from formation.cli.image.importer import build_base
+
+        return partial(build_base, cli, base=reference, name=reference.replace(":", "-"))
     if reference.startswith(("oci:./", "./", "../", "/")) or _is_image_file(reference):
         return partial(_import, cli, reference, None)
     if reference.startswith("oci:") or _REGISTRY_HOST.fullmatch(reference):
@@ -208,12 +210,6 @@ def _import(cli: Cli, source: str, name: str | None, session: ImageSession) -> F
     from formation.cli.image.importer import import_source
 
     return import_source(cli, session, source, name=name)["image"]
-
-
-def _build_base(cli: Cli, base: str, session: ImageSession) -> FoundImage:
-    from formation.cli.image.importer import build_base
-
-    return build_base(cli, session, base, name=base.replace(":", "-"))
 
 
 def _import_official(cli: Cli, reference: str, on_hub: str, session: ImageSession) -> FoundImage:

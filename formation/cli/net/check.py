@@ -81,11 +81,10 @@ def mesh(cli: Cli) -> None:
     VMs on different nodes reach each other through these tunnels.
     """
     found = cli.client.fetch(GET_MESH)
-    if cli.out.is_for_people:
-        if found["is_joined"]:
-            cli.out.hint(f"This node is {found['address']}, UDP port {found['port']}.")
-        if found["lack"]:
-            cli.out.hint(f"{'Unhealthy' if found['is_joined'] else 'Not on the mesh'}: {found['lack']}. {found['hint']}")
+    if found["is_joined"]:
+        cli.out.hint(f"This node is {found['address']}, UDP port {found['port']}.")
+    if found["lack"]:
+        cli.out.hint(f"{'Unhealthy' if found['is_joined'] else 'Not on the mesh'}: {found['lack']}. {found['hint']}")
     cli.out.rows(found["peers"], TUNNELS, name="name", empty="No other node is on the mesh.")
 
 

@@ -75,12 +75,9 @@ def invite(
     )
     cli.account.submit(ValuePut(value=record.value), f"{account}/{record.key}")
     invitation = str(Invitation(address, key))
-    if cli.out.is_for_people:
-        cli.out.line(invitation)
-        cli.out.hint(f"On {device}, within {format_duration(lasts_s)}: formation net join INVITATION -o {device}.conf")
-    else:
-        shown = {"invitation": invitation, "expires_s": record.expires_s}
-        cli.out.record(shown, (Column("Invitation", lambda _: invitation, whole=True),), name="invitation")
+    shown = {"invitation": invitation, "expires_s": record.expires_s}
+    cli.out.result(invitation, shown, (Column("Invitation", lambda _: invitation, whole=True),), name="invitation")
+    cli.out.hint(f"On {device}, within {format_duration(lasts_s)}: formation net join INVITATION -o {device}.conf")
 
 
 @command(group, "revoke", examples=("formation net revoke laptop",), output=False)

@@ -1,4 +1,4 @@
-"""`formation dns`: list, query and set the DNS names of VMs, services and nodes."""
+"""`formation dns`: list, query and set the DNS names of VMs, services and nodes, and resolve them on this machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from formation.cli.actions.lookup import own_id
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.core.errors import ConflictError, NotFoundError, UsageError
+from formation.core.errors import ConflictError, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import check_label
 
 group = root_group("dns")
@@ -109,6 +109,57 @@ def remove_name(cli: Cli, name: Name) -> None:
         cli.out.record({"name": _qualified(cli, relative), "removed": True}, (), name="name")
 
 
+@command(group, "setup", examples=("sudo formation dns setup", "sudo formation dns setup --undo"), output=False)
+def setup(
+    cli: Cli,
+    hosts: Annotated[bool, typer.Option("--hosts", help="Write the current names to /etc/hosts.")] = False,
+    resolv_conf: Annotated[
+        bool, typer.Option("--resolv-conf", help="Send all DNS queries to the node, through /etc/resolv.conf.")
+    ] = False,
+    undo: Annotated[bool, typer.Option("--undo", help="Revert this command's changes.")] = False,
+) -> None:
+    """Resolve cluster names on this machine.
+
+    Configures the system resolver to query the node for them. A node that runs as root does this automatically where it can.
+    """
+    from formation.cli.offline import HostFiles
+
+    if hosts + resolv_conf + undo > 1:
+        raise UsageError("--hosts, --resolv-conf and --undo exclude each other", hint="formation dns setup --help")
+    files = HostFiles()
+    if undo:
+        for line in files.undo() or ["Nothing to undo."]:
+            cli.out.line(line)
+        return
+    server = cli.client.fetch(GET_DNS)
+    places = [_parse_endpoint(text) for text in server["listen"]]
+    if hosts:
+        cli.out.line(files.use_hosts(_lines(cli.client.fetch(LIST_DNS_NAMES))))
+    elif resolv_conf:
+        cli.out.line(files.use_resolv_conf(places, forwards=bool(server["forward"])))
+    elif not places:
+        raise UnavailableError(f"the node's DNS server is off: {server['why_off']}", hint="set node.dns_listen")
+    else:
+        cli.out.line(files.use_resolver(suffix=server["suffix"], place=places[0]))
+
+
+def _parse_endpoint(text: str) -> tuple[str, int]:
+    host, _, port = text.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def _lines(names: list[DnsName]) -> list[str]:
+    """Build the lines for /etc/hosts. A name with several VMs gets the address of the first healthy one."""
+    lines = []
+    for each in names:
+        machines = sorted(each["machines"], key=lambda machine: not machine["is_well"])
+        address = next(iter([*each["addresses"], *(machine["address"] for machine in machines)]), "")
+        # /etc/hosts accepts only IP addresses, not host names.
+        if address and (":" in address or address.rpartition(".")[2].isdigit()):
+            lines.append(f"{address} {each['name']}")
+    return lines
+
+
 def _check_top(cli: Cli, relative: str) -> None:
     """Reject a name that would never resolve because its last label is reserved, unclaimed, or another account's."""
     top = relative.rpartition(".")[2]
@@ -124,13 +175,9 @@ def _check_top(cli: Cli, relative: str) -> None:
         )
 
 
-def _suffix(cli: Cli) -> str:
-    return cli.client.fetch(GET_DNS)["suffix"]
-
-
 def _relative(cli: Cli, name: str) -> str:
     """Return the name in lower case without the cluster's suffix. Raises UsageError if a label is invalid."""
-    relative = name.lower().rstrip(".").removesuffix("." + _suffix(cli))
+    relative = name.lower().rstrip(".").removesuffix("." + cli.client.fetch(GET_DNS)["suffix"])
     for label in relative.split("."):
         check_label(label, what="NAME")
     return relative
@@ -138,7 +185,7 @@ def _relative(cli: Cli, name: str) -> str:
 
 def _qualified(cli: Cli, name: str) -> str:
     """Append the cluster's suffix, unless the name already has it or is a reverse lookup."""
-    suffix, text = _suffix(cli), name.rstrip(".")
+    suffix, text = cli.client.fetch(GET_DNS)["suffix"], name.rstrip(".")
     if not text:
         return suffix
     is_qualified = text.lower() == suffix or text.lower().endswith(("." + suffix, ".arpa"))

@@ -125,10 +125,7 @@ def unpublish(
     if key not in held:
         raise NotFoundError(f"you have not published {key}", hint="formation net ingress")
     cli.account.submit(ClaimReleased(), f"ingress/{key}")
-    if cli.out.is_for_people:
-        cli.out.line(f"{key} is unpublished.")
-    else:
-        cli.out.record({"name": key, "removed": True}, (), name="name")
+    cli.out.result(f"{key} is unpublished.", {"name": key, "removed": True}, name="name")
 
 
 @command(group, "ingress", examples=("formation net ingress", "formation net ingress -o wide"), forwarded=True)

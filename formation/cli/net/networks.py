@@ -44,7 +44,6 @@ from formation.core.units import format_duration
 
 if TYPE_CHECKING:
     from formation.api.vms import ShownVm
-    from formation.core.event import VmChange
 
 Name = Annotated[str, typer.Argument(metavar="NETWORK", help="One of your networks.")]
 Other = Annotated[str, typer.Argument(metavar="OTHER", help="Another of your networks, or ACCOUNT/NETWORK.")]
@@ -138,10 +137,7 @@ def delete_network(cli: Cli, name: Name) -> None:
     keys += [Aliases(Network(own_id(cli), name), each["target"]).key for each in found.get("aliases", ())]
     for key in (*keys, *(rule["key"] for rule in found["rules"]), network_key(name)):
         remove_value(cli, key)
-    if cli.out.is_for_people:
-        cli.out.line(f"{name} is deleted.")
-    else:
-        cli.out.record({"name": name, "deleted": True}, (), name="name")
+    cli.out.result(f"{name} is deleted.", {"name": name, "deleted": True}, name="name")
 
 
 @command(
@@ -171,7 +167,9 @@ def attach_vm(
         raise UsageError("--alias and --no-alias contradict each other", hint="give only one of them")
     target, vms = _find_member(cli, vm)
     # A change of aliases alone does not change the VM.
-    _change(cli, [each for each in vms if not (aliases or no_alias) or name not in each["spec"]["networks"]], event)
+    for each in vms:
+        if not (aliases or no_alias) or name not in each["spec"]["networks"]:
+            cli.account.submit(event, each["vm_id"])
     put_aliases(cli, target, aliases, networks=(name,))
     if no_alias:
         _remove_aliases(cli, target, name)
@@ -187,7 +185,8 @@ def detach_vm(cli: Cli, vm: Member, name: Name) -> None:
     from formation.core.event import NetworkDetached
 
     target, vms = _find_member(cli, vm)
-    _change(cli, vms, NetworkDetached(name=name))
+    for each in vms:
+        cli.account.submit(NetworkDetached(name=name), each["vm_id"])
     _remove_aliases(cli, target, name)
     _print_member(cli, vms)
 
@@ -224,7 +223,8 @@ def associate(cli: Cli, name: Name, other: Other) -> None:
         return
     _print_result(cli, name, f"{name} will be associated with {other} once its owner agrees.")
     if cli.out.is_for_people:
-        cli.out.hint(f"The other account runs: formation net associate {joined.name} {_own_name(cli)}/{name}")
+        own_name = cli.client.fetch(GET_ACCOUNT, own.account)["handle"] or own.account
+        cli.out.hint(f"The other account runs: formation net associate {joined.name} {own_name}/{name}")
 
 
 @command(group, "dissociate", examples=("formation net dissociate front back", "formation net dissociate back bob/shop"))
@@ -337,11 +337,6 @@ def _find_member(cli: Cli, wanted: str) -> tuple[str, list[ShownVm]]:
     return vm["vm_id"], [vm]
 
 
-def _change(cli: Cli, vms: Sequence[ShownVm], event: VmChange) -> None:
-    for vm in vms:
-        cli.account.submit(event, vm["vm_id"])
-
-
 def _remove_aliases(cli: Cli, target: str, name: str) -> None:
     from formation.cli.account.value import remove_value
 
@@ -405,10 +400,6 @@ def _sides(own: Network, other: Network) -> tuple[Association, ...]:
     """Return the associations that this account must write: both directions if it owns both networks."""
     both = Association(own, other), Association(other, own)
     return both if own.account == other.account else both[:1]
-
-
-def _own_name(cli: Cli) -> str:
-    return cli.client.fetch(GET_ACCOUNT, own_id(cli))["handle"] or own_id(cli)
 
 
 def _print_result(cli: Cli, name: str, text: str) -> None:

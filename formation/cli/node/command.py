@@ -63,11 +63,11 @@ def run_node(
 
     flags: dict[str, Any] = {
         "node.name": name,
-        "node.data_dir": _text(data_dir),
-        "node.manifest": _text(manifest),
+        "node.data_dir": data_dir and str(data_dir),
+        "node.manifest": manifest and str(manifest),
         "node.listen": listen or None,
         "node.public_address": public_address,
-        "node.api_socket": _text(api_socket),
+        "node.api_socket": api_socket and str(api_socket),
         "node.api_tcp": api_tcp,
         "node.hypervisor": hypervisor,
         "node.accelerator": accelerator,
@@ -82,10 +82,6 @@ def run_node(
         node.shut_down_guests(flags, config=cli.config)
     else:
         node.run(flags, config=cli.config, print_config=print_config)
-
-
-def _text(path: Path | None) -> str | None:
-    return None if path is None else str(path)
 
 
 group = running_group(run_node, examples=EXAMPLES)

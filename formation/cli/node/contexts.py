@@ -56,7 +56,7 @@ def add_context(
         raise UsageError(f"the name {LOCAL} is reserved for this machine's node", hint="choose another name")
     address = _checked_address(name, address)
     status = Client(address, find_signer=cli.signer, may_ask=cli.may_ask).fetch(GET_STATUS)
-    _change(cli, name, address)
+    save_contexts(cli.contexts_file, Contexts(name, {**load_contexts(cli.contexts_file).addresses, name: address}))
     cli.out.line(f"{name}: node {status['node']['name']} of cluster {status['network']['name']}; now in use")
 
 
@@ -119,8 +119,3 @@ def remove_context(cli: Cli, name: Name) -> None:
     address_of(contexts, name)
     left = {known: address for known, address in contexts.addresses.items() if known != name}
     save_contexts(cli.contexts_file, Contexts(LOCAL if contexts.current == name else contexts.current, left))
-
-
-def _change(cli: Cli, name: str, address: str) -> None:
-    contexts = load_contexts(cli.contexts_file)
-    save_contexts(cli.contexts_file, Contexts(name, {**contexts.addresses, name: address}))

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import time
-from typing import Annotated
-
-import typer
 
 from formation.api.node import GET_STATUS, SET_CORDON, SoleBackup
 from formation.api.vms import LIST_VMS, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
+from formation.cli.actions.flags import Timeout
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.client.vms.condition import node_id_of
@@ -36,7 +34,7 @@ def cordon_node(cli: Cli) -> None:
 
     Existing VMs stay on the node. The setting survives a restart.
     """
-    _set(cli, "cordoned")
+    cli.client.post(SET_CORDON, body={"cordon": "cordoned"})
     cli.out.remark("This node no longer accepts new VMs.")
     cli.out.hint("To undo: formation uncordon")
 
@@ -44,14 +42,12 @@ def cordon_node(cli: Cli) -> None:
 @command(root, "uncordon", examples=UNCORDON_EXAMPLES, output=False)
 def uncordon_node(cli: Cli) -> None:
     """Accept new VMs again."""
-    _set(cli, "open")
+    cli.client.post(SET_CORDON, body={"cordon": "open"})
     cli.out.remark("This node accepts new VMs.")
 
 
 @command(root, "drain", examples=DRAIN_EXAMPLES, output=False)
-def drain_node(
-    cli: Cli, timeout: Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait.")] = "10m"
-) -> None:
+def drain_node(cli: Cli, timeout: Timeout = "10m") -> None:
     """Move all VMs off this node.
 
     Cordons the node and migrates its running and stopped VMs with their disks. A VM leaves only when another node has room. One
@@ -79,7 +75,7 @@ def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
     from formation.client.polling import poll
 
     node = cli.client.fetch(GET_STATUS)["node"]
-    _set(cli, "draining")
+    cli.client.post(SET_CORDON, body={"cordon": "draining"})
     reported: set[str] = set()
     for vms in poll(lambda: _vms_of(cli, node["id"]), timeout_s=timeout_s):
         if not (moving := [vm["spec"]["name"] for vm in vms if not vm["stays"]]):
@@ -128,10 +124,6 @@ def _volumes(cli: Cli) -> list[ShownVolume]:
         return cli.client.fetch(LIST_VOLUMES)
     except NotFoundError:
         return []  # The node runs version 0.1.0.
-
-
-def _set(cli: Cli, cordon: str) -> None:
-    cli.client.post(SET_CORDON, body={"cordon": cordon})
 
 
 def _vms_of(cli: Cli, node_id: str) -> list[ShownVm]:

@@ -57,12 +57,9 @@ def add_destination(
     body = {"url": _read_url(cli, url, file).strip(), "is_heartbeat": heartbeat}
     shown = cli.client.post(ADD_DESTINATION, claim_node(cli), body=body)
     _print(cli, shown)
-    if cli.out.is_for_people:
-        cli.out.hint("To try it: formation notify test")
-        if len(shown["nodes"]) == 1 and not heartbeat:
-            cli.out.hint(
-                "No other node of yours can report this machine's death. For that: formation notify add --heartbeat URL"
-            )
+    cli.out.hint("To try it: formation notify test")
+    if len(shown["nodes"]) == 1 and not heartbeat:
+        cli.out.hint("No other node of yours can report this machine's death. For that: formation notify add --heartbeat URL")
 
 
 @command(group, "list", examples=("formation notify list",))

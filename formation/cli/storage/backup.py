@@ -11,7 +11,7 @@ import typer
 from formation.api.vms import LIST_VMS
 from formation.cli.actions.flags import Name
 from formation.cli.actions.lookup import find_vm, own_account
-from formation.cli.framework.command import command, root_group
+from formation.cli.framework.command import Yes, command, root_group
 from formation.cli.framework.completion import complete_backups, complete_points
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
@@ -33,7 +33,6 @@ group = root_group("backup")
 
 _SET_HELP = "VM name, or the id that formation backup list shows."
 SetName = Annotated[str, typer.Argument(metavar="VM", help=_SET_HELP, autocompletion=complete_backups)]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 KeyFile = Annotated[
     Path | None,
     typer.Option("--key", metavar="FILE", help="Decrypt with this key: a recovery key, a former key or another account's."),
@@ -102,11 +101,9 @@ def create_backup(
     label = label_of(found)
     with shown_progress(cli, f"backed up {label}") as on_progress:
         point = backups_of(cli).create(found["vm_id"], name=name, on_progress=on_progress)
-    if cli.out.is_for_people:
-        size = format_size(point["size_bytes"])
-        cli.out.line(f"Point {point['number']} of {label} is saved as {point['name']}: {size} on {holders_text(point)}")
-    else:
-        cli.out.record(point, POINT_COLUMNS, name="number")
+    size = format_size(point["size_bytes"])
+    text = f"Point {point['number']} of {label} is saved as {point['name']}: {size} on {holders_text(point)}"
+    cli.out.result(text, point, POINT_COLUMNS, name="number")
     if point["holders"] == [node_id_of(found)]:
         cli.out.warn(f"the backup is only on {holders_text(point)}, which also runs {label}, and would be lost with that node")
         cli.out.hint(f"Keep a copy elsewhere: formation backup export {label} {point['name']} {label}.backup")

@@ -117,11 +117,8 @@ def import_backup(
     with open_user_file(path, hint=_SOURCE_HINT) as source, shown_progress(cli, f"verified and imported {what}") as on_progress:
         backups = backups_of(cli).import_file(source, name=name, key=secret, what=what, on_progress=on_progress)
     point = backups["points"][0]
-    if cli.out.is_for_people:
-        size = format_size(point["size_bytes"])
-        cli.out.line(f"Imported {backups['name']} as {backups['set_id']}: {size} on {holders_text(point)}")
-    else:
-        cli.out.record(backups, SET_COLUMNS, name="set_id")
+    text = f"Imported {backups['name']} as {backups['set_id']}: {format_size(point['size_bytes'])} on {holders_text(point)}"
+    cli.out.result(text, backups, SET_COLUMNS, name="set_id")
     try:
         image = cli.client.fetch(GET_IMAGE, point["image"])
         architecture, offered = architecture_in(image), choose(cli.client.fetch(LIST_NODES), "", Needs()).nodes

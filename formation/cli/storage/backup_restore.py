@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from formation.cli.actions.flags import NoWait, Timeout
-from formation.cli.actions.lookup import find_vm
-from formation.cli.framework.command import command
+from formation.cli.actions.lookup import find_node_id, find_vm
+from formation.cli.framework.command import Yes, command
 from formation.cli.framework.completion import complete_nodes, complete_points
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import printable
-from formation.cli.storage.backup import KeyFile, SetName, Yes, backups_of, decryption_key, group
+from formation.cli.storage.backup import KeyFile, SetName, backups_of, decryption_key, group
 from formation.cli.storage.backup_output import point_text
 from formation.cli.vm.placement import OnlyOn, resolve_only_on_flag
 from formation.client.vms.condition import running_digest
@@ -64,13 +64,12 @@ def restore_backup(
     """
     from formation.cli.actions.lookup import node_names
     from formation.cli.vm.lifecycle import change_vm
-    from formation.core.ids import pick_by_name_or_prefix
 
     timeout_s, client = parse_duration_s(timeout, what="--timeout"), backups_of(cli)
     if only_on and anywhere:
         raise UsageError("--only-on and --anywhere exclude each other", hint="use only one of them")
     backups, found = client.point(vm, point)
-    node_id = pick_by_name_or_prefix(to, candidates=node_names(cli).items(), what="node") if to else ""
+    node_id = find_node_id(cli, to)
     secret = decryption_key(cli, key)
     if as_ is None and backups["state"] == "active":
         if only_on or anywhere:
@@ -84,7 +83,7 @@ def restore_backup(
     for change in plan.changes:
         cli.out.warn(change)
     # Nothing is lost by creating a VM, so a script needs no --yes.
-    if not yes and cli.is_interactive() and not is_confirmed(cli, "Create it?", refusal=UsageError("not confirmed")):
+    if not yes and not is_confirmed(cli, "Create it?", refusal=None):
         return 1
     vm_id = client.create_vm(plan, backups, to=node_id, key=secret)
     return change_vm(cli, find_vm(cli, vm_id), "running", no_wait=no_wait, timeout_s=timeout_s)
@@ -101,8 +100,9 @@ def _restore_in_place(
     no_wait: bool,
     timeout_s: float,
 ) -> int:
-    from formation.cli.vm.recover import recover_from_point
+    from formation.cli.vm.recover import start_recovered
     from formation.client.backup_sets import set_of
+    from formation.client.vms.recovery import prepare_recovery
 
     client, vm, name = backups_of(cli), find_vm(cli, backups["set_id"]), backups["name"]
     # This also proves, before the VM stops, that the key opens the point.
@@ -119,9 +119,8 @@ def _restore_in_place(
     if not yes and not is_confirmed(cli, f"{effect}. Its current disks are retained. Continue?", refusal=refusal):
         return 1
     with client.keeping(backups, point):
-        status = recover_from_point(
-            cli, vm, set_of(backups), point["number"], to=to, key=key, no_wait=no_wait, timeout_s=timeout_s
-        )
+        event = prepare_recovery(cli.client, vm, set_of(backups), point["number"], key, to=to)
+        status = start_recovered(cli, vm, event, no_wait=no_wait, timeout_s=timeout_s)
     cli.out.hint(f"To undo this, find the previous disks in formation disk list, then: formation vm recover {name} --disk ID")
     return status
 

@@ -7,24 +7,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from formation.api.volumes import ShownVolume
-from formation.cli.actions.flags import Name, NoWait, Timeout
+from formation.cli.actions.flags import Name, NoWait, Timeout, disk_size_gib
 from formation.cli.actions.lookup import find_vm, own_account
 from formation.cli.actions.named_volumes import volumes_of
 from formation.cli.actions.usage_columns import USED_COLUMN, print_warnings, size_cell, volume_use_cell
 from formation.cli.actions.vm_columns import since_text
-from formation.cli.framework.command import command, root_group
+from formation.cli.framework.command import Yes, command, root_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.cli.vm.resize import (
-    MountPath,
-    ReadOnly,
-    VolumeName,
-    VolumeSize,
-    add_volume,
-    grow_volume,
-    volume_size_gib,
-)
+from formation.cli.vm.resize import MountPath, ReadOnly, VolumeName, VolumeSize, add_volume, grow_volume
 from formation.client.vms.waiting import await_change
 from formation.core.errors import EXIT_PENDING, ConflictError, QuorumError, UsageError
 from formation.core.units import format_duration, parse_duration_s
@@ -37,7 +29,6 @@ _RELEASE_DELAY_S = 10.0
 
 group = root_group("volume")
 
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 _STATE_TEXTS = {
     "new": "new: no VM has used it",
@@ -113,7 +104,7 @@ def create_volume(cli: Cli, name: VolumeName, size: VolumeSize = "auto") -> None
 
     It outlives the VMs that use it, and takes no space until the first one does.
     """
-    volume = volumes_of(cli).create(name, volume_size_gib(size))
+    volume = volumes_of(cli).create(name, disk_size_gib(size, "SIZE"))
     _report(cli, volume, f"volume {volume.name} is created")
     cli.out.hint(f"Use it: formation vm create IMAGE --volume {volume.name}:/data")
 
@@ -203,7 +194,7 @@ def grow_named_volume(cli: Cli, name: VolumeName, size: VolumeSize, no_wait: NoW
 
     Its file system grows at once if it is attached, and otherwise in the next VM. Volumes cannot shrink.
     """
-    size_gib, volumes = volume_size_gib(size), volumes_of(cli)
+    size_gib, volumes = disk_size_gib(size, "SIZE"), volumes_of(cli)
     volume = volumes.get(name)
     if volume.vm_id:
         return grow_volume(cli, volume.vm_id, volume.name, size, no_wait, timeout)
@@ -323,7 +314,4 @@ def remove_volumes(
 
 
 def _report(cli: Cli, volume: Volume, text: str) -> None:
-    if cli.out.is_for_people:
-        cli.out.line(text)
-    else:
-        cli.out.record(volume.record, VOLUME_FIELDS, name="volume_id")
+    cli.out.result(text, volume.record, VOLUME_FIELDS, name="volume_id")

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.cli.framework.command import command
+from formation.cli.framework.command import Yes, command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.cli.storage.volume import Yes, group
+from formation.cli.storage.volume import group
 from formation.core.errors import ConflictError, InterruptedByUserError, NotFoundError, UsageError
 from formation.core.units import format_count, format_names, format_size
 
@@ -218,10 +218,7 @@ def _report(cli: Cli, content: Content, result: Transferred, text: str, *, has_o
         cli.out.remark(f"Skipped sockets and devices: {format_names(result.skipped, count_max=_NAMED_COUNT_MAX)}")
     if not has_output:
         cli.out.remark(text)
-    elif cli.out.is_for_people:
-        cli.out.line(text)
-    else:
-        fields = {"file_count": result.file_count, "size_bytes": result.size_bytes, "is_live": result.is_live}
-        cli.out.record(
-            {"volume": content.volume.name, **fields}, (Column("Volume", lambda _: content.volume.name),), name="volume"
-        )
+        return
+    name = content.volume.name
+    shown = {"volume": name, "file_count": result.file_count, "size_bytes": result.size_bytes, "is_live": result.is_live}
+    cli.out.result(text, shown, (Column("Volume", lambda _: name),), name="volume")

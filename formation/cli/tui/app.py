@@ -18,7 +18,6 @@ from formation.cli.actions.lookup import own_account
 from formation.cli.framework.terminal_text import printable
 from formation.cli.tui.feed import EventReceived, Feed, LogChunk, PollResult, Unreachable, Update
 from formation.cli.tui.keys import cbreak, parse_keys
-from formation.cli.tui.lines import Line
 from formation.cli.tui.model import Action, Model, View, VmCommand, press, with_event, with_listing, with_log, with_poll
 from formation.cli.tui.render import render
 from formation.core.errors import NotFoundError, UsageError
@@ -108,7 +107,9 @@ class _Top:
         stdin = sys.stdin.fileno()
         self._feed.poll_now(self._model.pane)
         while True:
-            self._show(paint)
+            if self._seen_s is not None:
+                self._model = replace(self._model, age_s=time.monotonic() - self._seen_s)
+            paint(self._model)
             readable, _, _ = select.select([stdin, wake_fd], [], [], _TICK_S)
             if stdin in readable:
                 data = os.read(stdin, _READ_SIZE_BYTES)
@@ -148,11 +149,6 @@ class _Top:
             case LogChunk(number=number, text=text, note=note) if number == self._feed.log_number:
                 self._model = replace(with_log(self._model, text), log_note=note)
 
-    def _show(self, paint: Any) -> None:
-        if self._seen_s is not None:
-            self._model = replace(self._model, age_s=time.monotonic() - self._seen_s)
-        paint(self._model)
-
 
 @contextmanager
 def _screen(*, color: bool) -> Iterator[Any]:
@@ -166,14 +162,11 @@ def _screen(*, color: bool) -> Iterator[Any]:
 
         def paint(model: Model) -> None:
             width, height = os.get_terminal_size(sys.stdout.fileno())
-            lines = [_text(Text, line) for line in render(model, width, height)]
+            spans = ([(printable(span.text), span.style) for span in line] for line in render(model, width, height))
+            lines = [Text.assemble(*line, no_wrap=True, end="") for line in spans]
             live.update(Text("\n").join(lines), refresh=True)
 
         yield paint
-
-
-def _text(text_class: Any, line: Line) -> Any:
-    return text_class.assemble(*[(printable(span.text), span.style) for span in line], no_wrap=True, end="")
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from typing import Any
 from formation.api.node import GET_STATUS, LIST_NODES, ShownNode, Status
 from formation.api.overview import GET_OVERVIEW, Overview
 from formation.api.vms import LIST_VMS, ShownVm
-from formation.cli.actions.follow import read_events
+from formation.cli.actions.follow import put_until_stopped, read_events
 from formation.cli.tui.listings import fetch_listing
 from formation.cli.tui.model import Listing, Pane
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
@@ -66,33 +66,21 @@ class LogChunk:
 Update = PollResult | Unreachable | EventReceived | LogChunk
 
 
+@dataclass(eq=False)
 class Feed:
     """The background threads and their queue."""
 
-    def __init__(
-        self,
-        client: Client,
-        *,
-        account_id: str,
-        interval_s: float,
-        permit_for: Callable[[str], bytes],
-        wake: Callable[[], None],
-    ) -> None:
-        """Create a feed without starting it.
+    client: Client
+    account_id: str
+    """The account whose networks and tags are shown; may be empty."""
+    interval_s: float
+    permit_for: Callable[[str], bytes]
+    """Signs a permit to read a VM's log; returns empty bytes without a key."""
+    wake: Callable[[], None]
+    """Called from the threads after each update."""
 
-        Args:
-          client: the node's API.
-          account_id: the account whose networks and tags are shown; may be empty.
-          interval_s: time between polls.
-          permit_for: signs a permit to read a VM's log; returns empty bytes without a key.
-          wake: called from the threads after each update.
-        """
-        self._client = client
-        self._account_id = account_id
+    def __post_init__(self) -> None:
         self._pane = Pane.APPS
-        self._interval_s = interval_s
-        self._permit_for = permit_for
-        self._wake = wake
         self._updates: queue.Queue[Update] = queue.Queue(_QUEUE_SIZE_MAX)
         self._stopped = threading.Event()
         self._poll_now = threading.Event()
@@ -131,19 +119,15 @@ class Feed:
 
     def updates(self) -> list[Update]:
         """Return the updates that arrived since the last call."""
-        found: list[Update] = []
-        while True:
-            try:
-                found.append(self._updates.get_nowait())
-            except queue.Empty:
-                return found
+        # Only the caller's thread takes from the queue, so it holds at least this many.
+        return [self._updates.get_nowait() for _ in range(self._updates.qsize())]
 
     def _poll(self) -> None:
         while not self._stopped.is_set():
             self._poll_now.clear()
             try:
-                client, pane = self._client, self._pane
-                listing = fetch_listing(client, pane, self._account_id)
+                client, pane = self.client, self._pane
+                listing = fetch_listing(client, pane, self.account_id)
                 status, overview = client.fetch(GET_STATUS), None
                 with suppress(NotFoundError):
                     overview = client.fetch(GET_OVERVIEW)
@@ -151,11 +135,11 @@ class Feed:
                 self._put(PollResult(status, tuple(nodes), tuple(vms), overview, pane, listing))
             except FormationError as error:
                 self._put(Unreachable(error.message))
-            self._poll_now.wait(self._interval_s)
+            self._poll_now.wait(self.interval_s)
 
     def _listen(self) -> None:
         # Start with the node's stored events, so that the user also sees what happened before `top` started.
-        for item in read_events(self._client, {}, self._stopped, since="0"):
+        for item in read_events(self.client, {}, self._stopped, since="0"):
             if item is not None and not isinstance(item, FormationError) and item.kind not in ("", "gap"):
                 self._put(EventReceived(item.data))
 
@@ -163,8 +147,8 @@ class Feed:
         CURRENT_TRACKER.set(line)
         query = {"tail": str(_LOG_TAIL_LINES), "follow": "1"} | ({"timestamps": "1"} if is_timed else {})
         try:
-            permit = self._permit_for(vm_id)
-            for data in self._client.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=None):
+            permit = self.permit_for(vm_id)
+            for data in self.client.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=None):
                 if self._stopped.is_set() or self.log_number != number:
                     return
                 self._put(LogChunk(number, data.decode("utf-8", "replace")))
@@ -173,10 +157,5 @@ class Feed:
             self._put(LogChunk(number, "", error.message))
 
     def _put(self, update: Update) -> None:
-        while not self._stopped.is_set():
-            try:
-                self._updates.put(update, timeout=1.0)
-                break
-            except queue.Full:
-                continue
-        self._wake()
+        put_until_stopped(self._updates, update, self._stopped)
+        self.wake()

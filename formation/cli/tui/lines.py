@@ -45,8 +45,6 @@ def _fitted(line: Line, width: int) -> Line:
 
 def cut_cells(text: str, width: int) -> str:
     """Return the start of a text that fits into `width` cells."""
-    if cell_len(text) <= width:
-        return text
     while text and cell_len(text) > width:
         text = text[: -max(1, (cell_len(text) - width) // 2)]
     return text

@@ -326,11 +326,9 @@ def _pressed_in_lists(model: Model, key: str) -> tuple[Model, Action]:
         return _moved(replace(model, marked=model.marked ^ {vm["vm_id"]}), model.pane, 1), Action.NONE
     if key in _VERBS and vm is not None and not model.is_read_only:
         command = _vm_command(model, _VERBS[key], vm)
-        return (
-            (replace(model, command=command, prompt_text=""), Action.NONE)
-            if command.confirmation
-            else (replace(model, command=command), Action.RUN)
-        )
+        if command.confirmation:
+            return replace(model, command=command, prompt_text=""), Action.NONE
+        return replace(model, command=command), Action.RUN
     if key == "l" and vm is not None:
         opened = replace(model, view=View.LOGS, scroll=0, log_vm=vm["vm_id"], log_lines=(), log_note="opening")
         return replace(opened, log_name=vm["spec"]["name"]), Action.OPEN_LOGS
@@ -398,11 +396,8 @@ def _prompt_key(model: Model, prompt_text: str, key: str) -> tuple[Model, Action
     if key == "escape" or not prompt_text:
         return model, Action.NONE
     if model.command is not None:
-        return (
-            (replace(model, marked=frozenset()), Action.RUN)
-            if prompt_text == model.command.confirmation
-            else (model, Action.NONE)
-        )
+        is_confirmed = prompt_text == model.command.confirmation
+        return (replace(model, marked=frozenset()), Action.RUN) if is_confirmed else (model, Action.NONE)
     return _turned(model, next((pane for pane in Pane if pane.name.startswith(prompt_text.upper())), model.pane))
 
 

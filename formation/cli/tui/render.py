@@ -277,26 +277,12 @@ def _footer(model: Model) -> Line:
         return (Span("filter: ", "bold"), Span(printable(model.filter) + "▏"), Span("   Enter applies  Esc clears", "dim"))
     if model.view is View.HELP:
         keys = [("?", "back"), ("q", "quit")]
-    elif model.view is View.DETAILS:
-        keys = [("Esc", "back"), ("j/k", "scroll"), ("w", "wrap"), ("?", "help"), ("q", "quit")]
-    elif model.view is View.LOGS:
-        keys = [
-            ("Esc", "back"),
-            ("j/k", "scroll"),
-            ("G", "follow"),
-            ("w", "wrap"),
-            ("t", "times"),
-            ("?", "help"),
-            ("q", "quit"),
-        ]
+    elif model.view is not View.LISTS:
+        wrap = [("G", "follow"), ("w", "wrap"), ("t", "times")] if model.view is View.LOGS else [("w", "wrap")]
+        keys = [("Esc", "back"), ("j/k", "scroll"), *wrap, ("?", "help"), ("q", "quit")]
     else:
-        keys = [
-            ("q", "quit"),
-            ("?", "help"),
-            ("1-7", "more") if model.pane is Pane.APPS else ("0-7", "panes"),
-            ("j/k", "move"),
-            ("/", "filter"),
-        ]
+        panes = ("1-7", "more") if model.pane is Pane.APPS else ("0-7", "panes")
+        keys = [("q", "quit"), ("?", "help"), panes, ("j/k", "move"), ("/", "filter")]
         keys += [("Esc", "clear filter")] if model.filter else []
         keys += [("Enter", "details")] if rows_of(model, model.pane) else []
         keys += [("l", "log")] if selected_vm(model) is not None else []

@@ -18,7 +18,7 @@ from formation.cli.actions.copy_flags import (
     choose_copies,
     parse_copy_flags,
 )
-from formation.cli.actions.flags import SleepAfter, parse_sleep_after_s
+from formation.cli.actions.flags import Env, SecretEnv, SleepAfter, Timeout, parse_sleep_after_s
 from formation.cli.actions.job_flags import Job, JobTimeout, Remove, Schedule, TimeZone, parse_job
 from formation.cli.actions.process_flags import Args, Entrypoint, ProcessOptions, StopTimeout, User, Workdir
 from formation.cli.framework.command import command, root
@@ -104,9 +104,7 @@ def create_vm(
             "--share", metavar="NAME[:PATH[:rw]]", help="Mount a directory that the node shares, at PATH or /mnt/NAME."
         ),
     ] = None,
-    env: Annotated[
-        list[str] | None, typer.Option("--env", "-e", metavar="NAME=VALUE", help="Set an environment variable.")
-    ] = None,
+    env: Env = None,
     env_file: Annotated[list[Path] | None, typer.Option("--env-file", metavar="FILE", help="File of NAME=VALUE lines.")] = None,
     entrypoint: Entrypoint = None,
     user: User = None,
@@ -125,10 +123,7 @@ def create_vm(
             help=("Give the service a secret as /run/secrets/NAME. NAME=@- reads stdin; NAME alone reads your environment."),
         ),
     ] = None,
-    secret_env: Annotated[
-        list[str] | None,
-        typer.Option("--secret-env", metavar="NAME=@FILE", help="Like --secret, and also set it as an environment variable."),
-    ] = None,
+    secret_env: SecretEnv = None,
     failover: Failover = None,
     when_cut_off: WhenCutOffFlag = None,
     sleep_after: SleepAfter = None,
@@ -212,7 +207,7 @@ def create_vm(
     no_wait: Annotated[
         bool, typer.Option("--no-wait/--wait", "--detach", help="Return once the cluster accepts the request (exit 8).")
     ] = False,
-    timeout: Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait.")] = TIMEOUT_DEFAULT,
+    timeout: Timeout = TIMEOUT_DEFAULT,
 ) -> int:
     """Create and start a VM.
 
@@ -227,24 +222,26 @@ def create_vm(
     from formation.client.images.lookup import needs_of_new_vm
     from formation.client.vm_request import with_other_images
     from formation.core.model.copies import CopyPolicy
-    from formation.core.model.vm_networks import check_aliases
+    from formation.core.model.vm_networks import DEFAULT_NETWORK, check_aliases, check_networks
 
     aliases = check_aliases(alias or ())
     timeout_s = parse_duration_s(timeout, what="--timeout")
     environment = parse_env(env or [], env_file or [], warn=cli.out.warn)
     builder = RequestBuilder(name, cpus, memory, disk, publish or [], no_publish, environment, restart, no_start)
-    builder.set_networks(network)
+    builder.fields["networks"] = check_networks(tuple(network or (DEFAULT_NETWORK,)))
     builder.set_dependencies(depends_on or [])
     builder.set_placement(require or [], apart=apart, spread=spread)
     builder.set_devices(gpu, cpu_pin=cpu_pin, volumes=volume or [], shares=share or [])
-    builder.policy = policy_fields(failover, when_cut_off, has_data=bool(volume or share))
+    builder.fields |= policy_fields(failover, when_cut_off, has_data=bool(volume or share))
     copy_fields = parse_copy_flags(copies, every=copy_every, hourly=keep_hourly, daily=keep_daily, deleted=keep_deleted)
-    builder.policy["copies"] = CopyPolicy(**copy_fields) if copy_fields else None
-    builder.policy["sleep_after_s"] = 0 if sleep_after is None else parse_sleep_after_s(sleep_after)
-    builder.job = parse_job(job=job, rm=rm, is_detached=no_wait, schedule=schedule, time_zone=time_zone, timeout=job_timeout)
-    if builder.job is not None and (replicas is not None or health not in (None, "none") or (rm and no_start)):
+    builder.fields["copies"] = CopyPolicy(**copy_fields) if copy_fields else None
+    builder.fields["sleep_after_s"] = 0 if sleep_after is None else parse_sleep_after_s(sleep_after)
+    job_spec = parse_job(job=job, rm=rm, is_detached=no_wait, schedule=schedule, time_zone=time_zone, timeout=job_timeout)
+    if job_spec is not None and (replicas is not None or health not in (None, "none") or (rm and no_start)):
         flag = "--replicas" if replicas is not None else "--no-start with --rm" if rm and no_start else "--health"
         raise UsageError(f"{flag} cannot be used with a job", hint="omit it")
+    if job_spec is not None:
+        builder.fields["job"] = job_spec
     times = {"interval_s": health_interval, "timeout_s": health_timeout, "start_period_s": health_start}
     builder.set_health(health, times, retries=health_retries)
     process = ProcessOptions(args=args, entrypoint=entrypoint, user=user, workdir=workdir, stop_timeout=stop_timeout).apply()
@@ -256,10 +253,10 @@ def create_vm(
         )
     if builder.named_volumes:
         builder.size_named_volumes(volumes_of(cli).get)
-    builder.only_on = resolve_only_on_flag(cli, only_on or [])
+    builder.fields["only_on"] = resolve_only_on_flag(cli, only_on or [])
     session = image_session(cli, platform=platform)
     session = session.needing(needs_of_new_vm(session, builder.placement_fields()))
-    keeps_data = bool(volume) or (replicas is None and not (builder.job and builder.job.schedule))
+    keeps_data = bool(volume) or (replicas is None and not (job_spec and job_spec.schedule))
     found = resolve_image(cli, session, image, may_import=not dry_run, keeps_data=keeps_data)
     request = choose_copies(cli, builder.build(found, process))
     if disk is None:
@@ -275,9 +272,7 @@ def create_vm(
 
         if replicas is None:
             raise UsageError("scaling options need --replicas", hint="add --replicas 1..5")
-        scaling = make_scaling(
-            request.name, replicas=replicas, target_cpu=target_cpu, cooldown_out=cooldown_out, cooldown_in=cooldown_in
-        )
+        scaling = make_scaling(request.name, replicas, target_cpu, cooldown_out=cooldown_out, cooldown_in=cooldown_in)
         request = with_other_images(request, found, scaling=scaling)
         status = create_service(
             cli, request, scaling, aliases=aliases, dry_run=dry_run, no_start=no_start, no_wait=no_wait, timeout_s=timeout_s

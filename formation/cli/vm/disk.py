@@ -11,7 +11,7 @@ import typer
 from formation.api.disks import LIST_DISKS, REMOVE_DISKS, STALL_S_MAX, RetainedDisks
 from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.vm_columns import since_text
-from formation.cli.framework.command import command, root_group
+from formation.cli.framework.command import Yes, command, root_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -105,7 +105,7 @@ def export_disks(
 def remove_disks(
     cli: Cli,
     disks: Annotated[list[str], typer.Argument(metavar="DISK...", help="Ids of retained disks, or unique prefixes.")],
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
     as_operator: AsOperator = False,
 ) -> int:
     """Delete retained disks permanently."""

@@ -10,9 +10,10 @@ from formation.api.accounts import LIST_GRANTS, ShownGrant
 from formation.api.backups import GET_BACKUPS
 from formation.api.vms import ShownVm
 from formation.cli.account.commands import Account
+from formation.cli.actions.flags import Name
 from formation.cli.actions.lookup import find_account, find_vm, own_id
-from formation.cli.framework.command import command, root_group
-from formation.cli.framework.completion import complete_vms
+from formation.cli.framework.command import Yes, command, root_group
+from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group as vm_group
@@ -20,7 +21,6 @@ from formation.client.vms.condition import copy_count
 from formation.core.errors import NotFoundError
 
 grant_group = root_group("grant")
-Vm = Annotated[str, typer.Argument(metavar="VM", help="VM name, id, or unique id prefix.", autocompletion=complete_vms)]
 GRANT_COLUMNS: tuple[Column[ShownGrant], ...] = (
     Column("ACCOUNT", lambda grant: grant["account_id"], whole=True),
     Column("HANDLE", lambda grant: grant["handle"]),
@@ -29,13 +29,10 @@ GRANT_COLUMNS: tuple[Column[ShownGrant], ...] = (
 _ROLES = Literal["viewer", "operator", "manager"]
 
 
-# ── roles ───────────────────────────────────────────────────────────────────────────────────────────────────────────
-
-
 @command(grant_group, "give", examples=("formation grant give web alice operator",))
 def give(
     cli: Cli,
-    vm_: Vm,
+    vm_: Name,
     account: Account,
     role: Annotated[_ROLES, typer.Argument(help="viewer reads logs; operator also starts and stops; manager also deletes.")],
 ) -> None:
@@ -52,7 +49,7 @@ def give(
 
 
 @command(grant_group, "revoke", examples=("formation grant revoke web alice",))
-def revoke(cli: Cli, vm_: Vm, account: Account) -> None:
+def revoke(cli: Cli, vm_: Name, account: Account) -> None:
     """Revoke a role on a VM."""
     from formation.core.event import GrantRevoked
 
@@ -62,18 +59,13 @@ def revoke(cli: Cli, vm_: Vm, account: Account) -> None:
 
 
 @command(grant_group, "list", examples=("formation grant list web", "formation grant list web -o json"), aliases=("ls",))
-def list_grants(cli: Cli, vm_: Vm) -> None:
+def list_grants(cli: Cli, vm_: Name) -> None:
     """List the roles on a VM."""
     _show_grants(cli, find_vm(cli, vm_)["vm_id"])
 
 
 @command(vm_group, "transfer", examples=("formation vm transfer web alice",))
-def transfer(
-    cli: Cli,
-    vm_: Vm,
-    account: Account,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
-) -> int:
+def transfer(cli: Cli, vm_: Name, account: Account, yes: Yes = False) -> int:
     """Offer a VM to another account.
 
     When that account accepts, all roles on the VM end, including yours. To withdraw the offer, transfer the VM to your own
@@ -84,8 +76,7 @@ def transfer(
     found, account_id = find_vm(cli, vm_), find_account(cli, account)
     if account_id != own_id(cli):
         _warn_of_backups(cli, found)
-    if not yes and cli.is_interactive() and not typer.confirm(f"Offer {vm_} to {account_id}?", err=True):
-        cli.out.remark("Nothing was changed.")
+    if not yes and not is_confirmed(cli, f"Offer {vm_} to {account_id}?", refusal=None):
         return 1
     cli.account.submit(OwnershipTransferred(to=account_id), found["vm_id"])
     _show_grants(cli, found["vm_id"])
@@ -106,9 +97,7 @@ def _warn_of_backups(cli: Cli, vm: ShownVm) -> None:
 
 
 @command(vm_group, "accept", examples=("formation vm accept vm-3q7kx2maybqhw5ud",))
-def accept(
-    cli: Cli, vm_: Vm, yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False
-) -> int:
+def accept(cli: Cli, vm_: Name, yes: Yes = False) -> int:
     """Accept a VM from another account.
 
     The VM loses its secrets and its service, and is in no network until you attach it. Whoever created it may still have access
@@ -117,8 +106,7 @@ def accept(
     from formation.core.event import OwnershipTransferred
 
     vm_id = find_vm(cli, vm_)["vm_id"]
-    if not yes and cli.is_interactive() and not typer.confirm(f"Accept {vm_id}?", err=True):
-        cli.out.remark("Nothing was changed.")
+    if not yes and not is_confirmed(cli, f"Accept {vm_id}?", refusal=None):
         return 1
     cli.account.submit(OwnershipTransferred(to=own_id(cli)), vm_id)
     _show_grants(cli, vm_id)

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from formation.api.vms import ShownVm
-from formation.cli.actions.flags import Name, Names
+from formation.cli.actions.flags import Name, Names, Timeout
 from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.tracker import port_endpoints
 from formation.cli.events import show_events
@@ -45,7 +45,7 @@ def wait_for_vms(
     cli: Cli,
     vms: Names,
     for_: Annotated[str, typer.Option("--for", metavar="PHASE", help=f"One of {', '.join(_CONDITIONS)}.")] = "ready",
-    timeout: Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait.")] = "5m",
+    timeout: Timeout = "5m",
 ) -> None:
     """Wait for a VM phase.
 
@@ -117,7 +117,7 @@ def show_ports(
     wanted = port if "/" in port else f"{port}/tcp"
     for row in rows:
         if row["guest"] == wanted:
-            cli.out.record(row, PORT_COLUMNS, name="address") if not cli.out.is_for_people else cli.out.line(row["address"])
+            cli.out.result(row["address"], row, PORT_COLUMNS, name="address")
             return
     raise NotFoundError(
         f"{label_of(found)} does not publish {wanted}",

@@ -19,7 +19,7 @@ from formation.cli.actions.lookup import (
 )
 from formation.cli.actions.usage_columns import print_warnings
 from formation.cli.actions.vm_columns import VM_FIELDS, list_columns, print_vm
-from formation.cli.framework.command import command, root
+from formation.cli.framework.command import Yes, command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.vm.create import EXAMPLES as CREATE_EXAMPLES
@@ -83,8 +83,7 @@ def list_vms(
 @command(group, "show", examples=("formation vm show web", "formation vm show web -o json"), aliases=("inspect", "info"))
 def show_vm(cli: Cli, vm: Name) -> None:
     """Show a VM or a service."""
-    service = find_service(cli, vm)
-    if service is not None:
+    if (service := find_service(cli, vm)) is not None:
         cli.out.record(service, SERVICE_FIELDS, name="name")
         return
     cli.out.record(with_image(cli, find_vm(cli, vm)), VM_FIELDS, name="vm_id")
@@ -97,8 +96,7 @@ def explain_vm(cli: Cli, vm: Name) -> None:
     Shows why the VM is on its node, where it would be placed now, and whether each node fits. For a service, explains the
     replica count.
     """
-    service = find_service(cli, vm)
-    if service is not None:
+    if (service := find_service(cli, vm)) is not None:
         cli.out.record(service, SERVICE_FIELDS, name="name")
         return
     print_placement(cli, cli.client.fetch(EXPLAIN_PLACEMENT, find_vm(cli, vm)["vm_id"]))
@@ -110,13 +108,13 @@ def start_vm(cli: Cli, vms: Names, no_wait: NoWait = False, timeout: Timeout = "
 
     Waits until each guest is ready. A sleeping VM is woken.
     """
-    return _change_each(cli, vms, "running", no_wait=no_wait, timeout_s=parse_duration_s(timeout, what="--timeout"))
+    return _change_each(cli, vms, "running", no_wait=no_wait, timeout=timeout)
 
 
 @command(group, "stop", examples=("formation vm stop web", "formation vm stop web --no-wait"))
 def stop_vm(cli: Cli, vms: Names, no_wait: NoWait = False, timeout: Timeout = "2m") -> int:
     """Stop VMs, keeping their disks."""
-    return _change_each(cli, vms, "stopped", no_wait=no_wait, timeout_s=parse_duration_s(timeout, what="--timeout"))
+    return _change_each(cli, vms, "stopped", no_wait=no_wait, timeout=timeout)
 
 
 @command(group, "restart", examples=("formation vm restart web", "formation vm restart web db"))
@@ -125,8 +123,7 @@ def restart_vm(cli: Cli, vms: Names, no_wait: NoWait = False, timeout: Timeout =
 
     A VM that is not running is started. A service restarts one replica at a time.
     """
-    timeout_s = parse_duration_s(timeout, what="--timeout")
-    return _change_each(cli, vms, "running", no_wait=no_wait, timeout_s=timeout_s, is_restart=True)
+    return _change_each(cli, vms, "running", no_wait=no_wait, timeout=timeout, is_restart=True)
 
 
 @command(group, "pause", examples=("formation vm pause web            keeps its memory and uses no CPU",))
@@ -135,7 +132,7 @@ def pause_vm(cli: Cli, vms: Names, no_wait: NoWait = False, timeout: Timeout = "
 
     If the host reboots, paused VMs stop and keep their disks.
     """
-    return _change_each(cli, vms, "paused", no_wait=no_wait, timeout_s=parse_duration_s(timeout, what="--timeout"))
+    return _change_each(cli, vms, "paused", no_wait=no_wait, timeout=timeout)
 
 
 @command(group, "resume", examples=("formation vm resume web",), aliases=("unpause",))
@@ -148,7 +145,7 @@ def resume_vm(cli: Cli, vms: Names, no_wait: NoWait = False, timeout: Timeout = 
                 f"cannot resume {name}: it is {vm['phase']}, not paused",
                 hint=f"start it instead: formation vm start {name}",
             )
-    return _change_each(cli, vms, "running", no_wait=no_wait, timeout_s=parse_duration_s(timeout, what="--timeout"))
+    return _change_each(cli, vms, "running", no_wait=no_wait, timeout=timeout)
 
 
 @command(group, "sleep", examples=("formation vm sleep web            uses no memory or CPU until the next connection",))
@@ -191,7 +188,7 @@ def _sleep_or_wake(cli: Cli, vm: ShownVm, action: Literal["sleep", "wake"]) -> N
 def delete_vm(
     cli: Cli,
     vms: Names,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
     force: Annotated[
         bool,
         typer.Option("--force", help="Do not ask, and do not wait for an unreachable node; it cleans up when it returns."),
@@ -289,8 +286,8 @@ def can_retain_disks(cli: Cli) -> bool:
     return not nodes_older_than(_RETAINING_SINCE, cli.client.fetch(LIST_NODES))
 
 
-def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, timeout_s: float, is_restart: bool = False) -> int:
-    found = find_vms(cli, wanted)
+def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, timeout: str, is_restart: bool = False) -> int:
+    timeout_s, found = parse_duration_s(timeout, what="--timeout"), find_vms(cli, wanted)
     # No replica of a service that never ran is placed, so wait for its minimum number of replicas.
     is_new = all(is_standby(vm) for vm in found)
 
@@ -304,7 +301,7 @@ def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, time
             return 0
         if vm["phase"] == phase and spec["desired"] == phase and not is_restart:
             cli.out.remark(f"{label_of(vm)} is already {phase}")
-            if cli.out.quiet or not cli.out.is_for_people:
+            if not cli.out.is_for_people:
                 cli.out.record(vm, VM_FIELDS, name="vm_id")
             return 0
         is_needed = spec["scaling"] is not None and spec["replica"] <= spec["scaling"]["replicas_min"]

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from formation.api.vms import MIGRATE_VM, MigrationTarget, ShownVm
-from formation.cli.actions.flags import Name
+from formation.cli.actions.flags import Name, Timeout
 from formation.cli.actions.lookup import find_node_id, find_vm
 from formation.cli.actions.vm_columns import print_vm
 from formation.cli.framework.command import command
@@ -40,7 +40,7 @@ def migrate_vm(
     cli: Cli,
     vm: Name,
     to: To = "",
-    timeout: Annotated[str, typer.Option("--timeout", metavar="DURATION", help="How long to wait.")] = "1h",
+    timeout: Timeout = "1h",
 ) -> None:
     """Move a VM to another node.
 

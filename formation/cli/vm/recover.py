@@ -11,7 +11,7 @@ from formation.api.vms import ShownVm
 from formation.cli.actions.flags import NoWait, Timeout
 from formation.cli.actions.lookup import find_node_id, find_vm
 from formation.cli.actions.vm_columns import print_vm
-from formation.cli.framework.command import command
+from formation.cli.framework.command import Yes, command
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
@@ -25,7 +25,6 @@ from formation.core.units import format_duration, parse_duration_s
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from formation.core.crypto.keys import KeyPair
     from formation.core.event import Event
     from formation.core.model.copies import BackupSet, Point
 
@@ -51,7 +50,7 @@ def recover_vm(
     to: Annotated[
         str, typer.Option("--to", metavar="NODE", help="The node to start on. Default: one that has a copy, or any.")
     ] = "",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
     no_wait: NoWait = False,
     timeout: Timeout = "10m",
     point: Annotated[
@@ -95,7 +94,7 @@ def recover_vm(
     if not yes and not is_confirmed(cli, question, refusal=refusal):
         return 1
     if source is None:
-        return _recover(cli, found, VmRecovered(node_id=node_id, disk_id=disk_id), no_wait=no_wait, timeout_s=timeout_s)
+        return start_recovered(cli, found, VmRecovered(node_id=node_id, disk_id=disk_id), no_wait=no_wait, timeout_s=timeout_s)
     key = cli.signer().key
     event = prepare_recovery(cli.client, found, source[0], source[1].number, key, to=node_id)
     if not point:
@@ -105,34 +104,11 @@ def recover_vm(
         if (newest := find_point(cli.client, found)) is not None and newest[1].number != source[1].number:
             source, event = newest, prepare_recovery(cli.client, found, newest[0], newest[1].number, key, to=event.node_id)
     cli.out.remark(f"{label} starts {_from_point(*source)}.")
-    return _recover(cli, found, event, no_wait=no_wait, timeout_s=timeout_s)
+    return start_recovered(cli, found, event, no_wait=no_wait, timeout_s=timeout_s)
 
 
-def recover_from_point(
-    cli: Cli,
-    vm: ShownVm,
-    backup_set: BackupSet,
-    number: int,
-    *,
-    to: str = "",
-    key: KeyPair | None = None,
-    no_wait: bool,
-    timeout_s: float,
-) -> int:
-    """Start a VM from a point without asking, and return the exit status. Its current disks are retained.
-
-    Args:
-      to: a node's name, id or id prefix. By default the VM's own node if it is reachable, then a copy holder of the point.
-      key: opens the set's keys; by default the account's.
-    """
-    from formation.client.vms.recovery import prepare_recovery
-
-    event = prepare_recovery(cli.client, vm, backup_set, number, key or cli.signer().key, to=find_node_id(cli, to))
-    return _recover(cli, vm, event, no_wait=no_wait, timeout_s=timeout_s)
-
-
-def _recover(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout_s: float) -> int:
-
+def start_recovered(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout_s: float) -> int:
+    """Stop a VM, submit its recovery and start it, without asking. Return the exit status."""
     vm_id = vm["vm_id"]
     _stop(cli, vm, timeout_s=timeout_s)
     cli.account.submit(event, vm_id)

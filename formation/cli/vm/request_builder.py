@@ -16,19 +16,9 @@ from formation.core.health import HealthCheck, check_health, parse_health
 from formation.core.ids import check_label
 from formation.core.model.gpu import parse_gpus
 from formation.core.model.process import ProcessSpec
-from formation.core.model.vm_networks import DEFAULT_NETWORK, check_networks
-from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import Condition, Dependency
 from formation.core.share import ShareSpec, check_shares
-from formation.core.spec import (
-    MEMORY_MIB_MAX,
-    MEMORY_MIB_MIN,
-    Desired,
-    Restart,
-    VolumeSpec,
-    check_volumes,
-    parse_labels,
-)
+from formation.core.spec import MEMORY_MIB_MAX, MEMORY_MIB_MIN, Desired, Restart, VolumeSpec, check_volumes, parse_labels
 from formation.core.units import MIB, parse_duration_s
 
 _HEALTH_FLAGS = {
@@ -63,53 +53,44 @@ class RequestBuilder:
         """Validate the flags that need no node."""
         if publish and no_publish:
             raise UsageError("--publish and --no-publish exclude each other", hint="use only one of them")
-        self._name = check_label(name, what="NAME") if name is not None else None
-        self._vcpus = None if cpus is None else vcpu_count(cpus)
-        self._memory_mib = (
-            None if memory is None else size_in_units(memory, "--memory", MIB, "MiB", MEMORY_MIB_MIN, MEMORY_MIB_MAX)
-        )
-        self._disk_gib = None if disk is None else disk_size_gib(disk, "--disk")
-        self._is_root_growing = disk is not None and self._disk_gib is None
-        self._publish, self._local_ports = parse_ports(publish)
-        self._no_publish = no_publish
-        self._env = env
-        self.policy: dict[str, Any] = {}
+        self.fields: dict[str, Any] = {"env": env, "desired": Desired.STOPPED if no_start else Desired.RUNNING}
+        """The request's fields. Those that are missing come from the image."""
+        if name is not None:
+            self.fields["name"] = check_label(name, what="NAME")
+        if cpus is not None:
+            self.fields["vcpus"] = vcpu_count(cpus)
+        if memory is not None:
+            self.fields["memory_mib"] = size_in_units(memory, "--memory", MIB, "MiB", MEMORY_MIB_MIN, MEMORY_MIB_MAX)
+        if disk is not None:
+            disk_gib = disk_size_gib(disk, "--disk")
+            self.fields |= {"is_root_growing": True} if disk_gib is None else {"disk_gib": disk_gib}
+        public, self.fields["local_ports"] = parse_ports(publish)
+        if publish or no_publish:
+            self.fields["publish"] = public
         if restart not in set(Restart):
             raise UsageError(f"--restart: {restart[:40]!r} is not a restart policy", hint=f"give {', '.join(Restart)}")
-        self._restart = Restart(restart)
-        self._no_start = no_start
-        self._require: dict[str, str] = {}
-        self.only_on: tuple[str, ...] = ()
-        self.job: JobSpec | None = None
-        self._apart = self._spread = ""
-        self._gpus: dict[str, int] | None = None
-        self._cpu_pin = False
-        self._depends_on: tuple[Dependency, ...] = ()
+        self.fields["restart"] = Restart(restart)
 
     def set_dependencies(self, texts: Sequence[str]) -> None:
         """Set the VMs and services that each boot waits for."""
-        self._depends_on = tuple({each.name: each for each in map(_parse_dependency, texts)}.values())
-        if any(each.name == self._name for each in self._depends_on):
+        by_name = {each.name: each for each in map(_parse_dependency, texts)}
+        if self.fields.get("name") in by_name:
             raise UsageError("--depends-on: a VM cannot depend on itself", hint="name another VM or service")
-
-    def set_networks(self, networks: Sequence[str] | None) -> None:
-        """Set the VM's networks."""
-        self._networks = check_networks(tuple(networks or (DEFAULT_NETWORK,)))
+        self.fields["depends_on"] = tuple(by_name.values())
 
     def set_placement(self, require: Sequence[str], *, apart: str, spread: str) -> None:
         """Set the placement constraints."""
-        self._require = parse_labels(require, what="--require")
-        self._apart = check_label(apart, what="--apart") if apart else ""
-        self._spread = check_label(spread, what="--spread") if spread else ""
+        self.fields["require"] = parse_labels(require, what="--require")
+        self.fields["apart"] = check_label(apart, what="--apart") if apart else ""
+        self.fields["spread"] = check_label(spread, what="--spread") if spread else ""
 
     def set_devices(self, gpus: Sequence[str] | None, *, cpu_pin: bool, volumes: Sequence[str], shares: Sequence[str]) -> None:
         """Set GPUs, CPU pinning, volumes and shares."""
         if gpus is not None:
-            self._gpus = {} if list(gpus) == ["none"] else parse_gpus(gpus, what="--gpu")
-        self._cpu_pin = cpu_pin
+            self.fields["gpus"] = {} if list(gpus) == ["none"] else parse_gpus(gpus, what="--gpu")
         self._volumes = tuple(parse_volume(text) for text in volumes)
         self.named_volumes = tuple(one.name for one, text in zip(self._volumes, volumes, strict=True) if _is_named(text))
-        self._shares = tuple(parse_share(text) for text in shares)
+        self.fields |= {"cpu_pin": cpu_pin, "named_volumes": self.named_volumes, "shares": tuple(map(parse_share, shares))}
 
     def size_named_volumes(self, find: Callable[[str], Volume]) -> None:
         """Give the named volumes the sizes that they have."""
@@ -120,8 +101,7 @@ class RequestBuilder:
 
     def placement_fields(self) -> dict[str, Any]:
         """Return the fields of the request that decide on which nodes it can run."""
-        where = {"only_on": self.only_on, "require": self._require, "shares": self._shares, "gpus": self._gpus}
-        return where | {"named_volumes": self.named_volumes}
+        return {name: self.fields.get(name) for name in ("only_on", "require", "shares", "gpus", "named_volumes")}
 
     def set_health(self, text: str | None, times: Mapping[str, str | None], *, retries: int | None) -> None:
         """Set the health check. Without `text` the image's check applies, with any of `times` and `retries` overridden."""
@@ -133,7 +113,7 @@ class RequestBuilder:
         self._health = None if text is None or text == "none" else parse_health(text, what="--health")
 
     def _health_of(self, image: Mapping[str, Any]) -> HealthCheck | None:
-        if not self._wants_health or self.job is not None:
+        if not self._wants_health or "job" in self.fields:
             return None
         check = self._health or (msgspec.convert(image["health"], HealthCheck) if image.get("health") else None)
         if check is None and self._health_changes:
@@ -142,37 +122,7 @@ class RequestBuilder:
 
     def build(self, image: Mapping[str, Any], process: ProcessSpec) -> VmRequested:
         """Build the `vm.requested` event. Raises UsageError if the resulting spec is invalid."""
-        wanted = {
-            "name": self._name,
-            "vcpus": self._vcpus,
-            "memory_mib": self._memory_mib,
-            "disk_gib": self._disk_gib,
-            "is_root_growing": self._is_root_growing or None,
-            "publish": self._publish if self._publish or self._local_ports or self._no_publish else None,
-            "local_ports": self._local_ports,
-            "gpus": self._gpus,
-            "job": self.job,
-        }
-        return request_of(
-            image,
-            **{field: value for field, value in wanted.items() if value is not None},
-            networks=self._networks,
-            env=self._env,
-            process=process,
-            volumes=self._volumes,
-            named_volumes=self.named_volumes,
-            shares=self._shares,
-            health=self._health_of(image),
-            **self.policy,
-            restart=self._restart,
-            depends_on=self._depends_on,
-            require=self._require,
-            only_on=self.only_on,
-            apart=self._apart,
-            spread=self._spread,
-            cpu_pin=self._cpu_pin,
-            desired=Desired.STOPPED if self._no_start else Desired.RUNNING,
-        )
+        return request_of(image, **self.fields, process=process, volumes=self._volumes, health=self._health_of(image))
 
 
 def _is_named(text: str) -> bool:

@@ -13,7 +13,7 @@ from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.named_volumes import named_volumes, volumes_of
 from formation.cli.actions.usage_columns import size_cell
 from formation.cli.actions.vm_columns import print_vm
-from formation.cli.framework.command import command, new_group
+from formation.cli.framework.command import Yes, command, new_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -135,7 +135,9 @@ def add_volume(
         if found["placement"] and not named.vm_id and not no_wait:
             volumes.wait_released(named.id, timeout_s=parse_duration_s(timeout, what="--timeout"))
         return _change(cli, found, event, no_wait=no_wait, timeout=timeout)
-    volume = VolumeSpec(name=name, **size_fields(volume_size_gib(size)), path=path or f"/mnt/{name}", is_read_only=read_only)
+    volume = VolumeSpec(
+        name=name, **size_fields(disk_size_gib(size, "SIZE")), path=path or f"/mnt/{name}", is_read_only=read_only
+    )
     check_volumes((volume,))
     return _change(cli, find_vm(cli, vm), VolumeAdded(volume=volume), no_wait=no_wait, timeout=timeout)
 
@@ -159,7 +161,7 @@ def grow_volume(
     from formation.client.volumes import size_fields
     from formation.core.event import VolumeGrown
 
-    size_gib, found = volume_size_gib(size), find_vm(cli, vm)
+    size_gib, found = disk_size_gib(size, "SIZE"), find_vm(cli, vm)
     has_gib = next((one["size_gib"] for one in found["spec"]["volumes"] if one["name"] == name), 1)
     return _change(
         cli, found, VolumeGrown(name=name, **size_fields(size_gib, has_gib=has_gib)), no_wait=no_wait, timeout=timeout
@@ -176,7 +178,7 @@ def remove_volume(
     cli: Cli,
     vm: Name,
     name: VolumeName,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
     no_wait: NoWait = False,
     timeout: Timeout = "1m",
 ) -> int:
@@ -194,11 +196,6 @@ def remove_volume(
     if not yes and not is_confirmed(cli, question, refusal=refusal, declined="Nothing was deleted."):
         return 1
     return _change(cli, found, VolumeRemoved(name=name), no_wait=no_wait, timeout=timeout)
-
-
-def volume_size_gib(text: str) -> int | None:
-    """Parse the SIZE argument of a volume; None: it grows as it fills."""
-    return disk_size_gib(text, "SIZE")
 
 
 def _change(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout: str) -> int:

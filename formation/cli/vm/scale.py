@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 
 def make_scaling(
     service: str,
-    *,
     replicas: str | None,
     target_cpu: int | None,
+    *,
     cooldown_out: str | None,
     cooldown_in: str | None,
     before: Scaling | None = None,
@@ -165,8 +165,7 @@ def scale_service(
     if not known:
         raise NotFoundError(f"no service named {service!r}", hint="create one: formation vm create IMAGE NAME --replicas 1..5")
     before = msgspec.convert(known[0]["spec"]["scaling"], Scaling)
-    flags = {"replicas": replicas, "target_cpu": target_cpu, "cooldown_out": cooldown_out, "cooldown_in": cooldown_in}
-    scaling = make_scaling(service, **flags, before=before)  # type: ignore[arg-type] # of several types, each as it is named
+    scaling = make_scaling(service, replicas, target_cpu, cooldown_out=cooldown_out, cooldown_in=cooldown_in, before=before)
     staying = [vm for vm in known if vm["spec"]["replica"] <= scaling.replicas_max]
     with_data = [vm for vm in known if vm not in staying and (vm["spec"].get("volumes") or vm["spec"].get("snapshots"))]
     retains_disks = bool(with_data) and not (yes or cli.is_interactive()) and can_retain_disks(cli)

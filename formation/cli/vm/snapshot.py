@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,7 +13,7 @@ from formation.api.vms import ShownVm
 from formation.cli.actions.flags import Name, NoWait, Timeout
 from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.vm_columns import print_vm, since_text
-from formation.cli.framework.command import command, new_group
+from formation.cli.framework.command import Yes, command, new_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -24,14 +24,10 @@ from formation.client.vms.condition import is_change_applied, label_of
 from formation.core.errors import EXIT_PENDING, ConflictError, HostError, UsageError
 from formation.core.units import format_size, parse_duration_s
 
-if TYPE_CHECKING:
-    from formation.core.event import VmChange
-
 snapshot_group = new_group("Manage a VM's snapshots.")
 group.add_typer(snapshot_group, name="snapshot")
 
 SnapshotName = Annotated[str, typer.Argument(metavar="SNAPSHOT", help="The snapshot's name.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 SNAPSHOT_COLUMNS: tuple[Column[SnapshotJson], ...] = (
     Column("NAME", lambda row: row["name"]),
@@ -72,10 +68,7 @@ def create_snapshot(
             f"{'resumes' if changed['phase'] == 'paused' else 'is available'}."
         )
         return EXIT_PENDING
-    if cli.out.is_for_people:
-        cli.out.line(f"{name} is saved: {format_size(taken['size_bytes'])}")
-    else:
-        cli.out.record(taken, SNAPSHOT_COLUMNS, name="name")
+    cli.out.result(f"{name} is saved: {format_size(taken['size_bytes'])}", taken, SNAPSHOT_COLUMNS, name="name")
     return 0
 
 
@@ -90,7 +83,9 @@ def list_snapshots(cli: Cli, vm: Name) -> None:
 @command(snapshot_group, "remove", examples=("formation vm snapshot remove web before-upgrade",), aliases=("rm", "delete"))
 def remove_snapshot(cli: Cli, vm: Name, name: SnapshotName, no_wait: NoWait = False, timeout: Timeout = "1m") -> int:
     """Remove a snapshot."""
-    changed = apply_change(cli, find_vm(cli, vm), _removal(name), no_wait=no_wait, timeout=timeout)
+    from formation.core.event import SnapshotRemoved
+
+    changed = apply_change(cli, find_vm(cli, vm), SnapshotRemoved(name=name), no_wait=no_wait, timeout=timeout)
     print_vm(cli, changed, f"{name} {'will be' if no_wait else 'is'} removed")
     return EXIT_PENDING if no_wait else 0
 
@@ -135,7 +130,7 @@ def clone_vm(
     from formation.cli.actions.copy_flags import choose_copies
     from formation.cli.vm.launch import launch_vm
     from formation.client.vm_request import request_like
-    from formation.core.event import SnapshotWished
+    from formation.core.event import SnapshotRemoved, SnapshotWished
     from formation.core.ids import check_label
     from formation.core.spec import Desired, VmSpec
 
@@ -147,7 +142,7 @@ def clone_vm(
     if not snapshot:
         changed = apply_change(cli, found, SnapshotWished(name=taken), no_wait=False, timeout=timeout)
         if _taken(cli, changed, taken) is None:
-            cli.account.submit(_removal(taken), vm_id)
+            cli.account.submit(SnapshotRemoved(name=taken), vm_id)
             raise ConflictError(f"cannot clone {vm} while it is {changed['phase']}", hint=f"formation vm show {vm}")
     try:
         source = msgspec.convert(find_vm(cli, vm_id)["spec"], VmSpec)
@@ -163,22 +158,18 @@ def clone_vm(
         return launch_vm(cli, choose_copies(cli, request_like(source, **overrides)), started_s=started_s, timeout_s=timeout_s)
     finally:
         if not snapshot:
-            cli.account.submit(_removal(taken), vm_id)
+            cli.account.submit(SnapshotRemoved(name=taken), vm_id)
 
 
 def _taken(cli: Cli, vm: ShownVm, name: str) -> SnapshotJson | None:
     """Return the requested snapshot, or None while it is pending. If it failed, release its name and raise HostError."""
+    from formation.core.event import SnapshotRemoved
+
     if not is_change_applied(vm):
         return None
     for snapshot in vm["status"]["snapshots"]:
         if snapshot.get("name") == name:
             return snapshot
-    cli.account.submit(_removal(name), vm["vm_id"])
+    cli.account.submit(SnapshotRemoved(name=name), vm["vm_id"])
     why = vm["status"]["unkept"] or f"snapshot {name} was not taken"
     raise HostError(why, hint=f"formation vm show {label_of(vm)}")
-
-
-def _removal(name: str) -> VmChange:
-    from formation.core.event import SnapshotRemoved
-
-    return SnapshotRemoved(name=name)

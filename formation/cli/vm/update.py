@@ -18,7 +18,7 @@ from formation.api.vms import ShownVm
 from formation.cli.actions.copy_columns import copy_policy_text
 from formation.cli.actions.copy_flags import Copies, CopyEvery, KeepDaily, KeepDeleted, KeepHourly, parse_copy_flags
 from formation.cli.actions.environment import parse_env
-from formation.cli.actions.flags import Name, NoWait, SleepAfter, Timeout, parse_ports, parse_sleep_after_s
+from formation.cli.actions.flags import Env, Name, NoWait, SecretEnv, SleepAfter, Timeout, parse_ports, parse_sleep_after_s
 from formation.cli.actions.job_flags import JobTimeout, Schedule, TimeZone, changed_job
 from formation.cli.actions.lookup import (
     find_vm,
@@ -36,6 +36,7 @@ from formation.cli.vm.failover_flags import Failover, WhenCutOffFlag, changed_po
 from formation.cli.vm.group import group
 from formation.cli.vm.lifecycle import change_vm
 from formation.cli.vm.placement import OnlyOn, resolve_only_on_flag, restrict_vms
+from formation.cli.vm.resize import apply_change
 from formation.cli.vm.secrets import read_secrets, with_secrets
 from formation.cli.vm.service import roll
 from formation.client.vms.condition import has_ended, is_change_applied, is_standby, label_of
@@ -43,7 +44,6 @@ from formation.core.errors import EXIT_PENDING, FormationError, NotFoundError, U
 from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
-    from formation.core.event import Event
     from formation.core.spec import Definition, PortMap
 
 FreshRoot = Annotated[bool, typer.Option("--fresh-root", help="Discard the files that the guest changed outside its volumes.")]
@@ -72,18 +72,13 @@ def update_vm(
     vm: Name,
     args: Args = None,
     image: Annotated[str | None, typer.Option("--image", "-i", metavar="IMAGE", help="An image, as for vm create.")] = None,
-    env: Annotated[
-        list[str] | None, typer.Option("--env", "-e", metavar="NAME=VALUE", help="Set an environment variable.")
-    ] = None,
+    env: Env = None,
     env_file: Annotated[list[Path] | None, typer.Option("--env-file", metavar="FILE", help="File of NAME=VALUE lines.")] = None,
     unset: Annotated[list[str] | None, typer.Option("--unset", metavar="NAME", help="Remove a variable.")] = None,
     secret: Annotated[
         list[str] | None, typer.Option("--secret", metavar="NAME=@FILE", help="Add or replace a secret, as for vm create.")
     ] = None,
-    secret_env: Annotated[
-        list[str] | None,
-        typer.Option("--secret-env", metavar="NAME=@FILE", help="Like --secret, and also set it as an environment variable."),
-    ] = None,
+    secret_env: SecretEnv = None,
     unset_secret: Annotated[list[str] | None, typer.Option("--unset-secret", metavar="NAME", help="Remove a secret.")] = None,
     publish: Annotated[
         list[str] | None, typer.Option("--publish", "-p", metavar="HOST:GUEST", help="Replace the published ports with these.")
@@ -173,11 +168,12 @@ def update_vm(
         job = changed_job(definition.job, schedule=schedule, time_zone=time_zone, timeout=job_timeout)
         definition = replace(definition, job=job)
         if sleep_after_s is not None:
-            one = _changed(cli, one, VmSleepSet(sleep_after_s=sleep_after_s))
+            one = apply_change(cli, one, VmSleepSet(sleep_after_s=sleep_after_s), no_wait=True, timeout=timeout)
             is_last_step = not (is_restart or has_policy or copy_fields)
             print_vm(cli, one, f"{label_of(one)}: sleep {sleep_text(one) or 'off'}", is_last_step=is_last_step)
         if copy_fields:
-            one = _changed(cli, one, VmCopiesSet(policy=changed_copy_policy(one["spec"].get("copies"), **copy_fields)))
+            policy = changed_copy_policy(one["spec"].get("copies"), **copy_fields)
+            one = apply_change(cli, one, VmCopiesSet(policy=policy), no_wait=True, timeout=timeout)
             print_vm(cli, one, f"{label_of(one)}: copies {copy_policy_text(one)}", is_last_step=not (is_restart or has_policy))
             if one.get("copies", {}).get("state") == "alone":
                 cli.out.warn(f"{label_of(one)} has no copy until the cluster has another node; its backups stay on this one")
@@ -198,11 +194,6 @@ def update_vm(
             nodes = ", ".join(only_on_text(one).splitlines()) or "any node"
             print_vm(cli, one, f"{label_of(one)} may run on {nodes}", is_last_step=is_only_step)
     return roll(cli, vms, update_one, no_wait=no_wait or not is_restart, timeout_s=timeout_s)
-
-
-def _changed(cli: Cli, vm: ShownVm, event: Event) -> ShownVm:
-    cli.account.submit(event, vm["vm_id"])
-    return find_vm(cli, vm["vm_id"])
 
 
 def _set_policy(cli: Cli, vm: ShownVm, failover: str | None, when_cut_off: str | None, *, wait_s: float) -> ShownVm:

@@ -47,7 +47,8 @@ def run_console(cli: Cli, vm: ShownVm) -> None:
     reader = threading.Thread(target=_copy_output, args=(cli, path, permit, opened, ended), daemon=True)
     reader.start()
     while not opened.wait(_POLL_S):
-        _raise_if_ended(ended, name)
+        if not ended.empty():
+            raise ended.get() or FormationError(f"the console of {name} closed immediately", hint=f"formation vm show {name}")
     cli.out.remark(f"Connected to {name}. Press Enter for a prompt, or Ctrl-] to detach.")
     with raw_terminal(sys.stdin.fileno()):
         error = _copy_keys(cli, f"{path}/input", ended)
@@ -76,11 +77,7 @@ def raw_terminal(fd: int) -> Iterator[None]:
 
 def _copy_keys(cli: Cli, path: str, ended: queue.Queue[FormationError | None]) -> FormationError | None:
     fd = sys.stdin.fileno()
-    while True:
-        try:
-            return ended.get_nowait()
-        except queue.Empty:
-            pass
+    while ended.empty():
         readable, _, _ = select.select([fd], [], [], _POLL_S)
         if not readable:
             continue
@@ -92,6 +89,7 @@ def _copy_keys(cli: Cli, path: str, ended: queue.Queue[FormationError | None]) -
             return error
         if leaves or not typed:
             return None
+    return ended.get()
 
 
 def _copy_output(
@@ -107,11 +105,3 @@ def _copy_output(
         ended.put(error)
     else:
         ended.put(None)
-
-
-def _raise_if_ended(ended: queue.Queue[FormationError | None], name: str) -> None:
-    try:
-        error = ended.get_nowait()
-    except queue.Empty:
-        return
-    raise error or FormationError(f"the console of {name} closed immediately", hint=f"formation vm show {name}")
