@@ -25,8 +25,10 @@ from formation.cli.image.tag import tag_image
 from formation.cli.vm.create import create_vm
 from formation.cli.vm.guest.commands import run_in_vm
 from formation.cli.vm.lifecycle import delete_vm, show_logs, start_vm, stop_vm
+from formation.client.vm_request import random_name
 from formation.client.vms.condition import label_of
 from formation.core.errors import InterruptedByUserError, UsageError
+from formation.core.model.images.tag import LATEST, parse_tag
 from formation.core.units import parse_duration_s
 
 _RESTART_POLICIES = {"no": "never", "unless-stopped": "always"}
@@ -94,8 +96,6 @@ def run_image(
     Without those four flags, a command line that `formation create` accepts means the same as there: exposed ports are
     published, the log is not followed, and `run IMAGE WORD` names the VM. For a one-word command, write `run IMAGE -- WORD`.
     """
-    from formation.client.vm_request import random_name
-
     if publish and publish_all:
         raise UsageError("--publish and --publish-all cannot be combined", hint="list each port with -p")
     for volume in options["volume"] or ():
@@ -229,8 +229,6 @@ def build_and_tag(
     **options: Any,
 ) -> None:
     """Build an image from a Formfile or Dockerfile."""
-    from formation.core.model.images.tag import LATEST, parse_tag
-
     name = tag[0].partition(":")[0] if tag else None
     # The first name is the image's own, and NAME:latest always means its newest build.
     tags = [text for text in tag or () if text not in (name, f"{name}:{LATEST}")]

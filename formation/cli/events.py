@@ -12,6 +12,7 @@ import typer
 
 from formation.api.events import EventGap, ShownEvent
 from formation.api.vms import LIST_VMS
+from formation.cli.actions.lookup import find_vm, node_names
 from formation.cli.actions.tracker import port_texts, short_id
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
@@ -84,8 +85,6 @@ def show_events(
     The default table hides lease renewals; --all, --topic claim and --record claim show them. All other output formats include
     them.
     """
-    from formation.cli.actions.lookup import find_vm, node_names
-
     object_id = find_vm(cli, vm)["vm_id"] if vm else object_
     named = (("topic", topic), ("record", record), ("account", account), ("node", node), ("level", level))
     query: dict[str, str | list[str]] = {name: values for name, values in named if values}

@@ -8,9 +8,11 @@ from typing import Annotated
 import typer
 
 from formation import __version__
+from formation.cli.app import make_command
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
+from formation.cli.main import run_command_line
 
 EXAMPLES = ("formation help topics", "formation help exit-codes", "formation help vm create")
 
@@ -84,8 +86,6 @@ def show_help(cli: Cli, words: Annotated[list[str] | None, typer.Argument(metava
 
     The topics are environment, exit-codes and formatting.
     """
-    from formation.cli.main import run_command_line
-
     if words and words[0] in _PAGES:
         cli.out.line(_PAGES[words[0]]())
         return 0
@@ -95,8 +95,6 @@ def show_help(cli: Cli, words: Annotated[list[str] | None, typer.Argument(metava
 
 def _command_of(words: list[str]) -> list[str]:
     """Return the leading words that form a command path."""
-    from formation.cli.app import make_command
-
     found = make_command(words)
     for count, word in enumerate(words, 1):
         found = found.commands.get(word)

@@ -30,6 +30,8 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.key_warnings import print_key_warning
 from formation.core.config import DETECTED_ADDRESSES
 from formation.core.errors import ConflictError, FormationError, UsageError
+from formation.core.files.user_file import read_user_text
+from formation.core.ids import account_id_of, check_label
 
 if TYPE_CHECKING:
     from formation.core.crypto.keys import KeyPair
@@ -74,7 +76,6 @@ def init(
     """
     from formation.cli.actions.identity import Identity
     from formation.client.keystore import read_key_copy
-    from formation.core.ids import account_id_of, check_label
     from formation.core.model.peer_address import parse_peer_addresses
 
     cli = replace(cli, may_lack_config=True)
@@ -141,7 +142,6 @@ def _manifests(path: Path, given: Path | None) -> tuple[Manifest | None, Manifes
 
 def _stage_config(setup: Setup, path: Path, chosen: dict[str, object], *, added: dict[str, object]) -> None:
     from formation.core.config import FILE_SIZE_MAX_BYTES, load_file, with_settings
-    from formation.core.files.user_file import read_user_text
 
     if not exists(path):
         setup.stage("configuration", path, with_settings(CONFIG_HEADER, chosen | added, where=str(path)))
@@ -192,7 +192,6 @@ def _addresses(cli: Cli, chosen: dict[str, object]) -> list[str]:
 
 
 def _is_single_draft(path: Path) -> bool:
-    from formation.core.files.user_file import read_user_text
     from formation.core.manifest import FILE_SIZE_MAX_BYTES, read_draft
 
     try:

@@ -25,6 +25,7 @@ from formation.cli.framework.output import Column
 from formation.client import intents
 from formation.client.keystore import Signer
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError, UsageError
+from formation.core.ids import pick_by_name_or_prefix
 from formation.core.units import format_duration, format_size, parse_duration_s
 
 group = root_group("account")
@@ -344,7 +345,6 @@ def _check_signs(account: ShownAccount, public_key: str, *, is_recovery: bool) -
 
 
 def _find_node(cli: Cli, wanted: str) -> str:
-    from formation.core.ids import pick_by_name_or_prefix
 
     candidates = node_names(cli).items()
     try:

@@ -13,8 +13,10 @@ import typer
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
+from formation.cli.framework.passphrase import ask_new_passphrase
 from formation.client.keystore import Keystore, read_key_copy, read_passphrase
 from formation.core.errors import FormationError, UsageError
+from formation.core.ids import check_label
 
 group = root_group("key")
 
@@ -90,8 +92,6 @@ def encrypt_key(
     ] = None,
 ) -> None:
     """Set or change a key's passphrase."""
-    from formation.cli.framework.passphrase import ask_new_passphrase
-
     store = cli.keystore_at(key_path(cli, name))
     # Prompt for the current passphrase before the new one.
     store.key()
@@ -149,8 +149,6 @@ def restore_key(
 
 def key_path(cli: Cli, name: str) -> Path:
     """Return the path of the named key. Raises UsageError if the name is invalid."""
-    from formation.core.ids import check_label
-
     account = cli.path("client.account_key")
     return account if name == ACCOUNT else account.parent / "keys" / f"{check_label(name, what='NAME')}{_SUFFIX}"
 

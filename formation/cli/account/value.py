@@ -14,6 +14,7 @@ from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.framework.terminal_text import DataWriter
+from formation.client.intents import network_id_of, put_value
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.files.user_file import read_user_bytes
 from formation.core.units import format_duration
@@ -130,8 +131,6 @@ def remove(cli: Cli, key: Key) -> None:
 
 def remove_value(cli: Cli, key: str) -> None:
     """Remove the writes to one of the account's values that the node has seen. Raises NotFoundError if there are none."""
-    from formation.client.intents import network_id_of, put_value
-
     if not _value(cli, own_id(cli), key, "certified")["seen"]:
         raise NotFoundError(
             f"{key!r} has no value to remove, only a count", hint="to reset a count of N: formation value count KEY -- -N"

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from formation.api.vms import GET_VM, ShownVm
 from formation.cli.actions.lookup import node_names
@@ -24,9 +24,7 @@ from formation.client.node import Client, ServerEvent
 from formation.client.vms.condition import label_of
 from formation.core.errors import FormationError, InterruptedByUserError, NotFoundError, UnavailableError
 from formation.core.event import VmDeleted, VmDesired
-
-if TYPE_CHECKING:
-    from formation.core.intent import SignedIntent
+from formation.core.intent import SignedIntent
 
 T = TypeVar("T")
 

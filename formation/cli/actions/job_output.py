@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from functools import partial
-from typing import TYPE_CHECKING
 
 from formation.api.vms import ShownVm
 from formation.cli.actions.aliases import put_aliases
@@ -21,10 +20,8 @@ from formation.client.vms.jobs import RunOutput, await_start
 from formation.core.errors import FormationError, InterruptedByUserError, NotFoundError, NotRunError
 from formation.core.event import VmDeleted, VmRequested
 from formation.core.ids import vm_id_of
+from formation.core.model.workload.runs import JobRun
 from formation.core.units import format_size
-
-if TYPE_CHECKING:
-    from formation.core.model.workload.runs import JobRun
 
 # A guest that has named volumes gets its stop timeout first.
 _REMOVAL_TIMEOUT_S = 120.0

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from formation.api.host import CLAIM_NODE
 from formation.api.node import GET_STATUS
 from formation.cli.framework.context import Cli
+from formation.core.errors import DeniedError, UsageError
 
 if TYPE_CHECKING:
     from formation.cli.actions.setup import Setup
@@ -29,10 +31,7 @@ def claim_node(cli: Cli) -> str:
 
 def stage_claim(cli: Cli, setup: Setup, data_dir: Path, node_id: str, signer: Signer | None = None) -> None:
     """Claim a node that is being set up. If the key is locked, the first `claim_node` does that instead."""
-    from dataclasses import replace
-
     from formation.core.crypto.ownership import OWNERSHIP_FILE_NAME, sign_ownership
-    from formation.core.errors import DeniedError, UsageError
     from formation.core.files.formats import encode_file
 
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 from dataclasses import dataclass
@@ -79,8 +80,6 @@ class ProcessOptions:
 
 def _stop_timeout_s(text: str) -> int:
     """Parse `--stop-timeout`. Docker takes plain seconds and our other options take a unit, so both are accepted."""
-    import math
-
     return int(text) if _SECONDS.fullmatch(text) else math.ceil(parse_duration_s(text, what="--stop-timeout"))
 
 

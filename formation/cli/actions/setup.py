@@ -19,6 +19,8 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
 from formation.core.config import AUTO_ADDRESS, LAN_ADDRESS
 from formation.core.errors import HostError, UsageError
+from formation.core.files.atomic_write import sync_directory
+from formation.core.ids import check_label
 from formation.core.linux.private_ranges import has_public_address
 from formation.core.units import format_count
 
@@ -128,8 +130,6 @@ class Setup:
 
     def commit(self) -> None:
         """Put the staged files in place, in order. Stage the manifest last, because a node starts once that exists."""
-        from formation.core.files.atomic_write import sync_directory
-
         for temporary, target in self._staged:
             with _write_errors(target):
                 temporary.replace(target)
@@ -177,8 +177,6 @@ def node_key_of(data_dir: Path) -> KeyPair:
 
 def chosen_settings(cli: Cli, *, name: str | None, listen: list[str] | None, data_dir: Path | None) -> dict[str, object]:
     """Return the settings that the common flags choose, or raise UsageError."""
-    from formation.core.ids import check_label
-
     for address in listen or ():
         if not re.fullmatch(r"/(ip4|ip6|dns)[!#-~]+", address):
             raise UsageError(f"--listen: {address!r} is not a multiaddr", hint="write /ip4/0.0.0.0/tcp/4700")

@@ -13,6 +13,7 @@ import typer
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.key_warnings import print_key_warning
+from formation.cli.framework.terminal_text import without_sequences
 from formation.core.errors import InterruptedByUserError, UsageError
 from formation.core.model.ingress import proof_name
 from formation.core.units import parse_duration_s
@@ -121,7 +122,6 @@ def print_urls(cli: Cli, done: Deployment) -> None:
 def live_progress(cli: Cli, name: str) -> Iterator[OnProgress]:
     """Yield a callback that displays a deployment's progress."""
     from formation.cli.actions.progress import Progress
-    from formation.cli.framework.terminal_text import without_sequences
 
     shown_s = time.monotonic()
 

@@ -15,6 +15,7 @@ from formation.cli.apps.project import find_app_name
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import PHASE_STYLES, Column
+from formation.client.apps.urls import Endpoint
 
 if TYPE_CHECKING:
     from formation.api.records import CopySummaryJson
@@ -67,7 +68,6 @@ def _left_over(app: AppSummary) -> str:
 
 
 def _urls(app: AppStatus) -> str:
-    from formation.client.apps.urls import Endpoint
 
     endpoints = (Endpoint(**each) for each in app["urls"])
     return "\n".join(f"{each.url}  {each.service}" + (f" ({each.remark})" if each.remark else "") for each in endpoints)

@@ -19,7 +19,7 @@ from formation.cli.actions.job_columns import (
     schedule_text,
     time_text,
 )
-from formation.cli.actions.lookup import find_vm
+from formation.cli.actions.lookup import find_vm, node_names
 from formation.cli.actions.tracker import short_id
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
@@ -80,8 +80,6 @@ def list_jobs(cli: Cli) -> None:
 @command(group, "runs", examples=("formation job runs backup", "formation job runs backup -o json"))
 def list_runs(cli: Cli, vm: Name) -> None:
     """List a job's ten most recent runs."""
-    from formation.cli.actions.lookup import node_names
-
     job, names = _find_job(cli, vm), node_names(cli)
     rows: list[_Run] = [{**run, "node": names.get(run["node_id"]) or short_id(run["node_id"])} for run in runs_of(job)]
     cli.out.rows(rows, RUN_COLUMNS, name="number", empty=f"{label_of(job)} has not run yet.")

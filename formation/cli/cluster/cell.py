@@ -25,7 +25,7 @@ from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, to_json_line
 from formation.core.errors import EXIT_PENDING, NotFoundError, UnavailableError, UsageError
-from formation.core.ids import check_label
+from formation.core.ids import check_label, public_key_of_node
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
@@ -266,7 +266,6 @@ def _links(cli: Cli, manifest: Manifest, servers: list[str], name: str) -> list[
 
 def _seat(text: str) -> Seat:
     from formation.core.event.state import Seat
-    from formation.core.ids import public_key_of_node
 
     name, _, rest = text.partition("=")
     node_id, _, addresses = rest.partition("@")

@@ -28,6 +28,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UnavailableError, UsageError
+from formation.core.ids import public_key_of_node
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
@@ -254,7 +255,6 @@ def _dial_address(text: str) -> str:
 
 
 def _members(rows: list[ReachableMember], node_id: str, extra: list[str]) -> tuple[Member, ...]:
-    from formation.core.ids import public_key_of_node
     from formation.core.model.join_token import ADDRESS_COUNT_MAX, MEMBER_COUNT_MAX, Member
 
     known = {node_id: extra}

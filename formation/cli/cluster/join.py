@@ -36,8 +36,11 @@ from formation.cli.actions.setup import (
 )
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
+from formation.core.config import FILE_SIZE_MAX_BYTES, Value, with_settings
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, RemoteFault, UnavailableError, UsageError
 from formation.core.files.departure import INVITERS_FILE_NAME
+from formation.core.files.user_file import read_user_text
+from formation.core.ids import account_id_of
 from formation.core.units import format_duration
 
 if TYPE_CHECKING:
@@ -150,7 +153,6 @@ def join(
 def _token_text(cli: Cli, words: list[str]) -> str:
     """Return the token. A token that was pasted with line breaks may arrive as several arguments."""
     from formation.cli.framework.passphrase import ask_secret, has_terminal
-    from formation.core.files.user_file import read_user_text
     from formation.core.model.join_token import TEXT_LENGTH_MAX
 
     if words not in ([], ["-"]):
@@ -182,7 +184,6 @@ def _install_account_key(setup: Setup, token: OwnerToken, received: OwnerKey) ->
 
 
 def _invited_settings(cli: Cli, token: JoinToken, *, is_witness: bool, trusts_inviter: bool) -> dict[str, object]:
-    from formation.core.ids import account_id_of
 
     chosen: dict[str, object] = {}
     if is_witness:
@@ -235,7 +236,6 @@ def _existing_manifest(cli: Cli, token: JoinToken, data_dir: Path, key: KeyPair)
 
 def _check_settings(cli: Cli, token: JoinToken, chosen: dict[str, object]) -> NodeSettings:
     """Return the node's settings, or raise UsageError if it would not start."""
-    from formation.core.config import Value
     from formation.node.cluster.join_client import check_listen
     from formation.node.observability.logs import set_up_logs
     from formation.node.settings import node_settings
@@ -296,10 +296,6 @@ def _ask(
 
 def _stage_inviter(setup: Setup, path: Path, account_key: bytes) -> None:
     """Note the account, so that `formation cluster leave` can take its rights back."""
-    from formation.core.config import FILE_SIZE_MAX_BYTES
-    from formation.core.files.user_file import read_user_text
-    from formation.core.ids import account_id_of
-
     hint = "remove the file, and check that you still trust the accounts in node.admins"
     noted = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint=hint) if exists(path) else ""
     setup.stage("inviter", path, "".join(f"{each}\n" for each in sorted({*noted.split(), account_id_of(account_key)})))
@@ -315,8 +311,6 @@ def _stage_files(
     existing: Manifest | None,
     network_key: Path | None,
 ) -> None:
-    from formation.core.config import FILE_SIZE_MAX_BYTES, with_settings
-    from formation.core.files.user_file import read_user_text
     from formation.core.manifest import Hints, Manifest
     from formation.core.model.peer_address import format_peer_addresses
 

@@ -25,8 +25,11 @@ from formation.cli.framework.command import Yes, command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.node.cordon import drain, hand_over_backups, warn_of_sole_backups
+from formation.core.config import FILE_SIZE_MAX_BYTES, load_file, with_settings
 from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, HostError, UnavailableError, UsageError
+from formation.core.files.atomic_write import replace_durably, sync_directory
 from formation.core.files.departure import DEPARTURE_FILE_NAME, INVITERS_FILE_NAME
+from formation.core.files.user_file import read_user_text
 from formation.core.units import format_names, parse_duration_s
 
 EXAMPLES = (
@@ -130,8 +133,6 @@ def leave_cluster(
 
 def _remote_accounts(cli: Cli) -> str:
     """Name the settings that list accounts, as the file has them now."""
-    from formation.core.config import load_file
-
     had = load_file(cli.config_file) if cli.config_file.exists() else {}
     return ", ".join(key for key in ("node.admins", "node.operators", "node.users") if had.get(key))
 
@@ -216,7 +217,6 @@ def _hand_over_backups(cli: Cli, *, deadline_s: float) -> None:
 
 
 def _begin_departure(data_dir: Path, node: LeavingNode) -> Departure:
-    from formation.core.files.atomic_write import replace_durably
 
     path = data_dir / DEPARTURE_FILE_NAME
     if path.exists():
@@ -239,7 +239,6 @@ def _set_aside(cli: Cli, data_dir: Path, departure: Departure, *, is_configured:
       is_configured: the configuration file describes this node, so it and the files beside it may be changed.
     """
     from formation.cli.node.run import shut_down_guests
-    from formation.core.files.atomic_write import sync_directory
 
     _wait_stopped(data_dir)
     shut_down_guests({"node.data_dir": str(data_dir)}, config=cli.config, is_quiet=True)
@@ -283,7 +282,6 @@ def _wait_stopped(data_dir: Path) -> None:
 
 
 def _copy_once(path: Path, copy: Path) -> None:
-    from formation.core.files.atomic_write import replace_durably
 
     if not copy.exists():
         replace_durably(copy, path.read_bytes(), mode=0o600)
@@ -291,9 +289,6 @@ def _copy_once(path: Path, copy: Path) -> None:
 
 def _forget_cluster(cli: Cli, unset: list[str], inviters: set[str]) -> None:
     """Remove the settings that belong to the cluster, and the inviter's rights on this machine."""
-    from formation.core.config import FILE_SIZE_MAX_BYTES, load_file, with_settings
-    from formation.core.files.user_file import read_user_text
-
     config = cli.config_file
     had = load_file(config)
     changes: dict[str, Any] = dict.fromkeys(key for key in unset if key in had)

@@ -16,6 +16,8 @@ from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
+from formation.core.files.atomic_write import replace_durably
+from formation.core.ids import public_key_of_node
 from formation.core.quorum import byzantine_count_max, offline_count_max
 
 if TYPE_CHECKING:
@@ -171,7 +173,6 @@ def _record(founding: Founding, path: Path) -> dict[str, Any]:
 
 
 def _voter(text: str) -> Voter:
-    from formation.core.ids import public_key_of_node
     from formation.core.manifest import Voter
 
     name, _, rest = text.partition("=")
@@ -186,7 +187,6 @@ def _key_path(cli: Cli, data_dir: Path | None) -> Path:
 
 
 def _write(path: Path, text: str) -> None:
-    from formation.core.files.atomic_write import replace_durably
 
     os.umask(umask := os.umask(0o022))
     try:

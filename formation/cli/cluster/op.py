@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from formation.api.state import GET_OP, ShownOp
+from formation.cli.actions.download import download
 from formation.cli.cluster.state import Manifest, signers_text
 from formation.cli.events import clock_text
 from formation.cli.framework.command import command, root_group
@@ -74,7 +75,6 @@ def save_bundle(
 
     Anyone can verify the operation's level from the file, without a node.
     """
-    from formation.cli.actions.download import download
     from formation.client.node import segment
 
     if out.exists():

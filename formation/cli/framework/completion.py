@@ -10,6 +10,7 @@ import typer
 
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
+from formation.cli.framework.output import printable
 from formation.core.errors import FormationError, UsageError
 
 if TYPE_CHECKING:
@@ -115,6 +116,5 @@ def _client() -> Client:
 
 
 def _matching(names: Iterable[str], incomplete: str) -> list[str]:
-    from formation.cli.framework.output import printable
 
     return sorted(name for name in set(map(printable, names)) if name.startswith(incomplete))

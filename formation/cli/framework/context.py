@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from formation.cli.framework.output import Format, Printer, ProgressForm
+from formation.core.errors import UsageError
 
 if TYPE_CHECKING:
     from formation.client.intents import Account
@@ -90,7 +91,6 @@ class Cli:
           NotFoundError, ConflictError: `on` matches no node, or several.
         """
         from formation.api.node import LIST_NODES
-        from formation.core.errors import UsageError
         from formation.core.ids import pick_by_name_or_prefix, public_key_of_node
 
         try:

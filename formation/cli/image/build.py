@@ -12,7 +12,9 @@ import typer
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.cli.image.show import Platforms, group, print_image
+from formation.client.images.context import find_build_file, is_dockerfile
 from formation.core.errors import NotFoundError, UsageError
+from formation.core.files.user_file import read_user_bytes
 from formation.core.units import MIB
 
 if TYPE_CHECKING:
@@ -68,7 +70,6 @@ def build_image(
     from formation.cli.actions.progress import Progress
     from formation.cli.image.build_output import BuildLines
     from formation.cli.image.session import sessions_per_platform, warn_about_variants
-    from formation.client.images.context import is_dockerfile
     from formation.client.images.dockerfile import build_dockerfile
     from formation.client.images.names import label_from
     from formation.compose.definition import Build
@@ -129,7 +130,6 @@ def _build_formfile(cli: Cli, session: ImageSession, directory: Path, formfile: 
 
 
 def _build_file(directory: Path, file: Path | None) -> Path:
-    from formation.client.images.context import find_build_file
 
     if not directory.is_dir():
         raise UsageError(
@@ -150,7 +150,6 @@ def _build_arguments(texts: list[str]) -> dict[str, str]:
 
 
 def _read_secret(text: str) -> tuple[str, bytes]:
-    from formation.core.files.user_file import read_user_bytes
 
     hint = "write --secret id=ID,src=FILE or --secret id=ID,env=VARIABLE"
     fields = {key: value for key, _, value in (part.partition("=") for part in text.split(","))}

@@ -19,6 +19,7 @@ from formation.cli.framework.output import Column, Format
 from formation.cli.image.lookup import find_image, look_up_image, report_builder
 from formation.cli.image.show import Platform, group
 from formation.core.errors import ConflictError
+from formation.core.model.images.tag import is_tag, parse_tag
 from formation.core.units import format_size
 
 Image = Annotated[str, typer.Argument(metavar="IMAGE", help="Name, digest or tag.", autocompletion=complete_images)]
@@ -122,8 +123,6 @@ def remove_images(
 
     Removes an image from one node. Removing the cluster's last copy needs confirmation on a terminal, or --force.
     """
-    from formation.core.model.images.tag import is_tag
-
     for image in images:
         if is_tag(image.rpartition("/")[2]):
             _untag(cli, image, platform)
@@ -165,7 +164,6 @@ def _remove(cli: Cli, digest: str, *, is_forced: bool) -> None:
 def _untag(cli: Cli, tag: str, platform: str | None) -> None:
     from formation.cli.image.session import image_session
     from formation.client.images.lookup import untag
-    from formation.core.model.images.tag import parse_tag
 
     name, session = parse_tag(tag), image_session(cli, platform=platform)
     untag(session, name, session.needs.allowed)

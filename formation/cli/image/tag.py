@@ -11,6 +11,7 @@ from formation.cli.framework.completion import complete_images
 from formation.cli.framework.context import Cli
 from formation.cli.image.lookup import find_image, look_up_variant
 from formation.cli.image.show import group, print_image
+from formation.core.errors import UsageError
 
 
 @command(
@@ -35,7 +36,6 @@ def tag_image(
     """
     from formation.cli.image.session import image_session, warn_about_variants
     from formation.client.images import lookup
-    from formation.core.errors import UsageError
     from formation.core.model.images.tag import LATEST, parse_tag
 
     name = parse_tag(tag)

@@ -5,6 +5,7 @@ An account runs `invite` and `revoke`. The device runs `join` and `leave`, which
 
 from __future__ import annotations
 
+import io
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -19,10 +20,11 @@ from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.cli.net.networks import find_network
 from formation.core.errors import ConflictError, HostError, NotFoundError, UsageError
+from formation.core.files.atomic_write import replace_durably
 from formation.core.files.text_file import decode_text
 from formation.core.files.user_file import open_user_file, read_user_text
 from formation.core.ids import check_label
-from formation.core.model.vm_networks import DEFAULT_NETWORK, Network, device_key
+from formation.core.model.vm_networks import DEFAULT_NETWORK, Network, device_key, invite_device
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
@@ -55,7 +57,6 @@ def invite(
     from formation.client.device import Invitation
     from formation.core.crypto.keys import KeyPair
     from formation.core.event import ValuePut
-    from formation.core.model.vm_networks import invite_device
 
     check_label(device, what="DEVICE")
     lasts_s = int(parse_duration_s(expires, what="--expires"))
@@ -171,7 +172,6 @@ def _read_line() -> str:
 
 
 def _write_file(path: Path, text: str) -> None:
-    from formation.core.files.atomic_write import replace_durably
 
     try:
         replace_durably(path, text.encode(), mode=FILE_MODE)
@@ -180,7 +180,6 @@ def _write_file(path: Path, text: str) -> None:
 
 
 def _show_picture(cli: Cli, text: str) -> None:
-    import io
 
     import segno
 

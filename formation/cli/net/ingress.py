@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -16,10 +16,9 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.net.check import group
+from formation.client.vm_request import nodes_older_than
 from formation.core.errors import ConflictError, NotFoundError, UsageError
-
-if TYPE_CHECKING:
-    from formation.core.model.ingress import Publication
+from formation.core.model.ingress import REDIRECT_SINCE, Publication, choose_redirect, publication_in, why_not_published
 
 _HTTP_PORT = 80
 _POLL_COUNT, _POLL_PAUSE_S = 10, 0.1
@@ -147,8 +146,6 @@ def list_published(cli: Cli) -> None:
 
 
 def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None) -> bool:
-    from formation.client.vm_request import nodes_older_than
-    from formation.core.model.ingress import REDIRECT_SINCE, choose_redirect, publication_in
 
     if asked is not None and (key.isdigit() or to.tls_port):
         hint = "with --tls-port, HTTP is redirected unless you also give --port"
@@ -178,8 +175,6 @@ def _find(cli: Cli, key: str) -> tuple[ShownPublication | None, IngressStatus]:
 
 def _key(text: str) -> str:
     """Normalise a hostname or port to its claim key. Raises UsageError if it is neither."""
-    from formation.core.model.ingress import why_not_published
-
     key = text.lower().rstrip(".")
     if why := why_not_published(key):
         raise UsageError(f"{text[:80]!r}: {why}", hint="write shop.example.org, or a port: 5432")

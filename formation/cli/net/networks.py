@@ -6,7 +6,7 @@ Each of these is stored as a signed value of the account. The nodes that run the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -20,7 +20,8 @@ from formation.api.network import (
     NetworkRule,
     ShownNetwork,
 )
-from formation.cli.actions.lookup import find_account, find_vm, own_id
+from formation.api.vms import ShownVm
+from formation.cli.actions.lookup import find_account, find_replicas, find_vm, own_id
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.context import Cli
@@ -41,9 +42,6 @@ from formation.core.model.vm_networks import (
     parse_port,
 )
 from formation.core.units import format_duration
-
-if TYPE_CHECKING:
-    from formation.api.vms import ShownVm
 
 Name = Annotated[str, typer.Argument(metavar="NETWORK", help="One of your networks.")]
 Other = Annotated[str, typer.Argument(metavar="OTHER", help="Another of your networks, or ACCOUNT/NETWORK.")]
@@ -326,8 +324,6 @@ def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, i
 
 def _find_member(cli: Cli, wanted: str) -> tuple[str, list[ShownVm]]:
     """Return a VM's id and that VM, or a service's name and its replicas."""
-    from formation.cli.actions.lookup import find_replicas
-
     try:
         vm = find_vm(cli, wanted)
     except NotFoundError:

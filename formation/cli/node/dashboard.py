@@ -21,7 +21,7 @@ from formation.api.vms import LIST_VMS
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.core.errors import HostError
+from formation.core.errors import FormationError, HostError
 from formation.core.units import format_duration
 
 # The most permits that the node accepts with a ticket.
@@ -75,8 +75,6 @@ def _show(cli: Cli, found: DashboardLink, *, opens: bool) -> None:
 
 def _permits(cli: Cli) -> dict[str, str]:
     """Sign permits to read the logs of the account's VMs, which may run on other nodes."""
-    from formation.core.errors import FormationError
-
     try:
         account_id = cli.keystore.account_id()
     except FormationError:

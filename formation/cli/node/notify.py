@@ -20,7 +20,9 @@ from formation.cli.actions.ownership import claim_node
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, printable
+from formation.cli.framework.passphrase import ask_secret, has_terminal
 from formation.core.errors import NotFoundError, UnavailableError, UsageError
+from formation.core.files.user_file import read_user_text
 
 group = root_group("notify")
 
@@ -94,8 +96,6 @@ def try_destinations(
 
 
 def _read_url(cli: Cli, url: str, file: Path | None) -> str:
-    from formation.cli.framework.passphrase import ask_secret, has_terminal
-    from formation.core.files.user_file import read_user_text
 
     if file is not None and url:
         raise UsageError("both a URL and --file were given", hint="give only one of them")

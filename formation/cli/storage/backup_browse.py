@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, Annotated, TypedDict
 import typer
 
 from formation.api.backups import ShownBackups, ShownPoint
+from formation.cli.actions.named_volumes import volumes_of
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_backups
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
+from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.storage.backup import KeyFile, backups_of, decryption_key, group, list_backups
 from formation.cli.storage.backup_output import point_text, shown_progress
 from formation.core.errors import DeniedError, NotFoundError, UsageError
@@ -137,7 +139,6 @@ def copy_files(
 
 
 def _print_file(files: GuestFiles, file: GuestFile) -> None:
-    from formation.cli.framework.terminal_text import DataWriter
 
     if not stat.S_ISREG(file.entry.mode):
         raise UsageError(f"{file.path} is not a regular file", hint="give a name instead of -")
@@ -187,8 +188,6 @@ def _open(cli: Cli, source: str, *, at: str | None, is_volume: bool, key: Path |
 
 def _find_point(cli: Cli, name: str, at: str | None, *, is_volume: bool) -> tuple[ShownBackups, ShownPoint, str]:
     """Return a set and its point, and the volume's name if `name` is that of a named volume and not of a VM with backups."""
-    from formation.cli.actions.named_volumes import volumes_of
-
     client = backups_of(cli)
     try:
         volume = volumes_of(cli).get(name)

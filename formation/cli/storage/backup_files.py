@@ -15,6 +15,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_points
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
+from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.storage.backup import KeyFile, SetName, backups_of, decryption_key, group
 from formation.cli.storage.backup_output import SET_COLUMNS, holders_text, point_text, shown_progress
 from formation.core.errors import ConflictError, NotFoundError, UsageError
@@ -63,8 +64,6 @@ def export_backup(
 
     The file and your key are enough to restore the VM in any cluster. Its disks, configuration and secrets are encrypted.
     """
-    from formation.cli.framework.terminal_text import DataWriter
-
     if len(words) > 2:
         raise UsageError("too many arguments", hint="formation backup export VM [POINT] FILE")
     client, path, pipe = backups_of(cli), Path(words[-1]), DataWriter() if words[-1] == "-" else None

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from formation.api.backups import ShownBackups, ShownPoint
+from formation.cli.actions.progress import FRAME_S, Progress
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
@@ -76,8 +77,6 @@ POINT_COLUMNS: tuple[Column[ShownPoint], ...] = (
 @contextmanager
 def shown_progress(cli: Cli, done: str) -> Iterator[OnProgress]:
     """Yield a callback that shows a transfer's progress, and report the step `done` after the block."""
-    from formation.cli.actions.progress import FRAME_S, Progress
-
     started_s = shown_s = time.monotonic()
     with Progress(cli.out) as progress:
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -127,8 +128,6 @@ def _restore_in_place(
 
 def _describe(plan: NewVm, node_names: Mapping[str, str]) -> str:
     """List what the VM gets, and everything that gives it access or exposes it."""
-    import shlex
-
     from formation.core.model.secret import PRIVATE_NAME
 
     spec, process = plan.request.spec, plan.request.spec.process

@@ -12,16 +12,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.cli.actions.progress import Progress
 from formation.cli.framework.command import Yes, command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
+from formation.cli.framework.termination import interrupted_by_termination
 from formation.cli.storage.volume import group
 from formation.core.errors import ConflictError, InterruptedByUserError, NotFoundError, UsageError
 from formation.core.units import format_count, format_names, format_size
 
 if TYPE_CHECKING:
-    from formation.cli.actions.progress import Progress
     from formation.client.backups.volume_files.api import Content, VolumesWithFiles
     from formation.client.trees.progress import TreeProgress
     from formation.client.trees.transfer import Transferred
@@ -185,8 +186,6 @@ def _find_bind_mount(volumes: VolumesWithFiles, name: str, app: str | None) -> C
 
 @contextmanager
 def _shown(cli: Cli, *, interrupted: str) -> Iterator[tuple[Progress, Callable[[TreeProgress], None]]]:
-    from formation.cli.actions.progress import Progress
-    from formation.cli.framework.termination import interrupted_by_termination
 
     started_s = shown_s = time.monotonic()
     with Progress(cli.out) as progress, interrupted_by_termination():

@@ -12,18 +12,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from formation.cli.actions.lookup import own_account
+from formation.cli.framework.context import Cli
 from formation.cli.framework.terminal_text import printable
 from formation.cli.tui.feed import EventReceived, Feed, LogChunk, PollResult, Unreachable, Update
 from formation.cli.tui.keys import cbreak, parse_keys
 from formation.cli.tui.model import Action, Model, View, VmCommand, press, with_event, with_listing, with_log, with_poll
 from formation.cli.tui.render import render
 from formation.core.errors import NotFoundError, UsageError
-
-if TYPE_CHECKING:
-    from formation.cli.framework.context import Cli
 
 INTERVAL_S_MIN = 0.2
 # The header shows the data's age in seconds.

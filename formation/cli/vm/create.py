@@ -27,6 +27,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.image.resolve import resolve_image
 from formation.cli.image.show import Platform
 from formation.cli.vm.failover_flags import Failover, WhenCutOffFlag, keep_chosen_default, policy_fields
+from formation.cli.vm.group import group
 from formation.cli.vm.placement import OnlyOn, print_placement, resolve_only_on_flag
 from formation.core.errors import UsageError
 from formation.core.units import parse_duration_s
@@ -55,6 +56,7 @@ EXAMPLES = (
 )
 
 
+@command(group, "create", examples=EXAMPLES, aliases=("launch", "run"))
 @command(root, "create", examples=EXAMPLES, aliases=("launch",), trailing_args=True)
 def create_vm(
     cli: Cli,

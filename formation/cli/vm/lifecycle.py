@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from formation.api.node import LIST_NODES
 from formation.api.vms import EXPLAIN_PLACEMENT, LIST_VMS, ShownVm
 from formation.cli.actions.copy_columns import outliving_text
 from formation.cli.actions.flags import Follow, Lines, Name, Names, NoWait, Since, Timeout, log_query
@@ -22,8 +23,6 @@ from formation.cli.actions.vm_columns import VM_FIELDS, list_columns, print_vm
 from formation.cli.framework.command import Yes, command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.terminal_text import DataWriter
-from formation.cli.vm.create import EXAMPLES as CREATE_EXAMPLES
-from formation.cli.vm.create import create_vm
 from formation.cli.vm.group import group
 from formation.cli.vm.placement import print_placement
 from formation.cli.vm.service import SERVICE_FIELDS, find_service, roll
@@ -51,8 +50,6 @@ LOGS_EXAMPLES = (
     "formation logs -f -n 20 web        the last 20 lines, then new ones",
     "formation logs -t --since 10m web  with timestamps",
 )
-
-command(group, "create", examples=CREATE_EXAMPLES, aliases=("launch", "run"))(create_vm)
 
 
 @command(group, "list", examples=LIST_EXAMPLES, aliases=("ls", "ps"))
@@ -280,7 +277,6 @@ def may_have_disks(vm: ShownVm) -> bool:
 
 def can_retain_disks(cli: Cli) -> bool:
     """Whether every member can retain a deleted VM's disks, which a script gets unless it confirms their loss."""
-    from formation.api.node import LIST_NODES
     from formation.client.vm_request import nodes_older_than
 
     return not nodes_older_than(_RETAINING_SINCE, cli.client.fetch(LIST_NODES))

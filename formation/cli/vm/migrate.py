@@ -12,6 +12,7 @@ import typer
 from formation.api.vms import MIGRATE_VM, MigrationTarget, ShownVm
 from formation.cli.actions.flags import Name, Timeout
 from formation.cli.actions.lookup import find_node_id, find_vm
+from formation.cli.actions.progress import FRAME_S, Progress
 from formation.cli.actions.vm_columns import print_vm
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
@@ -71,8 +72,6 @@ def migrate_vm(
 
 def _wait(cli: Cli, vm: ShownVm, body: dict[str, str], *, timeout_s: float) -> MigrationTarget:
     """Request the migration and return the response. A timeout or Ctrl-C ends the wait but not the migration."""
-    from formation.cli.actions.progress import FRAME_S, Progress
-
     responses: list[MigrationTarget | FormationError] = []
 
     def request() -> None:

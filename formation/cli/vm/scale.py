@@ -17,6 +17,7 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
 from formation.cli.vm.lifecycle import RETAINED_TEXT, can_retain_disks
+from formation.cli.vm.placement import print_placement
 from formation.cli.vm.service import SERVICE_FIELDS, ShownService, service_record, service_rollout
 from formation.client.vms.condition import label_of, reason_of, start_failure
 from formation.core.errors import (
@@ -97,7 +98,6 @@ def create_service(
     """Request all replicas of a service, and wait until the minimum number is running."""
     from formation.cli.actions.aliases import put_aliases
     from formation.cli.vm.launch import with_log_tail
-    from formation.cli.vm.placement import print_placement
 
     if find_replicas(cli, scaling.service):
         raise ConflictError(

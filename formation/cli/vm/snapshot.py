@@ -10,6 +10,7 @@ import typer
 
 from formation.api.records import SnapshotJson
 from formation.api.vms import ShownVm
+from formation.cli.actions.copy_flags import choose_copies
 from formation.cli.actions.flags import Name, NoWait, Timeout
 from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.vm_columns import print_vm, since_text
@@ -127,7 +128,6 @@ def clone_vm(
     """
     import msgspec
 
-    from formation.cli.actions.copy_flags import choose_copies
     from formation.cli.vm.launch import launch_vm
     from formation.client.vm_request import request_like
     from formation.core.event import SnapshotRemoved, SnapshotWished

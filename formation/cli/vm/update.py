@@ -41,6 +41,7 @@ from formation.cli.vm.secrets import read_secrets, with_secrets
 from formation.cli.vm.service import roll
 from formation.client.vms.condition import has_ended, is_change_applied, is_standby, label_of
 from formation.core.errors import EXIT_PENDING, FormationError, NotFoundError, UsageError
+from formation.core.model.process import ProcessSpec
 from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
@@ -223,7 +224,6 @@ def _definition_for(
     from msgspec.structs import replace
 
     from formation.client.vms.updates import spec_of, with_image
-    from formation.core.model.process import ProcessSpec
     from formation.core.spec import definition_of
     from formation.core.spec.kept_data import keeps_data
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import time
+from itertools import groupby
 from typing import Annotated
 
 import typer
@@ -13,6 +16,8 @@ from formation.cli.framework.command import command, root
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
+from formation.core.errors import NotFoundError, UsageError
+from formation.core.units import format_duration, format_size, parse_duration_s
 
 EXEC_EXAMPLES = (
     "formation vm exec web -- ls -l /www        run a command and exit with its status",
@@ -60,10 +65,7 @@ def run_in_vm(
     The VM may be on any node. No shell is involved, so arguments are not expanded in the guest. The exit status is the
     command's, or 125 if Formation failed, 126 if the command cannot be run, and 127 if it was not found.
     """
-    import os
-
     from formation.cli.vm.guest.exec import run_program, terminal_size, warning_of_input
-    from formation.core.errors import UsageError
     from formation.core.model.guest_exec import Program
 
     # An optional `--` separates our arguments from the command's.
@@ -104,13 +106,8 @@ def copy_files(
 
     As with docker cp, symbolic links are copied as links. A stopped VM is booted without its service, and stopped again.
     """
-    import time
-    from itertools import groupby
-
     from formation.cli.vm.guest.copy import GuestPath, opened_guest, parse_copy_path
     from formation.client.vms.copy import CopyRules, copy_in, copy_out
-    from formation.core.errors import NotFoundError, UsageError
-    from formation.core.units import format_duration, format_size
 
     *sources, target = [parse_copy_path(place) for place in places]
     here = [source for source in sources if not isinstance(source, GuestPath)]
@@ -169,7 +166,6 @@ def watch_use(
     Shows CPU, memory, disk and load as each guest reports them. For a single VM, also lists its processes.
     """
     from formation.cli.vm.guest.top import show_guest_usage
-    from formation.core.units import parse_duration_s
 
     interval_s = parse_duration_s(interval, what="--interval")
     found = [find_vm(cli, vm) for vm in vms or ()]

@@ -15,14 +15,11 @@ import threading
 import tty
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from formation.api.vms import ShownVm
+from formation.cli.framework.context import Cli
 from formation.client.vms.condition import label_of
 from formation.core.errors import FormationError, UsageError
-
-if TYPE_CHECKING:
-    from formation.cli.framework.context import Cli
 
 # Ctrl-], as in telnet and virsh. Shells and editors do not use it.
 DETACH_KEY = b"\x1d"

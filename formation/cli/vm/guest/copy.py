@@ -8,16 +8,13 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from formation.api.vms import ShownVm
 from formation.cli.actions.progress import Progress
+from formation.cli.framework.context import Cli
 from formation.cli.vm.guest.exec import run_in_guest
 from formation.client.vms.condition import label_of
 from formation.client.vms.guest import Guest
-
-if TYPE_CHECKING:
-    from formation.cli.framework.context import Cli
 
 
 @dataclass(frozen=True, slots=True)

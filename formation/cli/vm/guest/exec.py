@@ -17,17 +17,14 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING
 
 from formation.cli.actions.lookup import find_guest
+from formation.cli.framework.context import Cli
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.vm.guest.console import raw_terminal
 from formation.client.session import Session, open_session
 from formation.core.errors import FormationError, NotRunError, UsageError
 from formation.core.model.guest_exec import Kind, Program, size_payload
-
-if TYPE_CHECKING:
-    from formation.cli.framework.context import Cli
 
 _READ_SIZE_BYTES = 64 * 1024
 # The first Ctrl-C goes to the command, and the second ends the CLI.

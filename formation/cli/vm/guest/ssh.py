@@ -12,16 +12,14 @@ import re
 import shlex
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from formation.cli.actions.lookup import find_guest
+from formation.cli.framework.context import Cli
 from formation.cli.vm.guest.exec import run_program
 from formation.core.errors import HostError, NotFoundError
 from formation.core.linux.packages import install_hint
 from formation.core.model.guest_exec import Program
-
-if TYPE_CHECKING:
-    from formation.cli.framework.context import Cli
 
 _SERVER = Program(arguments=("/run/formation/ssh/serve-ssh",), has_socket=True)
 _NO_PROGRAM = 127

@@ -7,10 +7,11 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from formation.api.vms import ShownVm
 from formation.cli.actions.lookup import find_vm
+from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format, table_lines
 from formation.cli.vm.guest.exec import run_in_guest
 from formation.cli.vm.guest.usage import Sample, parse_sample, usage_between
@@ -20,9 +21,6 @@ from formation.core.errors import FormationError
 from formation.core.model.guest_exec import Kind
 from formation.core.model.workload.sleep import SLEEPING
 from formation.core.units import format_size
-
-if TYPE_CHECKING:
-    from formation.cli.framework.context import Cli
 
 # A node reports that a VM sleeps a moment after it has saved the VM.
 _REPORT_DELAY_S = 1.0
