@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
 import io
 import re
-from collections.abc import Callable, Collection
 from contextlib import redirect_stdout
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +14,7 @@ import typer
 from formation.api.vms import ShownVm
 from formation.cli.actions.flags import Names
 from formation.cli.actions.lookup import find_vm, find_vms
-from formation.cli.framework.command import F, command, root
+from formation.cli.framework.command import command, inherit_options, root
 from formation.cli.framework.completion import complete_images
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
@@ -32,19 +30,6 @@ from formation.core.model.images.tag import LATEST, parse_tag
 from formation.core.units import parse_duration_s
 
 _RESTART_POLICIES = {"no": "never", "unless-stopped": "always"}
-
-
-def _inherit_options(base: Callable[..., Any], *, without: Collection[str] = ()) -> Callable[[F], F]:
-    """Replace a command's `**options` with those parameters of `base` that it does not declare itself."""
-
-    def decorate(function: F) -> F:
-        own, inherited = (inspect.signature(each, eval_str=True).parameters for each in (function, base))
-        parameters = [p for p in own.values() if p.kind is not p.VAR_KEYWORD]
-        parameters += [p for name, p in inherited.items() if name not in own and name not in without]
-        function.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-        return function
-
-    return decorate
 
 
 @command(
@@ -68,7 +53,7 @@ def _inherit_options(base: Callable[..., Any], *, without: Collection[str] = ())
         "--health-cmd --no-healthcheck": "use --health CHECK, or --health none",
     },
 )
-@_inherit_options(create_vm, without=("no_publish", "no_start", "no_wait"))
+@inherit_options(create_vm, without=("no_publish", "no_start", "no_wait"))
 def run_image(
     cli: Cli,
     image: Annotated[
@@ -180,7 +165,7 @@ command(
     ),
     unsupported={"--volumes": "omit it: a VM's own volumes are always deleted with it, and named ones never"},
 )
-@_inherit_options(delete_vm)
+@inherit_options(delete_vm)
 def remove_vms(
     cli: Cli,
     vms: Names,
@@ -218,7 +203,7 @@ def _has_own_data(vm: ShownVm) -> bool:
         "--push --load": "omit it: every node can run an image once it is built",
     },
 )
-@_inherit_options(build_image, without=("name",))
+@inherit_options(build_image, without=("name",))
 def build_and_tag(
     cli: Cli,
     directory: Annotated[Path, typer.Argument(metavar="[DIRECTORY]", help="The build context.")] = Path(),

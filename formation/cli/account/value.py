@@ -14,7 +14,6 @@ from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.framework.terminal_text import DataWriter
-from formation.client.intents import network_id_of, put_value
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.files.user_file import read_user_bytes
 from formation.core.units import format_duration
@@ -70,14 +69,12 @@ def put(
 
     Returns once the write is final. Reads return the latest write.
     """
-    from formation.core.event import ValuePut
-
     if (text is None) == (file is None):
         raise UsageError("give either a value or --file", hint="formation value put KEY VALUE")
     data = _read(text, file)
     if len(data) > VALUE_SIZE_MAX_BYTES:
         raise UsageError(f"the value exceeds the limit of {VALUE_SIZE_MAX_BYTES} bytes", hint="use a volume")
-    cli.account.submit(ValuePut(value=data), f"{own_id(cli)}/{_checked(key)}")
+    cli.account.put(_checked(key), data)
     if cli.out.is_for_people:
         cli.out.line(f"{key} is written.")
     else:
@@ -135,7 +132,7 @@ def remove_value(cli: Cli, key: str) -> None:
         raise NotFoundError(
             f"{key!r} has no value to remove, only a count", hint="to reset a count of N: formation value count KEY -- -N"
         )
-    put_value(cli.client, cli.signer(), network_id_of(cli.own_client), key, None)
+    cli.account.put(key, None)
 
 
 @command(

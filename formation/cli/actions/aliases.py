@@ -6,7 +6,6 @@ from collections.abc import Iterable
 
 from formation.cli.actions.lookup import own_id
 from formation.cli.framework.context import Cli
-from formation.core.event import ValuePut
 from formation.core.model.vm_networks import Aliases, Network
 
 
@@ -14,4 +13,4 @@ def put_aliases(cli: Cli, target: str, names: tuple[str, ...], *, networks: Iter
     """Replace the aliases of a VM id or a service name in these networks. Does nothing without names."""
     for network in networks if names else ():
         entry = Aliases(Network(own_id(cli), network), target, names)
-        cli.account.submit(ValuePut(value=entry.value), f"{entry.network.account}/{entry.key}")
+        cli.account.put(entry.key, entry.value)

@@ -97,11 +97,6 @@ def volume_use_cell(volume: Row) -> str:
     return format_size(volume["used_mib"] << 20) if volume.get("used_mib") else ""
 
 
-def warning_style(row: Row) -> str:
-    """Return the colour of a VM or a volume that has a warning."""
-    return "red" if row.get("warnings") else ""
-
-
 def print_warnings(out: Printer, rows: Iterable[Row]) -> None:
     """Print the warnings of VMs or volumes, each with its fix."""
     for warning in (warning for row in rows for warning in row.get("warnings") or ()):
@@ -113,4 +108,4 @@ def _disks(use: VmUseJson | None) -> list[DiskFillJson]:
     return use["disks"] if use else []
 
 
-USED_COLUMN = Column("USED", volume_use_cell, style=warning_style)
+USED_COLUMN = Column("USED", volume_use_cell, style=lambda row: "red" if row.get("warnings") else "")

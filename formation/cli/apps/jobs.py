@@ -35,10 +35,6 @@ class _Run(JobRunJson):
     node: str
 
 
-def _duration(run: _Run) -> str:
-    return format_duration((run["ended_ms"] - run["started_ms"]) / 1000) if run.get("ended_ms") else ""
-
-
 JOB_COLUMNS: tuple[Column[ShownVm], ...] = (
     Column("NAME", label_of),
     Column("SCHEDULE", schedule_text),
@@ -51,7 +47,9 @@ RUN_COLUMNS: tuple[Column[_Run], ...] = (
     Column("RUN", lambda run: str(run["number"])),
     Column("TICK", lambda run: time_text(run["tick_ms"]) or "requested"),
     Column("STARTED", lambda run: time_text(run["started_ms"])),
-    Column("DURATION", _duration),
+    Column(
+        "DURATION", lambda run: format_duration((run["ended_ms"] - run["started_ms"]) / 1000) if run.get("ended_ms") else ""
+    ),
     Column("NODE", lambda run: run["node"]),
     Column("RESULT", result_text, style=result_style),
     Column("ENDED", lambda run: time_text(run["ended_ms"]), wide=True),

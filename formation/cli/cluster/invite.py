@@ -81,7 +81,6 @@ def invite(
     The token works once, until it expires or is revoked. Keep it secret. Run this on a voter, or on any member if your account
     is an admin of a voter.
     """
-    from formation.client.intents import network_id_of
     from formation.core.crypto.keys import KeyPair
     from formation.core.event.invitation import issue_statement
     from formation.core.manifest import TrustedCommittee
@@ -93,7 +92,7 @@ def invite(
     for each in address or ():
         parse_address(each, what="--address")
     dialled = "" if dial is None else _dial_address(dial)
-    key, signer, network_id = KeyPair.generate(), cli.signer() if same_owner else _signer(cli), network_id_of(cli.client)
+    key, signer, network_id = KeyPair.generate(), cli.signer() if same_owner else _signer(cli), cli.account.network_id
     expires_ms = int((time.time() + lifetime_s) * 1000)
     node_id, issued = _post(
         cli,
@@ -175,12 +174,11 @@ def revoke(
 
     Any voter can revoke any invitation.
     """
-    from formation.client.intents import network_id_of
     from formation.core.event.invitation import revoke_statement
 
     row = _find(cli, wanted)
     key = bytes.fromhex(row["key"])
-    statement = revoke_statement(network_id_of(cli.client), invitation=key)
+    statement = revoke_statement(cli.account.network_id, invitation=key)
     _post(cli, {"key": _base64(key), "is_revocation": True}, _signer(cli), lambda _: statement)
     cli.out.rows([row | {"status": "revoked"}], COLUMNS, name="id")
 

@@ -241,14 +241,14 @@ def change_voters(cli: Cli, request: dict[str, Any], *, before: ShownVoters | No
 
 def _signed(cli: Cli, request: Mapping[str, Any], motions: Sequence[VoterMotion]) -> list[str]:
     """Sign the motions, so that they count at the other voters that the account administers; none without an account."""
-    from formation.client.intents import build_signed_intent, network_id_of
+    from formation.client.intents import build_signed_intent
     from formation.core.event.voters import MOTION_VERB
 
     try:
         signer = cli.signer()
     except (NotFoundError, UsageError):
         return []
-    network_id = network_id_of(cli.own_client)
+    network_id = cli.account.network_id
     intents = (build_signed_intent(signer, network_id, verb=MOTION_VERB, body=_checked(request, each)) for each in motions)
     return [base64.b64encode(intent.signed.raw).decode() for intent in intents]
 

@@ -19,7 +19,7 @@ from formation.cli.compose.lifecycle import StopTimeout, WaitTimeout, stop_timeo
 from formation.cli.compose.logs import NoColor, NoPrefix
 from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_file_server
-from formation.cli.framework.command import Yes
+from formation.cli.framework.command import Yes, inherit_options
 from formation.client.vms.condition import service_of
 from formation.core.errors import NotFoundError, UsageError
 
@@ -165,35 +165,13 @@ def bring_up(
 
 
 @verb("create", examples=("formation compose create",), has_dry_run=True)
-def create_services(
-    project: Project,
-    services: Services = None,
-    build: Build = False,
-    no_build: NoBuild = False,
-    pull: Pull = "policy",
-    force_recreate: Recreate = False,
-    no_recreate: NoRecreate = False,
-    remove_orphans: RemoveOrphans = False,
-    scale: Scale = None,
-    prefer: Prefer = None,
-    yes: Yes = False,
-    ignored: Ignored = False,
-) -> int:
+@inherit_options(
+    bring_up,
+    only=("build", "no_build", "pull", "force_recreate", "no_recreate", "remove_orphans", "scale", "prefer", "yes", "ignored"),
+)
+def create_services(project: Project, services: Services = None, **options: Any) -> int:
     """Create services without starting them."""
-    return bring_up(
-        project,
-        services,
-        build=build,
-        no_build=no_build,
-        pull=pull,
-        force_recreate=force_recreate,
-        no_recreate=no_recreate,
-        remove_orphans=remove_orphans,
-        scale=scale,
-        prefer=prefer,
-        yes=yes,
-        no_start=True,
-    )
+    return bring_up(project, services, no_start=True, **options)
 
 
 def _refuse_both(is_both: object, one: str, other: str) -> None:

@@ -14,7 +14,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NoReturn
 from urllib.error import URLError
 from urllib.request import urlopen
 
@@ -56,7 +55,7 @@ def run_demo(*, keep: bool = False, stop: Path | None = None) -> None:
     _check_host()
     draft = read_draft(_bundled_path("peers/demo.toml"))
     # Turn SIGTERM into an exception, so that the `finally` block cleans up.
-    signal.signal(signal.SIGTERM, _interrupt)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     machines = Machines(show=lambda command: _print(f"$ {command}"))
     is_kept = False
     try:
@@ -109,7 +108,7 @@ class _Demo:
             network.wait_until_meshed(voters)
             self._await_caught_up(victim)
             self._formation("ps", host=victim)
-        if self._has_tunnels():
+        if all(node.client.fetch(GET_MESH)["peers"] for node in network.nodes):
             with self._step("first VM reached by name from the second"):
                 self._formation("exec", "web2", "wget", "--spider", "http://web/")
         else:
@@ -164,9 +163,6 @@ class _Demo:
         status = subprocess.run([sys.executable, "-m", "formation", *arguments], env=env, check=False).returncode
         if status:
             raise HostError(f"formation {arguments[0]} exited with status {status}", hint="see its message above")
-
-    def _has_tunnels(self) -> bool:
-        return all(node.client.fetch(GET_MESH)["peers"] for node in self._network.nodes)
 
     def _show_page(self, name: str) -> None:
         vm = self._network.nodes[0].client.fetch(GET_VM, name)
@@ -245,10 +241,6 @@ def _stop_kept(folder: Path) -> None:
     ended = end_processes_of(folder)
     shutil.rmtree(folder, ignore_errors=True)
     _print(f"stopped {ended} processes and removed {folder}")
-
-
-def _interrupt(_signal: int, _frame: object) -> NoReturn:
-    raise KeyboardInterrupt
 
 
 def _bundled_path(name: str) -> Path:

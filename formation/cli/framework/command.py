@@ -7,7 +7,7 @@ signature that typer sees, and builds the `Cli` from their values.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import wraps
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
@@ -161,6 +161,19 @@ def command(
         return function
 
     return register
+
+
+def inherit_options(base: Callable[..., Any], *, only: Collection[str] = (), without: Collection[str] = ()) -> Callable[[F], F]:
+    """Replace a command's `**options` with those parameters of `base` that it does not declare itself."""
+
+    def decorate(function: F) -> F:
+        own, inherited = (inspect.signature(each, eval_str=True).parameters for each in (function, base))
+        parameters = [p for p in own.values() if p.kind is not p.VAR_KEYWORD]
+        parameters += [inherited[name] for name in only or inherited if name not in own and name not in without]
+        function.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+        return function
+
+    return decorate
 
 
 def _epilog(examples: Sequence[str]) -> str:

@@ -56,7 +56,6 @@ def invite(
     """
     from formation.client.device import Invitation
     from formation.core.crypto.keys import KeyPair
-    from formation.core.event import ValuePut
 
     check_label(device, what="DEVICE")
     lasts_s = int(parse_duration_s(expires, what="--expires"))
@@ -74,7 +73,7 @@ def invite(
     record = invite_device(
         Network(account, network), device, gateway=gateway["node_id"], key=key, expires_s=int(time.time()) + lasts_s
     )
-    cli.account.submit(ValuePut(value=record.value), f"{account}/{record.key}")
+    cli.account.put(record.key, record.value)
     invitation = str(Invitation(address, key))
     shown = {"invitation": invitation, "expires_s": record.expires_s}
     cli.out.result(invitation, shown, (Column("Invitation", lambda _: invitation, whole=True),), name="invitation")

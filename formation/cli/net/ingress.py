@@ -31,7 +31,10 @@ COLUMNS: tuple[Column[ShownPublication], ...] = (
     Column("NAME", lambda each: each["name"], whole=True),
     Column("TO", lambda each: _target(each)),
     Column(
-        "HEALTHY", lambda each: f"{each['well_count']} of {each['vm_count']}", style=lambda each: _style(each), released="WELL"
+        "HEALTHY",
+        lambda each: f"{each['well_count']} of {each['vm_count']}",
+        style=lambda each: "" if each["well_count"] else "red",
+        released="WELL",
     ),
     Column("PROBLEM", lambda each: each["lack"] or "-", style=lambda each: "yellow" if each["lack"] else "", released="LACKS"),
     Column("OWNER", lambda each: each["owner"], wide=True, whole=True),
@@ -185,7 +188,3 @@ def _target(each: ShownPublication) -> str:
     ports = [str(each["port"])] if each["port"] else []
     ports += [f"{each['tls_port']} (TLS)"] if each["tls_port"] else []
     return f"{each['to']}:{', '.join(ports)}" if each["to"] else "-"
-
-
-def _style(each: ShownPublication) -> str:
-    return "" if each["well_count"] else "red"

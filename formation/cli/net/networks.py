@@ -85,12 +85,10 @@ def create_network(cli: Cli, name: Name) -> None:
 
     Its VMs can reach each other. Other VMs cannot reach them unless you allow it.
     """
-    from formation.core.event import ValuePut
-
     check_network_name(name, what="NETWORK")
     if name in {network["name"] for network in _networks(cli)}:
         raise ConflictError(f"network {name} already exists", hint=f"formation net show {name}")
-    cli.account.submit(ValuePut(value=b""), f"{own_id(cli)}/{network_key(name)}")
+    cli.account.put(network_key(name), b"")
     _print_result(cli, name, f"Created {name}. Attach VMs to it: formation net attach VM {name}")
 
 
@@ -203,8 +201,6 @@ def associate(cli: Cli, name: Name, other: Other) -> None:
     VMs can then reach the ports that the other side's images expose. If the networks belong to different accounts, both must
     run this command.
     """
-    from formation.core.event import ValuePut
-
     find_network(cli, name)
     own, joined = Network(own_id(cli), name), _parse_network(cli, other)
     if own == joined:
@@ -212,7 +208,7 @@ def associate(cli: Cli, name: Name, other: Other) -> None:
     if joined.account == own.account:
         find_network(cli, joined.name)
     for association in _sides(own, joined):
-        cli.account.submit(ValuePut(value=b""), f"{own.account}/{association.key}")
+        cli.account.put(association.key, b"")
     is_joined = any(
         each["is_joined"] for each in find_network(cli, name)["associations"] if (each["account"], each["name"]) == joined
     )
@@ -305,7 +301,6 @@ RULE_COLUMNS: tuple[Column[NetworkRule], ...] = (Column("RULE", lambda rule: _ru
 
 
 def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, is_allowed: bool) -> None:
-    from formation.core.event import ValuePut
 
     wanted = [parse_port(port) for port in ports]
     allowed_from = None if source is None else _parse_network(cli, source)
@@ -313,7 +308,7 @@ def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, i
     account = own_id(cli)
     for port in wanted:
         rule = Rule(account, identity, port, allowed_from, is_allowed)
-        cli.account.submit(ValuePut(value=rule.value), f"{account}/{rule.key}")
+        cli.account.put(rule.key, rule.value)
     if cli.out.is_for_people:
         what = ", ".join("all ports" if port is None else str(port) for port in wanted)
         whom = f"to {source}" if source else "to all connected networks"

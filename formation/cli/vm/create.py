@@ -257,7 +257,7 @@ def create_vm(
         builder.size_named_volumes(volumes_of(cli).get)
     builder.fields["only_on"] = resolve_only_on_flag(cli, only_on or [])
     session = image_session(cli, platform=platform)
-    session = session.needing(needs_of_new_vm(session, builder.placement_fields()))
+    session = session.needing(needs_of_new_vm(session, builder.fields))
     keeps_data = bool(volume) or (replicas is None and not (job_spec and job_spec.schedule))
     found = resolve_image(cli, session, image, may_import=not dry_run, keeps_data=keeps_data)
     request = choose_copies(cli, builder.build(found, process))

@@ -99,10 +99,6 @@ class RequestBuilder:
             for one in self._volumes
         )
 
-    def placement_fields(self) -> dict[str, Any]:
-        """Return the fields of the request that decide on which nodes it can run."""
-        return {name: self.fields.get(name) for name in ("only_on", "require", "shares", "gpus", "named_volumes")}
-
     def set_health(self, text: str | None, times: Mapping[str, str | None], *, retries: int | None) -> None:
         """Set the health check. Without `text` the image's check applies, with any of `times` and `retries` overridden."""
         given = {name: round(parse_duration_s(value, what=_HEALTH_FLAGS[name])) for name, value in times.items() if value}
