@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
 import io
 import re
-from collections.abc import Callable, Collection
 from contextlib import redirect_stdout
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +14,7 @@ import typer
 from formation.api.vms import ShownVm
 from formation.cli.actions.flags import Names
 from formation.cli.actions.lookup import find_vm, find_vms
-from formation.cli.framework.command import F, command, root
+from formation.cli.framework.command import command, inherit_options, root
 from formation.cli.framework.completion import complete_images
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
@@ -25,29 +23,13 @@ from formation.cli.image.tag import tag_image
 from formation.cli.vm.create import create_vm
 from formation.cli.vm.guest.commands import run_in_vm
 from formation.cli.vm.lifecycle import delete_vm, show_logs, start_vm, stop_vm
+from formation.client.vm_request import random_name
 from formation.client.vms.condition import label_of
 from formation.core.errors import InterruptedByUserError, UsageError
+from formation.core.model.images.tag import LATEST, parse_tag
 from formation.core.units import parse_duration_s
 
 _RESTART_POLICIES = {"no": "never", "unless-stopped": "always"}
-
-
-def _unsupported(*rows: tuple[str, str]) -> dict[str, str]:
-    """Map each of the space-separated flags in a row to the row's hint."""
-    return {flag: hint for flags, hint in rows for flag in flags.split()}
-
-
-def _inherit_options(base: Callable[..., Any], *, without: Collection[str] = ()) -> Callable[[F], F]:
-    """Replace a command's `**options` with those parameters of `base` that it does not declare itself."""
-
-    def decorate(function: F) -> F:
-        own, inherited = (inspect.signature(each, eval_str=True).parameters for each in (function, base))
-        parameters = [p for p in own.values() if p.kind is not p.VAR_KEYWORD]
-        parameters += [p for name, p in inherited.items() if name not in own and name not in without]
-        function.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-        return function
-
-    return decorate
 
 
 @command(
@@ -60,18 +42,18 @@ def _inherit_options(base: Callable[..., Any], *, without: Collection[str] = ())
         "formation run --rm alpine -- uname -a              print the output, then delete the VM",
     ),
     passes_on=True,
-    unsupported=_unsupported(
-        ("-i -t --interactive --tty", "start the VM with -d, then open a shell: formation exec -it VM sh"),
-        ("-c --cpu-shares", "set the number of vCPUs with --cpus"),
-        ("--mount --tmpfs --volumes-from", "use -v NAME=SIZE:PATH for a volume, or --share for a directory on the node"),
-        ("--privileged --cap-add --cap-drop --security-opt --init", "omit it: each VM has its own kernel and init"),
-        ("--hostname", "use --name"),
-        ("--net", "use --network"),
-        ("--gpus", "use --gpu MODEL[:COUNT]"),
-        ("--health-cmd --no-healthcheck", "use --health CHECK, or --health none"),
-    ),
+    unsupported={
+        "-i -t --interactive --tty": "start the VM with -d, then open a shell: formation exec -it VM sh",
+        "-c --cpu-shares": "set the number of vCPUs with --cpus",
+        "--mount --tmpfs --volumes-from": "use -v NAME=SIZE:PATH for a volume, or --share for a directory on the node",
+        "--privileged --cap-add --cap-drop --security-opt --init": "omit it: each VM has its own kernel and init",
+        "--hostname": "use --name",
+        "--net": "use --network",
+        "--gpus": "use --gpu MODEL[:COUNT]",
+        "--health-cmd --no-healthcheck": "use --health CHECK, or --health none",
+    },
 )
-@_inherit_options(create_vm, without=("no_publish", "no_start", "no_wait"))
+@inherit_options(create_vm, without=("no_publish", "no_start", "no_wait"))
 def run_image(
     cli: Cli,
     image: Annotated[
@@ -99,8 +81,6 @@ def run_image(
     Without those four flags, a command line that `formation create` accepts means the same as there: exposed ports are
     published, the log is not followed, and `run IMAGE WORD` names the VM. For a one-word command, write `run IMAGE -- WORD`.
     """
-    from formation.client.vm_request import random_name
-
     if publish and publish_all:
         raise UsageError("--publish and --publish-all cannot be combined", hint="list each port with -p")
     for volume in options["volume"] or ():
@@ -155,23 +135,23 @@ command(
     examples=("formation exec web ls -l /www", "formation exec -it web sh", "formation exec -i web sh <setup.sh"),
     output=False,
     passes_on=True,
-    unsupported=_unsupported(
-        ("-d --detach", "start it in the background in the guest: formation exec VM sh -c 'nohup CMD >/dev/null 2>&1 &'"),
-        ("--privileged", "use -u root"),
-        ("--env-file", "pass each variable with -e"),
-    ),
+    unsupported={
+        "-d --detach": "start it in the background in the guest: formation exec VM sh -c 'nohup CMD >/dev/null 2>&1 &'",
+        "--privileged": "use -u root",
+        "--env-file": "pass each variable with -e",
+    },
 )(run_in_vm)
 command(
     root,
     "stop",
     examples=("formation stop web", "formation stop web db"),
-    unsupported=_unsupported(("-t --time -s --signal", "the grace period is set at creation: formation run --stop-timeout")),
+    unsupported={"-t --time -s --signal": "the grace period is set at creation: formation run --stop-timeout"},
 )(stop_vm)
 command(
     root,
     "start",
     examples=("formation start web", "formation start web db"),
-    unsupported=_unsupported(("-a --attach -i --interactive", "start the VM, then follow its log: formation logs -f VM")),
+    unsupported={"-a --attach -i --interactive": "start the VM, then follow its log: formation logs -f VM"},
 )(start_vm)
 
 
@@ -183,9 +163,9 @@ command(
         "formation rm -f web db     ask only if a VM has volumes or snapshots",
         "formation rm -y db         never ask",
     ),
-    unsupported=_unsupported(("--volumes", "omit it: a VM's own volumes are always deleted with it, and named ones never")),
+    unsupported={"--volumes": "omit it: a VM's own volumes are always deleted with it, and named ones never"},
 )
-@_inherit_options(delete_vm)
+@inherit_options(delete_vm)
 def remove_vms(
     cli: Cli,
     vms: Names,
@@ -218,12 +198,12 @@ def _has_own_data(vm: ShownVm) -> bool:
     root,
     "build",
     examples=("formation build -t web .", "formation build -t web:1.0 -f deploy/Formfile ."),
-    unsupported=_unsupported(
-        ("--ssh", "pass a key with --secret, or build with docker and then use formation image import"),
-        ("--push --load", "omit it: every node can run an image once it is built"),
-    ),
+    unsupported={
+        "--ssh": "pass a key with --secret, or build with docker and then use formation image import",
+        "--push --load": "omit it: every node can run an image once it is built",
+    },
 )
-@_inherit_options(build_image, without=("name",))
+@inherit_options(build_image, without=("name",))
 def build_and_tag(
     cli: Cli,
     directory: Annotated[Path, typer.Argument(metavar="[DIRECTORY]", help="The build context.")] = Path(),
@@ -234,8 +214,6 @@ def build_and_tag(
     **options: Any,
 ) -> None:
     """Build an image from a Formfile or Dockerfile."""
-    from formation.core.model.images.tag import LATEST, parse_tag
-
     name = tag[0].partition(":")[0] if tag else None
     # The first name is the image's own, and NAME:latest always means its newest build.
     tags = [text for text in tag or () if text not in (name, f"{name}:{LATEST}")]

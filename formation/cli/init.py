@@ -30,12 +30,13 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.key_warnings import print_key_warning
 from formation.core.config import DETECTED_ADDRESSES
 from formation.core.errors import ConflictError, FormationError, UsageError
+from formation.core.files.user_file import read_user_text
+from formation.core.ids import account_id_of, check_label
 
 if TYPE_CHECKING:
     from formation.core.crypto.keys import KeyPair
     from formation.core.manifest import Manifest
 
-_MS_PER_S = 1000
 _LOOPBACK = "127.0.0.1"
 # A host with many bridges would fill the manifest with addresses that no peer can reach.
 _INTERFACE_COUNT_MAX = 4
@@ -75,7 +76,6 @@ def init(
     """
     from formation.cli.actions.identity import Identity
     from formation.client.keystore import read_key_copy
-    from formation.core.ids import account_id_of, check_label
     from formation.core.model.peer_address import parse_peer_addresses
 
     cli = replace(cli, may_lack_config=True)
@@ -130,12 +130,8 @@ def _manifests(path: Path, given: Path | None) -> tuple[Manifest | None, Manifes
             joined = read_manifest(given)
         except UsageError as error:
             if not _is_single_draft(given):
-                raise UsageError(
-                    error.message,
-                    hint=error.hint
-                    if "cluster sign" in error.hint
-                    else "get the signed manifest from a cluster member; drafts are only for formation demo",
-                ) from error
+                hint = "get the signed manifest from a cluster member; drafts are only for formation demo"
+                raise UsageError(error.message, hint=error.hint if "cluster sign" in error.hint else hint) from error
     if existing is not None and given is not None and (joined is None or joined.network_id != existing.network_id):
         raise ConflictError(
             f"this machine already belongs to cluster {existing.name!r} ({path})",
@@ -146,7 +142,6 @@ def _manifests(path: Path, given: Path | None) -> tuple[Manifest | None, Manifes
 
 def _stage_config(setup: Setup, path: Path, chosen: dict[str, object], *, added: dict[str, object]) -> None:
     from formation.core.config import FILE_SIZE_MAX_BYTES, load_file, with_settings
-    from formation.core.files.user_file import read_user_text
 
     if not exists(path):
         setup.stage("configuration", path, with_settings(CONFIG_HEADER, chosen | added, where=str(path)))
@@ -174,7 +169,7 @@ def _found(cli: Cli, chosen: dict[str, object], given: Path | None, network: str
     if given is not None:
         draft = read_draft(given)
         network, (name, addresses) = draft.name, (draft.voters[0][0], list(draft.voters[0][1]))
-    founded_ms = int(time.time() * _MS_PER_S)
+    founded_ms = int(time.time() * 1000)
     return found_network(network, voters=[(name, key, addresses)], founded_ms=founded_ms, signs_addresses=False)
 
 
@@ -197,7 +192,6 @@ def _addresses(cli: Cli, chosen: dict[str, object]) -> list[str]:
 
 
 def _is_single_draft(path: Path) -> bool:
-    from formation.core.files.user_file import read_user_text
     from formation.core.manifest import FILE_SIZE_MAX_BYTES, read_draft
 
     try:

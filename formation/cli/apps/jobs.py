@@ -19,7 +19,7 @@ from formation.cli.actions.job_columns import (
     schedule_text,
     time_text,
 )
-from formation.cli.actions.lookup import find_vm
+from formation.cli.actions.lookup import find_vm, node_names
 from formation.cli.actions.tracker import short_id
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
@@ -35,10 +35,6 @@ class _Run(JobRunJson):
     node: str
 
 
-def _duration(run: _Run) -> str:
-    return format_duration((run["ended_ms"] - run["started_ms"]) / 1000) if run.get("ended_ms") else ""
-
-
 JOB_COLUMNS: tuple[Column[ShownVm], ...] = (
     Column("NAME", label_of),
     Column("SCHEDULE", schedule_text),
@@ -51,7 +47,9 @@ RUN_COLUMNS: tuple[Column[_Run], ...] = (
     Column("RUN", lambda run: str(run["number"])),
     Column("TICK", lambda run: time_text(run["tick_ms"]) or "requested"),
     Column("STARTED", lambda run: time_text(run["started_ms"])),
-    Column("DURATION", _duration),
+    Column(
+        "DURATION", lambda run: format_duration((run["ended_ms"] - run["started_ms"]) / 1000) if run.get("ended_ms") else ""
+    ),
     Column("NODE", lambda run: run["node"]),
     Column("RESULT", result_text, style=result_style),
     Column("ENDED", lambda run: time_text(run["ended_ms"]), wide=True),
@@ -80,8 +78,6 @@ def list_jobs(cli: Cli) -> None:
 @command(group, "runs", examples=("formation job runs backup", "formation job runs backup -o json"))
 def list_runs(cli: Cli, vm: Name) -> None:
     """List a job's ten most recent runs."""
-    from formation.cli.actions.lookup import node_names
-
     job, names = _find_job(cli, vm), node_names(cli)
     rows: list[_Run] = [{**run, "node": names.get(run["node_id"]) or short_id(run["node_id"])} for run in runs_of(job)]
     cli.out.rows(rows, RUN_COLUMNS, name="number", empty=f"{label_of(job)} has not run yet.")

@@ -28,13 +28,13 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UnavailableError, UsageError
+from formation.core.ids import public_key_of_node
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
     from formation.core.model.join_token import JoinToken, Member
 
-_MS_PER_S = 1000
 _S_PER_DAY = 24 * 3600
 
 COLUMNS: tuple[Column[ShownInvitation], ...] = (
@@ -81,7 +81,6 @@ def invite(
     The token works once, until it expires or is revoked. Keep it secret. Run this on a voter, or on any member if your account
     is an admin of a voter.
     """
-    from formation.client.intents import network_id_of
     from formation.core.crypto.keys import KeyPair
     from formation.core.event.invitation import issue_statement
     from formation.core.manifest import TrustedCommittee
@@ -93,8 +92,8 @@ def invite(
     for each in address or ():
         parse_address(each, what="--address")
     dialled = "" if dial is None else _dial_address(dial)
-    key, signer, network_id = KeyPair.generate(), cli.signer() if same_owner else _signer(cli), network_id_of(cli.client)
-    expires_ms = int((time.time() + lifetime_s) * _MS_PER_S)
+    key, signer, network_id = KeyPair.generate(), cli.signer() if same_owner else _signer(cli), cli.account.network_id
+    expires_ms = int((time.time() + lifetime_s) * 1000)
     node_id, issued = _post(
         cli,
         {"key": _base64(key.public_key), "expires_ms": expires_ms, "is_voter": voter} | ({"dial": dialled} if dialled else {}),
@@ -125,12 +124,8 @@ def invite(
             claim_node(cli)
     audience = audience_of(token, issued.get("evidence", {}), mapping=issued.get("port_mapping"), port=port)
     text = format_token(token)
-    if not cli.out.is_for_people:
-        shown = {"token": text, "id": issued["id"], "expires_ms": expires_ms, "is_voter": voter, "audience": audience.name}
-        cli.out.record(shown, (Column("TOKEN", lambda _: text, whole=True),), name="token")
-        cli.out.remark(audience.text)
-        return
-    cli.out.line(text)
+    shown = {"token": text, "id": issued["id"], "expires_ms": expires_ms, "is_voter": voter, "audience": audience.name}
+    cli.out.result(text, shown, (Column("TOKEN", lambda _: text, whole=True),), name="token")
     cli.out.hint(
         f"\nOn the new machine, run: formation join TOKEN\nThe token is secret, works once, and expires in {expires}. "
         f"To revoke it: formation cluster revoke {issued['id']}"
@@ -140,7 +135,7 @@ def invite(
         if same_owner
         else "That machine cannot manage or recover your apps. If it is your own, invite it with --same-owner instead."
     )
-    cli.out.remark(f"\n{audience.text}")
+    cli.out.remark(f"\n{audience.text}" if cli.out.is_for_people else audience.text)
 
 
 def _with_account_key(cli: Cli, token: JoinToken) -> JoinToken:
@@ -179,12 +174,11 @@ def revoke(
 
     Any voter can revoke any invitation.
     """
-    from formation.client.intents import network_id_of
     from formation.core.event.invitation import revoke_statement
 
     row = _find(cli, wanted)
     key = bytes.fromhex(row["key"])
-    statement = revoke_statement(network_id_of(cli.client), invitation=key)
+    statement = revoke_statement(cli.account.network_id, invitation=key)
     _post(cli, {"key": _base64(key), "is_revocation": True}, _signer(cli), lambda _: statement)
     cli.out.rows([row | {"status": "revoked"}], COLUMNS, name="id")
 
@@ -244,7 +238,7 @@ def _lifetime_s(text: str) -> float:
 
     days = re.fullmatch(r"([0-9]{1,4})d", text.strip())
     lifetime_s = int(days[1]) * _S_PER_DAY if days else parse_duration_s(text, what="--expires")
-    if not 0 < lifetime_s * _MS_PER_S <= LIFETIME_MAX_MS:
+    if not 0 < lifetime_s * 1000 <= LIFETIME_MAX_MS:
         raise UsageError(f"--expires: {text} is out of range", hint="give a duration of up to 30d, such as 10m or 24h")
     return lifetime_s
 
@@ -259,7 +253,6 @@ def _dial_address(text: str) -> str:
 
 
 def _members(rows: list[ReachableMember], node_id: str, extra: list[str]) -> tuple[Member, ...]:
-    from formation.core.ids import public_key_of_node
     from formation.core.model.join_token import ADDRESS_COUNT_MAX, MEMBER_COUNT_MAX, Member
 
     known = {node_id: extra}
@@ -280,5 +273,5 @@ def _base64(data: bytes) -> str:
 
 
 def _expiry(row: ShownInvitation) -> str:
-    left_s = row["expires_ms"] / _MS_PER_S - time.time()
+    left_s = row["expires_ms"] / 1000 - time.time()
     return f"in {format_duration(left_s)}" if row["status"] == "open" and left_s > 0 else ""

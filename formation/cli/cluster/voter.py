@@ -46,7 +46,9 @@ SEAT_COLUMNS: tuple[Column[VoterSeat], ...] = (
         style=lambda seat: "" if seat["online"] else "red",
         released="ANSWERS",
     ),
-    Column("LAST ACK", lambda seat: _age(seat["last_ack_age_s"])),
+    Column(
+        "LAST ACK", lambda seat: "none yet" if (age_s := seat["last_ack_age_s"]) is None else f"{format_duration(age_s)} ago"
+    ),
     Column("ADDRESSES", lambda seat: ", ".join(seat["addresses"]), wide=True, whole=True),
 )
 
@@ -239,14 +241,14 @@ def change_voters(cli: Cli, request: dict[str, Any], *, before: ShownVoters | No
 
 def _signed(cli: Cli, request: Mapping[str, Any], motions: Sequence[VoterMotion]) -> list[str]:
     """Sign the motions, so that they count at the other voters that the account administers; none without an account."""
-    from formation.client.intents import build_signed_intent, network_id_of
+    from formation.client.intents import build_signed_intent
     from formation.core.event.voters import MOTION_VERB
 
     try:
         signer = cli.signer()
     except (NotFoundError, UsageError):
         return []
-    network_id = network_id_of(cli.own_client)
+    network_id = cli.account.network_id
     intents = (build_signed_intent(signer, network_id, verb=MOTION_VERB, body=_checked(request, each)) for each in motions)
     return [base64.b64encode(intent.signed.raw).decode() for intent in intents]
 
@@ -346,7 +348,3 @@ def show_proposal(cli: Cli, proposal: VoterProposal) -> None:
     if agreed < needed:
         what = "this" if "change_id" in proposal else "the same command"
         cli.out.hint(f"Run {what} on {needed - agreed} more of {', '.join(proposal['missing'])}:\n  {proposal['command']}")
-
-
-def _age(age_s: float | None) -> str:
-    return "none yet" if age_s is None else f"{format_duration(age_s)} ago"

@@ -5,6 +5,7 @@ An account runs `invite` and `revoke`. The device runs `join` and `leave`, which
 
 from __future__ import annotations
 
+import io
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -19,10 +20,11 @@ from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.cli.net.networks import find_network
 from formation.core.errors import ConflictError, HostError, NotFoundError, UsageError
+from formation.core.files.atomic_write import replace_durably
 from formation.core.files.text_file import decode_text
 from formation.core.files.user_file import open_user_file, read_user_text
 from formation.core.ids import check_label
-from formation.core.model.vm_networks import DEFAULT_NETWORK, Network, device_key
+from formation.core.model.vm_networks import DEFAULT_NETWORK, Network, device_key, invite_device
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
@@ -54,8 +56,6 @@ def invite(
     """
     from formation.client.device import Invitation
     from formation.core.crypto.keys import KeyPair
-    from formation.core.event import ValuePut
-    from formation.core.model.vm_networks import invite_device
 
     check_label(device, what="DEVICE")
     lasts_s = int(parse_duration_s(expires, what="--expires"))
@@ -73,14 +73,11 @@ def invite(
     record = invite_device(
         Network(account, network), device, gateway=gateway["node_id"], key=key, expires_s=int(time.time()) + lasts_s
     )
-    cli.account.submit(ValuePut(value=record.value), f"{account}/{record.key}")
+    cli.account.put(record.key, record.value)
     invitation = str(Invitation(address, key))
-    if cli.out.is_for_people:
-        cli.out.line(invitation)
-        cli.out.hint(f"On {device}, within {format_duration(lasts_s)}: formation net join INVITATION -o {device}.conf")
-    else:
-        shown = {"invitation": invitation, "expires_s": record.expires_s}
-        cli.out.record(shown, (Column("Invitation", lambda _: invitation, whole=True),), name="invitation")
+    shown = {"invitation": invitation, "expires_s": record.expires_s}
+    cli.out.result(invitation, shown, (Column("Invitation", lambda _: invitation, whole=True),), name="invitation")
+    cli.out.hint(f"On {device}, within {format_duration(lasts_s)}: formation net join INVITATION -o {device}.conf")
 
 
 @command(group, "revoke", examples=("formation net revoke laptop",), output=False)
@@ -174,7 +171,6 @@ def _read_line() -> str:
 
 
 def _write_file(path: Path, text: str) -> None:
-    from formation.core.files.atomic_write import replace_durably
 
     try:
         replace_durably(path, text.encode(), mode=FILE_MODE)
@@ -183,7 +179,6 @@ def _write_file(path: Path, text: str) -> None:
 
 
 def _show_picture(cli: Cli, text: str) -> None:
-    import io
 
     import segno
 

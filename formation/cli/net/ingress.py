@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -16,10 +16,9 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.net.check import group
+from formation.client.vm_request import nodes_older_than
 from formation.core.errors import ConflictError, NotFoundError, UsageError
-
-if TYPE_CHECKING:
-    from formation.core.model.ingress import Publication
+from formation.core.model.ingress import REDIRECT_SINCE, Publication, choose_redirect, publication_in, why_not_published
 
 _HTTP_PORT = 80
 _POLL_COUNT, _POLL_PAUSE_S = 10, 0.1
@@ -32,7 +31,10 @@ COLUMNS: tuple[Column[ShownPublication], ...] = (
     Column("NAME", lambda each: each["name"], whole=True),
     Column("TO", lambda each: _target(each)),
     Column(
-        "HEALTHY", lambda each: f"{each['well_count']} of {each['vm_count']}", style=lambda each: _style(each), released="WELL"
+        "HEALTHY",
+        lambda each: f"{each['well_count']} of {each['vm_count']}",
+        style=lambda each: "" if each["well_count"] else "red",
+        released="WELL",
     ),
     Column("PROBLEM", lambda each: each["lack"] or "-", style=lambda each: "yellow" if each["lack"] else "", released="LACKS"),
     Column("OWNER", lambda each: each["owner"], wide=True, whole=True),
@@ -125,10 +127,7 @@ def unpublish(
     if key not in held:
         raise NotFoundError(f"you have not published {key}", hint="formation net ingress")
     cli.account.submit(ClaimReleased(), f"ingress/{key}")
-    if cli.out.is_for_people:
-        cli.out.line(f"{key} is unpublished.")
-    else:
-        cli.out.record({"name": key, "removed": True}, (), name="name")
+    cli.out.result(f"{key} is unpublished.", {"name": key, "removed": True}, name="name")
 
 
 @command(group, "ingress", examples=("formation net ingress", "formation net ingress -o wide"), forwarded=True)
@@ -150,8 +149,6 @@ def list_published(cli: Cli) -> None:
 
 
 def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None) -> bool:
-    from formation.client.vm_request import nodes_older_than
-    from formation.core.model.ingress import REDIRECT_SINCE, choose_redirect, publication_in
 
     if asked is not None and (key.isdigit() or to.tls_port):
         hint = "with --tls-port, HTTP is redirected unless you also give --port"
@@ -181,8 +178,6 @@ def _find(cli: Cli, key: str) -> tuple[ShownPublication | None, IngressStatus]:
 
 def _key(text: str) -> str:
     """Normalise a hostname or port to its claim key. Raises UsageError if it is neither."""
-    from formation.core.model.ingress import why_not_published
-
     key = text.lower().rstrip(".")
     if why := why_not_published(key):
         raise UsageError(f"{text[:80]!r}: {why}", hint="write shop.example.org, or a port: 5432")
@@ -193,7 +188,3 @@ def _target(each: ShownPublication) -> str:
     ports = [str(each["port"])] if each["port"] else []
     ports += [f"{each['tls_port']} (TLS)"] if each["tls_port"] else []
     return f"{each['to']}:{', '.join(ports)}" if each["to"] else "-"
-
-
-def _style(each: ShownPublication) -> str:
-    return "" if each["well_count"] else "red"

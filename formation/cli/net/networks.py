@@ -6,7 +6,7 @@ Each of these is stored as a signed value of the account. The nodes that run the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -20,7 +20,8 @@ from formation.api.network import (
     NetworkRule,
     ShownNetwork,
 )
-from formation.cli.actions.lookup import find_account, find_vm, own_id
+from formation.api.vms import ShownVm
+from formation.cli.actions.lookup import find_account, find_replicas, find_vm, own_id
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.context import Cli
@@ -41,10 +42,6 @@ from formation.core.model.vm_networks import (
     parse_port,
 )
 from formation.core.units import format_duration
-
-if TYPE_CHECKING:
-    from formation.api.vms import ShownVm
-    from formation.core.event import VmChange
 
 Name = Annotated[str, typer.Argument(metavar="NETWORK", help="One of your networks.")]
 Other = Annotated[str, typer.Argument(metavar="OTHER", help="Another of your networks, or ACCOUNT/NETWORK.")]
@@ -88,12 +85,10 @@ def create_network(cli: Cli, name: Name) -> None:
 
     Its VMs can reach each other. Other VMs cannot reach them unless you allow it.
     """
-    from formation.core.event import ValuePut
-
     check_network_name(name, what="NETWORK")
     if name in {network["name"] for network in _networks(cli)}:
         raise ConflictError(f"network {name} already exists", hint=f"formation net show {name}")
-    cli.account.submit(ValuePut(value=b""), f"{own_id(cli)}/{network_key(name)}")
+    cli.account.put(network_key(name), b"")
     _print_result(cli, name, f"Created {name}. Attach VMs to it: formation net attach VM {name}")
 
 
@@ -138,10 +133,7 @@ def delete_network(cli: Cli, name: Name) -> None:
     keys += [Aliases(Network(own_id(cli), name), each["target"]).key for each in found.get("aliases", ())]
     for key in (*keys, *(rule["key"] for rule in found["rules"]), network_key(name)):
         remove_value(cli, key)
-    if cli.out.is_for_people:
-        cli.out.line(f"{name} is deleted.")
-    else:
-        cli.out.record({"name": name, "deleted": True}, (), name="name")
+    cli.out.result(f"{name} is deleted.", {"name": name, "deleted": True}, name="name")
 
 
 @command(
@@ -171,7 +163,9 @@ def attach_vm(
         raise UsageError("--alias and --no-alias contradict each other", hint="give only one of them")
     target, vms = _find_member(cli, vm)
     # A change of aliases alone does not change the VM.
-    _change(cli, [each for each in vms if not (aliases or no_alias) or name not in each["spec"]["networks"]], event)
+    for each in vms:
+        if not (aliases or no_alias) or name not in each["spec"]["networks"]:
+            cli.account.submit(event, each["vm_id"])
     put_aliases(cli, target, aliases, networks=(name,))
     if no_alias:
         _remove_aliases(cli, target, name)
@@ -187,7 +181,8 @@ def detach_vm(cli: Cli, vm: Member, name: Name) -> None:
     from formation.core.event import NetworkDetached
 
     target, vms = _find_member(cli, vm)
-    _change(cli, vms, NetworkDetached(name=name))
+    for each in vms:
+        cli.account.submit(NetworkDetached(name=name), each["vm_id"])
     _remove_aliases(cli, target, name)
     _print_member(cli, vms)
 
@@ -206,8 +201,6 @@ def associate(cli: Cli, name: Name, other: Other) -> None:
     VMs can then reach the ports that the other side's images expose. If the networks belong to different accounts, both must
     run this command.
     """
-    from formation.core.event import ValuePut
-
     find_network(cli, name)
     own, joined = Network(own_id(cli), name), _parse_network(cli, other)
     if own == joined:
@@ -215,7 +208,7 @@ def associate(cli: Cli, name: Name, other: Other) -> None:
     if joined.account == own.account:
         find_network(cli, joined.name)
     for association in _sides(own, joined):
-        cli.account.submit(ValuePut(value=b""), f"{own.account}/{association.key}")
+        cli.account.put(association.key, b"")
     is_joined = any(
         each["is_joined"] for each in find_network(cli, name)["associations"] if (each["account"], each["name"]) == joined
     )
@@ -224,7 +217,8 @@ def associate(cli: Cli, name: Name, other: Other) -> None:
         return
     _print_result(cli, name, f"{name} will be associated with {other} once its owner agrees.")
     if cli.out.is_for_people:
-        cli.out.hint(f"The other account runs: formation net associate {joined.name} {_own_name(cli)}/{name}")
+        own_name = cli.client.fetch(GET_ACCOUNT, own.account)["handle"] or own.account
+        cli.out.hint(f"The other account runs: formation net associate {joined.name} {own_name}/{name}")
 
 
 @command(group, "dissociate", examples=("formation net dissociate front back", "formation net dissociate back bob/shop"))
@@ -307,7 +301,6 @@ RULE_COLUMNS: tuple[Column[NetworkRule], ...] = (Column("RULE", lambda rule: _ru
 
 
 def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, is_allowed: bool) -> None:
-    from formation.core.event import ValuePut
 
     wanted = [parse_port(port) for port in ports]
     allowed_from = None if source is None else _parse_network(cli, source)
@@ -315,7 +308,7 @@ def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, i
     account = own_id(cli)
     for port in wanted:
         rule = Rule(account, identity, port, allowed_from, is_allowed)
-        cli.account.submit(ValuePut(value=rule.value), f"{account}/{rule.key}")
+        cli.account.put(rule.key, rule.value)
     if cli.out.is_for_people:
         what = ", ".join("all ports" if port is None else str(port) for port in wanted)
         whom = f"to {source}" if source else "to all connected networks"
@@ -326,8 +319,6 @@ def _put_rules(cli: Cli, target: str, ports: list[str], source: str | None, *, i
 
 def _find_member(cli: Cli, wanted: str) -> tuple[str, list[ShownVm]]:
     """Return a VM's id and that VM, or a service's name and its replicas."""
-    from formation.cli.actions.lookup import find_replicas
-
     try:
         vm = find_vm(cli, wanted)
     except NotFoundError:
@@ -335,11 +326,6 @@ def _find_member(cli: Cli, wanted: str) -> tuple[str, list[ShownVm]]:
             return wanted, replicas
         raise
     return vm["vm_id"], [vm]
-
-
-def _change(cli: Cli, vms: Sequence[ShownVm], event: VmChange) -> None:
-    for vm in vms:
-        cli.account.submit(event, vm["vm_id"])
 
 
 def _remove_aliases(cli: Cli, target: str, name: str) -> None:
@@ -405,10 +391,6 @@ def _sides(own: Network, other: Network) -> tuple[Association, ...]:
     """Return the associations that this account must write: both directions if it owns both networks."""
     both = Association(own, other), Association(other, own)
     return both if own.account == other.account else both[:1]
-
-
-def _own_name(cli: Cli) -> str:
-    return cli.client.fetch(GET_ACCOUNT, own_id(cli))["handle"] or own_id(cli)
 
 
 def _print_result(cli: Cli, name: str, text: str) -> None:

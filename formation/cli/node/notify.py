@@ -20,7 +20,9 @@ from formation.cli.actions.ownership import claim_node
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, printable
+from formation.cli.framework.passphrase import ask_secret, has_terminal
 from formation.core.errors import NotFoundError, UnavailableError, UsageError
+from formation.core.files.user_file import read_user_text
 
 group = root_group("notify")
 
@@ -57,12 +59,9 @@ def add_destination(
     body = {"url": _read_url(cli, url, file).strip(), "is_heartbeat": heartbeat}
     shown = cli.client.post(ADD_DESTINATION, claim_node(cli), body=body)
     _print(cli, shown)
-    if cli.out.is_for_people:
-        cli.out.hint("To try it: formation notify test")
-        if len(shown["nodes"]) == 1 and not heartbeat:
-            cli.out.hint(
-                "No other node of yours can report this machine's death. For that: formation notify add --heartbeat URL"
-            )
+    cli.out.hint("To try it: formation notify test")
+    if len(shown["nodes"]) == 1 and not heartbeat:
+        cli.out.hint("No other node of yours can report this machine's death. For that: formation notify add --heartbeat URL")
 
 
 @command(group, "list", examples=("formation notify list",))
@@ -97,8 +96,6 @@ def try_destinations(
 
 
 def _read_url(cli: Cli, url: str, file: Path | None) -> str:
-    from formation.cli.framework.passphrase import ask_secret, has_terminal
-    from formation.core.files.user_file import read_user_text
 
     if file is not None and url:
         raise UsageError("both a URL and --file were given", hint="give only one of them")

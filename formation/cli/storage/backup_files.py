@@ -15,6 +15,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_points
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
+from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.storage.backup import KeyFile, SetName, backups_of, decryption_key, group
 from formation.cli.storage.backup_output import SET_COLUMNS, holders_text, point_text, shown_progress
 from formation.core.errors import ConflictError, NotFoundError, UsageError
@@ -63,8 +64,6 @@ def export_backup(
 
     The file and your key are enough to restore the VM in any cluster. Its disks, configuration and secrets are encrypted.
     """
-    from formation.cli.framework.terminal_text import DataWriter
-
     if len(words) > 2:
         raise UsageError("too many arguments", hint="formation backup export VM [POINT] FILE")
     client, path, pipe = backups_of(cli), Path(words[-1]), DataWriter() if words[-1] == "-" else None
@@ -117,11 +116,8 @@ def import_backup(
     with open_user_file(path, hint=_SOURCE_HINT) as source, shown_progress(cli, f"verified and imported {what}") as on_progress:
         backups = backups_of(cli).import_file(source, name=name, key=secret, what=what, on_progress=on_progress)
     point = backups["points"][0]
-    if cli.out.is_for_people:
-        size = format_size(point["size_bytes"])
-        cli.out.line(f"Imported {backups['name']} as {backups['set_id']}: {size} on {holders_text(point)}")
-    else:
-        cli.out.record(backups, SET_COLUMNS, name="set_id")
+    text = f"Imported {backups['name']} as {backups['set_id']}: {format_size(point['size_bytes'])} on {holders_text(point)}"
+    cli.out.result(text, backups, SET_COLUMNS, name="set_id")
     try:
         image = cli.client.fetch(GET_IMAGE, point["image"])
         architecture, offered = architecture_in(image), choose(cli.client.fetch(LIST_NODES), "", Needs()).nodes
