@@ -13,7 +13,7 @@ from formation.cli.actions.flags import Follow, Lines, Since, log_query
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_nodes
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column
+from formation.cli.framework.output import Column, Format
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.node.command import group
 
@@ -41,7 +41,7 @@ NODE_COLUMNS: tuple[Column[ShownNode], ...] = (
 )
 _ARCHITECTURE: Column[ShownNode] = Column("ARCHITECTURE", lambda node: node.get("architecture", ""))
 NODE_FIELDS: tuple[Column[ShownNode], ...] = (
-    *(replace(c, title={"VMS": "VMs", "CPUS": "CPUs", "IS": "State"}.get(c.title, c.title.capitalize())) for c in NODE_COLUMNS),
+    *(replace(c, title={"VMS": "VMs", "CPUS": "CPUs"}.get(c.title, c.title.capitalize())) for c in NODE_COLUMNS),
     Column("Addresses", lambda node: "\n".join(node["addresses"])),
     replace(_ARCHITECTURE, title="Architecture"),
 )
@@ -70,7 +70,9 @@ def show_node(
 
     nodes = {each["node_id"]: each for each in cli.client.fetch(LIST_NODES)}
     known = [(node_id, each["name"]) for node_id, each in nodes.items()]
-    cli.out.record(nodes[pick_by_name_or_prefix(node, candidates=known, what="node")], NODE_FIELDS, name="node_id")
+    # CSV had the state under the title `Is` in 0.1.0, and under `IS` in 0.2.0.
+    fields = (*NODE_FIELDS, Column("Is", _condition)) if cli.out.format is Format.CSV else NODE_FIELDS
+    cli.out.record(nodes[pick_by_name_or_prefix(node, candidates=known, what="node")], fields, name="node_id")
 
 
 @command(group, "logs", examples=("formation node logs -n 20", "formation node logs -f --context attic"), output=False)
