@@ -3,7 +3,7 @@
 | role | permissions |
 |---|---|
 | viewer | read console output and logs |
-| operator | start, stop, describe, and type into the console |
+| operator | start, stop, describe, run commands, and type into the console |
 | manager | change the spec, delete |
 | owner | grant and revoke roles, transfer ownership; an object has exactly one owner |
 """

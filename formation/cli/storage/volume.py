@@ -227,9 +227,7 @@ def keep_volume(cli: Cli, vm: Name, name: VolumeName) -> None:
 def recover_volume(
     cli: Cli,
     name: VolumeName,
-    to: Annotated[
-        str, typer.Option("--to", metavar="NODE", help="Where its next VM runs. Default: a holder of the copy.")
-    ] = "",
+    to: Annotated[str, typer.Option("--to", metavar="NODE", help="Where its next VM runs. Default: a copy holder.")] = "",
     empty: Annotated[bool, typer.Option("--empty", help="Start again without data.")] = False,
     yes: Yes = False,
     disk: Annotated[str, typer.Option("--disk", metavar="ID", help="Use its file in these retained disks.")] = "",

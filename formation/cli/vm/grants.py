@@ -34,7 +34,9 @@ def give(
     cli: Cli,
     vm_: Name,
     account: Account,
-    role: Annotated[_ROLES, typer.Argument(help="viewer reads logs; operator also starts and stops; manager also deletes.")],
+    role: Annotated[
+        _ROLES, typer.Argument(help="viewer reads logs; operator also stops and runs commands; manager also deletes.")
+    ],
 ) -> None:
     """Grant a role on a VM.
 

@@ -459,7 +459,7 @@ def seal_of(network_id: bytes, journal: bytes, meta: bytes, crcs: Mapping[int, i
 def old_release(path: Path) -> HostError:
     """Return the error for a store with schema 1."""
     return HostError(
-        f"{path} holds state from the demonstration release 0.1.0, which this version cannot read",
+        f"{path} holds state from a development build before 0.1.0, which no release can read",
         hint=f"move {path} away and create the cluster again: formation cluster leave --force, then formation init",
     )
 

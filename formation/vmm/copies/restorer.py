@@ -302,7 +302,7 @@ class Restorer:
             if set(live) & set(point.holders):
                 raise UnavailableError(exc.message, hint=exc.hint) from exc
             names = self._names([one for one in point.holders if one != self._context.node_id])
-            cause = f"its holders are unreachable ({names})" if names else "no node has all of it"
+            cause = f"its copy holders are unreachable ({names})" if names else "no node has all of it"
             raise UnavailableError(cause, hint="formation node list") from exc
 
     async def _open(

@@ -127,7 +127,7 @@ class Sources:
                 except FormationError as exc:
                     cause = f"{self._reads.node_name(node_id)}: {exc.message}"
         if len(found) < len(ids):
-            raise NotFoundError(f"cannot read a point from its holders: {cause}", hint=f"formation backup list {set_id}")
+            raise NotFoundError(f"cannot read a point from its copy holders: {cause}", hint=f"formation backup list {set_id}")
         return {key: found[key] for key in ids}
 
     async def _request(self, node_id: str, request: SourceRequest, timeout_s: float) -> bytes:

@@ -203,7 +203,7 @@ class Fetch:
         is_absent = not sources or isinstance(failures.get(sources[0]), NotFoundError)
         return (NotFoundError if is_absent else UnavailableError)(
             f"cannot fetch the point {causes or 'because no other node has it'}",
-            hint="see its holders with: formation backup list",
+            hint="see its copy holders with: formation backup list",
         )
 
 

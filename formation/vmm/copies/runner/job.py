@@ -55,7 +55,7 @@ class CopierStatistics:
     point_count: int = 0
     """Points recorded."""
     staged_bytes: int = 0
-    """The stored size of new objects, which each holder pulls once."""
+    """The stored size of new objects, which each copy holder pulls once."""
     failure_count: int = 0
     capture_count: int = 0
     pause_ms: int = 0
