@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from formation.api.accounts import GET_VALUE
+from formation.api.accounts import GET_VALUE, ShownValue
 from formation.client.intents import now_ms
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError
 from formation.core.model.activity import Activity, parse_activity, release_key
@@ -52,13 +53,17 @@ class Heartbeat:
 
 def resume_command(api: Client, app: AppRecord) -> str:
     """Return the command that resumes an app's newest release; empty unless that was interrupted."""
+    return resume_command_from(lambda key: api.fetch(GET_VALUE, query={"account": app.owner, "key": key}), app, now_ms())
+
+
+def resume_command_from(read_value: Callable[[str], ShownValue], app: AppRecord, time_ms: int) -> str:
+    """Like `resume_command`, with a function that reads a value of the app's owner."""
     if not app.releases or (newest := app.releases[-1]).outcome != "applying":
         return ""
     activity = Activity()
     with suppress(NotFoundError):
-        found = api.fetch(GET_VALUE, query={"account": app.owner, "key": release_key(app.name)})
-        activity = parse_activity((found["text"] or "").encode())
-    if activity.is_live(now_ms()):
+        activity = parse_activity((read_value(release_key(app.name))["text"] or "").encode())
+    if activity.is_live(time_ms):
         return ""
     if not newest.rollback_of:
         return activity.command or f"formation up -p {app.name}"

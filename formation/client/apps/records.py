@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import msgspec
 
 from formation.api.apps import GET_APP, LIST_APPS, ShownApp
-from formation.client.node import Client
 from formation.core.app import AppRecord
 from formation.core.errors import NotFoundError, UnavailableError
+
+if TYPE_CHECKING:
+    from formation.client.node import Client
 
 
 def list_apps(api: Client, owner: str) -> tuple[AppRecord, ...]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from formation.api.apps import GET_NODE_PORTS, NodePorts
 from formation.api.cluster import LIST_PEERS
-from formation.api.dns import GET_INGRESS
+from formation.api.dns import GET_INGRESS, IngressStatus
 from formation.api.vms import ShownVm
 from formation.client.vms.condition import app_of, label_of, service_name, service_of
 from formation.core.errors import NotFoundError
@@ -53,16 +54,30 @@ def node_ports(api: Client) -> NodePorts:
 
 def app_urls(api: Client, owner: str, members: Sequence[ShownVm]) -> tuple[Endpoint, ...]:
     """Return an app's routes, and then its published ports. `members` is the result of `status.app_vms`."""
+    ingress = api.fetch(GET_INGRESS)
+    login = api.ssh.address.command if api.ssh else ""
+    search = partial(api.fetch, LIST_PEERS, query={"role": "ingress"})
+    return urls_from(owner, members, ingress, node_ports(api), ingress_nodes=search, client_host=api.remote_host, login=login)
+
+
+def urls_from(
+    owner: str,
+    members: Sequence[ShownVm],
+    ingress: IngressStatus,
+    node: NodePorts,
+    *,
+    ingress_nodes: Callable[[], Sized],
+    client_host: str,
+    login: str = "",
+) -> tuple[Endpoint, ...]:
+    """Like `app_urls`, from a node's responses. `_ports` describes `client_host` and `login`."""
     vms = [vm for vm in members if not vm["spec"].get("stands_in_for")]
     services = {service_name(vm) or label_of(vm): service_of(vm) for vm in vms}
-    ingress = api.fetch(GET_INGRESS)
     routes = [each for each in ingress["published"] if each["owner"] == owner and each["to"] in services]
-    missing = "" if not routes or ingress["is_ingress"] or api.fetch(LIST_PEERS, query={"role": "ingress"}) else _NO_INGRESS
+    missing = "" if not routes or ingress["is_ingress"] or ingress_nodes() else _NO_INGRESS
     found = [Endpoint(services[each["to"]], _route_url(each, ingress), missing or each["lack"]) for each in routes]
     routed = {(services[each["to"]], port) for each in routes for port in (each["port"], each["tls_port"])}
-    node = node_ports(api)
-    login = api.ssh.address.command if api.ssh else ""
-    ports = (each for vm in vms for each in _ports(vm, routed, node, client_host=api.remote_host, login=login))
+    ports = (each for vm in vms for each in _ports(vm, routed, node, client_host=client_host, login=login))
     return (*found, *dict.fromkeys(ports))
 
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from functools import partial
 
 import trio
 
 from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
-from formation.client.apps.heartbeat import resume_command
+from formation.api.vms import ShownVm
+from formation.client.apps.heartbeat import resume_command_from
 from formation.client.apps.status import summarise
-from formation.client.apps.urls import app_urls
-from formation.client.node import Client
+from formation.client.apps.urls import Endpoint, urls_from
 from formation.core.app import AppRecord
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import NotFoundError
@@ -32,13 +32,15 @@ from formation.state.service import Level
 # Screens poll every few seconds, but a search for an ingress node asks other nodes.
 INGRESS_SEARCH_INTERVAL_S, INGRESS_SEARCH_TIMEOUT_S = 60.0, 2.0
 
+_UrlsOf = Callable[[str, Sequence[ShownVm]], Sequence[Endpoint]]
+
 
 class OverviewApi:
     """Handler for the route."""
 
     def __init__(self, reads: NodeQueries, targets: BackupTargets, history: UseHistory) -> None:
         self._reads, self._targets, self._history = reads, targets, history
-        self._ingress_nodes: list[dict[str, str]] = []
+        self._ingress_nodes: list[str] = []
         self._search_due_s = float("-inf")
 
     def routes(self) -> tuple[ApiRoute, ...]:
@@ -52,15 +54,18 @@ class OverviewApi:
         if ingress["published"] and not ingress["is_ingress"] and trio.current_time() >= self._search_due_s:
             self._search_due_s = trio.current_time() + INGRESS_SEARCH_INTERVAL_S
             with trio.move_on_after(INGRESS_SEARCH_TIMEOUT_S):
-                self._ingress_nodes = [{"node_id": n} for n in await reads.p2p.find_providers(role_key("ingress"), count_max=1)]
+                self._ingress_nodes = list(await reads.p2p.find_providers(role_key("ingress"), count_max=1))
         ports = await PortsApi(reads).get_ports(request)
-        api = _OwnClient(reads, {"/v1/net/ingress": ingress, "/v1/net/ports": ports, "/v1/peers": self._ingress_nodes})
+        # The URLs are those that `app show` prints on another device.
+        urls = partial(
+            urls_from, ingress=ingress, node=ports, ingress_nodes=self._ingress_nodes.copy, client_host=ports["address"]
+        )
         status, now_ms = reads.status(), reads.clock.now_ns() // NS_PER_MS
         members: dict[str, list[VmRecord]] = {}
         for vm in sorted((vm for vm in reads.state.view.vms() if owner in ("", vm.owner)), key=lambda vm: vm.spec.name):
             members.setdefault(app_key(vm.owner, vm.spec.app.app) if vm.spec.app else "", []).append(vm)
         records = [app for app in reads.state.view.apps() if owner in ("", app.owner)]
-        apps = [self._app(api, app, members.get(app_key(app.owner, app.name), []), now_ms) for app in records]
+        apps = [self._app(urls, app, members.get(app_key(app.owner, app.name), []), now_ms) for app in records]
         apps.sort(key=lambda app: (app["state"]["tone"] != "bad", not app["vms"], app["name"]))
         others = [vm.vm_id for vm in members.get("", ()) if vm.vm_id in self._history]
         is_level = status["state"]["is_level"] or not any(peer["connected"] for peer in status["peers"])
@@ -71,8 +76,9 @@ class OverviewApi:
             "vm_use": {vm_id: self._history.series(vm_id, now_ms // 1000) for vm_id in others},
         }
 
-    def _app(self, api: Client, app: AppRecord, members: list[VmRecord], now_ms: int) -> AppOverview:
-        vms, resume = [self._reads.vm(vm) for vm in members], resume_command(api, app)
+    def _app(self, urls: _UrlsOf, app: AppRecord, members: list[VmRecord], now_ms: int) -> AppOverview:
+        vms = [self._reads.vm(vm) for vm in members]
+        resume = resume_command_from(partial(StateQueries(self._reads).value, app.owner, level=Level.CERTIFIED), app, now_ms)
         summary = summarise(app, vms, resume=resume)
         states = {vm["vm_id"]: state_finding(vm["state"], vm["reason"]) for each in summary["services"] for vm in each["vms"]}
         state = state_finding(summary["state"], resume)
@@ -83,7 +89,7 @@ class OverviewApi:
             "owner": app.owner,
             "state": state,
             "vms": states,
-            "urls": [{"url": each.url, "remark": each.remark} for each in app_urls(api, app.owner, vms)],
+            "urls": [{"url": each.url, "remark": each.remark} for each in urls(app.owner, vms)],
             "copy": copy_finding(vms, now_ms),
             "backup": self._backup(app, now_ms),
             "use": self._history.series(app_key(app.owner, app.name), now_ms // 1000),
@@ -104,19 +110,3 @@ class OverviewApi:
                 else:
                     found.append((done_ms, Finding(tone="bad", text=f"{text} (failing)", hint=problem.hint)))
         return max(found, key=lambda pair: pair[0])[1]
-
-
-class _OwnClient(Client):
-    """Answers the client's functions from memory, so that apps look as they do in `app show` on another device."""
-
-    ssh = None
-
-    def __init__(self, reads: NodeQueries, responses: Mapping[str, Any]) -> None:
-        self._reads, self._responses = reads, responses
-        self.remote_host = responses["/v1/net/ports"]["address"]
-
-    def get(self, path: str, query: Mapping[str, str] | None = None, **_: Any) -> Any:
-        """Return a route's response."""
-        if path == "/v1/values" and query:
-            return StateQueries(self._reads).value(query["account"], query["key"], level=Level.CERTIFIED)
-        return self._responses[path]

@@ -11,7 +11,7 @@ from formation.node.http.caller import Caller, with_caller
 from tests.unit.client.apps import bridge
 from tests.unit.client.apps.test_deployer import shop, user  # noqa: F401
 from tests.unit.node.asgi import Client
-from tests.unit.node.nodes import OTHER, USER, advertised, now_ms, running
+from tests.unit.node.nodes import OTHER, USER, advertised, running
 
 
 @pytest.mark.slow
@@ -20,8 +20,6 @@ async def test_an_app_is_shown_as_the_client_shows_it_and_only_to_its_owner(user
 
         async def overview(**caller):
             api = me.nodes.api()
-            # The node calls the client's code, whose clock the bridge has replaced.
-            bridge._local.clock = {"now_ms": now_ms()}
 
             async def signed(scope, receive, send):
                 await api(with_caller(scope, Caller(**caller)), receive, send)
