@@ -17,22 +17,17 @@ class DiskSource(Protocol):
     @property
     def name(self) -> str:
         """`root`, or a volume's name."""
-        ...
 
     @property
     def size_bytes(self) -> int:
         """The size of the disk."""
-        ...
 
     @property
     def is_incremental(self) -> bool:
         """Whether a block that `blocks` omits is as in the previous point. Otherwise such a block is all zeros."""
-        ...
 
     def blocks(self) -> Iterator[int]:
         """Yield the numbers of the blocks to read, in ascending order. They include blocks that were zeroed or discarded."""
-        ...
 
     def read(self, block: int) -> bytes:
         """Return one block; the last one may be short. Several threads may call this at once."""
-        ...

@@ -20,7 +20,6 @@ class Pages(Protocol):
 
     def get(self, object_id: bytes) -> bytes:
         """Return the object, or raise `NotFoundError`."""
-        ...
 
 
 class Objects(Pages, Protocol):
@@ -28,7 +27,6 @@ class Objects(Pages, Protocol):
 
     def has(self, object_id: bytes) -> bool:
         """Whether the object is stored."""
-        ...
 
 
 class Searchable(Objects, Protocol):
@@ -36,7 +34,6 @@ class Searchable(Objects, Protocol):
 
     def absent(self, ids: Collection[bytes]) -> set[bytes]:
         """Return those of a page's children that are not stored."""
-        ...
 
 
 class ObjectSource(Pages, Protocol):
@@ -44,7 +41,6 @@ class ObjectSource(Pages, Protocol):
 
     def get_unverified(self, object_id: bytes) -> bytes:
         """Return what is stored, or nothing."""
-        ...
 
 
 class ObjectSink(Objects, Protocol):
@@ -52,11 +48,9 @@ class ObjectSink(Objects, Protocol):
 
     def put(self, data: bytes) -> bytes:
         """Store an object, and return its id."""
-        ...
 
     def sync(self) -> None:
         """Complete a tree."""
-        ...
 
 
 class _Visit(NamedTuple):

@@ -13,7 +13,6 @@ class Shuttable(Protocol):
 
     def shutdown(self, how: int, /) -> object:
         """Shut the connection down, which wakes blocked readers and writers."""
-        ...
 
 
 class ConnectionTracker:

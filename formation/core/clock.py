@@ -22,7 +22,6 @@ class Clock(Protocol):
 
     def now_ns(self) -> int:
         """Nanoseconds since the Unix epoch."""
-        ...
 
 
 class SystemClock:

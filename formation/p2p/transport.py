@@ -30,7 +30,6 @@ class TaskStatus(Protocol[_T]):
 
     def started(self, value: _T) -> None:
         """Report that the task is ready."""
-        ...
 
 
 class Verdict(Enum):
@@ -67,7 +66,6 @@ class ByteStream(Protocol):
         Raises:
           UnavailableError: the stream or its connection broke.
         """
-        ...
 
     async def send_all(self, data: bytes) -> None:
         """Send all data, subject to flow control.
@@ -75,7 +73,6 @@ class ByteStream(Protocol):
         Raises:
           UnavailableError: the stream or its connection broke.
         """
-        ...
 
     async def send_eof(self) -> None:
         """Close the sending direction; reading continues.
@@ -83,15 +80,12 @@ class ByteStream(Protocol):
         Raises:
           UnavailableError: the stream or its connection broke.
         """
-        ...
 
     async def wait_reset(self) -> None:
         """Wait until the stream or its connection breaks. May be used alongside a reader, and after end of stream."""
-        ...
 
     async def aclose(self) -> None:
         """Close both directions. Data that the peer has not read may be lost. Never raises, and ignores cancellation."""
-        ...
 
 
 StreamHandler = Callable[[NodeId, ByteStream], Awaitable[None]]
@@ -128,7 +122,6 @@ class Transport(Protocol):
     @property
     def node_id(self) -> NodeId:
         """This node's id."""
-        ...
 
     async def run(self, *, task_status: TaskStatus[tuple[str, ...]] = trio.TASK_STATUS_IGNORED) -> None:
         """Listen and serve until cancelled. Reports the listen multiaddrs, with actual ports, through `task_status`.
@@ -136,7 +129,6 @@ class Transport(Protocol):
         Raises:
           HostError: listening failed.
         """
-        ...
 
     async def dial(self, node_id: NodeId, addresses: Sequence[str]) -> str:
         """Try a peer's addresses in order. Return the one that connected, or "" if the peer was already connected.
@@ -144,11 +136,9 @@ class Transport(Protocol):
         Raises:
           UnavailableError: the peer was not reachable at any of the addresses.
         """
-        ...
 
     def connected(self) -> frozenset[NodeId]:
         """Return the peers with at least one connection."""
-        ...
 
     async def open_stream(self, node_id: NodeId, protocol: str) -> ByteStream:
         """Open a stream to a connected peer.
@@ -156,14 +146,12 @@ class Transport(Protocol):
         Raises:
           UnavailableError: the peer is not connected or does not serve the protocol.
         """
-        ...
 
     def serve_stream(self, protocol: str, handler: StreamHandler, *, is_bulk: bool = False) -> None:
         """Register the stream handler for a protocol, before or after `run`.
 
         With `is_bulk`, the protocol's inbound and outbound streams yield to other streams on a slow link.
         """
-        ...
 
     async def publish(self, topic: str, data: bytes) -> None:
         """Publish a message. Each other subscriber receives it at most once.
@@ -171,56 +159,42 @@ class Transport(Protocol):
         Raises:
           UsageError: the message is longer than GOSSIP_SIZE_MAX_BYTES.
         """
-        ...
 
     def subscribe(self, topic: str, validate: Validate, deliver: Deliver) -> None:
         """Subscribe to a topic, at most once, before or after `run`. Subscribers also forward messages."""
-        ...
 
     def unsubscribe(self, topic: str) -> None:
         """Unsubscribe from a topic. Delivery stops immediately."""
-        ...
 
     def subscribers(self, topic: str) -> frozenset[NodeId]:
         """Return the connected peers that have announced a subscription to a topic."""
-        ...
 
     def unserve_stream(self, protocol: str) -> None:
         """Remove a protocol's handler and notify peers. Open streams continue."""
-        ...
 
     def advertised_addresses(self, node_id: NodeId) -> tuple[str, ...]:
         """Return the addresses in a connected peer's signed record, or () until the record has arrived."""
-        ...
 
     def seen_at(self, node_id: NodeId) -> str:
         """Return the remote multiaddr of a connection to a peer, which may not be dialable, or "" if it is unknown."""
-        ...
 
     def own_addresses(self) -> tuple[str, ...]:
         """Return the addresses that this node announces, or () if the transport is not running."""
-        ...
 
     async def close_peer(self, node_id: NodeId) -> None:
         """Close all connections to a peer immediately, and report it as down before returning. Never raises."""
-        ...
 
     def block_peers(self, is_refused: Callable[[NodeId], bool]) -> None:
         """Set the predicate for blocked peers, whose connections are closed without callbacks. Call before `run`."""
-        ...
 
     def reserve_peers(self, is_reserved: Callable[[NodeId], bool]) -> None:
         """Set the predicate for peers that are exempt from the connection limit. Call before `run`."""
-        ...
 
     def on_connection(self, callback: ConnectionCallback) -> None:
         """Register a callback for peers that connect or disconnect. Call before `run`."""
-        ...
 
     def on_offence(self, callback: OffenceCallback) -> None:
         """Register a callback for offences that the transport detects. Call before `run`."""
-        ...
 
     def statistics(self) -> TransportStatistics:
         """Return counters and gauges."""
-        ...

@@ -69,11 +69,9 @@ class Observed(Protocol):
 
     def observed_ops(self, record: RecordKind, object_id: str) -> Sequence[ValidatedOp]:
         """Return the operations on one object."""
-        ...
 
     def observed_ids(self, record: RecordKind) -> Iterable[str]:
         """Return the objects of this kind that have such operations."""
-        ...
 
 
 class View:

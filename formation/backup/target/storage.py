@@ -31,23 +31,18 @@ class Storage(Protocol):
 
     def list(self, folder: str) -> dict[str, int]:
         """Return the sizes of all files below a folder, by their base names; none if the folder does not exist."""
-        ...
 
     def read(self, path: str, offset: int, size_bytes: int) -> bytes:
         """Return a range of a file."""
-        ...
 
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
         """Store a file. An interruption may leave a shorter one, or one with `PARTIAL_SUFFIX`."""
-        ...
 
     def delete(self, path: str) -> None:
         """Delete a file."""
-        ...
 
     def close(self) -> None:
         """End the transfers in progress. It does not block."""
-        ...
 
 
 def read_marker(storage: Storage, *, may_create: bool = False) -> str:

@@ -27,7 +27,6 @@ class CatchUp(Protocol):
 
     async def __call__(self, *, is_final: bool = False) -> bool:
         """Return whether this node now has every acknowledged write."""
-        ...
 
 
 async def handle_consistently(

@@ -55,30 +55,24 @@ class Routes(Protocol):
 
     def listening(self) -> tuple[str, ...]:
         """Return the listen multiaddrs with their actual ports, or () if the transport is not running."""
-        ...
 
     def local_addresses(self) -> tuple[str, ...]:
         """Return `listening`, with the machine's present addresses in place of wildcards."""
-        ...
 
     def listen_notices(self) -> tuple[str, ...]:
         """Return a sentence for each configured address that is not listened on as configured."""
-        ...
 
     def routes(self, node_id: NodeId | None = None) -> tuple[Route, ...]:
         """Return the connections to one peer, or to all peers."""
-        ...
 
     def on_route(self, callback: RouteCallback) -> None:
         """Register a callback for connections that open or close."""
-        ...
 
     def dial_from_listener(self, is_wanted: bool) -> None:
         """Set whether dials use the listen port, so that peers observe its NAT mapping. Initially they do.
 
         Dials to a wider scope than that of every announced address always do.
         """
-        ...
 
     async def sight(self, node_id: NodeId) -> tuple[Route, str]:
         """Return a direct connection and this node's multiaddr as the peer observes it ("" if it reports none).
@@ -86,11 +80,9 @@ class Routes(Protocol):
         Raises:
           UnavailableError: there is no direct connection, or the peer did not respond.
         """
-        ...
 
     async def agent_of(self, node_id: NodeId) -> str:
         """Return the name and version of a directly connected peer's libp2p implementation, or "" if it reports none."""
-        ...
 
     async def probe(self, node_id: NodeId, address: str) -> None:
         """Connect from an ephemeral port, authenticate the peer and disconnect.
@@ -98,7 +90,6 @@ class Routes(Protocol):
         Raises:
           UnavailableError: the probe failed; the message gives the cause, such as "refused" or "timed out".
         """
-        ...
 
     async def punch(self, node_id: NodeId, address: str, *, is_initiator: bool) -> None:
         """Connect from the listen port while the peer does the same.
@@ -109,7 +100,6 @@ class Routes(Protocol):
         Raises:
           UnavailableError: no connection was established.
         """
-        ...
 
     async def enter_circuit(
         self, node_id: NodeId, stream: ByteStream, circuit: Circuit, *, limit: Limit, is_initiator: bool
@@ -125,12 +115,9 @@ class Routes(Protocol):
         Raises:
           UnavailableError: the handshake failed, or a different peer is at the other end.
         """
-        ...
 
     def announce(self, addresses: tuple[str, ...]) -> None:
         """Replace the additional addresses that this node announces."""
-        ...
 
     async def close_relayed(self, node_id: NodeId) -> None:
         """Close the relayed connections to a peer."""
-        ...

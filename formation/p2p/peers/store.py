@@ -25,15 +25,12 @@ class PeerStore(Protocol):
 
     async def load(self) -> bytes:
         """Return the saved data, or b"" if there is none or it cannot be read."""
-        ...
 
     async def save(self, data: bytes) -> None:
         """Replace the saved data. Calls must not overlap. Never raises."""
-        ...
 
     async def put_aside(self, why: str) -> None:
         """Move invalid saved data aside for inspection. Never raises."""
-        ...
 
 
 class FilePeerStore:

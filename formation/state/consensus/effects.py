@@ -42,35 +42,27 @@ class Oracle(Protocol):
 
     def is_wanted(self) -> bool:
         """Whether a new final height is needed. False once `next_cut` and `extras` have nothing to offer."""
-        ...
 
     def next_cut(self, parent_cut: Callable[[bytes], int]) -> tuple[Head, ...]:
         """Return up to CUT_LANE_COUNT_MAX certified heads beyond `parent_cut` (lane → covered seq), sorted by lane."""
-        ...
 
     def is_certified(self, head: Head) -> bool:
         """Whether this exact block is certified locally. Once True, it stays True."""
-        ...
 
     def extras(self, parent_hash: bytes, height: int) -> Extras:
         """Return the extras for our proposal at this height."""
-        ...
 
     def check_extras(self, proposal: Proposal, now_ms: int) -> Verdict:
         """Check a proposal's extras, including whether required ones are missing."""
-        ...
 
     def may_step_back(self) -> bool:
         """Whether a proposal's time may precede its parent's, by more than STEP_MS_MIN."""
-        ...
 
     def may_stand_still(self) -> bool:
         """Whether a proposal may repeat the final time, however far that is ahead of this node's clock."""
-        ...
 
     def is_banned(self, voter: int) -> bool:
         """Whether this voter is banned in the final state. Its proposals are neither awaited nor notarised."""
-        ...
 
 
 # ── effects ─────────────────────────────────────────────────────────────────────────────────────────────────────────

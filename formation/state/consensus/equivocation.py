@@ -132,11 +132,9 @@ class Members(Protocol):
 
     def is_member(self, public_key: bytes) -> bool:
         """Whether the key is a voter or an admitted node."""
-        ...
 
     def is_banned(self, public_key: bytes) -> bool:
         """Whether the key is banned in the final state."""
-        ...
 
 
 class Equivocations:

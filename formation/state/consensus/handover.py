@@ -110,30 +110,24 @@ class HandoverLanes(Protocol):
 
     def covered(self, lane: bytes) -> Head:
         """Return the lane's head in the parent's cut; seq 0 and a zero hash if it has none."""
-        ...
 
     def is_closed(self, lane: bytes) -> bool:
         """Whether the parent or an ancestor closed the lane."""
-        ...
 
     def is_forked(self, lane: bytes) -> bool:
         """Whether this node has evidence that the lane forked."""
-        ...
 
     def certified(self, lane: bytes) -> Head:
         """Return the highest locally certified block; seq 0 and a zero hash if there is none."""
-        ...
 
     def is_certified(self, head: Head) -> bool:
         """Whether this exact block is certified locally."""
-        ...
 
     def is_above(self, head: Head, base: Head) -> bool | None:
         """Whether `base` (possibly at seq 0) is `head` or its ancestor.
 
         None if we have not accepted `head` yet: it is unknown, early, or has uncertified dependencies.
         """
-        ...
 
 
 def sign_freeze(sign: Sign, freeze: Freeze, *, network_id: NetworkId) -> FreezeEntry:

@@ -46,7 +46,6 @@ class ReplicaParts(Protocol):
     @property
     def has_unapplied(self) -> bool:
         """Whether a final height has not been applied yet."""
-        ...
 
 
 class CutOracle:

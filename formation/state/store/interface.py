@@ -89,12 +89,10 @@ class Store(Protocol):
           HostError: the store is locked by another process, damaged or not writable.
           UsageError: the store belongs to another cluster.
         """
-        ...
 
     @property
     def feed_id(self) -> str:
         """8 random hex digits that identify this store's change feed. Available after `open`."""
-        ...
 
     def load(self) -> Loaded:
         """Return the store's contents. Call once, after `open`.
@@ -102,7 +100,6 @@ class Store(Protocol):
         Raises:
           HostError: a file is damaged. The iterators can raise this too.
         """
-        ...
 
     def commit(self, records: Sequence[Record]) -> None:
         """Write records atomically and durably, with one sync.
@@ -111,7 +108,6 @@ class Store(Protocol):
           HostError: the records may not be durable. After a full disk, later commits work once there is space. After a failed
             sync, every later call raises and the process must stop.
         """
-        ...
 
     def stage(self, height: int, buckets: Mapping[int, bytes]) -> None:
         """Write some of the next checkpoint's buckets early, so that no commit waits for all of them.
@@ -125,7 +121,6 @@ class Store(Protocol):
         Raises:
           HostError: as for `commit`. None of the buckets was staged.
         """
-        ...
 
     def tidy(self) -> bool:
         """Free some of the space that the last checkpoint superseded, and return whether more remains.
@@ -133,7 +128,6 @@ class Store(Protocol):
         Raises:
           HostError: the write failed.
         """
-        ...
 
     def checkpoint(
         self, meta: bytes, buckets: Mapping[int, bytes], records: Sequence[Record], *, staged: int | None = None
@@ -149,7 +143,6 @@ class Store(Protocol):
         Raises:
           HostError: as for `commit`. The previous state is kept.
         """
-        ...
 
     def read_blocks(self, lane: bytes, *, first_seq: int, last_seq: int, size_max_bytes: int) -> tuple[bytes, ...]:
         """Return a lane's consecutive blocks from `first_seq`: as many as fit, and at least one if it exists.
@@ -157,17 +150,13 @@ class Store(Protocol):
         Raises:
           HostError: the read failed, or the data is corrupt.
         """
-        ...
 
     def read_bucket(self, number: int) -> bytes:
         """Return a bucket's content as of the last checkpoint; b"" if it is empty. Raises like `read_blocks`."""
-        ...
 
     @property
     def size_bytes(self) -> int:
         """Disk space used."""
-        ...
 
     def close(self) -> None:
         """Close and unlock the store. Idempotent, and never raises."""
-        ...

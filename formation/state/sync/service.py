@@ -88,15 +88,12 @@ class Owner(Protocol):
     @property
     def replica(self) -> Replica:
         """The current replica. Installing a snapshot replaces it."""
-        ...
 
     def take(self, event: RangeReceived | SpineReceived) -> None:
         """Pass a peer's response to the replica."""
-        ...
 
     async def install(self, snapshot: Snapshot) -> None:
         """Restart the replica from a snapshot."""
-        ...
 
 
 @dataclass(eq=False, kw_only=True)

@@ -39,11 +39,9 @@ class Catalog(Protocol):
 
     def kernel_of(self, vm_id: str) -> KernelBuild | None:
         """Return what was noted."""
-        ...
 
     async def note_kernel(self, vm_id: str, kernel: KernelBuild | None) -> None:
         """Raises `HostError`."""
-        ...
 
 
 class GuestKernels:

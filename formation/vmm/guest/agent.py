@@ -63,11 +63,9 @@ class Port(Protocol):
 
     async def receive_some(self, max_bytes: int) -> bytes | bytearray:
         """Return the next bytes; b"" at the end of the stream."""
-        ...
 
     async def send_all(self, data: bytes) -> None:
         """Send all of the bytes."""
-        ...
 
 
 class GuestProgram:

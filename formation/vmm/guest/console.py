@@ -41,11 +41,9 @@ class SerialLog(Protocol):
 
     def append(self, data: bytes, at_ms: int) -> None:
         """Append bytes with their arrival time, dropping the oldest beyond the size limit."""
-        ...
 
     def read_tail(self, line_count: int) -> bytes:
         """Return the last lines."""
-        ...
 
 
 class FileLog:

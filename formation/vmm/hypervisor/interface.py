@@ -161,52 +161,42 @@ class BootedVm(Protocol):
     @property
     def vm_id(self) -> str:
         """The VM's id."""
-        ...
 
     @property
     def capabilities(self) -> Capabilities:
         """The hypervisor that runs this VM, which need not be the node's preferred one."""
-        ...
 
     @property
     def generation(self) -> int:
         """The spec generation that the VM was booted for."""
-        ...
 
     @property
     def run(self) -> int:
         """See `BootRequest`."""
-        ...
 
     @property
     def recipe(self) -> str:
         """See `BootRequest`; empty if an earlier version started the VM."""
-        ...
 
     @property
     def started_ms(self) -> int:
         """The process's start time, in milliseconds since the Unix epoch."""
-        ...
 
     @property
     def boot_ms(self) -> int | None:
         """How long the guest took to become ready; None until then."""
-        ...
 
     @property
     def console(self) -> Console:
         """The serial console."""
-        ...
 
     @property
     def agent(self) -> GuestAgent:
         """The guest agent, which runs programs in the guest."""
-        ...
 
     @property
     def has_ended(self) -> bool:
         """Whether the process has exited."""
-        ...
 
     async def wait_ready(self) -> int:
         """Wait until the guest is ready and return `boot_ms`. The caller sets the timeout.
@@ -214,11 +204,9 @@ class BootedVm(Protocol):
         Raises:
           HostError: the guest reported a failure, or the process exited first.
         """
-        ...
 
     async def wait_exit(self) -> str:
         """Wait for the process to exit, and return the cause as one sentence."""
-        ...
 
     async def stop(self, *, ask_guest: bool) -> StopHow:
         """Stop the VM through its agent, then ACPI, then SIGKILL, each with a deadline. Idempotent.
@@ -229,7 +217,6 @@ class BootedVm(Protocol):
         Raises:
           HostError: the process did not exit even after SIGKILL.
         """
-        ...
 
     # The following methods raise ConflictError if the named feature is missing or the process has exited, and HostError if the
     # hypervisor rejects the request.
@@ -237,71 +224,56 @@ class BootedVm(Protocol):
     @property
     def is_paused(self) -> bool:
         """Whether the vCPUs are paused on request."""
-        ...
 
     @property
     def is_captured(self) -> bool:
         """Whether a capture of its disks is open."""
-        ...
 
     @property
     def stall_reason(self) -> str:
         """Why the guest is paused without a request, such as `DISK_FULL_REASON`; otherwise empty. It resumes by itself."""
-        ...
 
     async def pause(self) -> None:
         """Pause the guest, keeping its memory. Needs PAUSE."""
-        ...
 
     async def resume(self) -> None:
         """Resume a paused guest. Needs PAUSE."""
-        ...
 
     async def resize(self, size: Size) -> Size:
         """Hot-plug vCPUs and memory as far as the features allow, and return the resulting size.
 
         A missing feature is not an error; the next boot applies the rest.
         """
-        ...
 
     async def grow_disk(self, name: str, size_gib: int) -> None:
         """Grow a disk's file and device, but not its file system. Shrinking raises `ConflictError`. Needs GROW_DISK."""
-        ...
 
     async def add_disk(self, volume: Volume) -> None:
         """Attach a volume, creating its file if needed. Needs PLUG_DISK."""
-        ...
 
     async def remove_disk(self, name: str) -> None:
         """Detach a volume once the guest has released it, and keep its file. Needs PLUG_DISK."""
-        ...
 
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
         """Listen for the published ports on another IPv4 address. Open connections stay. Idempotent."""
-        ...
 
     async def use(self) -> HostUsage:
         """Return the current resource usage."""
-        ...
 
     def set_priority(self, *, cpu_millis: int, is_expendable: bool) -> None:
         """Share the host's CPUs by this reservation, and choose whether a host without memory kills this VM first. Blocks."""
-        ...
 
     def footprint(self) -> HostUsage:
         """Return the CPU time and the proportional set size, without a request to the hypervisor. Blocks."""
-        ...
 
     async def bind_cpus(self, share: CpuShare) -> None:
         """Pin the threads; vCPUs without a dedicated CPU use the shared ones. Needs PIN_CPUS."""
-        ...
 
     async def snapshot(self, folder: Path) -> None:
         """Save memory, devices and disks to a new directory, pausing the guest briefly. Needs SNAPSHOT.
 
         A failed call leaves no files.
         """
-        ...
 
     async def send(self, open_channel: OpenChannel, *, is_seeded: bool = False) -> int:
         """Send the running guest to an `Arrival`, and leave it paused here. Needs MIGRATE.
@@ -311,7 +283,6 @@ class BootedVm(Protocol):
         Args:
           is_seeded: `Arrival.seed` has succeeded, so only the blocks that differ from the seed are sent.
         """
-        ...
 
 
 class Arrival(Protocol):
@@ -322,19 +293,15 @@ class Arrival(Protocol):
 
         After a `FormationError`, the guest can still be received in full.
         """
-        ...
 
     async def accept(self, name: str, stream: ByteStream) -> None:
         """Receive the named channel from the source until it ends. The caller closes the stream."""
-        ...
 
     async def take(self) -> BootedVm:
         """Resume the guest once `send` has returned and this node holds the lease. Raises `HostError` if it is incomplete."""
-        ...
 
     async def give_up(self) -> None:
         """Kill the process and remove everything received, including disks. Idempotent."""
-        ...
 
 
 class Hypervisor(Protocol):
@@ -343,11 +310,9 @@ class Hypervisor(Protocol):
     @property
     def capabilities(self) -> Capabilities:
         """What this hypervisor supports."""
-        ...
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Watch the VMs until cancelled. Their processes keep running afterwards."""
-        ...
 
     async def boot_vm(self, request: BootRequest) -> BootedVm:
         """Start a VM, and return once its vCPUs are running.
@@ -357,7 +322,6 @@ class Hypervisor(Protocol):
           PortLostError: a reserved port is taken; reserve the ports again.
           HostError: the start failed, and left nothing behind.
         """
-        ...
 
     async def receive_vm(self, request: BootRequest) -> Arrival:
         """Prepare to receive a guest from another node; `request` must match its boot there. Needs MIGRATE.
@@ -366,7 +330,6 @@ class Hypervisor(Protocol):
           ConflictError: this node already has files of the VM, or lacks the feature.
           HostError: the start failed, and left nothing behind.
         """
-        ...
 
     async def adopt_vm(self, vm_id: str) -> BootedVm | None:
         """Reconnect to a VM's process after a node restart; None if there is no usable one. Idempotent.
@@ -377,7 +340,6 @@ class Hypervisor(Protocol):
         Raises:
           HostError: the process may still be running; try again.
         """
-        ...
 
     async def sleep_vm(self, request: BootRequest, *, prepare: Callable[[], Awaitable[None]]) -> BootedVm:
         """Save a running guest, and return its `SleepingVm`. The caller then kills its process. Needs SLEEP.
@@ -391,51 +353,39 @@ class Hypervisor(Protocol):
           InUseError: traffic arrived, or a client is connected.
           ConflictError, HostError: the guest cannot be saved.
         """
-        ...
 
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """Set the deadline of a VM's process, if it has one, on trio's clock. On `HostError` the old deadline applies."""
-        ...
 
     async def remove_vm(self, vm_id: str) -> None:
         """Remove a VM's process, disks and log. Idempotent. Raises `HostError`."""
-        ...
 
     async def move_out(self, vm_id: str, target: Path) -> None:
         """Kill a VM's process, and durably move its disks, snapshots and log to `target`. On `HostError` nothing moves."""
-        ...
 
     async def move_in(self, vm_id: str, source: Path) -> None:
         """Give a VM that has no files here the directory from `move_out`. On `HostError` nothing moves."""
-        ...
 
     def set_shutdown_grace(self, vm_id: str, grace_s: float) -> None:
         """Have a running VM's guard request a shutdown this long before its deadline. Raises `HostError`."""
-        ...
 
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """Return the names of the VM's volumes that have files here, attached or not."""
-        ...
 
     def host_space(self) -> tuple[int, int]:
         """Return the free and the total bytes of the file system that has the disks. Blocks."""
-        ...
 
     def measure_disks(self, vm_id: str) -> Mapping[str, DiskSpace]:
         """Measure the VM's disks that have files here, by name. Its guest takes no part. Blocks."""
-        ...
 
     async def drop_volume(self, vm_id: str, name: str) -> None:
         """Delete the file of a detached volume. Idempotent. Raises `HostError`."""
-        ...
 
     async def move_volume_out(self, vm_id: str, name: str, target: Path) -> None:
         """Sync the file of a detached volume and rename it to `target`, on the same file system. Raises `HostError`."""
-        ...
 
     async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
         """Make a file one of the VM's volumes, by renaming it. The VM must not have that volume. Raises `HostError`."""
-        ...
 
     async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
         """Describe the damage to a disk's file system; empty if none was found. Raises `HostError`.
@@ -443,7 +393,6 @@ class Hypervisor(Protocol):
         Args:
           replays: replay its journal first. No guest may have it mounted, not even a sleeping one.
         """
-        ...
 
     async def repair_disk(self, vm_id: str, name: str, *, keep: Callable[[], Awaitable[Path]]) -> bool:
         """Repair an unmounted disk after `find_damage`. Returns False if that could lose files. Raises `HostError`.
@@ -451,7 +400,6 @@ class Hypervisor(Protocol):
         Args:
           keep: creates the directory that gets the original, on the same file system.
         """
-        ...
 
     def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """Hold the present content of all disks of a running, paused or stopped VM, for reading.
@@ -466,19 +414,15 @@ class Hypervisor(Protocol):
           CaptureInterruptedError: the VM is starting, stopping or moving; also raised by reads.
           HostError: the hypervisor or the node's disk failed; also raised by reads.
         """
-        ...
 
     def snapshots(self, vm_id: str) -> tuple[Snapshot, ...]:
         """Return the VM's snapshots on this node, sorted by name. Blocks."""
-        ...
 
     def snapshot_path(self, vm_id: str, name: str) -> Path:
         """Return the directory for `BootedVm.snapshot` and `BootRequest.snapshot`."""
-        ...
 
     def check_snapshot_space(self, vm_id: str, *, memory_mib: int) -> None:
         """Raise `HostError` if the disk lacks space for a snapshot. `memory_mib` is 0 for a stopped VM. Blocks."""
-        ...
 
     async def keep_disks(self, vm_id: str, name: str) -> None:
         """Take a snapshot of a stopped VM's disks.
@@ -487,22 +431,18 @@ class Hypervisor(Protocol):
           ConflictError: the snapshot exists, or the VM never ran here.
           HostError: the copy failed, and left nothing behind.
         """
-        ...
 
     async def bring_disks(self, vm_id: str, name: str, *, of: str) -> None:
         """Replace a stopped VM's disks with those of snapshot `name` of the VM `of`, which may be the same VM.
 
         The VM need not have files here yet. On `HostError` nothing has changed.
         """
-        ...
 
     async def drop_snapshot(self, vm_id: str, name: str) -> None:
         """Delete a snapshot. Idempotent. Raises `HostError`."""
-        ...
 
     def inventory(self) -> tuple[str, ...]:
         """Return the ids of all VMs that have files or a process here."""
-        ...
 
     async def read_log(self, vm_id: str, *, tail_lines: int, is_timed: bool = False) -> bytes:
         """Return the last lines of a VM's console, running or not, optionally with timestamps.
@@ -510,7 +450,6 @@ class Hypervisor(Protocol):
         Raises:
           NotFoundError: the VM has no files on this node.
         """
-        ...
 
 
 def lacks_service(vm: BootedVm) -> bool:
