@@ -22,7 +22,7 @@ from formation.vmm.guest.console import LOG_SEGMENT_SIZE_MAX_BYTES, MARK, Consol
 from formation.vmm.guest.exit_reason import POWERED_OFF, ServiceExit
 from formation.vmm.guest.timestamps import timed_lines
 from formation.vmm.host.numa import CpuShare
-from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, DiskUse, Feature, HostUsage, Size, Volume
+from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, Feature, HostUsage, Size, Volume
 from formation.vmm.hypervisor.interface import (
     ACPI_STOP_DEADLINE_S,
     AGENT_STOP_DEADLINE_S,
@@ -212,8 +212,7 @@ class FakeVm:
     async def use(self) -> HostUsage:
         """See `BootedVm`."""
         await self._check()
-        disks = {name: DiskUse() for name in (ROOT_DISK, *self.plugged)}
-        return HostUsage(cpu_s=self.cpu_s, waited_s=self.waited_s, memory_bytes=0, disks=disks)
+        return HostUsage(cpu_s=self.cpu_s, waited_s=self.waited_s, memory_bytes=0)
 
     def set_priority(self, *, cpu_millis: int, is_expendable: bool) -> None:
         """See `BootedVm`."""

@@ -5,8 +5,7 @@ The disk named `root` is the one that every VM has; all others are volumes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
@@ -98,16 +97,6 @@ class Size:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DiskUse:
-    """A disk's I/O counters since the VM started."""
-
-    read_bytes: int = 0
-    read_count: int = 0
-    written_bytes: int = 0
-    write_count: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class DiskSpace:
     """A disk's file, and the file system in it."""
 
@@ -127,4 +116,3 @@ class HostUsage:
     """The resident set size; from `BootedVm.footprint`, the proportional one."""
     waited_s: float = 0.0
     """Time that its threads were runnable but waited for a CPU."""
-    disks: Mapping[str, DiskUse] = field(default_factory=dict)

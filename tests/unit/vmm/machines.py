@@ -22,13 +22,17 @@ from formation.testing.host import FakeHost
 from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.cloud_hypervisor.config import TRAITS
 from formation.vmm.hypervisor.cloud_hypervisor.driver import CloudHypervisor
+from formation.vmm.hypervisor.cloud_hypervisor.vm import CloudHypervisorVm
+from formation.vmm.hypervisor.cloud_hypervisor.wire import LAYER_IDS
 from formation.vmm.hypervisor.detect import CLOUD_HYPERVISOR, CLOUD_HYPERVISOR_ENV, PROGRAM
-from formation.vmm.hypervisor.hardware import NO_QUOTA, Quota
+from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, Quota
 from formation.vmm.hypervisor.interface import Arrival, BootRequest, Capabilities, Hypervisor, OpenChannel
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.pvh import RESET, payload
 from formation.vmm.hypervisor.qemu.boards import BOARDS
+from formation.vmm.hypervisor.qemu.disks import list_disks
 from formation.vmm.hypervisor.qemu.driver import QemuHypervisor
+from formation.vmm.hypervisor.qemu.vm import QemuVm
 from formation.vmm.sandbox.confine import Sandbox
 from tests.conftest import NO_CLOUD_HYPERVISOR
 from tests.unit.vmm.hypervisor.cloud_hypervisor.fake_program import install
@@ -233,3 +237,13 @@ def processes_in(folder: Path) -> list[int]:
 def hypervisors_in(folder: Path) -> list[int]:
     """Return the hypervisor processes whose working directory is under `folder`."""
     return [pid for pid in processes_in(folder) if Path(f"/proc/{pid}/comm").read_text().startswith(("qemu", "cloud-hyper"))]
+
+
+async def attached_disks(vm):
+    """Return the names of the disks that the hypervisor reports."""
+    if isinstance(vm, QemuVm):
+        return set(await list_disks(vm.control))
+    if isinstance(vm, CloudHypervisorVm):
+        counters = await vm._control.get("vm.counters")
+        return {name for name, each in counters.items() if "read_ops" in each and name not in LAYER_IDS}
+    return {ROOT_DISK, *vm.plugged}

@@ -54,14 +54,13 @@ from formation.vmm.hypervisor.cloud_hypervisor.snapshot import (
     take_memory,
 )
 from formation.vmm.hypervisor.cloud_hypervisor.wire import (
-    LAYER_IDS,
     EventDecoder,
     VmInfo,
     VmmEvent,
     describe_causes,
     printed_causes,
 )
-from formation.vmm.hypervisor.hardware import DiskUse, Feature, Size, Volume
+from formation.vmm.hypervisor.hardware import Feature, Size, Volume
 from formation.vmm.hypervisor.interface import Capabilities, OpenChannel
 from formation.vmm.hypervisor.process.disk_copy import copy_disks
 from formation.vmm.hypervisor.process.handle import ProcessHandle
@@ -258,16 +257,6 @@ class CloudHypervisorVm(MutableVm):
     async def _disks(self) -> frozenset[str]:
         """Return the ids of the guest's devices. A removed disk stays listed until the guest releases it."""
         return frozenset((await self._info()).device_tree or {})
-
-    async def _read_disk_use(self) -> Mapping[str, DiskUse]:
-        disks = {}
-        for name, counters in (await self._control.get("vm.counters")).items():
-            match counters:
-                case _ if name in LAYER_IDS:
-                    continue
-                case {"read_bytes": int(read), "read_ops": int(reads), "write_bytes": int(written), "write_ops": int(writes)}:
-                    disks[name] = DiskUse(read_bytes=read, read_count=reads, written_bytes=written, write_count=writes)
-        return disks
 
     async def snapshot(self, folder: Path) -> None:
         """See `BootedVm`. The guest is paused while its disks are copied, which is instant with reflinks."""

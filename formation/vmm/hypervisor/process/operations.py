@@ -25,7 +25,7 @@ from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.spec import PortMap
 from formation.core.units import GIB
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
-from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskUse, Feature, HostUsage, Size, Volume
+from formation.vmm.hypervisor.hardware import ROOT_DISK, Feature, HostUsage, Size, Volume
 from formation.vmm.hypervisor.interface import DISK_FULL_REASON, Capabilities, OpenChannel, StopHow
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.vm import VmProcess
@@ -234,10 +234,11 @@ class MutableVm(VmProcess, ABC):
 
     async def use(self) -> HostUsage:
         """See `BootedVm`."""
+        await trio.lowlevel.checkpoint()
         self.check()
         cpu_s, memory_bytes = self._process.use()
         waited_s = self._process.waited_s()
-        return HostUsage(cpu_s=cpu_s, waited_s=waited_s, memory_bytes=memory_bytes, disks=await self._read_disk_use())
+        return HostUsage(cpu_s=cpu_s, waited_s=waited_s, memory_bytes=memory_bytes)
 
     def footprint(self) -> HostUsage:
         """See `BootedVm`."""
@@ -295,10 +296,6 @@ class MutableVm(VmProcess, ABC):
     @abstractmethod
     async def _unplug_disk(self, name: str) -> None:
         """Detach a volume if it is attached. Raises `ConflictError` if the guest does not release it."""
-
-    @abstractmethod
-    async def _read_disk_use(self) -> Mapping[str, DiskUse]:
-        """Return the I/O counters by disk name."""
 
     @abstractmethod
     async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None], *, is_seeded: bool) -> None:

@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from formation.core.errors import ConflictError, HostError
-from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskUse, Volume
+from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import disk_device, disk_id, disk_node
 from formation.vmm.hypervisor.qemu.boards import Bridge
@@ -78,24 +78,6 @@ def parse_bitmaps(items: object) -> dict[str, int]:
         match item:
             case {"name": str(name), "count": int(size_bytes)}:
                 found[name] = size_bytes
-    return found
-
-
-async def read_disk_use(qmp: QmpConnection) -> dict[str, DiskUse]:
-    """Return the I/O counters by disk name."""
-    found: dict[str, DiskUse] = {}
-    for item in await qmp.execute("query-blockstats"):
-        match item:
-            case {
-                "qdev": str(path),
-                "stats": {
-                    "rd_bytes": int(read),
-                    "rd_operations": int(reads),
-                    "wr_bytes": int(written),
-                    "wr_operations": int(writes),
-                },
-            } if name := _name_of(path):
-                found[name] = DiskUse(read_bytes=read, read_count=reads, written_bytes=written, write_count=writes)
     return found
 
 

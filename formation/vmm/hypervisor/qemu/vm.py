@@ -23,7 +23,7 @@ from formation.net.lease import GUEST_ADDRESS, NicLease
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.capture import Capture
-from formation.vmm.hypervisor.hardware import DiskUse, Feature, Size, Volume
+from formation.vmm.hypervisor.hardware import Feature, Size, Volume
 from formation.vmm.hypervisor.interface import BootRequest, Capabilities, OpenChannel, PortLostError
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.layout import AGENT_SOCKET, QMP_SOCKET, SERIAL_SOCKET
@@ -36,7 +36,7 @@ from formation.vmm.hypervisor.qemu.arguments import disk_id
 from formation.vmm.hypervisor.qemu.boards import BOARDS, Board
 from formation.vmm.hypervisor.qemu.capture import begin_capture, end_capture
 from formation.vmm.hypervisor.qemu.code_cache import free_code_regions
-from formation.vmm.hypervisor.qemu.disks import limit_disks, list_disks, plug_disk, read_disk_use, unplug_disk
+from formation.vmm.hypervisor.qemu.disks import limit_disks, list_disks, plug_disk, unplug_disk
 from formation.vmm.hypervisor.qemu.migrate_out import send_guest
 from formation.vmm.hypervisor.qemu.qmp import QmpEvent
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
@@ -159,9 +159,6 @@ class QemuVm(MutableVm):
 
     async def _unplug_disk(self, name: str) -> None:
         await unplug_disk(self.control, name)
-
-    async def _read_disk_use(self) -> Mapping[str, DiskUse]:
-        return await read_disk_use(self.control)
 
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
         """See `BootedVm`. If one port is taken on the new address, all return to the old one."""

@@ -28,6 +28,7 @@ from tests.unit.vmm.machines import (
     TCG,
     VM,
     Bench,
+    attached_disks,
     channels_to,
     hypervisors_in,
     processes_in,
@@ -57,7 +58,7 @@ async def test_snapshot_can_be_restored_repeatedly(bench: Bench, tmp_path: Path)
             vm = await hypervisor.boot_vm(replace(bench.request(COUNTING), vcpus=2, snapshot=folder))
             await until_counting(hypervisor, vm)
             assert GREETING not in await hypervisor.read_log(VM, tail_lines=1000)
-            assert set((await vm.use()).disks) == {"root", "data"}
+            assert await attached_disks(vm) == {"root", "data"}
             assert await vm.resize(Size(vcpus=2, memory_mib=128)) == Size(vcpus=2, memory_mib=128)
 
 
@@ -72,7 +73,7 @@ async def test_migrated_guest_resumes_on_the_target(bench: Bench) -> None:
         taken = await pair.arrival.take()
         await until_counting(pair.there, taken)
         assert GREETING not in await pair.there.read_log(VM, tail_lines=1000)
-        assert set((await taken.use()).disks) == {"root", "data"}
+        assert await attached_disks(taken) == {"root", "data"}
         await pair.arrival.give_up()
         assert not taken.has_ended
         assert not taken.is_paused

@@ -22,6 +22,7 @@ from tests.unit.vmm.machines import (
     TCG,
     VM,
     Bench,
+    attached_disks,
     letting_go_only,
     qemu_only,
     until_counting,
@@ -105,16 +106,16 @@ async def test_resize_reports_only_the_memory_that_the_guest_accepted(bench: Ben
 async def test_volumes_are_attached_at_boot_and_hot_plugged(bench: Bench) -> None:
     async with bench.run() as hypervisor:
         vm = await hypervisor.boot_vm(replace(bench.request(LETTING_GO), volumes=(DATA,)))
-        assert set((await vm.use()).disks) == {ROOT_DISK, "data"}
+        assert await attached_disks(vm) == {ROOT_DISK, "data"}
         more = Volume(name="more", size_gib=2)
         for _ in range(2):
             await vm.add_disk(more)
-        assert set((await vm.use()).disks) == {ROOT_DISK, "data", "more"}
+        assert await attached_disks(vm) == {ROOT_DISK, "data", "more"}
         for name in ("data", "more", "more", "never"):
             await vm.remove_disk(name)
-        assert set((await vm.use()).disks) == {ROOT_DISK}
+        assert await attached_disks(vm) == {ROOT_DISK}
         await vm.add_disk(DATA)
-        assert set((await vm.use()).disks) == {ROOT_DISK, "data"}
+        assert await attached_disks(vm) == {ROOT_DISK, "data"}
 
 
 async def test_disks_grow_but_do_not_shrink(bench: Bench) -> None:
@@ -187,4 +188,4 @@ async def test_disk_that_the_guest_does_not_release_stays_attached(bench: Bench,
         vm = await hypervisor.boot_vm(replace(bench.request(), volumes=(DATA,)))
         with pytest.raises(ConflictError, match="volume data: the guest has not released it"):
             await vm.remove_disk("data")
-        assert "data" in (await vm.use()).disks
+        assert "data" in await attached_disks(vm)
