@@ -83,6 +83,7 @@ VOLUME_FIELDS: tuple[Column[ShownVolume], ...] = (
     Column("Name", lambda row: row["name"]),
     Column("Id", lambda row: row["volume_id"]),
     Column("Size", size_cell),
+    Column("Used", volume_use_cell),
     Column("State", lambda row: _STATE_TEXTS.get(row["state"], row["state"]) if row["is_named"] else "deleted with its VM"),
     Column("VM", _mount),
     Column("Node", _node),
@@ -90,7 +91,6 @@ VOLUME_FIELDS: tuple[Column[ShownVolume], ...] = (
     Column("Disk", lambda row: row["disk_id"]),
     Column("Only on", lambda row: "\n".join(row["only_on"])),
     Column("Owner", lambda row: row["owner"]),
-    Column("Used", volume_use_cell),
 )
 
 
