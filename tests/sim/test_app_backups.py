@@ -147,7 +147,7 @@ def test_neither_a_node_nor_an_account_gets_the_data_of_another():
         with pytest.raises(DeniedError):
             await world[1 - home].targets._sources._request(world.node_ids[home], request, 60)
         api = TargetApi(world[0].reads, None, None, world[0].targets)
-        permit = await do(lambda cloud: cloud.backups.targets._permit(TARGETS_VERB, world.node_ids[0]))
+        permit = await do(lambda cloud: cloud.permit(TARGETS_VERB, world.node_ids[0]))
         body = b'{"source": {"location": "/nonexistent"}}'
         remote = RouteRequest(path={"name": "usb"}, query={}, body=body, is_local=False, chunks=None, permit=permit)
         for handle in (api.post_backup_target, api.post_backup_read, api.post_backup_fetch):
