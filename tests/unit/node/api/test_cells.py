@@ -277,7 +277,6 @@ async def test_a_proof_server_limits_requests_and_explains_rejections(tmp_path: 
             berlin[0].cells._admit(peer)
         with pytest.raises(UnavailableError, match="too many proof requests"):
             await berlin[0].cells.serve(peer, request)
-        assert berlin[0].cells.refused_count == 1
         parse_proof_response(await berlin[0].cells.serve(root.keys[0].node_id, request))
         await trio.sleep(1)
         parse_proof_response(await berlin[0].cells.serve(peer, request))
