@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -48,7 +48,7 @@ async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, a
             "quorum_size": 3,
             "fault_count_max": 1,
             "offline_count_max": 1,
-            "tolerance": asdict(tolerance_of(4, offline=(), banned=())),
+            "tolerance": tolerance_of(4, offline=(), banned=()),
             "sight": {"seen_count": 4, "voter_count": 4, "partitioned_s": None},
         }
         assert status["state"]["has_quorum"]

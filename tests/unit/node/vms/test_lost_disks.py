@@ -65,7 +65,8 @@ async def test_a_plain_recovery_of_a_vm_without_a_head_uses_its_newest_point(tmp
         await nodes.submit(VmRecovered(node_id=node_id, disk_id="disk-aaaaaaaaaa"), vm_id)
         await eventually(lambda: backups(nodes, vm_id).head is None)
         shown = (await nodes.client(0).get(f"/v1/backups/{vm_id}")).json()
-        api = SimpleNamespace(get=lambda _: shown, rows=lambda *_: [{"node_id": node_id, "live": True}])
+        responses = {"/v1/backups/{id}": shown, "/v1/nodes": [{"node_id": node_id, "live": True}]}
+        api = SimpleNamespace(fetch=lambda operation, *_: responses[operation.path])
         assert find_point(api, {"vm_id": vm_id, "spec": {"name": "first"}})[1].number == point.number
 
 

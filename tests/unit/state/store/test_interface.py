@@ -691,7 +691,7 @@ INSERT INTO meta VALUES ('schema', x'31');
 
 
 @pytest.mark.parametrize("place", ["state.db", "state/state.db"])
-def test_store_of_release_0_1_0_is_rejected(tmp_path: Path, place: str) -> None:
+def test_store_of_a_development_build_is_rejected(tmp_path: Path, place: str) -> None:
     """It is detected at the old and the current path, and left unmodified."""
     path = tmp_path / place
     path.parent.mkdir(exist_ok=True)
@@ -699,7 +699,7 @@ def test_store_of_release_0_1_0_is_rejected(tmp_path: Path, place: str) -> None:
         connection.executescript(OLD_SCHEMA)
     connection.close()
     for _ in range(2):
-        with pytest.raises(HostError, match=r"release 0\.1\.0") as caught:
+        with pytest.raises(HostError, match=r"development build before 0\.1\.0") as caught:
             disk_store(tmp_path).open(NETWORK)
         assert "move" in caught.value.hint
     connection = sqlite3.connect(path)
