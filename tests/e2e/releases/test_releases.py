@@ -61,6 +61,8 @@ class Session:
     def run(self, commands, line, *more, may_fail=False):
         if "{op}" in line:
             self.values["op"] = self.new_operation()
+        if line.startswith("op bundle"):
+            Path("op.cborseq").unlink(missing_ok=True)
         command, _, expected = line.format(**self.values).partition(" => ")
         statuses = [int(word) for word in expected.split()[1:]] if expected.startswith("exit ") else [0]
         done = commands._run((*shlex.split(command), *more), None, 300)
