@@ -114,6 +114,8 @@ def test_ps_and_show_say_why_a_booted_guest_is_not_running(run: Run, node: FakeN
         ("the health check failed 3 times", "unhealthy"),
     ):
         node.vms["vm-" + "a" * 16] |= {"phase": "booting", "reason": reason}
+        vm = node.vms["vm-" + "a" * 16]
+        assert [column.text(vm) for column in list_columns([vm], Printer()) if column.title == "PHASE"] == [state]
         # A piped table keeps the phases of 0.1.0 for scripts.
         assert rows(run("ps", "--columns", "name,phase").out)["shop-web"] == ["booting"]
         assert rows(run("app", "show").out)["web"][1:3] == [state, state]
