@@ -207,12 +207,13 @@ def _find_point(cli: Cli, name: str, at: str | None, *, is_volume: bool) -> tupl
 def _point_of_vm(cli: Cli, name: str, at: str | None) -> tuple[ShownBackups, ShownPoint]:
     """Reading changes nothing, so a name also means the earlier VMs that had it."""
     from formation.client.backups.lookup import pick_point_of_any
+    from formation.client.intents import now_ms
 
     client = backups_of(cli)
     try:
         return client.point(name, at)
     except (NotFoundError, ConflictError):
-        found = pick_point_of_any(name, at, sets=client.list(), account=cli.signer().account_id, now_ms=int(time.time() * 1000))
+        found = pick_point_of_any(name, at, sets=client.list(), account=cli.signer().account_id, now_ms=now_ms())
         if found is None:
             raise
     cli.out.remark(f"Reading {point_text(*found)}.")

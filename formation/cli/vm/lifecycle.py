@@ -214,7 +214,8 @@ def delete_vm(
     if not (yes or force or cli.is_interactive()) and (with_disks := list(filter(may_have_disks, found))):
         event = VmDeleted(retains_disks=True)
         running = [vm for vm in with_disks if vm["phase"] in ("running", "paused")]
-        for vm in running or (with_disks if not can_retain_disks(cli) else ()):
+        if running or not can_retain_disks(cli):
+            vm = (running or with_disks)[0]
             raise ConflictError(
                 f"{label_of(vm)} is {shown_phase(vm)}; nothing was deleted", hint="delete it with its disks: --yes"
             )

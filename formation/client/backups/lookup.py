@@ -97,8 +97,10 @@ def pick_point_of_any(
 
     A restore, or `down` and `up`, replaces a service's VM. Numbers and names of points belong to one set, and give None.
     """
+    if wanted is not None and parse_time_ms(wanted, now_ms) is None:
+        return None
     found = []
-    for each in sets if wanted is None or parse_time_ms(wanted, now_ms) is not None else ():
+    for each in sets:
         if (each["name"], each["owner"]) == (name, account):
             with suppress(NotFoundError):
                 found.append((each, pick_point(each, wanted, now_ms=now_ms)))
