@@ -17,7 +17,10 @@ def _free_bytes(world, process, name):
 
 
 def _is_warned(world, process):
-    return bool(world[min(world.running)].reads.vm(world.records[process.vm_id])["warnings"])
+    """A node that advertises an old version gets no measurements from the others."""
+    liar, _ = world.plan.liar or (None, "")
+    index = min(set(world.running) - {liar} | {process.index})
+    return bool(world[index].reads.vm(world.records[process.vm_id])["warnings"])
 
 
 async def maybe_run_away(world):
