@@ -134,14 +134,22 @@ class Placer:
         holder = self.state.view.node(previous.node_id)
         return failover_why(source=(holder and holder.name) or previous.node_id, why=decision.why)
 
-    async def watch_holders(self) -> None:
-        """Measure how long lease holders are unreachable or full, and local VMs are stalled, until cancelled."""
+    async def watch_holders(self, on_lost: Callable[[str], None]) -> None:
+        """Measure how long lease holders are unreachable or full, and local VMs are stalled, until cancelled.
+
+        Args:
+          on_lost: gets the id of each VM whose failover has just become due.
+        """
+        lost: set[str] = set()
         while True:
             unreachable = [node_id for node_id in self._totals().holders if not self._can_host(node_id)]
             has_quorum = bool(unreachable) and self.state.status().has_quorum
             self._absence.sample(unreachable, has_quorum=has_quorum, now_s=trio.current_time(), step_s_max=2 * ABSENCE_SAMPLE_S)
             stalled = [vm.vm_id for vm in self._totals().placed if self._is_stalled(vm)] if self.node_id in unreachable else []
             self._stalls.sample(stalled, has_quorum=has_quorum, now_s=trio.current_time(), step_s_max=2 * ABSENCE_SAMPLE_S)
+            before, lost = lost, {vm.vm_id for vm in self._totals().placed if self.is_lost(vm)} if unreachable else set()
+            for vm_id in sorted(lost - before):
+                on_lost(vm_id)
             await trio.sleep(ABSENCE_SAMPLE_S)
 
     def _is_stalled(self, record: VmRecord) -> bool:

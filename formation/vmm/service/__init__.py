@@ -399,7 +399,7 @@ class VmmService:
                 nursery.start_soon(self._pins.run)
                 nursery.start_soon(self._scaler.run)
                 nursery.start_soon(self._pressure.run)
-                nursery.start_soon(self._places.watch_holders)
+                nursery.start_soon(self._places.watch_holders, self._workers.schedule)
                 nursery.start_soon(self._originals.run)
                 nursery.start_soon(self._volumes.run)
                 nursery.start_soon(self.copies.run)
