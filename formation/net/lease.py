@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Protocol
 
 import msgspec
@@ -46,6 +47,12 @@ class PortForwarder(Protocol):
 
     def holds(self, key: tuple[str, int]) -> bool:
         """Return whether it listens on a (transport, port)."""
+
+    def port_owners(self) -> dict[str, str]:
+        """Return each port on which it listens, such as `8080/tcp`, with the account whose app that leads to."""
+
+    def check_may_take(self, vm_id: str, ports: Collection[PortMap]) -> None:
+        """Raise `HostError` if one of a VM's ports leads to another account's app."""
 
     def adjust(self) -> None:
         """Close and open listeners at once, after a change of the reserved ports."""

@@ -184,6 +184,8 @@ class NetService:
           HostError: a fixed port is in use, no port is free, an interface cannot be created, or the lease cannot be written.
         """
         async with self._lock:
+            if self.forwarder is not None:
+                self.forwarder.check_may_take(vm_id, (*publish, *local_ports))
             keys = {(port.transport, port.host_port) for port in publish} if may_bind_later else set()
             forwarded = set(filter(self.forwarder.holds, keys)) if self.forwarder is not None else set()
             with self._reserve(local_ports if forwarded else (*publish, *local_ports)):

@@ -164,7 +164,10 @@ GOLDEN = {
         encode(UseReport({"b": VmUse(cpu_percent=1, memory_bytes=2)})),
         "81a16162a3" + "656469736b7380" + "6b6370755f70657263656e7401" + "6c6d656d6f72795f627974657302",
     ),
-    "node_condition": (encode(Condition(Space.FULL, ("b",), True, 128)), "84" + "01" + "81" + "6162" + "f5" + "1880"),
+    "node_condition": (
+        encode(Condition(Space.FULL, ("b",), True, 128, {"c": "d"})),
+        "85" + "01" + "81" + "6162" + "f5" + "1880" + "a161636164",
+    ),
     "dial_back_request": (encode(DialBackRequest((7,), (80,))), f"a265{b'ports'.hex()}8118506a{b'peer_ports'.hex()}8107"),
     "dial_back_response": (encode(DialBackResponse("::", (Outcome.SILENT,))), "82" + "623a3a" + "8102"),
     "node_paths": (encode(Paths((Link("b", "::", True, "r"),), True)), "86" + "8184" + "6162623a3af56172" + "f5f4f4f4f4"),

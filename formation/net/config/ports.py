@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain
 
 from formation.core.app import AppRecord
@@ -93,3 +93,13 @@ def _dynamic_port(
         f"no free {request.transport} port between {DYNAMIC_PORT_FIRST} and {DYNAMIC_PORT_FIRST + DYNAMIC_PORT_COUNT - 1}",
         hint="delete VMs that are not needed, or publish fixed ports outside of that range",
     )
+
+
+def routed_conflict(routed: Mapping[str, str], owner: str, ports: Collection[PortMap]) -> str:
+    """Return why an account's VM may not have these ports on a node; empty if it may.
+
+    Args:
+      routed: each port that the node forwards to an app, such as `8080/tcp` -> the app's owner.
+    """
+    names = (f"{port.host_port}/{port.transport}" for port in ports if port.host_port)
+    return next((f"port {name} leads to an app of the node's owner" for name in names if routed.get(name, owner) != owner), "")

@@ -7,7 +7,7 @@ mesh if the guest's node belongs to the same owner, and otherwise on a stream to
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import InitVar, dataclass
 from functools import partial
 from typing import Protocol
@@ -15,8 +15,11 @@ from typing import Protocol
 import trio
 
 from formation.core.crypto.ownership import Ownership
+from formation.core.errors import HostError
 from formation.core.ids import NodeId
+from formation.core.spec import PortMap
 from formation.net.config.firewall import Grant
+from formation.net.config.ports import routed_conflict
 from formation.net.dns.index import Names
 from formation.net.host.public_address import bound_ports
 from formation.net.ingress.balancer import Balancer, raise_file_limit, usable
@@ -118,6 +121,15 @@ class RoutedPorts:
     def holds(self, key: PortKey) -> bool:
         """See `PortForwarder`."""
         return self._listeners is not None and key in self._listeners
+
+    def port_owners(self) -> dict[str, str]:
+        """See `PortForwarder`."""
+        return {f"{key[1]}/{key[0]}": port.owner for key, port in self._routed.items() if self.holds(key)}
+
+    def check_may_take(self, vm_id: str, ports: Collection[PortMap]) -> None:
+        """See `PortForwarder`."""
+        if (vm := self.state.view.vm(vm_id)) and (why := routed_conflict(self.port_owners(), vm.owner, ports)):
+            raise HostError(why, hint=f"publish another port, or move the VM: formation vm migrate {vm.spec.name}")
 
     def adjust(self) -> None:
         """See `PortForwarder`."""

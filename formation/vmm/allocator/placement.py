@@ -92,8 +92,8 @@ class Placer:
     """Whether another node is reachable from this one."""
     is_full: Callable[[str], bool]
     """Whether a node's disk is full."""
-    why_closed: Callable[[str], str]
-    """Why a node takes no new VM now; empty if it does."""
+    why_closed: Callable[[str, str, VmSpec], str]
+    """Why a node does not take an account's new VM now; empty if it does."""
     borrowed_mib: Callable[[str], int]
     """The memory that a node's VMs use beyond their reservations."""
     is_needed: Callable[[VmRecord], bool]
@@ -450,7 +450,7 @@ class Placer:
             copy_ranks=copy_ranks(start_points_of(self.state.view, vm_id) or ()),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
             | volume_rejections(self.state.view, owner, spec, nodes)
-            | {node.node_id: why for node in nodes if (why := self.why_closed(node.node_id))},
+            | {node.node_id: why for node in nodes if (why := self.why_closed(node.node_id, owner, spec))},
         )
 
     def _where_disks_are(self, vm_id: str) -> dict[str, str]:

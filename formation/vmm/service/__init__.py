@@ -202,6 +202,7 @@ class VmmService:
             is_live=is_live,
             copied=self.copies.copier.copied,
             memory=lambda: (self._pressure.is_low, self._pressure.borrowed_mib),
+            routed_ports=lambda: net.forwarder.port_owners() if net.forwarder else {},
         )
         self._admission = Admission(
             node_id=node_id,

@@ -1,4 +1,4 @@
-"""What nodes tell each other outside the replicated state: a full disk, used memory, and which copies are current.
+"""What nodes tell each other outside the replicated state: a full disk, used memory, current copies, and routed ports.
 
 The state can carry none of it. A node without space may be unable to write it, and an idle VM must not write to it for ever. A
 condition ends with its connection, so neither a wrong clock nor silence can keep a copy current. A node speaks only for
@@ -7,7 +7,7 @@ itself and its own VMs, and gains nothing by lying that it would not gain by goi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Annotated
 
@@ -18,6 +18,8 @@ import trio
 from formation.core.files.space import FULL_END_FACTOR, Space, describe_disk, headroom_bytes
 from formation.core.ids import NodeId
 from formation.core.model.sharing import AMOUNT_MAX
+from formation.core.spec import VmSpec
+from formation.net.config.ports import routed_conflict
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.service.reports import REPORTS_SINCE, Reports
 
@@ -28,7 +30,9 @@ CONDITIONS_SINCE = REPORTS_SINCE
 POLL_S = 2.0
 # More VMs than a node can run.
 VM_COUNT_MAX = 4096
-SIZE_MAX_BYTES = 24 * VM_COUNT_MAX
+# Placement does not know of further ports, but the node still refuses them.
+PORT_COUNT_MAX = 1024
+SIZE_MAX_BYTES = 24 * VM_COUNT_MAX + 80 * PORT_COUNT_MAX
 
 
 class Condition(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -40,13 +44,15 @@ class Condition(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     is_low_on_memory: bool = False
     borrowed_mib: Annotated[int, msgspec.Meta(ge=0, le=AMOUNT_MAX)] = 0
     """The memory that its VMs use beyond their reservations."""
+    routed_ports: Annotated[dict[str, str], msgspec.Meta(max_length=PORT_COUNT_MAX)] = {}
+    """Each port on which it answers for an app on another node, such as `8080/tcp` -> the app's owner."""
 
 
 _DEFAULT = Condition()
 
 
 class Conditions:
-    """Sends this node's condition to the other members, and keeps theirs. `memory` returns the last two fields."""
+    """Sends this node's condition to the other members, and keeps theirs. `memory` returns both fields on memory."""
 
     def __init__(
         self,
@@ -58,9 +64,10 @@ class Conditions:
         is_live: Callable[[NodeId], bool],
         copied: Callable[[], Iterable[str]],
         memory: Callable[[], tuple[bool, int]],
+        routed_ports: Callable[[], Mapping[str, str]],
     ) -> None:
         self._node_id, self._state, self._data_dir = node_id, state, data_dir
-        self._copied, self._memory = copied, memory
+        self._copied, self._memory, self._routed_ports = copied, memory, routed_ports
         self._own = _DEFAULT
         self._reports = Reports(
             PROTOCOL,
@@ -80,11 +87,16 @@ class Conditions:
         """Whether a node has no space for VMs."""
         return self.of(node_id).space >= Space.FULL
 
-    def why_closed(self, node_id: str) -> str:
-        """Return why a node takes no new VM now; empty if it does."""
+    def why_closed(self, node_id: str, owner: str, spec: VmSpec) -> str:
+        """Return why a node does not take this new VM now; empty if it does."""
         if self.is_full(node_id):
             return "its disk is full"
-        return "it is low on memory" if self.of(node_id).is_low_on_memory else ""
+        condition = self.of(node_id)
+        return (
+            "it is low on memory"
+            if condition.is_low_on_memory
+            else routed_conflict(condition.routed_ports, owner, spec.host_ports)
+        )
 
     def is_blocked(self, node_id: str) -> bool:
         """Whether a node can neither vote nor report on its VMs."""
@@ -94,8 +106,9 @@ class Conditions:
         """Run until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                own = self._own = Condition(self._measure(), tuple(sorted(self._copied())[:VM_COUNT_MAX]), *self._memory())
-                self._reports.share(own, nursery)
+                copied, ports = sorted(self._copied())[:VM_COUNT_MAX], sorted(self._routed_ports().items())[:PORT_COUNT_MAX]
+                self._own = Condition(self._measure(), tuple(copied), *self._memory(), dict(ports))
+                self._reports.share(self._own, nursery)
                 await trio.sleep(POLL_S)
 
     def _measure(self) -> Space:

@@ -13,13 +13,14 @@ from formation import __version__
 from formation.client.vm_request import request_event
 from formation.core.crypto.ownership import sign_ownership
 from formation.core.errors import FormationError
+from formation.core.event import VmUpdated
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import PortMap
 from formation.net.ingress.tunnel import RoutedPort
 from formation.net.routed import flows, listeners, neighbours
 from formation.net.routed.listeners import Listeners
 from formation.net.routed.neighbours import Neighbours
-from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually
+from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, requested
 
 # Below the dynamic ports of VMs and of the kernel.
 PORT = 19_080
@@ -140,6 +141,30 @@ async def test_a_port_changes_hands_with_a_failover(tmp_path, hosts, autojump_cl
         await eventually(lambda: leads_to() == [(nodes.keys[successor].node_id, True)], timeout_s=120)
         assert [nodes[index].reads.routed.holds(key) for index in (successor, 2)] == [False, True]
         assert [(each.is_here, each.problem) for each in nodes[successor].reads.routed.statuses()] == [(True, "")] * 2
+
+
+async def test_a_friends_vm_cannot_take_a_port_that_leads_to_the_owners_app(tmp_path, hosts, autojump_clock):
+    key, reason = ("tcp", PORT), f"port {PORT}/tcp leads to an app of the node's owner"
+    async with cluster(tmp_path, hosts, owners=(USER, USER, OTHER), runs_on=frozenset({0, 1})) as (nodes, nursery):
+        own = await deploy(nodes)
+        router = next(nodes[index] for index in (0, 1) if own not in nodes.worlds[index].processes)
+        nursery.start_soon(router.reads.routed.run)
+        await trio.sleep(5)
+
+        async def submit(event, vm_id=""):
+            response = await nodes.client(2).post("/v1/intents", nodes.sign(event, vm_id, key=OTHER).signed.raw)
+            await trio.sleep(20)
+            assert router.reads.routed.holds(key)
+            return nodes[2].reads.vm(nodes[2].state.view.vm(response.json()["object_id"]))
+
+        image, there = router.state.view.vm(own).spec.image, {"node": router.reads.settings.name}
+        new = await submit(requested(image, "new", publish=(TCP,)))
+        assert (new["placement"], reason in new["reason"]) == (None, True)
+        placed = await submit(requested(image, "placed", require=there))
+        assert placed["phase"] == "running"
+        assert reason in (await submit(VmUpdated(publish=(TCP,)), placed["vm_id"]))["reason"]
+        verdicts = (await nodes.client(2).get(f"/v1/vms/{own}/why")).json()["nodes"]
+        assert [each["why"] for each in verdicts if not each["fits"]] == ["cannot run VMs"]
 
 
 async def test_a_migrating_vm_gets_its_port_only_once_it_runs_here(tmp_path, hosts, autojump_clock):
