@@ -50,7 +50,9 @@ class ShownVm(VmRecordJson):
     architecture: NotRequired[str]
     """Absent if the VM and all nodes are amd64."""
     no_standby: NotRequired[FullDisk]
-    """Present if only its architecture keeps the other nodes from taking it over."""
+    """Present if only its architecture, or their lack of its image, keeps the other nodes from taking it over."""
+    is_image_missing: NotRequired[bool]
+    """No reachable node stores its image."""
     only_on_names: NotRequired[list[str]]
     """The current names of the nodes in `spec.only_on`, in the same order."""
     next_tick_ms: NotRequired[int]

@@ -34,12 +34,14 @@ def deploy(formation, directory):
     (directory / "site").mkdir(parents=True)
     for name in ("site/page", "script", "password"):
         (directory / name).write_text(f"{name}\n")
-    file, shared = directory / "compose.yaml", {"volumes": {"data": {}}, "secrets": {"password": {"file": "password"}}}
+    # Too large for the secrets, so it goes into a layer of the images.
+    (directory / "site/video").write_bytes(bytes(1 << 20))
+    shared = {"volumes": {"data": {}}, "secrets": {"password": {"file": "password"}}}
     formation("image", "build", str(ROOT / "examples" / "hello"), timeout_s=PATIENCE_S)
     for name, services in (("shop", SHOP), ("blog", BLOG)):
+        file = directory / f"{name}.yaml"
         file.write_text(json.dumps({"name": name, "services": services, **shared}))
         yield formation("up", "-f", str(file), timeout_s=PATIENCE_S).stderr
-    shutil.rmtree(directory)
 
 
 def has_everything(node, written_ms):
@@ -53,12 +55,14 @@ def has_everything(node, written_ms):
     ] == [True] * 3
 
 
-@pytest.mark.parametrize("is_voter", [False, True], ids=["member", "voter"])
-def test_two_commands_bring_every_app_back(tmp_path, is_voter):
+@pytest.mark.parametrize("case", ["member", "voter", "without-images"])
+def test_two_commands_bring_every_app_back(tmp_path, case):
+    is_voter = case == "voter"
     with closing(Machines(node_settings=('registry_mirrors = ["docker.io=none"]',))) as machines:
         first = machines.found("home", "attic")
         cluster, attic = machines.cluster, Commands(machines.cluster)
         assert ["formation key backup" in text for text in deploy(attic, tmp_path / "apps")] == [True, False]
+        projects = (tmp_path / "apps").rename(tmp_path / "elsewhere")
         attic("exec", "shop-db", "--", "sh", "-c", "echo row >/data/rows; echo photo >/uploads/photo; sync")
         written_ms = time.time() * 1000
         second = machines.join("cellar", is_voter=is_voter, is_same_owner=True)
@@ -73,11 +77,22 @@ def test_two_commands_bring_every_app_back(tmp_path, is_voter):
         cluster.kill(first)
         end_processes_of(first.folder)
         shutil.rmtree(first.folder)
+        if case == "without-images":
+            cluster.kill(second)
+            shutil.rmtree(second.folder / "images")
+            cluster.start(second)
+            cellar("status", "--wait", "20s", status=None)
         wait_for(lambda: "recover && " in cellar("status").stderr, what="status names the commands")
         found, recover = re.search("formation (.*) && formation (.*)", cellar("status").stderr).groups()
         cellar(*found.split(), "--yes", timeout_s=PATIENCE_S)
         assert "from a copy" in cellar(*recover.split(), status=2).stdout
-        cellar(*recover.split(), "--yes", timeout_s=PATIENCE_S)
+        if case == "without-images":
+            assert "formation up --pull always --build" in cellar(*recover.split(), "--yes", status=1).stderr
+            cellar("image", "build", str(ROOT / "examples" / "hello"), timeout_s=PATIENCE_S)
+            for file in projects.glob("*.yaml"):
+                cellar("up", "-f", str(file), timeout_s=PATIENCE_S)
+        else:
+            cellar(*recover.split(), "--yes", timeout_s=PATIENCE_S)
 
         assert {app["name"]: app["state"] for app in cellar.json("app", "list")} == {"blog": "running", "shop": "running"}
         files = cellar("exec", "shop-db", "--", "cat", "/data/rows", "/uploads/photo", "/uploads/page")

@@ -37,14 +37,14 @@ SERVICES = {
 
 def keep_image_on_first(world):
     """The second node can get the image only from the first."""
-    holders, make = {0}, world.make
+    holders, make, world.is_image_slow = {0}, world.make, False
 
     def make_node(index):
         node = make(index)
         resolve = node.pack.resolve_image
 
         async def resolve_image(*arguments, **options):
-            if holders.isdisjoint((index, *world.running)):
+            if holders.isdisjoint((index, *world.running)) or (index and world.is_image_slow):
                 raise UnavailableError("no reachable node has the image")
             holders.add(index)
             return await resolve(*arguments, **options)
@@ -125,6 +125,19 @@ def test_what_did_not_run_stays_off_and_a_later_up_finds_its_data(state):
         assert not world.processes("db")
         await user.up()
         assert rows_of(world) == before
+
+    check(script)
+
+
+def test_nothing_counts_as_safe_before_its_image_has_arrived():
+    async def script(world, user):
+        world.is_image_slow = True
+        await add_second(world)
+        db, cache = (world[1].reads.vm(world.vms_of(name)[0]) for name in ("db", "cache"))
+        assert (db["copies"]["state"], db["copies"]["cause"]) == ("starting", "no other node has its image yet")
+        assert "only its own node has its image" in cache["no_standby"]["text"]
+        items = await lose_first(world, user, awaits_copies=False)
+        assert ["no reachable node has its image" in item.problem for item in items] == [True] * len(SERVICES)
 
     check(script)
 

@@ -39,7 +39,7 @@ def recover_all(cli: Cli, *, yes: bool, no_wait: bool, timeout_s: float) -> int:
         _print(cli, items)
     failed = [item for item in items if item.problem]
     for item in failed:
-        cli.out.warn(f"{item.kind} {item.name} was not recovered: {item.problem}")
+        cli.out.warn(f"{item.kind} {item.name} is not back: {item.problem}")
         cli.out.remark(item.hint and f"Hint: {item.hint}")
     late = {} if no_wait else _wait(cli, recovery, items, timeout_s)
     if failed or late:

@@ -109,10 +109,14 @@ def recover_vm(
 
 def start_recovered(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout_s: float) -> int:
     """Stop a VM, submit its recovery and start it, without asking. Return the exit status."""
+    from formation.client.vms.recovery import check_has_image
+
     vm_id = vm["vm_id"]
     _stop(cli, vm, timeout_s=timeout_s)
     cli.account.submit(event, vm_id)
     vm = find_vm(cli, vm_id)
+    if not no_wait:
+        check_has_image(vm)
     if vm["spec"]["desired"] != "running":
         return change_vm(cli, vm, "running", no_wait=no_wait, timeout_s=timeout_s)
     # A node may have claimed the VM already, and a start would then be rejected.

@@ -300,9 +300,8 @@ class Sources:
         try:
             return self._describe(digest) is not None
         except UnavailableError:
-            if must_be_readable:
-                raise
-            return True
+            # Unlike a new pull, the same files on the same base cannot bring another version.
+            return not must_be_readable
 
     def _own_variants(self, source: Source) -> list[FoundImage]:
         service, choice = source.service, source.choice

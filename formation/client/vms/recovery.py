@@ -9,7 +9,7 @@ from formation.api.vms import EXPLAIN_PLACEMENT, ShownVm
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import get_set
 from formation.client.node import Client
-from formation.client.vms.condition import node_id_of
+from formation.client.vms.condition import app_of, node_id_of
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, DeniedError, NotFoundError
 from formation.core.event import VmRecoveredFromPoint
@@ -32,6 +32,17 @@ def check_needs_recovery(api: Client, vm: ShownVm) -> None:
         raise ConflictError(
             f"{name} does not need to be recovered: its node {vm['node']} is reachable",
             hint=f"move it with its data: formation vm migrate {name}; or give up its current disks: --to NODE",
+        )
+
+
+def check_has_image(vm: ShownVm) -> None:
+    """Raise `ConflictError` if a recovered VM would wait for its image. Only such a VM can be given another one."""
+    if vm.get("is_image_missing"):
+        name = vm["spec"]["name"]
+        command = "formation up --pull always --build" if app_of(vm) else f"formation vm update {name} --image IMAGE"
+        raise ConflictError(
+            f"{name} keeps its data, but cannot start: no reachable node has its image {vm['spec']['image_name']}",
+            hint=f"start a node that has it, or pull or build it again: {command}",
         )
 
 

@@ -18,7 +18,7 @@ from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.polling import poll
 from formation.client.vms.condition import ENDED_PHASES, app_of, copy_count, is_failing
-from formation.client.vms.recovery import find_point, fitting_nodes, prepare_recovery
+from formation.client.vms.recovery import check_has_image, find_point, fitting_nodes, prepare_recovery
 from formation.client.volumes import Volume, Volumes
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event import VmRecovered, VmRecoveredFromPoint
@@ -85,14 +85,16 @@ class StrandedRecovery:
     def wait(self, items: Sequence[Stranded]) -> Iterator[dict[str, str]]:
         """Yield the states of the VMs that are not back, by name, until none of them is on its way.
 
-        The other VMs of their apps count too, because the outage may have stopped them.
+        The other VMs of their apps count too, because the outage may have stopped them. One with dependencies could wait for
+        ever if a part of its app has a problem.
         """
         ids, apps = {item.id for item in items if not item.problem}, {item.app for item in items}
-        apps -= {"", *(item.app for item in items if item.problem)}
+        incomplete = {item.app for item in items if item.problem} - {""}
+        apps -= {"", *incomplete}
         for vms in poll(self._vms, interval_s=POLL_S):
             late = [vm for vm in vms if (vm["vm_id"] in ids or app_of(vm) in apps) and not _is_back(vm)]
             yield {vm["spec"]["name"]: vm["reason"] or vm["phase"] for vm in late}
-            if all(vm["phase"] in ENDED_PHASES for vm in late):
+            if all(vm["phase"] in ENDED_PHASES or (app_of(vm) in incomplete and vm["spec"].get("depends_on")) for vm in late):
                 return
 
     def _stranded(self) -> Mapping[str, str]:
@@ -171,6 +173,7 @@ class StrandedRecovery:
         for volume in inherited:
             self._volumes.recover(volume.id, event.node_id)
         sign_and_submit(self._api, self._signer, network_id_of(self._api), event, vm["vm_id"])
+        check_has_image(vm)
 
 
 def _attempt(step: Callable[[Stranded], Stranded], item: Stranded) -> Stranded:

@@ -55,7 +55,7 @@ def _vms(reads: NodeQueries) -> Iterator[Problem]:
         node_name = reads.node_name(vm.placement.node_id) if vm.placement else ""
         yield from vm_problems(vm, *reads.phase(vm), reads.copies(vm), node_name=node_name, now_ms=now_ms)
         yield from reads.full_disks(vm)
-        yield from filter(None, [reads.missing_standby(vm)])
+        yield from filter(None, [reads.missing_standby(vm), reads.sole_image(vm)])
 
 
 def _ingress(reads: NodeQueries) -> Iterator[Problem]:

@@ -1,14 +1,15 @@
 """Decides how well a VM's data is copied. `ps`, `vm show`, `top`, the dashboard, `doctor` and the metrics all use this. Pure.
 
-A *good copy* is a point at a reachable node other than the one that has the VM's disks. It is current only with recent
-evidence: either it was taken within two intervals, or the runner keeps confirming that the disks have not changed since.
+A *good copy* is a point that could boot without the node that has the VM's disks: other reachable nodes have it and its image.
+It is current only with recent evidence: either it was taken within two intervals, or the runner keeps confirming that the disks
+have not changed since.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
-from formation.core.model.copies import BackupSet, CopyState, CopySummary, Point
+from formation.core.model.copies import BackupSet, CopyState, CopySummary
 from formation.core.spec import VmRecord
 
 # A copy is late after this many intervals, as in `CopyStatus.behind_since_ms`.
@@ -24,6 +25,7 @@ def summarise_copies(
     runner: str,
     has_other_node: bool,
     is_live: Callable[[str], bool],
+    providers_of: Callable[[str], Iterable[str]],
     name_of: Callable[[str], str],
     now_ms: int,
     is_confirmed: bool,
@@ -34,14 +36,16 @@ def summarise_copies(
     Args:
       runner: the id of the node that has the VM's disks; empty if there is none.
       is_live: whether a node is a reachable member.
+      providers_of: returns the nodes that store an image.
       is_confirmed: the runner has just reported that the disks equalled a copy within two intervals.
     """
     status, points = vm.status.copy, () if backups is None else backups.points
     # Points after the head belong to disks that the owner has given up.
     head = backups.head.number if backups and backups.head and backups.head.set_id == backups.set_id else 0
     elsewhere = [point for point in points if point.number <= head and point.holders != (runner,)]
-    good = next((point for point in reversed(elsewhere) if _holders(point, runner, is_live)), None)
-    holders = () if good is None else _holders(good, runner, is_live)
+    held = [point for point in elsewhere if _others(point.holders, runner, is_live)]
+    good = next((point for point in reversed(held) if _others(providers_of(point.image), runner, is_live)), None)
+    holders = () if good is None else _others(good.holders, runner, is_live)
     away = sorted(name_of(node) for point in elsewhere[-1:] for node in point.holders if node != runner and not is_live(node))
     is_runner_away = bool(runner) and not is_live(runner)
 
@@ -52,9 +56,12 @@ def summarise_copies(
         if away
         else f"add a node, make space on one, or formation vm update {name} --copies COUNT"
     )
+    if held and held[-1] is not good:
+        cause = cause or "no other node has its image yet"
+        fix = f"wait for the transfer, or run on another node: formation image pull {held[-1].image[:19]}"
     if is_runner_away:
         cause = f"its node {name_of(runner)} cannot be reached"
-        fix = f"bring {name_of(runner)} back" + (f", or run formation vm recover {name}" if good else "")
+        fix = f"bring {name_of(runner)} back" + (f", or run formation vm recover {name}" if held else "")
 
     if not (vm.spec.volumes if policy is None else policy.count):
         state, cause, fix = CopyState.OFF, "", ""
@@ -69,6 +76,8 @@ def summarise_copies(
     elif good is None:
         if not head and (not runner or (vm.status.has is None and not status.activity)):
             state, cause, fix = CopyState.EMPTY, "the VM has no disks yet", ""
+        elif not is_runner_away and held and not away:
+            state, fix = CopyState.STARTING, ""
         elif not is_runner_away and not elsewhere and (status.activity or not (status.problem or status.behind_since_ms)):
             state, cause, fix = CopyState.STARTING, status.problem or "the first copy is not complete yet", ""
         else:
@@ -112,5 +121,5 @@ def summarise_copies(
     )
 
 
-def _holders(point: Point, runner: str, is_live: Callable[[str], bool]) -> tuple[str, ...]:
-    return tuple(node_id for node_id in point.holders if node_id != runner and is_live(node_id))
+def _others(nodes: Iterable[str], runner: str, is_live: Callable[[str], bool]) -> tuple[str, ...]:
+    return tuple(node_id for node_id in nodes if node_id != runner and is_live(node_id))

@@ -30,7 +30,7 @@ from formation.core.model.workload.runs import upcoming_tick
 from formation.core.model.workload.sleep import is_sleeping
 from formation.core.quorum import byzantine_count_max, offline_count_max
 from formation.core.spec import Desired, NodeRecord, VmPhase, VmRecord
-from formation.core.spec.architectures import ARCHITECTURES_SINCE, offered_architecture, running_architecture
+from formation.core.spec.architectures import ARCHITECTURES_SINCE, images_of, offered_architecture, running_architecture
 from formation.core.units import format_duration
 from formation.net.config.external_peers import Devices
 from formation.net.dns.server import DnsService
@@ -50,7 +50,7 @@ from formation.node.queries.lineage import lineage_warnings
 from formation.node.queries.probes.dial_back import DialBacks
 from formation.node.queries.probes.survey import Survey
 from formation.node.queries.sole_backups import sole_backups, unknown_sets_warning
-from formation.node.queries.standby import missing_standby
+from formation.node.queries.standby import missing_standby, sole_image
 from formation.node.queries.stranded import find_stranded, stranded_warnings
 from formation.node.queries.tolerance import tolerance_of, with_cuts
 from formation.node.settings import NodeSettings
@@ -375,8 +375,10 @@ class NodeQueries:
             shown["is_pinned"] = True
         if (architecture := running_architecture(record.spec)) != AMD64.name or self._is_mixed():
             shown["architecture"] = architecture
-        if standby := self.missing_standby(record):
+        if standby := self.missing_standby(record) or self.sole_image(record):
             shown["no_standby"] = {"text": standby.text, "hint": standby.hint}
+        if not any(self.liveness.is_live(NodeId(node_id)) for node_id in self._providers(*images_of(record.spec).values())):
+            shown["is_image_missing"] = True
         shown["only_on_names"] = [self.node_name(node_id) for node_id in record.spec.only_on]
         if record.spec.active_job is not None and record.spec.desired is Desired.RUNNING:
             shown["next_tick_ms"] = upcoming_tick(record.spec.active_job, record.status.job, now_ms=self.now_ms()) or 0
@@ -396,6 +398,17 @@ class NodeQueries:
         view = self.state.view
         members = [node for node in view.nodes() if view.may_write(node.node_id)] if self._is_mixed() else []
         return missing_standby(record, members, now_ms=self.now_ms())
+
+    def sole_image(self, record: VmRecord) -> Problem | None:
+        """Return a problem if the loss of a VM's node would take its image along."""
+        view = self.state.view
+        members = (node for node in view.nodes() if view.may_write(node.node_id))
+        return sole_image(record, self._providers(*images_of(record.spec).values()), members)
+
+    def _providers(self, *digests: str) -> set[str]:
+        """Return the members that store any of these images."""
+        view = self.state.view
+        return {node for image in map(view.image, digests) if image for node in image.holders if view.may_write(node)}
 
     def full_disks(self, record: VmRecord) -> list[Problem]:
         """Return the problems of a VM's disks that are nearly full."""
@@ -417,6 +430,7 @@ class NodeQueries:
             runner=record.placement.node_id if record.placement else parked_at(view, record),
             has_other_node=self._has_other_member(),
             is_live=self._is_reachable_member,
+            providers_of=self._providers,
             is_confirmed=is_confirmed,
             has_quorum=has_quorum,
             name_of=self.node_name,

@@ -1,8 +1,8 @@
-"""Tells when a VM's architecture is all that keeps the other nodes from taking it over. Pure."""
+"""Tells when a VM's architecture or image is all that keeps the other nodes from taking it over. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -12,7 +12,7 @@ from formation.core.spec import Desired, NodeRecord, VmRecord
 from formation.core.spec.architectures import architectures_of, offered_architecture, with_offer
 from formation.core.spec.kept_data import keeps_data
 from formation.node.owner.problem import Problem
-from formation.node.queries.problems import EVENT_MS, MINOR_DELAY_S
+from formation.node.queries.problems import EVENT_MS, FIRST_COPY_DELAY_S, MINOR_DELAY_S
 
 
 def missing_standby(vm: VmRecord, members: Sequence[NodeRecord], *, now_ms: int) -> Problem | None:
@@ -43,4 +43,23 @@ def missing_standby(vm: VmRecord, members: Sequence[NodeRecord], *, now_ms: int)
         is_expected=True,
         is_event=True,
         is_past=not spec.failover_s or abs(now_ms - (placement.hlc >> COUNTER_BITS)) >= EVENT_MS,
+    )
+
+
+def sole_image(vm: VmRecord, providers: Collection[str], members: Iterable[NodeRecord]) -> Problem | None:
+    """Return a problem if another member could take a VM over, but only the VM's own node stores its image."""
+    if vm.placement is None or set(providers) != {vm.placement.node_id}:
+        return None
+    able = (node for node in members if node.node_id not in providers and could_host(node, vm.spec, vm.owner))
+    if (node := next(able, None)) is None:
+        return None
+    return Problem(
+        kind="standby",
+        subject=f"{vm.vm_id}/image",
+        text=f"{vm.spec.name} has no standby yet: only its own node has its image",
+        hint=f"wait for the transfer, or run on {node.name}: formation image pull {vm.spec.image[:19]}",
+        account=vm.owner,
+        delay_s=FIRST_COPY_DELAY_S,
+        is_shared=True,
+        is_expected=True,
     )

@@ -127,7 +127,12 @@ class Reader:
         printed = machine.type([each for line in block.lines for each in self._typed(line, block.machine)])
         repeated = [each for line in block.lines if "# repeat" in line for each in self._typed(line, block.machine)]
         deadline_s = time.monotonic() + PATIENCE_S
-        while (missing := missing_lines(expected, printed)) and repeated and time.monotonic() < deadline_s:
+
+        def find_missing() -> list[str]:
+            is_warned = "no warning" in " ".join(block.lines) and "warning:" in printed.lower()
+            return [*missing_lines(expected, printed), *["the end of its warnings"] * is_warned]
+
+        while (missing := find_missing()) and repeated and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
             printed = machine.type(repeated)
         print(

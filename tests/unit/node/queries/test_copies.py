@@ -21,6 +21,7 @@ FRESH, OLD = 30, 86_400
 def summary(
     *points: tuple[int, str],
     away: str = "",
+    unfetched: str = "",
     head: int | None = None,
     is_alone: bool = False,
     has_disks: bool = True,
@@ -32,9 +33,9 @@ def summary(
     report = CopyStatus(**{name: more.pop(name) for name in CopyStatus.__struct_fields__ if name in more})
     has = Resources(vcpus=1, memory_mib=256, disk_gib=2) if has_disks else None
     vm = record(**{"volumes": DATA, "copies": CopyPolicy()} | more)
-    same = {"fence": (1, 0), "root": bytes(32), "recorded_ms": 0, "size_bytes": 1, "image": ""}
+    same = {"fence": (1, 0), "root": bytes(32), "recorded_ms": 0, "size_bytes": 1}
     kept = tuple(
-        Point(number=number, taken_ms=NOW_MS - age_s * 1000, holders=tuple(holders.split()), **same)
+        Point(number=number, image=str(number), taken_ms=NOW_MS - age_s * 1000, holders=tuple(holders.split()), **same)
         for number, (age_s, holders) in enumerate(points, start=1)
     )
     head = len(kept) if head is None else head
@@ -44,6 +45,7 @@ def summary(
         runner="n1",
         has_other_node=not is_alone,
         is_live=lambda node_id: node_id not in away.split(),
+        providers_of=lambda image: ("n1",) if image in unfetched else ("n1", "n2", "n3"),
         name_of=str,
         now_ms=NOW_MS,
         is_confirmed=is_confirmed,
@@ -66,6 +68,9 @@ CASES = {
     "newest only at the runner": (summary((OLD, "n2"), (FRESH, "n1")), "late", 1, "newest point"),
     "one of two": (summary((OLD, "n2 n3"), away="n3", copies=CopyPolicy(count=2)), "degraded", 1, "n3 cannot be reached"),
     "no space": (summary((FRESH, "n1"), problem="n2 has no space"), "missing", 0, "n2 has no space"),
+    "without its image": (summary((FRESH, "n2"), unfetched="1"), "starting", 0, "its image"),
+    "without its new image": (summary((OLD, "n2"), (FRESH, "n2"), unfetched="2"), "late", 1, "its image"),
+    "image lost with the runner": (summary((FRESH, "n2"), unfetched="1", away="n1"), "missing", 0, "n1 cannot be reached"),
     "all lost": (summary((OLD, "")), "missing", 0, "no other node"),
     "first copy": (summary(activity="sending", behind_since_ms=1), "starting", 0, "first copy"),
     "first copy, runner away": (summary(activity="sending", away="n1"), "missing", 0, "its node n1"),
