@@ -14,7 +14,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId
 from formation.core.model.sharing import Sharing
 from formation.core.spec import Cordon, Resources, VmRecord
-from formation.vmm.dependencies import Pack, State, Streams
+from formation.vmm.dependencies import State, Streams
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.ledger import Ledger
 from formation.vmm.runtime_state import RuntimeState
@@ -34,7 +34,6 @@ class CopyContext:
     """The directory of the object stores. It may not exist yet."""
     state: State
     streams: Streams
-    pack: Pack
     hypervisor: Hypervisor
     ledger: Ledger
     secrets: SecretStore

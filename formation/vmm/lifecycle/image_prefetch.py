@@ -1,10 +1,9 @@
-"""Prefetches a second copy of images, so that a VM can fail over when its image's only provider is lost."""
+"""Prefetches what a recovery needs: a second copy of each image in use, and the image of each point that this node holds."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Any
 
 import structlog
 import trio
@@ -22,57 +21,44 @@ from formation.vmm.lifecycle.provisioner import FETCH_DEADLINE_S
 
 log = structlog.get_logger(__name__)
 
-# Delay between attempts, because the only provider may be busy or down.
+POLL_S = 3.0
+# A provider may be busy or down. After a success, the state must first list this node as one.
 PREFETCH_PAUSE_S = 60.0
 
 
-class ImagePrefetcher:
-    """Copies one image at a time to this node. `spawn` starts a background task."""
-
-    def __init__(self, *, node_id: NodeId, state: State, pack: Pack, placer: Placer, spawn: Callable[..., Any]) -> None:
-        self._node_id = node_id
-        self._state = state
-        self._pack = pack
-        self._placer = placer
-        self._spawn = spawn
-        self._copying: str | None = None
-        """Digest of the image that is being copied."""
-        self._not_before: dict[str, float] = {}
-        """Image digest -> the time on trio's clock before which it is not tried again."""
-
-    def prefetch(self, vms: Iterable[VmRecord]) -> None:
-        """Start copying an image in use that has only one provider, if rendezvous hashing picks this node."""
-        if self._copying is not None:
-            return
-        now_s = trio.current_time()
-        self._not_before = {digest: at_s for digest, at_s in self._not_before.items() if at_s > now_s}
-        hosts = {node.node_id: offered_architecture(node.labels) for node in self._placer.live_nodes() if node.hypervisor}
-        # The copy is useful only on a node that may run the VM.
-        for digest, architecture, only_on in _needed_images(vms, self._state.view.apps()):
-            image = self._state.view.image(digest)
-            if image is None or digest in self._not_before:
+async def prefetch_images(node_id: NodeId, state: State, pack: Pack, placer: Placer) -> None:
+    """Fetch one image at a time, until cancelled. A pull that times out is resumed after the others have had a turn."""
+    not_before: dict[str, float] = {}
+    while True:
+        await trio.sleep(POLL_S)
+        not_before = {digest: at_s for digest, at_s in not_before.items() if at_s > trio.current_time()}
+        points = (point for each in state.view.backup_sets() for point in each.points[::-1] if node_id in point.holders)
+        for digest in dict.fromkeys((*_sole_images(node_id, state, placer), *(point.image for point in points))):
+            if digest in not_before or node_id in (providers := _live_providers(digest, state, placer)) or not providers:
                 continue
-            holders = sorted(holder for holder in image.holders if self._placer.is_up(holder))
-            others = [node_id for node_id in hosts if node_id not in holders and permits(only_on, node_id)]
-            # Any other node can at least keep the image for a machine that replaces the lost one.
-            others = [node_id for node_id in others if hosts[node_id] == architecture] or others
-            if len(holders) != 1 or not others or max(others, key=partial(weight, digest)) != self._node_id:
-                continue
-            self._copying = digest
-            self._spawn(self._copy, digest, NodeId(holders[0]))
-            return
+            try:
+                with trio.fail_after(FETCH_DEADLINE_S):
+                    await pack.resolve_image(Digest(digest), holders=providers, progress=lambda _: None)
+                log.info("image.spared", digest=digest)
+            except (FormationError, trio.TooSlowError) as exc:
+                log.info("image.not_spared", digest=digest, reason=str(exc))
+            not_before[digest] = trio.current_time() + PREFETCH_PAUSE_S
 
-    async def _copy(self, digest: str, holder: NodeId) -> None:
-        try:
-            with trio.fail_after(FETCH_DEADLINE_S):
-                await self._pack.resolve_image(Digest(digest), holders=[holder], progress=lambda _: None)
-            log.info("image.spared", digest=digest)
-        except (FormationError, trio.TooSlowError) as exc:
-            log.info("image.not_spared", digest=digest, reason=str(exc))
-        finally:
-            # Also wait after a success, until the state lists this node as a provider.
-            self._not_before[digest] = trio.current_time() + PREFETCH_PAUSE_S
-            self._copying = None
+
+def _live_providers(digest: str, state: State, placer: Placer) -> list[NodeId]:
+    return [NodeId(each) for each in image.holders if placer.is_up(each)] if (image := state.view.image(digest)) else []
+
+
+def _sole_images(node_id: NodeId, state: State, placer: Placer) -> Iterator[str]:
+    """Yield the images in use that have only one provider, if rendezvous hashing picks this node as the second."""
+    hosts = {node.node_id: offered_architecture(node.labels) for node in placer.live_nodes() if node.hypervisor}
+    for digest, architecture, only_on in _needed_images(state.view.vms(), state.view.apps()) if node_id in hosts else ():
+        providers = _live_providers(digest, state, placer)
+        others = [each for each in hosts if each not in providers and permits(only_on, each)]
+        # A node of another architecture can at least keep the image for a machine that replaces the lost one.
+        others = [each for each in others if hosts[each] == architecture] or others
+        if len(providers) == 1 and max(others, key=partial(weight, digest), default="") == node_id:
+            yield digest
 
 
 def _needed_images(vms: Iterable[VmRecord], apps: Iterable[AppRecord]) -> list[tuple[str, str, tuple[str, ...]]]:

@@ -36,11 +36,6 @@ class Workers:
         self._nursery: trio.Nursery | None = None
 
     @property
-    def is_open(self) -> bool:
-        """Whether workers can be started."""
-        return self._nursery is not None
-
-    @property
     def working_count(self) -> int:
         """The number of VMs that are being reconciled."""
         return len(self._working)

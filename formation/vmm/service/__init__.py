@@ -54,7 +54,7 @@ from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger
 from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.lifecycle.context import LifecycleContext
-from formation.vmm.lifecycle.image_prefetch import ImagePrefetcher
+from formation.vmm.lifecycle.image_prefetch import prefetch_images
 from formation.vmm.lifecycle.observer import VmObserver
 from formation.vmm.lifecycle.reconciler import Reconciler
 from formation.vmm.lifecycle.reporter import StatusReporter, status_fields
@@ -138,6 +138,7 @@ class VmmService:
         self.secrets.serve()
         self._node_id = node_id
         self._state = state
+        self._pack = pack
         self._net = net
         self._hypervisor = hypervisor
         self._capacity = capacity
@@ -177,7 +178,6 @@ class VmmService:
                 folder=data_dir / COPIES_FOLDER,
                 state=state,
                 streams=streams,
-                pack=pack,
                 hypervisor=hypervisor,
                 ledger=self._ledger,
                 secrets=self.secrets,
@@ -228,7 +228,6 @@ class VmmService:
             is_needed=self._scaler.is_needed,
             clock=clock,
         )
-        self._spares = ImagePrefetcher(node_id=node_id, state=state, pack=pack, placer=self._places, spawn=self._workers.spawn)
         self._leases = Leases(
             node_id=node_id,
             state=state,
@@ -404,6 +403,7 @@ class VmmService:
                 nursery.start_soon(self._originals.run)
                 nursery.start_soon(self._volumes.run)
                 nursery.start_soon(self.copies.run)
+                nursery.start_soon(prefetch_images, self._node_id, self._state, self._pack, self._places)
                 nursery.start_soon(self.uses.run)
                 nursery.start_soon(self._grower.run)
                 nursery.start_soon(self._spread_new_secrets)
@@ -588,8 +588,6 @@ class VmmService:
         ours.update(self._state.view.deleted_at(self._node_id))
         for vm_id in sorted(ours | held) + [vm.vm_id for vm in self._whose_turn(unplaced)]:
             self._workers.schedule(vm_id)
-        if self._workers.is_open and self.hypervisor_name:
-            self._spares.prefetch(vms)
         await self.jobs.sweep(vms, period_s=SWEEP_S_MAX)
         await self._count_unused_disks()
         self.sharing.publish()

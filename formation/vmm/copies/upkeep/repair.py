@@ -12,7 +12,7 @@ import trio
 
 from formation.core.errors import DecodeError, FormationError, NotFoundError, QuorumError
 from formation.core.event.copies import PointsHeld, PointsLost
-from formation.core.ids import Digest, NodeId
+from formation.core.ids import NodeId
 from formation.core.model.copies import BackupSet, Point
 from formation.core.spec import Cordon
 from formation.p2p.limits.backoff import Backoff
@@ -40,7 +40,6 @@ RECHECK_S = 3600.0
 REPORT_TIMEOUT_S = 60.0
 # A long catch-up reports its points as it goes.
 REPORT_EVERY_S = 30.0
-IMAGE_TIMEOUT_S = 3600.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -70,7 +69,6 @@ class Repair:
     async def run(self) -> None:
         """Run until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._fetch_images)
             while True:
                 try:
                     self._sweep(nursery)
@@ -273,23 +271,3 @@ class Repair:
         """Stop a catch-up that would pull the same objects as the runner's first point."""
         if set_id in self._sets and self._is_first_copy_arriving(set_id):
             self._sets[set_id].scope.cancel()
-
-    async def _fetch_images(self) -> None:
-        """Fetch the image of each held point, without which it cannot boot."""
-        not_before: dict[str, float] = {}
-        while True:
-            await trio.sleep(SWEEP_S)
-            node_id = self._context.node_id
-            digests = {point.image for one in self._own_sets() for point in one.points if node_id in point.holders}
-            not_before = {digest: at_s for digest, at_s in not_before.items() if at_s > trio.current_time()}
-            for digest in sorted(digests - not_before.keys()):
-                image = self._context.state.view.image(digest)
-                if image is None or node_id in image.holders:
-                    continue
-                try:
-                    with trio.move_on_after(IMAGE_TIMEOUT_S):
-                        holders = self._transfer.live_first(image.holders)
-                        await self._context.pack.resolve_image(Digest(digest), holders=holders, progress=lambda _: None)
-                except FormationError as exc:
-                    log.info("copy.image_not_fetched", digest=digest, error=exc.message)
-                not_before[digest] = trio.current_time() + REPORT_TIMEOUT_S
