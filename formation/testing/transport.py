@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-import structlog
 import trio
 
 from formation.core.errors import UnavailableError, UsageError
@@ -41,7 +40,6 @@ RESEND_AFTER_S = 0.2
 # A real connection would have been closed by then.
 RESEND_COUNT_MAX = 6
 
-_logger = structlog.get_logger(__name__)
 _Pair = frozenset[NodeId]
 
 

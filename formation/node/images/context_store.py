@@ -33,8 +33,6 @@ from formation.pack.store.caches import TEMPORARY, WEEK_S, Cache, Caches
 UPLOAD_TIME_MAX_S = 3600.0
 # The disk also holds the VMs and the replicated state, so an upload must not fill it.
 FREE_DISK_MIN_BYTES = 512 * MIB
-# A path, a digest and a few numbers.
-ITEM_SIZE_MAX_BYTES = 2 * KIB
 LIST_SIZE_MAX_BYTES = CONTEXT_COUNT_MAX * 256
 # Contexts being uploaded or built. The largest file list takes about 20 MB.
 OPEN_COUNT_MAX = 8

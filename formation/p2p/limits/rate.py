@@ -20,11 +20,10 @@ class Rate:
       per_key_max: requests per window for one key, so that no caller uses up the others' share.
     """
 
-    __slots__ = ("_begun_s", "_count_max", "_counts", "_per_key_max", "_total_count", "_window_s")
+    __slots__ = ("_begun_s", "_count_max", "_counts", "_per_key_max", "_total_count")
 
-    def __init__(self, *, count_max: int, per_key_max: int, window_s: float = WINDOW_S) -> None:
+    def __init__(self, *, count_max: int, per_key_max: int) -> None:
         assert 0 < per_key_max <= count_max
-        self._window_s = window_s
         self._count_max = count_max
         self._per_key_max = per_key_max
         self._begun_s = float("-inf")
@@ -33,7 +32,7 @@ class Rate:
 
     def take(self, key: Hashable, *, now_s: float) -> bool:
         """Count a request and return whether it is allowed. Rejected requests are not counted. `now_s` is monotonic."""
-        if now_s - self._begun_s >= self._window_s:
+        if now_s - self._begun_s >= WINDOW_S:
             self._begun_s, self._total_count = now_s, 0
             self._counts.clear()
         if self._counts[key] >= self._per_key_max or self._total_count >= self._count_max:
