@@ -181,6 +181,7 @@ class AffectedVm(TypedDict):
     node: str
     failover_s: int
     has_points: bool
+    keeps_data: NotRequired[bool]
     change: NotRequired[str]
     """For a VM of this node: `deleted`, `unknown`, `moved`, `owner` or `spec`."""
 

@@ -84,7 +84,7 @@ def test_two_commands_bring_every_app_back(tmp_path, case):
             cellar("status", "--wait", "20s", status=None)
         wait_for(lambda: "recover && " in cellar("status").stderr, what="status names the commands")
         found, recover = re.search("formation (.*) && formation (.*)", cellar("status").stderr).groups()
-        cellar(*found.split(), "--yes", timeout_s=PATIENCE_S)
+        assert "EMPTY" not in cellar(*found.split(), "--yes", timeout_s=PATIENCE_S).stdout
         assert "from a copy" in cellar(*recover.split(), status=2).stdout
         if case == "without-images":
             assert "formation up --pull always --build" in cellar(*recover.split(), "--yes", status=1).stderr

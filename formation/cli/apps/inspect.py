@@ -178,6 +178,8 @@ def show_app(cli: Cli, app: App = None) -> None:
         cli.out.line("")
         cli.out.rows(volumes, _VOLUME_COLUMNS, name="name")
     print_warnings(cli.out, vms)
+    if status["state"] == "degraded":
+        cli.out.hint(f"Find the cause: formation app logs {status['name']}. Start what is stopped or missing: formation up")
 
 
 @command(group, "history", examples=("formation app history", "formation app history shop -o json"), aliases=("releases",))

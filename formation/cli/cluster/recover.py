@@ -135,7 +135,9 @@ def _kept(plan: RecoveryPlan) -> str:
 def _lost_vm(vm: AffectedVm) -> str:
     if not vm["failover_s"]:
         return f"{vm['name']} on {vm['node']}: waits for that node, or for formation vm recover"
-    disks = "from its newest copy" if vm["has_points"] else "with EMPTY disks"
+    disks = (
+        "from its newest copy" if vm["has_points"] else "with EMPTY disks" if vm.get("keeps_data", True) else "from its image"
+    )
     return f"{vm['name']} on {vm['node']}: starts elsewhere {disks} after {format_duration(vm['failover_s'])}"
 
 

@@ -6,6 +6,7 @@ from formation.api.cluster import AffectedVm, NamedNode, SuccessorSummary
 from formation.core.event import RecordKind
 from formation.core.event.pins import Pin
 from formation.core.spec import VmRecord
+from formation.core.spec.kept_data import keeps_data
 from formation.state.replica.replica import Replica
 
 
@@ -31,6 +32,7 @@ def summarise(old: Replica, new: Replica, *, own_id: str) -> SuccessorSummary:
             "node": names.get(holder, holder),
             "failover_s": vm.spec.failover_s if new.view.pin(vm.vm_id) is Pin.NONE else 0,
             "has_points": backups is not None and backups.head is not None,
+            "keeps_data": keeps_data(vm.spec),
         }
 
     own = [vm for vm in old.view.vms() if _holder(vm) == own_id]

@@ -72,7 +72,7 @@ def recovery_finding(
     if not services:
         return None
     if host_count < 2:
-        fix = "add a machine with formation cluster invite --same-owner, or keep backups with formation backup target add"
+        fix = "add a machine with formation cluster invite --same-owner, or rely on backups: formation backup target list"
         return Finding(Mark.NOTE, "only one machine runs VMs, so apps stop when it does", fix=fix)
     groups: dict[tuple[str, str], list[str]] = {}
     for vm, copy in services:

@@ -73,6 +73,7 @@ def test_list_and_show_give_each_services_state(run: Run) -> None:
     assert rows(shown)["shop-data"][:4] == ["4GiB", "-", "shop-db:/data", "n2"]
     assert "web did not become healthy" in shown
     assert "theirs" not in shown
+    assert "formation app logs shop" in run("app", "show").err
     assert json.loads(run("app", "show", "shop", "-o", "json").out)["release"]["number"] == 2
     assert run("app", "show", "blog").status == 5
 
