@@ -30,6 +30,7 @@ from formation.core.spec import Cordon, Desired, NodeRecord, Resources, VmRecord
 from formation.core.spec.architectures import architectures_of, running_architecture, why_cannot_run
 from formation.core.spec.kept_data import is_disposable, keeps_data
 from formation.core.units import MIB
+from formation.net.config.ports import routed_conflict
 from formation.vmm.allocator.absence import Absence
 from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
@@ -92,8 +93,10 @@ class Placer:
     """Whether another node is reachable from this one."""
     is_full: Callable[[str], bool]
     """Whether a node's disk is full."""
-    why_closed: Callable[[str, str, VmSpec], str]
-    """Why a node does not take an account's new VM now; empty if it does."""
+    why_closed: Callable[[str], str]
+    """Why a node takes no new VM now; empty if it does."""
+    routed_ports: Callable[[str], Mapping[str, str]]
+    """The ports that a node forwards to apps, with their owners. No other account's VM gets them."""
     borrowed_mib: Callable[[str], int]
     """The memory that a node's VMs use beyond their reservations."""
     is_needed: Callable[[VmRecord], bool]
@@ -429,7 +432,7 @@ class Placer:
             node_id = self.node_id if is_claimed else vm.placement.node_id if vm.placement is not None else None
             if node_id is None:
                 continue
-            if port := shared_port(ports, vm):
+            if (port := shared_port(ports, vm)) and self.routed_ports(node_id).get(port, vm.owner) == vm.owner:
                 taken_ports[node_id] = port
             if vm.owner != owner:
                 continue
@@ -450,7 +453,8 @@ class Placer:
             copy_ranks=copy_ranks(start_points_of(self.state.view, vm_id) or ()),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
             | volume_rejections(self.state.view, owner, spec, nodes)
-            | {node.node_id: why for node in nodes if (why := self.why_closed(node.node_id, owner, spec))},
+            | {node.node_id: why for node in nodes if (why := routed_conflict(self.routed_ports(node.node_id), owner, ports))}
+            | {node.node_id: why for node in nodes if (why := self.why_closed(node.node_id))},
         )
 
     def _where_disks_are(self, vm_id: str) -> dict[str, str]:

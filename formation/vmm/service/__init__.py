@@ -225,6 +225,7 @@ class VmmService:
             is_full=self.conditions.is_full,
             why_closed=self.conditions.why_closed,
             borrowed_mib=lambda node_id: self.conditions.of(node_id).borrowed_mib,
+            routed_ports=lambda node_id: self.conditions.of(node_id).routed_ports,
             is_needed=self._scaler.is_needed,
             clock=clock,
         )

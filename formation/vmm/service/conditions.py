@@ -18,8 +18,6 @@ import trio
 from formation.core.files.space import FULL_END_FACTOR, Space, describe_disk, headroom_bytes
 from formation.core.ids import NodeId
 from formation.core.model.sharing import AMOUNT_MAX
-from formation.core.spec import VmSpec
-from formation.net.config.ports import routed_conflict
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.service.reports import REPORTS_SINCE, Reports
 
@@ -87,16 +85,11 @@ class Conditions:
         """Whether a node has no space for VMs."""
         return self.of(node_id).space >= Space.FULL
 
-    def why_closed(self, node_id: str, owner: str, spec: VmSpec) -> str:
-        """Return why a node does not take this new VM now; empty if it does."""
+    def why_closed(self, node_id: str) -> str:
+        """Return why a node takes no new VM now; empty if it does."""
         if self.is_full(node_id):
             return "its disk is full"
-        condition = self.of(node_id)
-        return (
-            "it is low on memory"
-            if condition.is_low_on_memory
-            else routed_conflict(condition.routed_ports, owner, spec.host_ports)
-        )
+        return "it is low on memory" if self.of(node_id).is_low_on_memory else ""
 
     def is_blocked(self, node_id: str) -> bool:
         """Whether a node can neither vote nor report on its VMs."""
