@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from formation.core.errors import HostError, NotFoundError, UsageError
+from formation.core.errors import NotFoundError, UsageError, host_errors
 from formation.core.files.user_file import MissingFileError, read_user_toml
 
 if TYPE_CHECKING:
@@ -53,11 +53,9 @@ def save_contexts(path: Path, contexts: Contexts) -> None:
     # JSON strings are valid TOML strings. Names are labels, so they need no quotes.
     lines = [_HEAD, f"current = {json.dumps(contexts.current)}", "", "[addresses]"]
     lines += [f"{name} = {json.dumps(address)}" for name, address in sorted(contexts.addresses.items())]
-    try:
+    with host_errors(f"cannot write {path}", hint="check its owner and mode"):
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         replace_durably(path, ("\n".join(lines) + "\n").encode())
-    except OSError as exc:
-        raise HostError(f"cannot write {path}: {exc.strerror}", hint="check its owner and mode") from exc
 
 
 def pick_address(settings: Mapping[str, Value], path: Path) -> str:

@@ -27,7 +27,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from formation.core.errors import ConflictError, DeniedError, HostError, NotFoundError, UsageError
+from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError, host_errors
 from formation.core.files.text_file import decode_secret, detect_encoding
 from formation.core.files.user_file import MissingFileError, open_user_file, read_user_bytes, read_user_text
 
@@ -385,9 +385,5 @@ def _text_of(key: KeyPair, passphrase: str) -> str:
 
 @contextmanager
 def _disk_errors(path: Path) -> Iterator[None]:
-    try:
+    with host_errors(f"cannot write in the directory of {path}", hint="check the directory's owner and mode"):
         yield
-    except OSError as exc:
-        raise HostError(
-            f"cannot write in the directory of {path}: {exc.strerror}", hint="check the directory's owner and mode"
-        ) from exc

@@ -23,7 +23,7 @@ from pathlib import Path
 import structlog
 import trio
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.core.linux.syscalls import FilterProgram
 from formation.net.ingress.tunnel import join
 from formation.net.lease import GUEST_ADDRESS, NicLease
@@ -78,13 +78,11 @@ class HeldTraffic:
         """Notice packets for the guest from now on, even while its process still runs. Idempotent. Raises `HostError`."""
         if mesh is None or self._packets is not None:
             return
-        try:
+        with host_errors(f"cannot watch interface {mesh.tap}", hint="formation doctor"):
             self._packets = open_socket(Path(mesh.namespace), socket.AF_PACKET, socket.SOCK_RAW)
             self._packets.setblocking(False)
             self._packets.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(_IS_FOR_GUEST))
             self._packets.bind((mesh.tap, _ALL_PROTOCOLS))
-        except OSError as exc:
-            raise HostError(f"cannot watch interface {mesh.tap}: {exc.strerror}", hint="formation doctor") from exc
         self._mesh = mesh
         # The guest cannot answer address resolution, and the kernel's periodic probes would wake it.
         await _set_neighbours(mesh, _PERMANENT)

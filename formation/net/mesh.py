@@ -27,7 +27,7 @@ import trio
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.crypto.keys import KeyPair, read_key_file, write_key_file
 from formation.core.crypto.wireguard_key import prove_tunnel, public_of, tunnel_secret
-from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
+from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, host_errors
 from formation.core.event.base import release_of
 from formation.core.files.atomic_write import replace_durably
 from formation.core.ids import NetworkId, NodeId
@@ -486,7 +486,5 @@ def _read_port(path: Path) -> int:
 def _write_port(path: Path, port: int) -> None:
     if _read_port(path) == port:
         return
-    try:
+    with host_errors(f"cannot write {path}", hint="check that the disk is not full"):
         replace_durably(path, str(port).encode())
-    except OSError as exc:
-        raise HostError(f"cannot write {path}: {exc.strerror}", hint="check that the disk is not full") from exc

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from formation.core.crypto.keys import KeyPair, read_key_file, read_secret_file, write_key_file
-from formation.core.errors import HostError, UsageError
+from formation.core.errors import UsageError, host_errors
 from formation.p2p.libp2p.swarm_key import FILE_SIZE_MAX_BYTES, HINT, parse_network_key
 
 KEY_FILE_NAME = "node.key"
@@ -14,15 +14,11 @@ DATA_DIR_MODE = 0o700
 
 def prepare_data_dir(data_dir: Path) -> None:
     """Create the data directory with mode 0700, or raise `HostError` if it cannot be created or written."""
-    try:
+    with host_errors(f"cannot use the data directory {data_dir}", hint="choose another directory with --data-dir"):
         data_dir.mkdir(parents=True, exist_ok=True, mode=DATA_DIR_MODE)
         probe = data_dir / ".writable"
         probe.write_bytes(b"")
         probe.unlink()
-    except OSError as exc:
-        raise HostError(
-            f"cannot use the data directory {data_dir}: {exc.strerror}", hint="choose another directory with --data-dir"
-        ) from exc
 
 
 def load_or_make_key(data_dir: Path) -> KeyPair:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.core.files.atomic_write import replace_durably
 from formation.packaging.units import MARK, MOUNTS_FILES, NODE_UNIT, STOP_TIMEOUT_S, mounts_text
 
@@ -88,7 +88,7 @@ class Manager:
     def write(self, name: str, text: str | None, *, mode: int = 0o644) -> None:
         """Replace a file of `directory`, or remove it if `text` is None."""
         path = self.directory / name
-        try:
+        with host_errors(f"cannot change {path}", hint="check its directory's owner and mode"):
             if text is not None:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 replace_durably(path, text.encode(errors="surrogateescape"), mode=mode)
@@ -96,8 +96,6 @@ class Manager:
             path.unlink(missing_ok=True)
             if path.parent != self.directory and not any(path.parent.iterdir()):
                 path.parent.rmdir()
-        except OSError as exc:
-            raise HostError(f"cannot change {path}: {exc.strerror}", hint="check its directory's owner and mode") from exc
 
     def is_ours(self, name: str) -> bool:
         """Whether `formation node install` wrote this file."""

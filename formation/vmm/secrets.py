@@ -24,7 +24,7 @@ import structlog
 import trio
 
 from formation.core.codec import decode, encode
-from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
+from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError, host_errors
 from formation.core.event.base import release_of
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.formats import FORMAT, DamagedFileError, check_format, damaged, read_bytes
@@ -34,7 +34,7 @@ from formation.core.spec import VmRecord
 from formation.p2p.kad.wire import secrets_key
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import StateView, Streams
-from formation.vmm.host.errors import CHECK_SPACE, host_errors
+from formation.vmm.host.errors import CHECK_SPACE
 from formation.vmm.secret_uses import Use, digests_of, find_uses, holder_of, is_entitled, rank_spares, restrictions_of
 
 SECRETS_FOLDER = "secrets"

@@ -18,7 +18,7 @@ import typer
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
 from formation.core.config import AUTO_ADDRESS, LAN_ADDRESS
-from formation.core.errors import HostError, UsageError
+from formation.core.errors import UsageError, host_errors
 from formation.core.files.atomic_write import sync_directory
 from formation.core.ids import check_label
 from formation.core.linux.private_ranges import has_public_address
@@ -155,10 +155,8 @@ class Setup:
 
 @contextlib.contextmanager
 def _write_errors(path: Path) -> Iterator[None]:
-    try:
+    with host_errors(f"cannot write {path}", hint="fix its owner or mode, or choose another path"):
         yield
-    except OSError as exc:
-        raise HostError(f"cannot write {path}: {exc.strerror}", hint="fix its owner or mode, or choose another path") from exc
 
 
 def exists(path: Path) -> bool:

@@ -15,7 +15,7 @@ from formation.cli.actions.setup import NODE_KEY_NAME
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
-from formation.core.errors import ConflictError, FormationError, HostError, UsageError
+from formation.core.errors import ConflictError, FormationError, UsageError, host_errors
 from formation.core.files.atomic_write import replace_durably
 from formation.core.ids import public_key_of_node
 from formation.core.quorum import byzantine_count_max, offline_count_max
@@ -189,10 +189,8 @@ def _key_path(cli: Cli, data_dir: Path | None) -> Path:
 def _write(path: Path, text: str) -> None:
 
     os.umask(umask := os.umask(0o022))
-    try:
+    with host_errors(f"cannot write {path}", hint="check the directory's owner and mode"):
         replace_durably(path, text.encode(), mode=_MODE & ~umask)
-    except OSError as exc:
-        raise HostError(f"cannot write {path}: {exc.strerror}", hint="check the directory's owner and mode") from exc
 
 
 def _voters(network: Row) -> str:

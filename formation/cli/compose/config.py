@@ -11,7 +11,7 @@ import typer
 from formation.cli.compose.group import verb
 from formation.cli.compose.project import Project, Services
 from formation.cli.framework.output import to_json, to_yaml
-from formation.core.errors import HostError
+from formation.core.errors import host_errors
 
 if TYPE_CHECKING:
     from formation.compose.load.model import Project as Model
@@ -88,10 +88,8 @@ def print_config(
         for line in () if quiet else lines:
             out.line(line)
         return
-    try:
+    with host_errors(f"cannot write {path}", hint="name another file"):
         path.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
-    except OSError as exc:
-        raise HostError(f"cannot write {path}: {exc.strerror}", hint="name another file") from exc
 
 
 def canonical(model: Model) -> dict[str, Any]:

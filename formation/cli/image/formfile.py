@@ -12,7 +12,7 @@ import msgspec
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import printable
 from formation.cli.framework.terminal_text import DataWriter
-from formation.core.errors import FormationError, HostError, UsageError
+from formation.core.errors import FormationError, UsageError, host_errors
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.user_file import read_user_bytes
 from formation.core.model.build_context import ContextItem
@@ -159,7 +159,5 @@ def _read(file: Path) -> bytes:
 def _write(file: Path, text: str) -> None:
     # Resolve symlinks, so that the target is replaced and not the link.
     place = file.resolve()
-    try:
+    with host_errors(f"cannot write {file}", hint="check its owner and mode"):
         replace_durably(place, text.encode(), mode=place.stat().st_mode & 0o777)
-    except OSError as exc:
-        raise HostError(f"cannot write {file}: {exc.strerror}", hint="check its owner and mode") from exc

@@ -19,7 +19,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.cli.net.networks import find_network
-from formation.core.errors import ConflictError, HostError, NotFoundError, UsageError
+from formation.core.errors import ConflictError, NotFoundError, UsageError, host_errors
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.text_file import decode_text
 from formation.core.files.user_file import open_user_file, read_user_text
@@ -172,10 +172,8 @@ def _read_line() -> str:
 
 def _write_file(path: Path, text: str) -> None:
 
-    try:
+    with host_errors(f"cannot write {path}", hint="choose another path with -o"):
         replace_durably(path, text.encode(), mode=FILE_MODE)
-    except OSError as exc:
-        raise HostError(f"cannot write {path}: {exc.strerror}", hint="choose another path with -o") from exc
 
 
 def _show_picture(cli: Cli, text: str) -> None:

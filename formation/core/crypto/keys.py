@@ -16,7 +16,7 @@ from pathlib import Path
 
 from nacl import bindings
 
-from formation.core.errors import ConflictError, HostError, NotFoundError, UsageError
+from formation.core.errors import ConflictError, NotFoundError, UsageError, host_errors
 from formation.core.files.atomic_write import sync_directory
 from formation.core.files.text_file import decode_text
 from formation.core.ids import AccountId, NodeId, account_id_of, node_id_of
@@ -85,7 +85,7 @@ def write_key_text(path: Path, text: str) -> None:
       ConflictError: the file exists. Keys are never overwritten.
       HostError: the write failed. No partial file is left.
     """
-    try:
+    with host_errors(f"cannot write {path}", hint="check the directory's owner and mode"):
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         # Link the file into place only when it is complete, so that a crash cannot leave a truncated key.
         with tempfile.NamedTemporaryFile("w", encoding="ascii", dir=path.parent, prefix=f".{path.name}.") as file:
@@ -94,8 +94,6 @@ def write_key_text(path: Path, text: str) -> None:
             os.fsync(file.fileno())
             _link_new(file.name, path)
         sync_directory(path.parent)
-    except OSError as exc:
-        raise HostError(f"cannot write {path}: {exc.strerror}", hint="check the directory's owner and mode") from exc
 
 
 def read_key_text(path: Path) -> str:

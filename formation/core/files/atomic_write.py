@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.core.files.reserve import RECORD_SIZE_MAX_BYTES, ROUTINE_KEPT_COUNT, Reserve, is_out_of_space
 
 # O_PATH, which only Linux has, needs no permission to read the directory.
@@ -117,10 +117,8 @@ def _sync(path: Path, flags: int) -> None:
 @contextmanager
 def disk_errors(place: Path) -> Iterator[None]:
     """Convert OSError to a HostError that names the path."""
-    try:
+    with host_errors(f"disk error at {place}", hint="check that the disk is writable and not full"):
         yield
-    except OSError as exc:
-        raise HostError(f"disk error at {place}: {exc.strerror}", hint="check that the disk is writable and not full") from exc
 
 
 @contextmanager

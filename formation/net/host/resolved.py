@@ -19,7 +19,7 @@ from pathlib import Path
 import structlog
 import trio
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.core.ids import NetworkId
 from formation.core.linux.packages import install_hint
 from formation.net.config.ipam import node_address
@@ -155,13 +155,11 @@ def _unavailable(why: str) -> HostError:
 
 def _open_interface() -> tuple[int, str]:
     """Create the TUN interface, and return its file descriptor and name."""
-    try:
+    with host_errors("cannot create an interface for the resolver", hint=SETUP_HINT):
         fd = os.open(_TUN, os.O_RDWR | os.O_CLOEXEC)
         try:
             name, _ = _REQUEST.unpack(fcntl.ioctl(fd, _SET_INTERFACE, _REQUEST.pack(_NAME, _TUN_FLAGS)))
         except BaseException:
             os.close(fd)
             raise
-    except OSError as exc:
-        raise HostError(f"cannot create an interface for the resolver: {exc.strerror}", hint=SETUP_HINT) from exc
     return fd, name.rstrip(b"\0").decode()

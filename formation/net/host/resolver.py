@@ -25,7 +25,7 @@ from enum import StrEnum
 from ipaddress import ip_address
 from pathlib import Path
 
-from formation.core.errors import ConflictError, HostError, UsageError
+from formation.core.errors import ConflictError, HostError, UsageError, host_errors
 from formation.core.files.atomic_write import replace_durably
 from formation.core.linux.packages import find_program, install_hint
 from formation.net.host import resolved_config
@@ -305,10 +305,8 @@ def _check_target(suffix: str, place: Place) -> None:
 
 @contextlib.contextmanager
 def _changing(path: str) -> Iterator[None]:
-    try:
+    with host_errors(f"cannot change /{path}", hint="run this as root"):
         yield
-    except OSError as exc:
-        raise HostError(f"cannot change /{path}: {exc.strerror}", hint="run this as root") from exc
 
 
 def _read(path: Path) -> str:

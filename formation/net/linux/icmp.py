@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.net.linux.namespace import open_socket
 
 # Type, code, checksum (filled in by the kernel), identifier, sequence.
@@ -38,7 +38,7 @@ async def ping_through(namespace: Path, address: IPv6Address, *, size_bytes: int
         raise HostError(f"cannot send an echo request: {os.strerror(exc.errno or 0)}", hint="formation doctor") from exc
     with trio.socket.from_stdlib_socket(stream) as echo:
         sent_s: dict[bytes, float] = {}
-        try:
+        with host_errors(f"cannot send to {address}", hint="formation net mesh"):
             while True:
                 word = secrets.token_bytes(max(8, size_bytes - _IPV6_HEAD_SIZE_BYTES - _HEAD.size))
                 sent_s[word] = trio.current_time()
@@ -48,5 +48,3 @@ async def ping_through(namespace: Path, address: IPv6Address, *, size_bytes: int
                         data, _ = await echo.recvfrom(_SIZE_MAX_BYTES)
                         if data[:1] == bytes((_REPLY,)) and data[_HEAD.size :] in sent_s:
                             return trio.current_time() - sent_s[data[_HEAD.size :]]
-        except OSError as exc:
-            raise HostError(f"cannot send to {address}: {exc.strerror}", hint="formation net mesh") from exc

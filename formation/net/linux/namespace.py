@@ -21,7 +21,7 @@ from pathlib import Path
 
 import trio
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.core.linux.interfaces import TUN, attach_tap
 from formation.core.linux.syscalls import CLONE_NEWNET, MNT_DETACH, MS_BIND, libc
 from formation.net.linux.netns_client import connect, request_helper
@@ -61,12 +61,10 @@ def remove_namespace(name: str) -> None:
       HostError: this process lacks permission.
     """
     path = NETNS_DIRECTORY / name
-    try:
+    with host_errors(f"cannot remove {path}", hint="run as root"):
         while is_namespace(path):
             _call("umount2", os.fsencode(path), MNT_DETACH)
         path.unlink(missing_ok=True)
-    except OSError as exc:
-        raise HostError(f"cannot remove {path}: {exc.strerror}", hint="run as root") from exc
 
 
 def is_namespace(path: Path) -> bool:
@@ -101,15 +99,13 @@ def open_tap(namespace: Path, tap: str, *, stays: bool = False) -> Iterator[int]
       HostError: the kernel rejected the request, or the tap is in use.
     """
     with contextlib.ExitStack() as stack:
-        try:
+        with host_errors(f"cannot open interface {tap}", hint=f"check that {TUN} exists"):
             if namespace.is_socket():
                 stack.callback(os.close, fd := request_helper(namespace, "tap", tap, stays))
             else:
                 with within(namespace):
                     stack.callback(os.close, fd := os.open(TUN, os.O_RDWR))
                 attach_tap(fd, tap, stays=stays)
-        except OSError as exc:
-            raise HostError(f"cannot open interface {tap}: {exc.strerror}", hint=f"check that {TUN} exists") from exc
         yield fd
 
 

@@ -29,7 +29,7 @@ import structlog
 import trio
 
 from formation.core.crypto.wireguard_key import KEY_SIZE_BYTES, public_of
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.core.linux.packages import install_hint
 from formation.core.linux.syscalls import pidfd_open, pidfd_send_signal
 from formation.net.linux.fragments import let_routers_fragment_for
@@ -221,10 +221,8 @@ class WireGuardGo:
         if self._child is not None:
             self._child.poll()
         environment = {"LOG_LEVEL": "silent", "GOMEMLIMIT": _MEMORY_LIMIT, "PATH": os.environ.get("PATH", os.defpath)}
-        try:
+        with host_errors(f"cannot start {program}", hint=INSTALL_HINT):
             self._spawn((program, "-f", self.name), environment)
-        except OSError as exc:
-            raise HostError(f"cannot start {program}: {exc.strerror}", hint=INSTALL_HINT) from exc
         with trio.move_on_after(_START_DEADLINE_S):
             while self._child is None or self._child.poll() is None:
                 if await self.is_running():

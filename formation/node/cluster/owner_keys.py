@@ -20,7 +20,7 @@ from formation.api.cluster import STORE_OWNER_KEY, OwnerKeyStored
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.crypto.owner_key import SEALED_SIZE_MAX_BYTES
 from formation.core.crypto.sealed_box import seal
-from formation.core.errors import ConflictError, DecodeError, DeniedError, HostError
+from formation.core.errors import ConflictError, DecodeError, DeniedError, host_errors
 from formation.core.event.invitation import redeem_statement
 from formation.core.event.state import PublicKey
 from formation.core.files.atomic_write import replace_durably
@@ -101,10 +101,8 @@ class OwnerKeys(Handlers):
         invitation = self._invitation(event.invitation)
         if invitation is None or not verify_ed25519(invitation.key, statement, event.signature):
             raise DeniedError("the request is not signed with an invitation's key", hint=_INVITE_HINT)
-        try:
+        with host_errors("the inviting node cannot read the account key", hint="check its disk"):
             deposit = await self._read(invitation.key.hex())
-        except OSError as exc:
-            raise HostError(f"the inviting node cannot read the account key: {exc.strerror}", hint="check its disk") from exc
         if deposit is None:
             raise DeniedError("the invitation has ended, or the account's key has changed since", hint=_INVITE_HINT)
         if request.is_dry_run:
@@ -135,8 +133,6 @@ class OwnerKeys(Handlers):
         return deposit if self._is_needed(deposit) else None
 
     def _write(self, deposit: OwnerKeyDeposit) -> None:
-        try:
+        with host_errors(f"cannot write in {self._directory}", hint="check the node's disk"):
             self._directory.mkdir(mode=0o700, exist_ok=True)
             replace_durably(self._directory / deposit.key.hex(), encode(deposit), mode=0o600)
-        except OSError as exc:
-            raise HostError(f"cannot write in {self._directory}: {exc.strerror}", hint="check the node's disk") from exc

@@ -21,7 +21,7 @@ from cryptography.x509.oid import NameOID, ObjectIdentifier
 
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.node_certificate import EXTENSION_OID, make_extension, node_of_extension
-from formation.core.errors import DeniedError, HostError, UsageError
+from formation.core.errors import DeniedError, UsageError, host_errors
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.user_file import check_pem_file
 
@@ -46,10 +46,8 @@ def own_certificate(data_dir: Path, key: KeyPair, names: Iterable[str]) -> Path:
     path = data_dir / FILE_NAME
     wanted = frozenset(names) | {"localhost", "127.0.0.1", "::1", socket.gethostname()}
     if not _is_for(path, key, wanted):
-        try:
+        with host_errors(f"cannot write {path}", hint="check free space on the node's disk"):
             replace_durably(path, _make(key, wanted), mode=0o600)
-        except OSError as exc:
-            raise HostError(f"cannot write {path}: {exc.strerror}", hint="check free space on the node's disk") from exc
     return path
 
 

@@ -23,7 +23,7 @@ from tempfile import TemporaryDirectory
 import msgspec
 import trio
 
-from formation.core.errors import HostError, NotFoundError, UsageError
+from formation.core.errors import HostError, NotFoundError, UsageError, host_errors
 from formation.core.model.build_context import CONTEXT_COUNT_MAX, FILE_HEAD_SIZE_BYTES, ContextItem, check_items
 from formation.core.units import KIB, MIB, format_size
 from formation.node.http.route import API_HINT
@@ -298,10 +298,8 @@ def _disk() -> Iterator[None]:
 @asynccontextmanager
 async def scratch_directory(parent: Path) -> AsyncIterator[Path]:
     """Yield a temporary directory for a build context, or raise `HostError` if it cannot be created."""
-    try:
+    with host_errors("cannot store the build context", hint="check free space on the node's disk"):
         directory = TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=parent, ignore_cleanup_errors=True)
-    except OSError as exc:
-        raise HostError(f"cannot store the build context: {exc.strerror}", hint="check free space on the node's disk") from exc
     try:
         yield Path(directory.name)
     finally:

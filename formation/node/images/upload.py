@@ -12,7 +12,7 @@ from typing import IO
 
 import trio
 
-from formation.core.errors import HostError, UsageError
+from formation.core.errors import HostError, UsageError, host_errors
 from formation.core.files.safe_tar import Unpacker
 from formation.core.model.build_context import CONTEXT_COUNT_MAX, CONTEXT_SIZE_MAX_BYTES
 from formation.core.units import MIB, format_size
@@ -39,12 +39,8 @@ async def receive_context(chunks: AsyncIterator[bytes], directory: Path) -> None
                     f"the build context is larger than {format_size(CONTEXT_SIZE_MAX_BYTES)}",
                     hint="add unneeded files to .formignore",
                 )
-            try:
+            with host_errors("cannot store the build context", hint="check free space on the node's disk"):
                 await trio.to_thread.run_sync(spool.write, chunk)
-            except OSError as exc:
-                raise HostError(
-                    f"cannot store the build context: {exc.strerror}", hint="check free space on the node's disk"
-                ) from exc
         spool.seek(0)
         await trio.to_thread.run_sync(_unpack, spool, directory)
 

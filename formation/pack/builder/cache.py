@@ -24,7 +24,7 @@ from pathlib import Path
 
 import msgspec
 
-from formation.core.errors import HostError
+from formation.core.errors import host_errors
 from formation.core.files.atomic_write import replace_durably
 from formation.core.ids import Digest
 from formation.pack.builder.sandbox.idmap import chown_to_image_root
@@ -53,7 +53,7 @@ class BuildCache:
 
     def prepare(self) -> None:
         """Create the directories and remove what a killed build left. Raises HostError on a disk error."""
-        try:
+        with host_errors(f"cannot build in {self.root}", hint="check that the directory is writable"):
             for name in ("steps", "layers", "trees", "logs", "work"):
                 (self.root / name).mkdir(parents=True, exist_ok=True)
             # A worker can enter its own directories by name, but cannot list the others.
@@ -61,10 +61,6 @@ class BuildCache:
                 folder.chmod(0o711)
             self._make_mount_points()
             self.remove(*(self.root / "work").iterdir())
-        except OSError as exc:
-            raise HostError(
-                f"cannot build in {self.root}: {exc.strerror}", hint="check that the directory is writable"
-            ) from exc
 
     def _make_mount_points(self) -> None:
         place = self.root / "furniture"

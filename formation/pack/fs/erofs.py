@@ -17,7 +17,7 @@ import subprocess
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from formation.core.errors import DecodeError, HostError
+from formation.core.errors import DecodeError, HostError, host_errors
 from formation.core.linux.packages import install_hint
 from formation.core.units import GIB, MIB, format_size
 from formation.pack.fs.erofs_metadata import FileMetadata, date_files, write_metadata
@@ -115,14 +115,10 @@ def extract_erofs(image: Path, tree: Path) -> None:
       DecodeError: the layer is invalid or unsafe.
       HostError: erofs-utils is missing or the write failed. The directory is removed.
     """
-    try:
+    with host_errors(f"cannot unpack {image.name} to {tree}", hint="check that the disk is not full"):
         entries = read_erofs(image)
         _check_size(entries, tree.parent)
         tree.mkdir()
-    except OSError as exc:
-        raise HostError(
-            f"cannot unpack {image.name} to {tree}: {exc.strerror}", hint="check that the disk is not full"
-        ) from exc
     try:
         run_tool(["fsck.erofs", f"--extract={tree}", str(image)], timeout_s=MAKE_TIMEOUT_S, hint=_hint())
         _complete(tree, entries)

@@ -7,7 +7,7 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
-from formation.core.errors import HostError, UsageError
+from formation.core.errors import UsageError, host_errors
 from formation.pack.fs.cpio import CpioEntry
 
 
@@ -19,7 +19,7 @@ def write_tree(entries: Iterable[CpioEntry], tree: Path) -> None:
       HostError: a disk error.
     """
     folders = {""}
-    try:
+    with host_errors("cannot write the image's files", hint="check that the disk is not full"):
         tree.mkdir()
         tree.chmod(0o755)
         for entry in entries:
@@ -31,8 +31,6 @@ def write_tree(entries: Iterable[CpioEntry], tree: Path) -> None:
             _write(entry, tree / entry.name)
             if stat.S_ISDIR(entry.mode):
                 folders.add(entry.name)
-    except OSError as exc:
-        raise HostError(f"cannot write the image's files: {exc.strerror}", hint="check that the disk is not full") from exc
 
 
 def _write(entry: CpioEntry, path: Path) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import trio
 
-from formation.core.errors import HostError, UnavailableError
+from formation.core.errors import HostError, UnavailableError, host_errors
 from formation.core.ids import Digest
 from formation.core.linux.architecture import NATIVE, Architecture
 from formation.core.units import format_size
@@ -191,11 +191,9 @@ async def _find_cached(
 @asynccontextmanager
 async def _locked(directory: Path, report: Report) -> AsyncIterator[None]:
     """Lock the cache directory against other nodes and builds on this host."""
-    try:
+    with host_errors(f"cannot use {directory}", hint="check that the directory is writable"):
         directory.mkdir(parents=True, exist_ok=True)
         fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    except OSError as exc:
-        raise HostError(f"cannot use {directory}: {exc.strerror}", hint="check that the directory is writable") from exc
     try:
         has_reported = False
         while not _try_lock(fd):

@@ -18,7 +18,7 @@ from pathlib import Path
 import trio
 
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import DecodeError, DeniedError, HostError, RemoteFault, UsageError
+from formation.core.errors import DecodeError, DeniedError, HostError, RemoteFault, UsageError, host_errors
 from formation.core.files.atomic_write import replace_durably
 from formation.core.ids import Digest
 from formation.core.linux.architecture import Architecture
@@ -119,10 +119,8 @@ class ImageExchange:
 
     def _lists_of(self, manifest: ImageManifest) -> list[BlobRef]:
         names = dict.fromkeys(blob.chunks for blob in manifest.blobs if blob.chunks)
-        try:
+        with host_errors("cannot read a chunk list", hint="pull or build the image again"):
             return [BlobRef(MEDIA_CHUNKS, name, self._store.path_of(Digest(name)).stat().st_size) for name in names]
-        except OSError as exc:
-            raise HostError(f"cannot read a chunk list: {exc.strerror}", hint="pull or build the image again") from exc
 
     async def find(self, source: ImageSource, bundle: Manifest) -> BundledImage | None:
         """Read a bundle's image manifest and statements without fetching blobs. Return None if it is not a bundle.
@@ -190,13 +188,11 @@ class ImageExchange:
 
     def _write(self, image: BundledImage) -> None:
         directory = self._directory / image.digest.removeprefix("sha256:")
-        try:
+        with host_errors(f"cannot write {directory}", hint="check that the disk is not full"):
             directory.mkdir(parents=True, exist_ok=True)
             for each, data in zip(image.provenance, image.statements, strict=True):
                 # The signer's id was parsed as a key, so it contains only letters, digits and colons.
                 replace_durably(directory / each.signed_by, data)
-        except OSError as exc:
-            raise HostError(f"cannot write {directory}: {exc.strerror}", hint="check that the disk is not full") from exc
 
     def _read(self, digest: Digest, manifest: ImageManifest) -> list[tuple[Provenance, bytes]]:
         """Read an image's stored statements. Raises HostError, and keeps the file, if one is unreadable or invalid."""

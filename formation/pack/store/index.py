@@ -16,7 +16,7 @@ import structlog
 
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import Hash
-from formation.core.errors import DecodeError, HostError
+from formation.core.errors import DecodeError, HostError, host_errors
 from formation.core.files.atomic_write import disk_errors, replace_durably
 from formation.core.ids import Digest, is_digest
 from formation.pack.manifest import MANIFEST_SIZE_MAX_BYTES, BlobRef, ImageManifest, manifest_bytes, parse_manifest
@@ -57,7 +57,7 @@ class ImageIndex:
             delete the image's blobs.
         """
         self._store.prepare()
-        try:
+        with host_errors(f"cannot use {self._directory}", hint="check that the directory is writable"):
             self._directory.mkdir(exist_ok=True)
             for mark in sorted(self._directory.iterdir()):
                 digest = Digest("sha256:" + mark.name)
@@ -67,10 +67,6 @@ class ImageIndex:
                 else:
                     log.warning("image.incomplete", digest=digest)
                     mark.unlink()
-        except OSError as exc:
-            raise HostError(
-                f"cannot use {self._directory}: {exc.strerror}", hint="check that the directory is writable"
-            ) from exc
 
     def _read_marked(self, mark: Path, digest: Digest) -> ImageManifest | None:
         """Return a marked image's manifest, or None if the manifest is missing or its digest proves it corrupt."""
@@ -105,12 +101,8 @@ class ImageIndex:
 
     def unmark(self, digest: Digest) -> None:
         """Remove an image's marker. Raises HostError on a disk error."""
-        try:
+        with host_errors(f"disk error at {self._directory}", hint="check that the directory is writable"):
             self._path_of(digest).unlink(missing_ok=True)
-        except OSError as exc:
-            raise HostError(
-                f"disk error at {self._directory}: {exc.strerror}", hint="check that the directory is writable"
-            ) from exc
 
     def add(self, digest: Digest, manifest: ImageManifest) -> None:
         """Add a marked image to the in-memory index, and start serving it."""

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from formation.core.errors import ConflictError, HostError, NotFoundError
+from formation.core.errors import ConflictError, HostError, NotFoundError, host_errors
 from formation.core.linux.packages import install_hint
 from formation.core.model.sharing import UnusedDisk
 from formation.core.model.volume import VolumeRecord
@@ -26,7 +26,6 @@ from formation.vmm.dependencies import State
 from formation.vmm.disks.retained import UNKNOWN_VM, DiskSet, Origin, describe, disk_id_of, members_of
 from formation.vmm.disks.retention import NOT_IN_SPEC, Retention
 from formation.vmm.guest.exit_reason import last_line
-from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.disk_check import replayed_copies
 from formation.vmm.hypervisor.process.layout import disk_file

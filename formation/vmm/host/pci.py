@@ -17,8 +17,7 @@ from collections.abc import Callable, Collection
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
-from formation.core.errors import HostError
-from formation.vmm.host.errors import host_errors
+from formation.core.errors import HostError, host_errors
 from formation.vmm.host.gpu import VFIO_DRIVER, PciDevice, read_names
 
 SYSFS = Path("/sys")

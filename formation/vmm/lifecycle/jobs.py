@@ -18,7 +18,7 @@ import structlog
 import trio
 
 from formation.core.clock import NS_PER_MS
-from formation.core.errors import ConflictError, FormationError
+from formation.core.errors import ConflictError, FormationError, host_errors
 from formation.core.event import VmStopped
 from formation.core.event.jobs import JobEnded, JobRemoved, JobStarted, VmExited
 from formation.core.model.process import stop_timeout_s
@@ -28,7 +28,6 @@ from formation.state.change_feed import Level
 from formation.state.machine.jobs import removal_time_ms
 from formation.vmm.dependencies import node_name
 from formation.vmm.guest.run_log import RunLog, keep_runs, logged_vm_ids
-from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.observer import is_outdated

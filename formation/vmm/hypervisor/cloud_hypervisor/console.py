@@ -12,10 +12,9 @@ import os
 
 import trio
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.core.files.starvation import raise_if_starved
 from formation.vmm.guest.console import Console
-from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.sandbox.serial_port import INPUT_LINK, OUTPUT_PIPE
 

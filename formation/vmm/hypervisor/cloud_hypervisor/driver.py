@@ -20,12 +20,11 @@ from typing import Any
 import msgspec
 import trio
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.core.linux.interfaces import TUN
 from formation.core.linux.packages import install_hint
 from formation.core.linux.syscalls import CLONE_NEWUSER
 from formation.net.config.plan import MTU
-from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.cloud_hypervisor.config import EVENTS_PIPE, mesh_config, program_arguments, vm_config
 from formation.vmm.hypervisor.cloud_hypervisor.console import make_serial_port
 from formation.vmm.hypervisor.cloud_hypervisor.migrate import CloudHypervisorArrival

@@ -19,14 +19,13 @@ import structlog
 import trio
 
 from formation.core.clock import NS_PER_MS, Clock
-from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
+from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, host_errors
 from formation.core.files.starvation import StarvedError
 from formation.core.linux.architecture import Architecture
 from formation.core.spec import Snapshot
 from formation.p2p.transport import TaskStatus
 from formation.vmm.guard import STOP_FILE
 from formation.vmm.guest.console import FileLog
-from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of
 from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, DiskSpace, Quota
 from formation.vmm.hypervisor.interface import AGENT_STOP_DEADLINE_S, KILL_DEADLINE_S, BootRequest, Capabilities

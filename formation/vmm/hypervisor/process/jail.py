@@ -32,14 +32,13 @@ from types import MappingProxyType
 
 import structlog
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.core.linux.architecture import NATIVE
 from formation.core.linux.private_ranges import own_addresses
 from formation.core.linux.user_namespaces import GENERAL_FIX, find_restriction
 from formation.net.config.egress import EgressTarget, reach_rules
 from formation.net.host.resolver import machine_resolvers
 from formation.vmm.guard import BASE_FOLDER, LEASE_FILE
-from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.hardware import Share
 from formation.vmm.hypervisor.process.handle import guard_arguments
 from formation.vmm.hypervisor.process.layout import RUN_FOLDER

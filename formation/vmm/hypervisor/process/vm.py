@@ -17,7 +17,7 @@ import structlog
 import trio
 
 from formation.core.clock import Clock
-from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError
+from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError, host_errors
 from formation.core.files.starvation import StarvedError, raise_if_starved
 from formation.core.model.guest_exec import BUSYBOX
 from formation.p2p.transport import TaskStatus
@@ -30,7 +30,6 @@ from formation.vmm.guest.readiness import Readiness
 from formation.vmm.guest.run_log import RunLog
 from formation.vmm.guest.timekeeper import Timekeeper
 from formation.vmm.host.cpus import bind_threads
-from formation.vmm.host.errors import host_errors
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import Feature

@@ -20,13 +20,12 @@ from pathlib import Path
 import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES
-from formation.core.errors import HostError
+from formation.core.errors import HostError, host_errors
 from formation.core.files.atomic_write import disk_errors
 from formation.core.files.formats import encode_file
 from formation.net.held_traffic import HeldTraffic
 from formation.net.lease import NicLease
 from formation.vmm.guard import BASE_FOLDER, TAP_FD
-from formation.vmm.host.errors import host_errors
 from formation.vmm.hypervisor.process.descriptors import copy_descriptor, copy_listeners, tcp_sockets
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
