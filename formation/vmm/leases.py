@@ -226,10 +226,7 @@ class Leases:
             log.info("vm.claim_lost", vm_id=vm_id, reason=exc.message)
             return False
         except trio.TooSlowError as exc:
-            raise QuorumError(
-                f"the placement claim did not become final within {CLAIM_DEADLINE_S:.0f} s",
-                hint="check for a quorum with: formation status",
-            ) from exc
+            raise _not_final("placement claim") from exc
         except FormationError:
             if not was_pending:
                 self._pending.pop(vm_id, None)
@@ -259,10 +256,7 @@ class Leases:
         except ConflictError:
             return False
         except trio.TooSlowError as exc:
-            raise QuorumError(
-                f"the lease renewal did not become final within {CLAIM_DEADLINE_S:.0f} s",
-                hint="check for a quorum with: formation status",
-            ) from exc
+            raise _not_final("lease renewal") from exc
         return self._count_granted(vm_id, sent)
 
     async def hand_over(self, vm_id: str, to: NodeId) -> None:
@@ -285,10 +279,7 @@ class Leases:
         except ConflictError as exc:
             log.info("vm.not_released", vm_id=vm_id, reason=exc.message)
         except trio.TooSlowError as exc:
-            raise QuorumError(
-                f"the lease release did not become final within {CLAIM_DEADLINE_S:.0f} s",
-                hint="check for a quorum with: formation status",
-            ) from exc
+            raise _not_final("lease release") from exc
         self._deadlines.pop(vm_id, None)
 
     def is_claim_pending(self, vm_id: str) -> bool:
@@ -401,3 +392,9 @@ class Leases:
         self._pending = {vm_id: sent for vm_id, sent in self._pending.items() if vm_id in ours or vm_id in open_}
         self._confirming = {vm_id: until_s for vm_id, until_s in self._confirming.items() if vm_id in ours}
         self._lapsed &= ours
+
+
+def _not_final(what: str) -> QuorumError:
+    return QuorumError(
+        f"the {what} did not become final within {CLAIM_DEADLINE_S:.0f} s", hint="check for a quorum with: formation status"
+    )

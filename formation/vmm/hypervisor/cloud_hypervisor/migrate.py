@@ -15,7 +15,7 @@ import shutil
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 import trio
@@ -27,7 +27,7 @@ from formation.vmm.host.errors import CHECK_SPACE
 from formation.vmm.host.processor import processor_digest
 from formation.vmm.hypervisor.cloud_hypervisor.config import MEMORY_STEP_MIB, TRAITS
 from formation.vmm.hypervisor.cloud_hypervisor.snapshot import HYPERVISOR_FILES, MACHINE_SIZE_MAX_BYTES, read_machine
-from formation.vmm.hypervisor.interface import BootRequest, Capabilities, OpenChannel
+from formation.vmm.hypervisor.interface import Capabilities, OpenChannel
 from formation.vmm.hypervisor.process.file_sync import FileSender, receive_round
 from formation.vmm.hypervisor.process.jail import NODE_FOLDER
 from formation.vmm.hypervisor.process.layout import disk_file
@@ -116,25 +116,16 @@ async def drop_moving(folder: VmDirectory) -> None:
         await trio.to_thread.run_sync(partial(shutil.rmtree, folder.path / MOVING_FOLDER, ignore_errors=True))
 
 
-class CloudHypervisorArrival(ProcessArrival[V], Generic[V]):
+class CloudHypervisorArrival(ProcessArrival[V, Path]):
     """Receives a guest from another node; see `Arrival`.
 
     Args:
       start: starts a process from the snapshot files in a directory, with the VM's current disks.
     """
 
-    def __init__(
-        self,
-        folder: VmDirectory,
-        request: BootRequest,
-        can: Capabilities,
-        *,
-        start: Callable[[Path], Awaitable[V]],
-        remove: Callable[[], Awaitable[None]],
-    ) -> None:
-        super().__init__(folder, request, can, remove=remove)
-        self._start = start
-        self._moving = folder.path / MOVING_FOLDER
+    @property
+    def _moving(self) -> Path:
+        return self._folder.path / MOVING_FOLDER
 
     async def _receive(self, stream: ByteStream, lines: LineReader, description: bytes) -> V:
         shape = self._parse(description)

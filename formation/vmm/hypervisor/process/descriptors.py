@@ -11,24 +11,18 @@ import os
 import socket
 from collections.abc import Iterator
 
-from formation.core.linux.syscalls import syscall
+from formation.core.linux.syscalls import pidfd_getfd
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 
 # Listeners are opened at the start, so they are among the first sockets. The others are the guest's connections.
 SOCKET_COUNT_MAX = 1024
-_SYS_PIDFD_GETFD = 438
-
-
-def copy_descriptor(process: ProcessHandle, fd: int) -> int:
-    """Return a descriptor of the same open file. Raises `OSError`."""
-    return syscall(_SYS_PIDFD_GETFD, process.pidfd, fd, 0, "pidfd_getfd")
 
 
 def tcp_sockets(process: ProcessHandle) -> Iterator[socket.socket]:
     """Yield a copy of each of a process's IPv4 TCP sockets, which is closed at the next step. Raises `OSError`."""
     for fd in _socket_fds(process.identity.pid):
         try:
-            copied_fd = copy_descriptor(process, fd)
+            copied_fd = pidfd_getfd(process.pidfd, fd)
             try:
                 copy = socket.socket(fileno=copied_fd)
             except OSError:

@@ -46,12 +46,14 @@ RESPONSE_SIZE_MAX_BYTES = 1024
 SHAPE_SIZE_MAX_BYTES = 16 * 1024
 
 V = TypeVar("V", bound=MutableVm)
+S = TypeVar("S")
 
 
-class ProcessArrival(ABC, Generic[V]):
+class ProcessArrival(ABC, Generic[V, S]):
     """Base class of the drivers' `Arrival` implementations.
 
     Args:
+      start: starts the process that takes over the guest.
       remove: kills the process and removes the VM's files.
 
     Raises:
@@ -59,7 +61,13 @@ class ProcessArrival(ABC, Generic[V]):
     """
 
     def __init__(
-        self, folder: VmDirectory, request: BootRequest, can: Capabilities, *, remove: Callable[[], Awaitable[None]]
+        self,
+        folder: VmDirectory,
+        request: BootRequest,
+        can: Capabilities,
+        *,
+        start: Callable[[S], Awaitable[V]],
+        remove: Callable[[], Awaitable[None]],
     ) -> None:
         need_feature(can, Feature.MIGRATE)
         if folder.path.exists():
@@ -67,6 +75,7 @@ class ProcessArrival(ABC, Generic[V]):
         self._folder = folder
         self._request = request
         self._can = can
+        self._start = start
         self._remove = remove
         self._meeting: trio.CancelScope | None = None
         self._parted = trio.Event()

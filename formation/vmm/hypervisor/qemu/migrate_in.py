@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
 from formation.core.errors import HostError
 from formation.p2p.transport import ByteStream
-from formation.vmm.hypervisor.interface import BootRequest, Capabilities
 from formation.vmm.hypervisor.process.file_sync import receive_round
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.migrate import LineReader, ProcessArrival, check_disks
-from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import ARRIVAL_SOCKET, DISKS_SOCKET, disk_id
 from formation.vmm.hypervisor.qemu.migrate_out import MEMORY, carry
 from formation.vmm.hypervisor.qemu.qmp_connection import MIGRATION, QmpConnection
@@ -18,7 +14,7 @@ from formation.vmm.hypervisor.qemu.topology import Shape, parse_shape
 from formation.vmm.hypervisor.qemu.vm import QemuVm
 
 
-class QemuArrival(ProcessArrival[QemuVm]):
+class QemuArrival(ProcessArrival[QemuVm, Shape]):
     """Receives a guest from another node; see `Arrival`.
 
     Args:
@@ -26,19 +22,8 @@ class QemuArrival(ProcessArrival[QemuVm]):
       remove: kills it and removes the VM's files.
     """
 
-    def __init__(
-        self,
-        folder: VmDirectory,
-        request: BootRequest,
-        can: Capabilities,
-        *,
-        start: Callable[[Shape], Awaitable[QemuVm]],
-        remove: Callable[[], Awaitable[None]],
-    ) -> None:
-        super().__init__(folder, request, can, remove=remove)
-        self._start = start
-        self._vm: QemuVm | None = None
-        self._disks: frozenset[str] = frozenset()
+    _vm: QemuVm | None = None
+    _disks: frozenset[str] = frozenset()
 
     async def accept(self, name: str, stream: ByteStream) -> None:
         """See `Arrival`."""

@@ -23,10 +23,11 @@ from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.errors import HostError, host_errors
 from formation.core.files.atomic_write import disk_errors
 from formation.core.files.formats import encode_file
+from formation.core.linux.syscalls import pidfd_getfd
 from formation.net.held_traffic import HeldTraffic
 from formation.net.lease import NicLease
 from formation.vmm.guard import BASE_FOLDER, TAP_FD
-from formation.vmm.hypervisor.process.descriptors import copy_descriptor, copy_listeners, tcp_sockets
+from formation.vmm.hypervisor.process.descriptors import copy_listeners, tcp_sockets
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import MESH_NIC, disk_id
@@ -68,7 +69,7 @@ def take_descriptors(process: ProcessHandle, traffic: HeldTraffic, *, is_on_mesh
     """Give `traffic` the listeners and the tap of a stopped process. Raises `HostError`."""
     with _access_errors(), ExitStack() as undo:
         listeners = copy_listeners(process, undo)
-        traffic.keep(listeners, copy_descriptor(process, TAP_FD) if is_on_mesh else -1)
+        traffic.keep(listeners, pidfd_getfd(process.pidfd, TAP_FD) if is_on_mesh else -1)
         undo.pop_all()
 
 
