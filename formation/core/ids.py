@@ -133,6 +133,15 @@ def is_digest(text: str) -> bool:
     return _DIGEST.fullmatch(text) is not None
 
 
+def is_node_id(text: str) -> bool:
+    """Whether `text` is a valid node id."""
+    try:
+        public_key_of_node(text)
+    except UsageError:
+        return False
+    return True
+
+
 def is_vm_id(text: str) -> bool:
     """Whether `text` has the format of a VM id."""
     return _VM_ID.fullmatch(text) is not None

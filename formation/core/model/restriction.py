@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from formation.core.errors import ConflictError, NotFoundError, UsageError
-from formation.core.ids import PREFIX_LENGTH_MIN, public_key_of_node
+from formation.core.ids import PREFIX_LENGTH_MIN, is_node_id
 
 # Every node stores the list, at 52 bytes for each id.
 ONLY_ON_COUNT_MAX = 32
@@ -36,7 +36,7 @@ def check_only_on(only_on: Sequence[str]) -> None:
     if len(set(only_on)) != len(only_on):
         raise UsageError("only_on: duplicate node", hint="name each node once")
     for node_id in only_on:
-        if not _is_node_id(node_id):
+        if not is_node_id(node_id):
             raise UsageError(f"only_on: {node_id[:80]!r} is not a node id", hint="formation node list -o wide shows the ids")
 
 
@@ -57,7 +57,7 @@ def resolve_nodes(wanted: Iterable[str], nodes: Iterable[tuple[str, str]]) -> tu
 
 
 def _resolve_node(text: str, nodes: Sequence[tuple[str, str]]) -> str:
-    if _is_node_id(text):
+    if is_node_id(text):
         return text
     is_prefix = len(text) >= len(_ID_PREFIX) + PREFIX_LENGTH_MIN
     found = sorted(node_id for node_id, name in nodes if name == text or (is_prefix and node_id.startswith(text)))
@@ -69,13 +69,3 @@ def _resolve_node(text: str, nodes: Sequence[tuple[str, str]]) -> str:
             hint="give the full id, which formation status prints on that node",
         )
     return found[0]
-
-
-def _is_node_id(text: str) -> bool:
-    if len(text) != NODE_ID_LENGTH:
-        return False
-    try:
-        public_key_of_node(text)
-    except UsageError:
-        return False
-    return True

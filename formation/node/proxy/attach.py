@@ -51,6 +51,7 @@ from formation.node.sharing.restriction import check_relay
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.transport import ByteStream
+from formation.p2p.wire.rpc import printable
 from formation.vmm.guest.console import ConsoleStream
 from formation.vmm.guest.run_log import CHUNK_SIZE_MAX_BYTES as RUN_CHUNK_SIZE_MAX_BYTES
 
@@ -289,7 +290,7 @@ class Attach:
                 await send_frame(stream, encode(request))
                 if response := await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES):
                     code, message, hint = decode(response, tuple[str, str, str], what="attach response")
-                    raise error_from_code(code, _printable(message), _printable(hint))
+                    raise error_from_code(code, printable(message, TEXT_LENGTH_MAX), printable(hint, TEXT_LENGTH_MAX))
                 return stream
             raise UnavailableError(f"node {self._reads.node_name(holder)} did not respond in time", hint="formation status")
         except BaseException:
@@ -363,11 +364,6 @@ class Attach:
 async def _chunks(stream: ByteStream | ConsoleStream) -> AsyncIterator[bytes]:
     while chunk := await stream.receive_some(CHUNK_SIZE_BYTES):
         yield chunk
-
-
-def _printable(text: str) -> str:
-    """Replace control characters, because this text from another node is printed to terminals."""
-    return "".join(c if c.isprintable() else " " for c in text[:TEXT_LENGTH_MAX])
 
 
 async def _reject(stream: ByteStream, error: FormationError) -> None:

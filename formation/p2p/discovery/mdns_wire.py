@@ -32,8 +32,8 @@ from dns.flags import AA, QR
 from dns.rdataclass import IN
 from dns.rdatatype import AAAA, ANY, NSEC, PTR, TXT, A
 
-from formation.core.errors import DecodeError, UsageError
-from formation.core.ids import NodeId, public_key_of_node
+from formation.core.errors import DecodeError
+from formation.core.ids import NodeId, is_node_id
 from formation.p2p.peers.address_book import is_dialable
 
 # RFC 6762 section 17.
@@ -183,15 +183,7 @@ def peers_in(packet: Packet, service: str, *, source: str) -> dict[NodeId, tuple
             continue
         for string in strings:
             address, _, node_id = string.removeprefix(_PREFIX).decode("ascii", "replace").partition("/p2p/")
-            if string.startswith(_PREFIX) and is_dialable(address) and address.split("/")[2] == source and _is_id(node_id):
+            if string.startswith(_PREFIX) and is_dialable(address) and address.split("/")[2] == source and is_node_id(node_id):
                 known = found.get(NodeId(node_id), ())
                 found[NodeId(node_id)] = tuple(dict.fromkeys((*known, address)))
     return found
-
-
-def _is_id(text: str) -> bool:
-    try:
-        public_key_of_node(text)
-    except UsageError:
-        return False
-    return True

@@ -358,8 +358,7 @@ async def _accept(
         _logger.debug("connection ended", peer=node_id, error=repr(exc))
     finally:
         admission.end(task)
-        with trio.move_on_after(1) as closing:
-            closing.shield = True
+        with trio.move_on_after(1, shield=True):
             await close_quietly(raw)
     if not is_started:
         raise UnavailableError("no free connection slot")

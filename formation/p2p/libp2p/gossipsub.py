@@ -284,8 +284,7 @@ async def running_gossip(
                 gossip.manager.run_task(gossip._handle_new_peer_with_retry, peer_id)
             yield gossip
     finally:
-        with trio.move_on_after(CLOSE_TIMEOUT_S) as scope:
-            scope.shield = True
+        with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
             await gossip.reset_streams()
         # Remove its notifee, which would block every new connection once nothing reads from it.
         network.notifees[:] = [n for n in network.notifees if n in notifees or not type(n).__name__.startswith("Pubsub")]

@@ -54,7 +54,7 @@ from formation.p2p.transport import (
     Validate,
     Verdict,
 )
-from formation.p2p.wire.multiaddrs import Scope, endpoint_of, is_circuit, parse_circuit, scope_of
+from formation.p2p.wire.multiaddrs import Scope, is_circuit, parse_circuit, scope_of_address
 
 # Per address. TCP, Noise and Yamux take 4 round trips, of 300 ms on the slowest expected links.
 DIAL_TIMEOUT_S = 5.0
@@ -209,8 +209,7 @@ class Libp2pTransport:
 
     async def _close_host(self, host: Any) -> None:
         """Close all sockets and then the host, because leaving `host.run` does not close them."""
-        with trio.move_on_after(CLOSE_TIMEOUT_S) as scope:
-            scope.shield = True
+        with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
             try:
                 # Close connections first and concurrently: the library closes them one by one and sleeps 0.2 s for each.
                 async with trio.open_nursery() as nursery:
@@ -253,7 +252,7 @@ class Libp2pTransport:
             if node_id in self.connected():
                 return False
             address = parse_address(text)
-            with trio.fail_after(DIAL_SITE_TIMEOUT_S if circuits and _is_lan_address(text) else DIAL_TIMEOUT_S):
+            with trio.fail_after(DIAL_SITE_TIMEOUT_S if circuits and scope_of_address(text) == Scope.SITE else DIAL_TIMEOUT_S):
                 await self._dial_direct(address, peer_id)
             host.get_peerstore().add_addrs(peer_id, [address], ADDRESS_TTL_S)
             host._schedule_identify(peer_id, reason="connect")
@@ -594,11 +593,6 @@ def _announce_circuits(host: Any, routes: Libp2pRoutes) -> None:
         return known + [address for address in told if address not in known]
 
     host.get_addrs = get_addrs
-
-
-def _is_lan_address(address: str) -> bool:
-    end = endpoint_of(address)
-    return end is not None and scope_of(end[0]) == Scope.SITE
 
 
 async def _close_socket(connection: Any) -> None:

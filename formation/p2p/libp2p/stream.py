@@ -68,8 +68,7 @@ class Libp2pStream:
 
     async def aclose(self) -> None:
         """Implements `ByteStream`."""
-        with trio.move_on_after(CLOSE_TIMEOUT_S) as scope:
-            scope.shield = True
+        with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
             try:
                 if self._eof_sent and self._eof_received:
                     await self._stream.close()

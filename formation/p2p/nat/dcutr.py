@@ -33,7 +33,7 @@ from formation.p2p.nat.wire import (
 )
 from formation.p2p.peers.table import dials_first
 from formation.p2p.transport import ByteStream, Transport
-from formation.p2p.wire.multiaddrs import Scope, endpoint_of, scope_of
+from formation.p2p.wire.multiaddrs import Scope, scope_of_address
 
 # As in the specification. 97 % of successful punches succeed at the first attempt.
 TRY_COUNT_MAX = 3
@@ -240,8 +240,7 @@ class Puncher:
 
 
 def _usable(addresses: tuple[str, ...]) -> list[str]:
-    ends = ((address, endpoint_of(address)) for address in addresses)
-    return [address for address, end in ends if end is not None and scope_of(end[0]) == Scope.WORLD][:PUNCH_ADDRESS_COUNT_MAX]
+    return [address for address in addresses if scope_of_address(address) == Scope.WORLD][:PUNCH_ADDRESS_COUNT_MAX]
 
 
 def _expect(message: PunchMessage, kind: PunchKind) -> PunchMessage:

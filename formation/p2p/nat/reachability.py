@@ -22,7 +22,7 @@ from enum import Enum
 from formation.core.ids import NodeId
 from formation.p2p.limits.connections import group_of
 from formation.p2p.nat.port_mapping import PortMapping
-from formation.p2p.wire.multiaddrs import endpoint_of, family_of, same_ip, scope_of
+from formation.p2p.wire.multiaddrs import endpoint_of, family_of, same_ip, scope_of, scope_of_address
 
 
 class Reach(Enum):
@@ -142,8 +142,8 @@ class Reachability:
 
 def assess_reachability(sightings: Iterable[Sighting], dial_backs: Iterable[DialBack]) -> tuple[FamilyReach, ...]:
     """Return the verdict for each address family that has evidence."""
-    seen = [s for s in sightings if _scope(s.seen) <= scope_of(s.host)]
-    tried = [d for d in dial_backs if _scope(d.address) <= scope_of(d.host)]
+    seen = [s for s in sightings if scope_of_address(s.seen) <= scope_of(s.host)]
+    tried = [d for d in dial_backs if scope_of_address(d.address) <= scope_of(d.host)]
     families = sorted({family_of(s.seen) for s in seen} | {family_of(d.address) for d in tried})
     return tuple(
         _assess_family(
@@ -161,11 +161,11 @@ def overall(families: Iterable[FamilyReach]) -> Reach:
 
 
 def _assess_family(family: int, sightings: list[Sighting], dial_backs: list[DialBack]) -> FamilyReach:
-    widest = max((_scope(s.seen) for s in sightings), default=0)
-    sightings = [s for s in sightings if _scope(s.seen) == widest]
+    widest = max((scope_of_address(s.seen) for s in sightings), default=0)
+    sightings = [s for s in sightings if scope_of_address(s.seen) == widest]
     votes: dict[str, dict[str, str]] = {}
     for each in dial_backs:
-        if _scope(each.address) >= widest:
+        if scope_of_address(each.address) >= widest:
             of_address = votes.setdefault(each.address, {})
             group = group_of(each.host)
             # Within one network a success wins, because a failure can have many causes.
@@ -212,8 +212,3 @@ def _nat(sightings: list[Sighting]) -> NatKind:
     if len(ports) < 2:
         return NatKind.UNKNOWN
     return NatKind.ENDPOINT_INDEPENDENT if len(set(ports.values())) == 1 else NatKind.ADDRESS_DEPENDENT
-
-
-def _scope(address: str) -> int:
-    end = endpoint_of(address)
-    return 0 if end is None else scope_of(end[0])

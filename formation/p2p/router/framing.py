@@ -58,10 +58,15 @@ async def receive_exactly(stream: ByteStream, size_bytes: int) -> bytes:
     Raises:
       UnavailableError: the stream broke or ended early.
     """
+    data = await receive_up_to(stream, size_bytes)
+    if len(data) < size_bytes:
+        raise UnavailableError("the remote node closed the stream", hint="try again")
+    return data
+
+
+async def receive_up_to(stream: ByteStream | trio.SocketStream, size_bytes: int) -> bytes:
+    """Read `size_bytes` bytes, or fewer if the stream ends."""
     data = bytearray()
-    while len(data) < size_bytes:
-        chunk = await stream.receive_some(size_bytes - len(data))
-        if not chunk:
-            raise UnavailableError("the remote node closed the stream", hint="try again")
+    while len(data) < size_bytes and (chunk := await stream.receive_some(size_bytes - len(data))):
         data += chunk
     return bytes(data)

@@ -8,6 +8,7 @@ import trio
 
 from formation.core.errors import UnavailableError
 from formation.core.ids import NodeId
+from formation.p2p.router.framing import receive_up_to
 from formation.p2p.transport import ByteStream, Transport
 
 # libp2p specification, "Ping".
@@ -21,7 +22,7 @@ async def serve_ping(node_id: NodeId, stream: ByteStream) -> None:
     """Echo each payload until the peer closes the stream."""
     while True:
         with trio.move_on_after(SILENCE_MAX_S) as scope:
-            payload = await _receive_payload(stream)
+            payload = await receive_up_to(stream, PAYLOAD_SIZE_BYTES)
             if len(payload) < PAYLOAD_SIZE_BYTES:
                 return
             await stream.send_all(payload)
@@ -40,7 +41,7 @@ async def ping(transport: Transport, node_id: NodeId) -> float:
         payload = secrets.token_bytes(PAYLOAD_SIZE_BYTES)
         sent_at = trio.current_time()
         await stream.send_all(payload)
-        answer = await _receive_payload(stream)
+        answer = await receive_up_to(stream, PAYLOAD_SIZE_BYTES)
         if answer != payload:
             raise UnavailableError(
                 f"{node_id} sent an invalid ping response", hint="the peer may be running different software"
@@ -48,14 +49,3 @@ async def ping(transport: Transport, node_id: NodeId) -> float:
         return trio.current_time() - sent_at
     finally:
         await stream.aclose()
-
-
-async def _receive_payload(stream: ByteStream) -> bytes:
-    """Read 32 bytes, or fewer if the stream ends."""
-    data = bytearray()
-    while len(data) < PAYLOAD_SIZE_BYTES:
-        more = await stream.receive_some(PAYLOAD_SIZE_BYTES - len(data))
-        if not more:
-            break
-        data += more
-    return bytes(data)

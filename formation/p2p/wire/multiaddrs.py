@@ -13,8 +13,7 @@ from functools import lru_cache
 
 from multiaddr import Multiaddr  # type: ignore[import-untyped]
 
-from formation.core.errors import UsageError
-from formation.core.ids import NodeId, public_key_of_node
+from formation.core.ids import NodeId, is_node_id, public_key_of_node
 from formation.core.model.ip_address import unmapped
 
 CIRCUIT = "/p2p-circuit"
@@ -60,11 +59,7 @@ def parse_circuit(address: str) -> Circuit | None:
     if not address.endswith(CIRCUIT):
         return None
     relay_address, _, relay_id = address.removesuffix(CIRCUIT).rpartition("/p2p/")
-    try:
-        public_key_of_node(relay_id)
-    except UsageError:
-        return None
-    return Circuit(NodeId(relay_id), relay_address) if is_direct(relay_address) else None
+    return Circuit(NodeId(relay_id), relay_address) if is_node_id(relay_id) and is_direct(relay_address) else None
 
 
 def without_peer_id(address: str) -> str:
@@ -183,3 +178,9 @@ def _decode(data: bytes) -> str | None:
         return text if text.isascii() and encode_multiaddr(text) == data else None
     except Exception:  # noqa: BLE001 - on bad input the library raises its own errors, EOFError, TypeError and others
         return None
+
+
+def scope_of_address(address: str) -> int:
+    """Classify a multiaddr by its IP address. A DNS name or any other form counts as HOST."""
+    end = endpoint_of(address)
+    return Scope.HOST if end is None else scope_of(end[0])

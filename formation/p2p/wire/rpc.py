@@ -30,7 +30,7 @@ def encode_response(payload: bytes) -> bytes:
 
 def encode_error(error: FormationError) -> bytes:
     """Encode an error response."""
-    texts = [_printable(text) for text in (error.code, error.message, error.hint)]
+    texts = [printable(text) for text in (error.code, error.message, error.hint)]
     return bytes((STATUS_ERROR,)) + encode_frame(encode(texts))
 
 
@@ -75,10 +75,10 @@ def decode_error(payload: bytes) -> FormationError:
         return exc
     if len(texts) != 3:
         return RemoteFault(f"error response has {len(texts)} fields, expected 3")
-    code, message, hint = (_printable(text) for text in texts)
+    code, message, hint = (printable(text) for text in texts)
     return error_from_code(code, message or "the peer gave no reason", hint)
 
 
-def _printable(text: str) -> str:
+def printable(text: str, length_max: int = ERROR_TEXT_LENGTH_MAX) -> str:
     """Truncate untrusted text and replace control characters, because it reaches terminals and logs."""
-    return "".join(c if c.isprintable() else " " for c in text[:ERROR_TEXT_LENGTH_MAX])
+    return "".join(c if c.isprintable() else " " for c in text[:length_max])

@@ -15,6 +15,7 @@ import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.errors import HostError
+from formation.p2p.router.framing import receive_up_to
 from formation.vmm.hypervisor.process.file_sync import RemoteDisk
 from formation.vmm.hypervisor.qemu import nbd
 from formation.vmm.hypervisor.qemu.nbd import Command, Option, OptionReply
@@ -84,13 +85,10 @@ async def _handshake(sock: trio.SocketStream, size_bytes: int) -> None:
 
 
 async def _receive(sock: trio.SocketStream, size_bytes: int) -> bytes:
-    data = bytearray()
-    while len(data) < size_bytes:
-        piece = await sock.receive_some(size_bytes - len(data))
-        if not piece:
-            raise _ClosedError
-        data += piece
-    return bytes(data)
+    data = await receive_up_to(sock, size_bytes)
+    if len(data) < size_bytes:
+        raise _ClosedError
+    return data
 
 
 def _invalid() -> HostError:
