@@ -147,6 +147,12 @@ def is_vm_id(text: str) -> bool:
     return _VM_ID.fullmatch(text) is not None
 
 
+def host_label(hostname: str) -> str:
+    """Return a hostname as a DNS label, which is the default name of a node."""
+    label = "".join(c if c.isascii() and c.isalnum() else "-" for c in hostname.split(".")[0].lower())
+    return label.strip("-")[:63].strip("-") or "node"
+
+
 def check_label(text: str, *, what: str) -> str:
     """Return `text`, or raise UsageError if it is not a lower-case DNS label (RFC 1123 section 2.1)."""
     if not _LABEL.fullmatch(text):

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from formation.core.config import DETECTED_ADDRESSES, Value, check_socket_path
 from formation.core.errors import HostError, UsageError
-from formation.core.ids import AccountId, NodeId, check_label, public_key_of_account, public_key_of_node
+from formation.core.ids import AccountId, NodeId, check_label, host_label, public_key_of_account, public_key_of_node
 from formation.core.linux.architecture import NATIVE, Architecture, find_architecture
 from formation.core.linux.private_ranges import DEFAULT_MESH_RANGE
 from formation.core.model.ipv4_range import parse_ipv4_range
@@ -138,7 +138,7 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
     def value(key: str) -> Any:
         return merged[f"node.{key}"].value
 
-    name = value("name") or _host_label()
+    name = value("name") or host_label(socket.gethostname())
     address, api_tcp = value("public_address"), value("api_tcp")
     if api_tcp:
         split_host_port(api_tcp)
@@ -373,8 +373,3 @@ def offered_capacity(settings: NodeSettings, *, stored_bytes: int = 0) -> Resour
 
 def _absolute(value: object) -> Path:
     return Path(os.path.abspath(os.path.expanduser(str(value))))
-
-
-def _host_label() -> str:
-    label = "".join(c if c.isascii() and c.isalnum() else "-" for c in socket.gethostname().split(".")[0].lower())
-    return label.strip("-")[:63].strip("-") or "node"

@@ -20,7 +20,7 @@ from formation.cli.framework.output import Column, Row
 from formation.core.config import AUTO_ADDRESS, LAN_ADDRESS
 from formation.core.errors import UsageError, host_errors
 from formation.core.files.atomic_write import sync_directory
-from formation.core.ids import check_label
+from formation.core.ids import check_label, host_label
 from formation.core.linux.private_ranges import has_public_address
 from formation.core.units import format_count
 
@@ -37,7 +37,6 @@ START_HINT = (
 )
 _FILE_MODE = 0o600
 _DIRECTORY_MODE = 0o700
-_LABEL_LENGTH_MAX = 63
 
 NEW_NODE_SETTINGS: dict[str, object] = {
     "node.mdns": "on",
@@ -178,18 +177,14 @@ def chosen_settings(cli: Cli, *, name: str | None, listen: list[str] | None, dat
     for address in listen or ():
         if not re.fullmatch(r"/(ip4|ip6|dns)[!#-~]+", address):
             raise UsageError(f"--listen: {address!r} is not a multiaddr", hint="write /ip4/0.0.0.0/tcp/4700")
-    chosen: dict[str, object] = {"node.name": check_label(name or cli.setting("node.name") or host_label(), what="--name")}
+    chosen: dict[str, object] = {
+        "node.name": check_label(name or cli.setting("node.name") or host_label(socket.gethostname()), what="--name")
+    }
     if listen:
         chosen["node.listen"] = list(listen)
     if data_dir:
         chosen["node.data_dir"] = str(data_dir.absolute())
     return chosen
-
-
-def host_label() -> str:
-    """Return the hostname as a DNS label."""
-    label = "".join(c if c.isascii() and c.isalnum() else "-" for c in socket.gethostname().split(".")[0].lower())
-    return label.strip("-")[:_LABEL_LENGTH_MAX].strip("-") or "node"
 
 
 def describe_manifest(manifest: Manifest) -> str:
