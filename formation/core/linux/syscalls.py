@@ -232,3 +232,16 @@ def start_writeback(fd: int) -> None:
     """Start writing a file's dirty pages without waiting for them. This is only a hint: a later fsync reports errors."""
     if hasattr(libc, "sync_file_range"):
         libc.sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), _SYNC_FILE_RANGE_WRITE)
+
+
+class OwnedFd:
+    """Closes a file descriptor at the end of a `with` block. It is a class, because `contextlib` is slow to import."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+
+    def __enter__(self) -> int:
+        return self._fd
+
+    def __exit__(self, *_: object) -> None:
+        os.close(self._fd)

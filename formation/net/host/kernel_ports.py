@@ -25,6 +25,7 @@ import trio
 
 from formation.core.errors import HostError
 from formation.core.linux.interfaces import running_names
+from formation.core.linux.syscalls import OwnedFd
 from formation.net.config.firewall import TAP_PREFIX
 from formation.net.config.port_rules import (
     MESH_TABLE,
@@ -178,14 +179,11 @@ class KernelPorts:
     async def _connect(self, host: Netlink) -> None:
         """Create the veth pair and the namespace's routes to it. The host's end comes up last."""
         await host.remove_link(self._link)
-        fd = os.open(self._namespace, os.O_RDONLY | os.O_CLOEXEC)
-        try:
+        with OwnedFd(os.open(self._namespace, os.O_RDONLY | os.O_CLOEXEC)) as fd:
             # IFLA_NET_NS_FD; IFLA_LINKINFO with IFLA_INFO_KIND, and IFLA_INFO_DATA with VETH_INFO_PEER.
             peer = _link_message(UPLINK) + attribute(28, _number(fd))
             kind = nested(18, attribute(1, _text("veth")) + nested(2, attribute(1, peer)))
             await host.request(_NEW_LINK, _link_message(self._link) + kind, flags=_CREATE, what="create a veth pair")
-        finally:
-            os.close(fd)
         # No link-local address, and no routes from advertisements.
         for name, value in (("addr_gen_mode", "1"), ("accept_ra", "0"), ("disable_ipv6", "0")):
             Path(f"/proc/sys/net/ipv6/conf/{self._link}/{name}").write_text(value)

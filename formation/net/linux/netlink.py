@@ -29,6 +29,7 @@ from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from formation.core.errors import HostError
+from formation.core.linux.syscalls import OwnedFd
 from formation.net.linux.namespace import open_socket
 
 # The kernel responds immediately, so a timeout indicates a fault.
@@ -125,12 +126,9 @@ class Netlink:
 
     async def move_link(self, index: int, to: Path) -> None:
         """Move an interface to another namespace."""
-        fd = os.open(to, os.O_RDONLY | os.O_CLOEXEC)
-        try:
+        with OwnedFd(os.open(to, os.O_RDONLY | os.O_CLOEXEC)) as fd:
             body = _write(ifinfmsg, index=index, IFLA_NET_NS_FD=fd)
             await self.request(rtnl.RTM_NEWLINK, body, what="move an interface")
-        finally:
-            os.close(fd)
 
     async def remove_link(self, name: str) -> None:
         """Remove an interface. Idempotent."""

@@ -31,7 +31,7 @@ import trio
 from formation.core.crypto.wireguard_key import KEY_SIZE_BYTES, public_of
 from formation.core.errors import HostError, host_errors
 from formation.core.linux.packages import install_hint
-from formation.core.linux.syscalls import pidfd_open, pidfd_send_signal
+from formation.core.linux.syscalls import OwnedFd, pidfd_open, pidfd_send_signal
 from formation.net.linux.fragments import let_routers_fragment_for
 from formation.net.linux.netlink import Netlink
 from formation.net.wireguard.device import (
@@ -146,14 +146,10 @@ class WireGuardGo:
 
     async def _wait_for_end(self, *, is_to_end: bool) -> None:
         # The process has just exited, or descriptors ran out. The next reconciliation finds out.
-        with contextlib.suppress(OSError):
-            pidfd = pidfd_open(await self._pid())
-            try:
-                if is_to_end:
-                    pidfd_send_signal(pidfd, signal.SIGKILL)
-                await trio.lowlevel.wait_readable(pidfd)
-            finally:
-                os.close(pidfd)
+        with contextlib.suppress(OSError), OwnedFd(pidfd_open(await self._pid())) as pidfd:
+            if is_to_end:
+                pidfd_send_signal(pidfd, signal.SIGKILL)
+            await trio.lowlevel.wait_readable(pidfd)
 
     async def read(self) -> Device:
         """Implements `WireGuard`."""
@@ -179,8 +175,7 @@ class WireGuardGo:
 
     async def _listen(self, port: int) -> None:
         """Bind a free port under a machine-wide lock, because wireguard-go binds it only after a delay."""
-        lock = await trio.to_thread.run_sync(_lock_ports)
-        try:
+        with OwnedFd(await trio.to_thread.run_sync(_lock_ports)):
             if _is_taken(port):
                 raise PortTakenError(f"UDP port {port} is already in use", hint="choose another port with node.mesh_port")
             await self._set(f"listen_port={port}\n", what=f"listen on UDP port {port}")
@@ -189,8 +184,6 @@ class WireGuardGo:
                     await trio.sleep(_LOOK_PAUSE_S)
                 return
             raise HostError(f"{PROGRAM} failed to listen on UDP port {port}", hint="formation doctor")
-        finally:
-            os.close(lock)
 
     async def change_peers(self, changes: Iterable[PeerChange]) -> None:
         """Implements `WireGuard`."""

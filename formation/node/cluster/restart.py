@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from formation.core.linux.syscalls import pidfd_open
+from formation.core.linux.syscalls import OwnedFd, pidfd_open
 from formation.core.model.recovered import FOLDER
 from formation.node.settings import NodeSettings
 
@@ -55,9 +55,6 @@ def list_children() -> list[int]:
 async def reap(pid: int) -> None:
     """Wait for a child to exit, so that it does not stay a zombie."""
     with suppress(OSError):
-        pidfd = pidfd_open(pid)
-        try:
+        with OwnedFd(pidfd_open(pid)) as pidfd:
             await trio.lowlevel.wait_readable(pidfd)
-        finally:
-            os.close(pidfd)
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG)  # noqa: ASYNC222 - it does not block

@@ -18,6 +18,7 @@ from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
 from formation.core.errors import HostError, host_errors
+from formation.core.linux.syscalls import OwnedFd
 from formation.vmm.host.gpu import VFIO_DRIVER, PciDevice, read_names
 
 SYSFS = Path("/sys")
@@ -28,11 +29,8 @@ _LOAD_DEADLINE_S = 30.0
 
 def write_attribute(path: Path, text: str) -> None:
     """Write a sysfs attribute with a single call. The device's driver can block it indefinitely."""
-    fd = os.open(path, os.O_WRONLY)
-    try:
+    with OwnedFd(os.open(path, os.O_WRONLY)) as fd:
         os.write(fd, text.encode())
-    finally:
-        os.close(fd)
 
 
 def load_vfio() -> None:

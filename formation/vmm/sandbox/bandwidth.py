@@ -11,6 +11,7 @@ Sources: the generic cell rate algorithm (ITU-T I.371); Linux, samples/bpf/hbm.c
 
 import os
 
+from formation.core.linux.syscalls import OwnedFd
 from formation.vmm.sandbox import bpf
 
 # A continental round trip. With a shorter burst, TCP would not reach the rate.
@@ -26,17 +27,11 @@ _COST_OF_MBIT = 8_000 << _COST_SHIFT
 
 def limit(group: str, mbit: int) -> None:
     """Limit a cgroup to `mbit` Mbit/s in each direction. Raises `OSError` if the kernel does not allow it."""
-    group_fd = os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with OwnedFd(os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as group_fd:
         for place in (_INGRESS, _EGRESS):
-            word_fd = bpf.make_value_map()
-            try:
+            with OwnedFd(bpf.make_value_map()) as word_fd:
                 code = _program(word_fd, max(_COST_OF_MBIT // mbit, 1), _DROP[place])
                 bpf.attach(group_fd, code, kind=_TYPE_CGROUP_SKB, place=place)
-            finally:
-                os.close(word_fd)
-    finally:
-        os.close(group_fd)
 
 
 def _program(word_fd: int, cost: int, drop: int) -> list[bpf.Step]:

@@ -8,6 +8,7 @@ import os
 import struct
 
 from formation.core.linux.architecture import host_architecture
+from formation.core.linux.syscalls import OwnedFd
 
 _MAP_CREATE, _PROG_LOAD, _PROG_ATTACH = 0, 5, 8
 _MAP_TYPE_ARRAY, _MAP_TYPE_LRU_HASH = 2, 9
@@ -37,12 +38,9 @@ def attach(group_fd: int, program: list[Step], *, kind: int, place: int) -> None
         *(kind, len(code) // 8, ctypes.addressof(steps), ctypes.addressof(licence)),
         *(0, 0, 0, 0, 0, b"formation", 0, place),
     )
-    program_fd = _bpf(_PROG_LOAD, load)
-    try:
+    with OwnedFd(_bpf(_PROG_LOAD, load)) as program_fd:
         # target_fd, attach_bpf_fd, attach_type, attach_flags.
         _bpf(_PROG_ATTACH, struct.pack("<IIII", group_fd, program_fd, place, _ALLOW_MULTI))
-    finally:
-        os.close(program_fd)
 
 
 def make_value_map() -> int:

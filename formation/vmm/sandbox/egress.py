@@ -12,6 +12,7 @@ Source: Linux, include/uapi/linux/bpf.h (struct bpf_sock_addr).
 
 import os
 
+from formation.core.linux.syscalls import OwnedFd
 from formation.vmm.sandbox import bpf
 
 # Recent clients of published UDP ports; the least recently seen is evicted first.
@@ -47,17 +48,11 @@ def restrict(group: str, rules: list[str]) -> None:
     Args:
       rules: `ADDRESS/MASK/PORT/PASSES` as integers, with port 0 for any. The first match wins; the default is to pass.
     """
-    group_fd = os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with OwnedFd(os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as group_fd:
         bpf.attach(group_fd, _KNOWN_PROTOCOLS, kind=_TYPE_CGROUP_SOCK, place=_SOCK_CREATE)
-        heard_fd = bpf.make_lru_map(HEARD_COUNT_MAX)
-        try:
+        with OwnedFd(bpf.make_lru_map(HEARD_COUNT_MAX)) as heard_fd:
             for place, steps in _programs(rules, heard_fd).items():
                 bpf.attach(group_fd, steps, kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
-        finally:
-            os.close(heard_fd)
-    finally:
-        os.close(group_fd)
 
 
 def _programs(rules: list[str], heard_fd: int) -> dict[int, list[bpf.Step]]:

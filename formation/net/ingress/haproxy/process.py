@@ -22,7 +22,7 @@ import msgspec
 import trio
 
 from formation.core.errors import HostError
-from formation.core.linux.syscalls import memfd_create, pidfd_getfd, pidfd_open, pidfd_send_signal
+from formation.core.linux.syscalls import OwnedFd, memfd_create, pidfd_getfd, pidfd_open, pidfd_send_signal
 from formation.net.ingress.control import Listening
 from formation.net.ingress.haproxy.config import BACKLOG, CONFIG_FILE, FIRST_LISTENER_FD, INTERNAL_SOCKET
 from formation.net.ingress.haproxy.plan import HOME
@@ -245,11 +245,8 @@ def listen_at(path: Path, *, mode: int) -> socket.socket:
 @contextlib.contextmanager
 def short_path(path: Path) -> Iterator[str]:
     """Yield an alias that fits in the 107 bytes of a Unix socket's address."""
-    fd = os.open(path.parent, os.O_PATH)
-    try:
+    with OwnedFd(os.open(path.parent, os.O_PATH)) as fd:
         yield f"/proc/self/fd/{fd}/{path.name}"
-    finally:
-        os.close(fd)
 
 
 def _spawn(command: Sequence[str], fds: Sequence[int]) -> int:

@@ -20,7 +20,7 @@ import trio
 
 from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.files.formats import encode_file, read_file
-from formation.core.linux.syscalls import open_directory, reaching_as
+from formation.core.linux.syscalls import OwnedFd, open_directory, reaching_as
 from formation.core.share import ShareSpec, access_label, folder_share_name, is_folder, share_label
 from formation.vmm.devices.folders import paths
 from formation.vmm.devices.folders.owners import owners_of
@@ -196,17 +196,13 @@ class FolderOffers:
 
 
 def _open_as(owners: Owners, path: Path, *, is_read_only: bool) -> None:
-    with reaching_as(owners.user, owners.groups):
-        fd = open_directory(str(path))
-        try:
-            if not os.access(".", os.R_OK | os.X_OK, dir_fd=fd, effective_ids=True):
-                raise OSError(errno.EACCES, "")
-            # A service may have given the directory to one of the user's subordinate ids.
-            is_own = any(os.fstat(fd).st_uid - first in range(count) for _, first, count in owners.uid_map)
-            if not (is_read_only or is_own or os.access(".", os.W_OK, dir_fd=fd, effective_ids=True)):
-                raise OSError(errno.EROFS, "")
-        finally:
-            os.close(fd)
+    with reaching_as(owners.user, owners.groups), OwnedFd(open_directory(str(path))) as fd:
+        if not os.access(".", os.R_OK | os.X_OK, dir_fd=fd, effective_ids=True):
+            raise OSError(errno.EACCES, "")
+        # A service may have given the directory to one of the user's subordinate ids.
+        is_own = any(os.fstat(fd).st_uid - first in range(count) for _, first, count in owners.uid_map)
+        if not (is_read_only or is_own or os.access(".", os.W_OK, dir_fd=fd, effective_ids=True)):
+            raise OSError(errno.EROFS, "")
 
 
 def _explained(exc: OSError, offer: Offer) -> FormationError:

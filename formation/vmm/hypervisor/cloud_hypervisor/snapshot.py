@@ -23,6 +23,7 @@ import msgspec
 
 from formation.core.errors import ConflictError, HostError, UsageError, host_errors
 from formation.core.files.atomic_write import publish_directory
+from formation.core.linux.syscalls import OwnedFd
 from formation.core.units import MIB
 from formation.vmm.host.errors import CHECK_SPACE
 from formation.vmm.hypervisor.cloud_hypervisor.config import (
@@ -63,11 +64,8 @@ def _new_memory_folder(vm_folder: VmDirectory) -> Iterator[int]:
 
 @contextmanager
 def _opened(path: Path) -> Iterator[int]:
-    folder_fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-    try:
+    with OwnedFd(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)) as folder_fd:
         yield folder_fd
-    finally:
-        os.close(folder_fd)
 
 
 def take_memory(vm_folder: VmDirectory, target: Path) -> None:

@@ -16,6 +16,7 @@ from formation.core.clock import Clock
 from formation.core.errors import ConflictError, HostError
 from formation.core.files.space import accepts_writes
 from formation.core.linux.architecture import find_architecture
+from formation.core.linux.syscalls import OwnedFd
 from formation.core.spec import PortMap
 from formation.core.units import MIB
 from formation.net.held_traffic import HeldTraffic
@@ -297,11 +298,8 @@ class QemuVm(MutableVm):
 
     async def open_socket(self, name: str) -> trio.SocketStream:
         """Connect to one of the process's sockets. Raises `HostError` if it has exited."""
-        folder_fd = os.open(self._folder.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
+        with OwnedFd(os.open(self._folder.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as folder_fd:
             return await self._open(folder_fd, name)
-        finally:
-            os.close(folder_fd)
 
     async def end_failed(self, error: HostError) -> str:
         """End a process that could not load a guest, and return the cause, which QEMU writes only to stderr."""
