@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from formation.core.errors import NotFoundError, UsageError, host_errors
+from formation.core.errors import NotFoundError, UsageError
+from formation.core.files.os_errors import host_errors
 from formation.core.files.user_file import MissingFileError, read_user_toml
 
 if TYPE_CHECKING:

@@ -27,7 +27,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError, host_errors
+from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError
+from formation.core.files.os_errors import host_errors
 from formation.core.files.text_file import decode_secret, detect_encoding
 from formation.core.files.user_file import MissingFileError, open_user_file, read_user_bytes, read_user_text
 

@@ -6,8 +6,6 @@ Every error has a stable `code` for programs, an `exit_status` (see docs/referen
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import ClassVar
 
 CATCHING_UP = "this node is still catching up with the cluster"
@@ -135,12 +133,3 @@ _BY_CODE: dict[str, type[FormationError]] = {
 def error_from_code(code: str, message: str, hint: str) -> FormationError:
     """Return the exception for an API error response. An unknown code gives the base class."""
     return _BY_CODE.get(code, FormationError)(message, hint=hint)
-
-
-@contextmanager
-def host_errors(what: str, *, hint: str = "see the node's log") -> Iterator[None]:
-    """Convert `OSError` to a `HostError` with the message `what`, followed by the cause."""
-    try:
-        yield
-    except OSError as exc:
-        raise HostError(f"{what}: {exc.strerror}", hint=hint) from exc

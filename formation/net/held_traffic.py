@@ -23,7 +23,8 @@ from pathlib import Path
 import structlog
 import trio
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
+from formation.core.files.os_errors import host_errors
 from formation.core.linux.syscalls import FilterProgram
 from formation.net.ingress.tunnel import join
 from formation.net.lease import GUEST_ADDRESS, NicLease

@@ -27,9 +27,10 @@ import trio
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.crypto.keys import KeyPair, read_key_file, write_key_file
 from formation.core.crypto.wireguard_key import prove_tunnel, public_of, tunnel_secret
-from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, host_errors
+from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
 from formation.core.event.base import release_of
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import NetworkId, NodeId
 from formation.core.spec import LOCAL_MESH_LABELS, MeshEnd, NodeRecord, VmRecord
 from formation.net.config.acl import Networks

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from formation.core.crypto.keys import KeyPair, read_key_file, read_secret_file, write_key_file
-from formation.core.errors import UsageError, host_errors
+from formation.core.errors import UsageError
+from formation.core.files.os_errors import host_errors
 from formation.p2p.libp2p.swarm_key import FILE_SIZE_MAX_BYTES, HINT, parse_network_key
 
 KEY_FILE_NAME = "node.key"

@@ -11,8 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.packaging.units import MARK, MOUNTS_FILES, NODE_UNIT, STOP_TIMEOUT_S, mounts_text
 
 SYSTEM_UNITS = Path("/etc/systemd/system")

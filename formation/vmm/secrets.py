@@ -24,17 +24,17 @@ import structlog
 import trio
 
 from formation.core.codec import decode, encode
-from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError, host_errors
+from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
 from formation.core.event.base import release_of
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.formats import FORMAT, DamagedFileError, check_format, damaged, read_bytes
+from formation.core.files.os_errors import CHECK_SPACE, host_errors
 from formation.core.ids import Digest, NodeId, check_digest, digest_of
 from formation.core.model.secret import FILE_MARKER, SECRETS_SIZE_MAX_BYTES, Secrets, parse_secrets, split_stored
 from formation.core.spec import VmRecord
 from formation.p2p.kad.wire import secrets_key
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import StateView, Streams
-from formation.vmm.host.errors import CHECK_SPACE
 from formation.vmm.secret_uses import Use, digests_of, find_uses, holder_of, is_entitled, rank_spares, restrictions_of
 
 SECRETS_FOLDER = "secrets"

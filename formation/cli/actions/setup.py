@@ -18,8 +18,9 @@ import typer
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
 from formation.core.config import AUTO_ADDRESS, LAN_ADDRESS
-from formation.core.errors import UsageError, host_errors
+from formation.core.errors import UsageError
 from formation.core.files.atomic_write import sync_directory
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import check_label, host_label
 from formation.core.linux.private_ranges import has_public_address
 from formation.core.units import format_count

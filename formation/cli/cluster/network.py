@@ -15,8 +15,9 @@ from formation.cli.actions.setup import NODE_KEY_NAME
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
-from formation.core.errors import ConflictError, FormationError, UsageError, host_errors
+from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import public_key_of_node
 from formation.core.quorum import byzantine_count_max, offline_count_max
 

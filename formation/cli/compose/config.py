@@ -11,7 +11,7 @@ import typer
 from formation.cli.compose.group import verb
 from formation.cli.compose.project import Project, Services
 from formation.cli.framework.output import to_json, to_yaml
-from formation.core.errors import host_errors
+from formation.core.files.os_errors import host_errors
 
 if TYPE_CHECKING:
     from formation.compose.load.model import Project as Model

@@ -12,8 +12,9 @@ import msgspec
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import printable
 from formation.cli.framework.terminal_text import DataWriter
-from formation.core.errors import FormationError, UsageError, host_errors
+from formation.core.errors import FormationError, UsageError
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.core.files.user_file import read_user_bytes
 from formation.core.model.build_context import ContextItem
 from formation.core.units import format_count, format_size

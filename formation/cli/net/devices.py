@@ -19,8 +19,9 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.cli.net.networks import find_network
-from formation.core.errors import ConflictError, NotFoundError, UsageError, host_errors
+from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.core.files.text_file import decode_text
 from formation.core.files.user_file import open_user_file, read_user_text
 from formation.core.ids import check_label

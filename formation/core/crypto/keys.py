@@ -16,8 +16,9 @@ from pathlib import Path
 
 from nacl import bindings
 
-from formation.core.errors import ConflictError, NotFoundError, UsageError, host_errors
+from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.files.atomic_write import sync_directory
+from formation.core.files.os_errors import host_errors
 from formation.core.files.text_file import decode_text
 from formation.core.ids import AccountId, NodeId, account_id_of, node_id_of
 

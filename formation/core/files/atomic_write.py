@@ -8,7 +8,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
+from formation.core.files.os_errors import host_errors
 from formation.core.files.reserve import RECORD_SIZE_MAX_BYTES, ROUTINE_KEPT_COUNT, Reserve, is_out_of_space
 
 # O_PATH, which only Linux has, needs no permission to read the directory.

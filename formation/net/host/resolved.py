@@ -19,7 +19,8 @@ from pathlib import Path
 import structlog
 import trio
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import NetworkId
 from formation.core.linux.packages import install_hint
 from formation.net.config.ipam import node_address

@@ -25,8 +25,9 @@ from enum import StrEnum
 from ipaddress import ip_address
 from pathlib import Path
 
-from formation.core.errors import ConflictError, HostError, UsageError, host_errors
+from formation.core.errors import ConflictError, HostError, UsageError
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.core.linux.packages import find_program, install_hint
 from formation.net.host import resolved_config
 from formation.net.host.resolved_config import FALLBACK_PATH, OUTDATED_PATH, UNIT, UNIT_PATH

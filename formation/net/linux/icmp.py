@@ -11,7 +11,8 @@ from pathlib import Path
 
 import trio
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
+from formation.core.files.os_errors import host_errors
 from formation.net.linux.namespace import open_socket
 
 # Type, code, checksum (filled in by the kernel), identifier, sequence.

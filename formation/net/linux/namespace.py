@@ -21,7 +21,8 @@ from pathlib import Path
 
 import trio
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
+from formation.core.files.os_errors import host_errors
 from formation.core.linux.interfaces import TUN, attach_tap
 from formation.core.linux.syscalls import CLONE_NEWNET, MNT_DETACH, MS_BIND, libc
 from formation.net.linux.netns_client import connect, request_helper

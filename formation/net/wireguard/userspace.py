@@ -29,7 +29,8 @@ import structlog
 import trio
 
 from formation.core.crypto.wireguard_key import KEY_SIZE_BYTES, public_of
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
+from formation.core.files.os_errors import host_errors
 from formation.core.linux.packages import install_hint
 from formation.core.linux.syscalls import OwnedFd, pidfd_open, pidfd_send_signal
 from formation.net.linux.fragments import let_routers_fragment_for

@@ -20,10 +20,11 @@ from formation.api.cluster import STORE_OWNER_KEY, OwnerKeyStored
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.crypto.owner_key import SEALED_SIZE_MAX_BYTES
 from formation.core.crypto.sealed_box import seal
-from formation.core.errors import ConflictError, DecodeError, DeniedError, host_errors
+from formation.core.errors import ConflictError, DecodeError, DeniedError
 from formation.core.event.invitation import redeem_statement
 from formation.core.event.state import PublicKey
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import NodeId, node_id_of
 from formation.node.cluster import join_wire
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body

@@ -21,8 +21,9 @@ from cryptography.x509.oid import NameOID, ObjectIdentifier
 
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.node_certificate import EXTENSION_OID, make_extension, node_of_extension
-from formation.core.errors import DeniedError, UsageError, host_errors
+from formation.core.errors import DeniedError, UsageError
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.core.files.user_file import check_pem_file
 
 FILE_NAME = "api.pem"

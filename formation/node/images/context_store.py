@@ -23,7 +23,8 @@ from tempfile import TemporaryDirectory
 import msgspec
 import trio
 
-from formation.core.errors import HostError, NotFoundError, UsageError, host_errors
+from formation.core.errors import HostError, NotFoundError, UsageError
+from formation.core.files.os_errors import host_errors
 from formation.core.model.build_context import CONTEXT_COUNT_MAX, FILE_HEAD_SIZE_BYTES, ContextItem, check_items
 from formation.core.units import KIB, MIB, format_size
 from formation.node.http.route import API_HINT

@@ -12,7 +12,8 @@ from typing import IO
 
 import trio
 
-from formation.core.errors import HostError, UsageError, host_errors
+from formation.core.errors import HostError, UsageError
+from formation.core.files.os_errors import host_errors
 from formation.core.files.safe_tar import Unpacker
 from formation.core.model.build_context import CONTEXT_COUNT_MAX, CONTEXT_SIZE_MAX_BYTES
 from formation.core.units import MIB, format_size

@@ -24,8 +24,8 @@ from pathlib import Path
 
 import msgspec
 
-from formation.core.errors import host_errors
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import Digest
 from formation.pack.builder.sandbox.idmap import chown_to_image_root
 from formation.pack.builder.sandbox.job import Job, Outcome, RemoveTrees

@@ -17,7 +17,8 @@ import subprocess
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from formation.core.errors import DecodeError, HostError, host_errors
+from formation.core.errors import DecodeError, HostError
+from formation.core.files.os_errors import host_errors
 from formation.core.linux.packages import install_hint
 from formation.core.units import GIB, MIB, format_size
 from formation.pack.fs.erofs_metadata import FileMetadata, date_files, write_metadata

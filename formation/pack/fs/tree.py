@@ -7,7 +7,8 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
-from formation.core.errors import UsageError, host_errors
+from formation.core.errors import UsageError
+from formation.core.files.os_errors import host_errors
 from formation.pack.fs.cpio import CpioEntry
 
 

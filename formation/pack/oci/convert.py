@@ -13,7 +13,8 @@ from pathlib import Path
 
 import trio
 
-from formation.core.errors import HostError, UnavailableError, host_errors
+from formation.core.errors import HostError, UnavailableError
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import Digest
 from formation.core.linux.architecture import NATIVE, Architecture
 from formation.core.units import format_size

@@ -18,8 +18,9 @@ from pathlib import Path
 import trio
 
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import DecodeError, DeniedError, HostError, RemoteFault, UsageError, host_errors
+from formation.core.errors import DecodeError, DeniedError, HostError, RemoteFault, UsageError
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import Digest
 from formation.core.linux.architecture import Architecture
 from formation.core.units import MIB, format_size

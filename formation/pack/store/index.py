@@ -16,8 +16,9 @@ import structlog
 
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import Hash
-from formation.core.errors import DecodeError, HostError, host_errors
+from formation.core.errors import DecodeError, HostError
 from formation.core.files.atomic_write import disk_errors, replace_durably
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import Digest, is_digest
 from formation.pack.manifest import MANIFEST_SIZE_MAX_BYTES, BlobRef, ImageManifest, manifest_bytes, parse_manifest
 from formation.pack.store.blobs import BlobStore, digest_of_file

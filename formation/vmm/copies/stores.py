@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from formation.backup.store import ObjectStore
 from formation.core.errors import DecodeError, HostError, NotFoundError, UsageError
 from formation.core.files.formats import DamagedFileError, encode_file, read_file
+from formation.core.files.os_errors import CHECK_SPACE, host_errors
 from formation.core.files.space import describe_disk
 from formation.core.ids import is_vm_id
 from formation.core.model.copies import BackupSet
@@ -32,7 +33,6 @@ from formation.core.units import GIB, MIB, format_size
 from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keeping import Catalog, is_abandoned, updated
-from formation.vmm.host.errors import CHECK_SPACE, host_errors
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 
 log = structlog.get_logger(__name__)

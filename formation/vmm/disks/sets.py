@@ -16,7 +16,8 @@ from pathlib import Path
 import msgspec
 import trio
 
-from formation.core.errors import ConflictError, HostError, NotFoundError, host_errors
+from formation.core.errors import ConflictError, HostError, NotFoundError
+from formation.core.files.os_errors import host_errors
 from formation.core.linux.packages import install_hint
 from formation.core.model.sharing import UnusedDisk
 from formation.core.model.volume import VolumeRecord

@@ -17,7 +17,8 @@ from collections.abc import Callable, Collection
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
+from formation.core.files.os_errors import host_errors
 from formation.core.linux.syscalls import OwnedFd
 from formation.vmm.host.gpu import VFIO_DRIVER, PciDevice, read_names
 

@@ -18,9 +18,10 @@ import structlog
 import trio
 
 from formation.core.clock import NS_PER_MS
-from formation.core.errors import ConflictError, FormationError, host_errors
+from formation.core.errors import ConflictError, FormationError
 from formation.core.event import VmStopped
 from formation.core.event.jobs import JobEnded, JobRemoved, JobStarted, VmExited
+from formation.core.files.os_errors import host_errors
 from formation.core.model.process import stop_timeout_s
 from formation.core.model.workload.runs import REASON_LENGTH_MAX, RunLogChunk, RunOutcome, upcoming_tick
 from formation.core.spec import VmRecord

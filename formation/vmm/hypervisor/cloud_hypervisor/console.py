@@ -12,7 +12,8 @@ import os
 
 import trio
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
+from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import raise_if_starved
 from formation.vmm.guest.console import Console
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory

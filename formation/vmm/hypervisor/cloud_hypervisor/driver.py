@@ -20,7 +20,8 @@ from typing import Any
 import msgspec
 import trio
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
+from formation.core.files.os_errors import host_errors
 from formation.core.linux.interfaces import TUN
 from formation.core.linux.packages import install_hint
 from formation.core.linux.syscalls import CLONE_NEWUSER

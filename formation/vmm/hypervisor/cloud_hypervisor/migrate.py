@@ -20,10 +20,10 @@ from typing import Annotated, TypeVar
 import msgspec
 import trio
 
-from formation.core.errors import ConflictError, host_errors
+from formation.core.errors import ConflictError
+from formation.core.files.os_errors import CHECK_SPACE, host_errors
 from formation.core.units import MIB
 from formation.p2p.transport import ByteStream
-from formation.vmm.host.errors import CHECK_SPACE
 from formation.vmm.host.processor import processor_digest
 from formation.vmm.hypervisor.cloud_hypervisor.config import MEMORY_STEP_MIB, TRAITS
 from formation.vmm.hypervisor.cloud_hypervisor.snapshot import HYPERVISOR_FILES, MACHINE_SIZE_MAX_BYTES, read_machine

@@ -21,11 +21,11 @@ from pathlib import Path
 
 import msgspec
 
-from formation.core.errors import ConflictError, HostError, UsageError, host_errors
+from formation.core.errors import ConflictError, HostError, UsageError
 from formation.core.files.atomic_write import publish_directory
+from formation.core.files.os_errors import CHECK_SPACE, host_errors
 from formation.core.linux.syscalls import OwnedFd
 from formation.core.units import MIB
-from formation.vmm.host.errors import CHECK_SPACE
 from formation.vmm.hypervisor.cloud_hypervisor.config import (
     restored_config,
     restored_net_config,

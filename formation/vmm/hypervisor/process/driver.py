@@ -19,7 +19,8 @@ import structlog
 import trio
 
 from formation.core.clock import NS_PER_MS, Clock
-from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, host_errors
+from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
+from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import StarvedError
 from formation.core.linux.architecture import Architecture
 from formation.core.spec import Snapshot

@@ -32,7 +32,8 @@ from types import MappingProxyType
 
 import structlog
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
+from formation.core.files.os_errors import host_errors
 from formation.core.linux.architecture import NATIVE
 from formation.core.linux.private_ranges import own_addresses
 from formation.core.linux.user_namespaces import GENERAL_FIX, find_restriction

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import trio
 
-from formation.core.errors import ConflictError, HostError, host_errors
+from formation.core.errors import ConflictError, HostError
 from formation.core.files.atomic_write import publish_directory
+from formation.core.files.os_errors import CHECK_SPACE, host_errors
 from formation.core.spec import Snapshot
 from formation.core.units import format_size
-from formation.vmm.host.errors import CHECK_SPACE
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from formation.vmm.hypervisor.process.disk_copy import copy_disks, restore_disks
 from formation.vmm.hypervisor.process.layout import disk_file

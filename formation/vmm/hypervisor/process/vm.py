@@ -17,7 +17,8 @@ import structlog
 import trio
 
 from formation.core.clock import Clock
-from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError, host_errors
+from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError
+from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import StarvedError, raise_if_starved
 from formation.core.model.guest_exec import BUSYBOX
 from formation.p2p.transport import TaskStatus

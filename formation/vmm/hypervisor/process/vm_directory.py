@@ -40,7 +40,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
 from formation.core.files.atomic_write import (
     disk_errors,
     holds,
@@ -50,13 +50,13 @@ from formation.core.files.atomic_write import (
     sync_file,
 )
 from formation.core.files.formats import encode_file, read_file
+from formation.core.files.os_errors import CHECK_SPACE, host_errors
 from formation.core.files.reserve import is_out_of_space
 from formation.core.ids import check_label, is_vm_id
 from formation.core.linux.packages import install_hint
 from formation.core.spec import GROWING_DISK_GIB
 from formation.core.units import GIB
 from formation.vmm.guard import BASE_FOLDER, LEASE_FILE, LEASE_SOCKET, SHUTDOWN_FILE
-from formation.vmm.host.errors import CHECK_SPACE
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
 from formation.vmm.hypervisor.process.handle import ProcessIdentity
 from formation.vmm.hypervisor.process.jail import NODE_FOLDER, give, own_folder

@@ -20,9 +20,10 @@ from pathlib import Path
 import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES
-from formation.core.errors import HostError, host_errors
+from formation.core.errors import HostError
 from formation.core.files.atomic_write import disk_errors
 from formation.core.files.formats import encode_file
+from formation.core.files.os_errors import host_errors
 from formation.core.linux.syscalls import pidfd_getfd
 from formation.net.held_traffic import HeldTraffic
 from formation.net.lease import NicLease

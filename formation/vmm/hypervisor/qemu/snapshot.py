@@ -20,9 +20,10 @@ from pathlib import Path
 import msgspec
 import trio
 
-from formation.core.errors import ConflictError, HostError, host_errors
+from formation.core.errors import ConflictError, HostError
 from formation.core.files.atomic_write import publish_directory
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file
+from formation.core.files.os_errors import host_errors
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.snapshots import make_partial, partial_path
 from formation.vmm.hypervisor.qemu.qmp_connection import MIGRATION, QmpConnection
