@@ -13,17 +13,17 @@ import socket
 import struct
 from collections.abc import Callable
 from functools import lru_cache
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_address
 from typing import Protocol
 
 import trio
 
 from formation.core.errors import HostError
 from formation.core.linux.syscalls import FilterProgram
+from formation.core.model.ip_address import unmapped
 from formation.net.linux.fragments import let_routers_fragment
 from formation.net.nat.probe import MAGIC, in_ipv6
 from formation.net.wireguard.device import Address, Endpoint, PortTakenError
-from formation.p2p.wire.multiaddrs import ip_of
 
 LOOPBACK = IPv4Address("127.0.0.1")
 Deliver = Callable[[Endpoint, bytes], None]
@@ -109,7 +109,7 @@ class TunnelPort:
                 start = (packet[0] & 0x0F) * 4 if version == 4 else 0
                 if len(packet) >= start + _UDP_HEAD.size:
                     port = _UDP_HEAD.unpack_from(packet, start)[0]
-                    deliver(Endpoint(ip_of(host), port), packet[start + _UDP_HEAD.size :])
+                    deliver(Endpoint(from_text(host), port), packet[start + _UDP_HEAD.size :])
             await trio.lowlevel.checkpoint()
 
     def send_nowait(self, to: Endpoint, data: bytes) -> None:
@@ -189,13 +189,19 @@ def own_address(towards: Address) -> Address | None:
     family = socket.AF_INET if towards.version == 4 else socket.AF_INET6
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((str(towards), _ANY_PORT))
-        return ip_of(probe.getsockname()[0])
+        return from_text(probe.getsockname()[0])
     return None
 
 
 @lru_cache(maxsize=_KNOWN_COUNT)
+def from_text(host: str) -> Address:
+    """Parse an address as the socket API returns it."""
+    return unmapped(ip_address(host.partition("%")[0]))
+
+
+@lru_cache(maxsize=_KNOWN_COUNT)
 def _place(host: str, port: int) -> Endpoint:
-    return Endpoint(ip_of(host), port)
+    return Endpoint(from_text(host), port)
 
 
 @lru_cache(maxsize=_KNOWN_COUNT)

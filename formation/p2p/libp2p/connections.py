@@ -358,7 +358,7 @@ async def _accept(
         _logger.debug("connection ended", peer=node_id, error=repr(exc))
     finally:
         admission.end(task)
-        with trio.move_on_after(1, shield=True):
+        with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
             await close_quietly(raw)
     if not is_started:
         raise UnavailableError("no free connection slot")

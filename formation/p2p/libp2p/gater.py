@@ -107,7 +107,7 @@ async def handle_inbound_connection(self: Any, stream: Any, maddr: Any) -> None:
         _logger.debug("inbound connection failed: %r", exc)
     finally:
         admission.end(task)
-        with trio.move_on_after(1, shield=True):
+        with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
             await close_quietly(connection)
 
 

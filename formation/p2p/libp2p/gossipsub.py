@@ -284,7 +284,7 @@ async def running_gossip(
                 gossip.manager.run_task(gossip._handle_new_peer_with_retry, peer_id)
             yield gossip
     finally:
-        with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
+        with trio.CancelScope(shield=True, deadline=trio.current_time() + CLOSE_TIMEOUT_S):
             await gossip.reset_streams()
         # Remove its notifee, which would block every new connection once nothing reads from it.
         network.notifees[:] = [n for n in network.notifees if n in notifees or not type(n).__name__.startswith("Pubsub")]

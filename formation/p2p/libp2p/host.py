@@ -209,7 +209,7 @@ class Libp2pTransport:
 
     async def _close_host(self, host: Any) -> None:
         """Close all sockets and then the host, because leaving `host.run` does not close them."""
-        with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
+        with trio.CancelScope(shield=True, deadline=trio.current_time() + CLOSE_TIMEOUT_S):
             try:
                 # Close connections first and concurrently: the library closes them one by one and sleeps 0.2 s for each.
                 async with trio.open_nursery() as nursery:

@@ -136,7 +136,7 @@ def _guard_stream_handler(handle: Any) -> Any:
             await handle(self, stream)
         except Exception as exc:  # noqa: BLE001 - supervision boundary of one stream
             _logger.debug("stream of %s failed: %r", self.muxed_conn.peer_id, exc)
-            with trio.move_on_after(1, shield=True):
+            with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
                 try:
                     await stream.reset()
                 except Exception as reset_exc:  # noqa: BLE001 - its connection is gone

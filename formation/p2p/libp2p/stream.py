@@ -68,7 +68,7 @@ class Libp2pStream:
 
     async def aclose(self) -> None:
         """Implements `ByteStream`."""
-        with trio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
+        with trio.CancelScope(shield=True, deadline=trio.current_time() + CLOSE_TIMEOUT_S):
             try:
                 if self._eof_sent and self._eof_received:
                     await self._stream.close()
