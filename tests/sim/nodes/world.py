@@ -82,6 +82,12 @@ class World(Cluster):
 
     # --- node processes ---
 
+    def make(self, index):
+        """Every machine stores the images, and still reports them after a restart."""
+        node = super().make(index)
+        node.pack.images = lambda: tuple(IMAGES.values())
+        return node
+
     def make_hypervisor(self, index, clock):
         self.hypervisors[index] = Hypervisor(self, index, clock)
         RUNNING_AS.set(self.hypervisors[index])
