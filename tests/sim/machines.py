@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from formation import __version__
-from formation.core.event import VmDeleted
+from formation.core.event import ImageBuilt, ImageHeld, VmDeleted
 from formation.core.ids import vm_id_of
 from formation.core.linux.architecture import AMD64, ARM64
 from formation.core.spec.architectures import with_offer
@@ -42,6 +42,9 @@ class InvariantError(AssertionError):
 class Cluster(Nodes):
     """A cluster in which every node runs VMs. One task simulates all guards."""
 
+    images = ()
+    """The fake images that every machine reports as stored, also after a restart."""
+
     def __init__(self, folder, nursery, *, voters, observers, seed=0):
         super().__init__(folder, voters=voters, observers=observers, hosts=frozenset(range(voters + observers)), seed=seed)
         self.versions = dict.fromkeys(range(len(self.keys)), __version__)
@@ -58,7 +61,8 @@ class Cluster(Nodes):
 
     def make(self, index):
         node = super().make(index)
-        node.pack.resolve_image = resolve_image
+        node.pack.resolve_image, stored = resolve_image, node.pack.images
+        node.pack.images = lambda: (*stored(), *self.images)
         return node
 
     def advertisement(self, index, node):
@@ -117,6 +121,15 @@ class Cluster(Nodes):
         with trio.fail_after(60):
             await self[self.seen_by].state.append_intent(intent, level=Level.FINAL)
         return vm_id or vm_id_of(intent.digest)
+
+    async def share_image(self):
+        """Record that all nodes store the image of `run_vm`. No copy counts without that."""
+        size = requested(NO_IMAGE).spec.resources
+        built = ImageBuilt(name="hello", size_bytes=1, built_by=self.keys[0].node_id, resources=size, expose=())
+        self.images = (NO_IMAGE,)
+        await self[0].state.append_event(built, NO_IMAGE, level=Level.FINAL)
+        for node in self.running.values():
+            await node.state.append_event(ImageHeld(), NO_IMAGE, level=Level.FINAL)
 
     async def run_vm(self, name="db", **fields):
         vm_id = await self.submit(requested(NO_IMAGE, name, **fields))

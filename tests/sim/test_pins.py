@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from itertools import count
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -52,6 +53,8 @@ def test_lifting_the_restriction_starts_no_second_instance(end, race):
         {
             "vmm.allocator.placement.Placer.is_pinned": lambda *_: False,
             "state.machine.placement_rules.pin_of": lambda _: Pin.NONE,
+            # Without its secrets, which an excluded node deletes, the second instance could not boot.
+            "vmm.secrets.SecretStore._drop": AsyncMock(),
         },
     ],
     ids=["never-pinned", "pin-ignored"],

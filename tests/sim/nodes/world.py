@@ -38,6 +38,8 @@ RESTART_DELAY_S = 2.0
 
 
 class World(Cluster):
+    images = tuple(IMAGES.values())
+
     def __init__(self, folder, nursery, plan, trace):
         super().__init__(folder, nursery, voters=plan.voter_count, observers=plan.node_count - plan.voter_count, seed=plan.seed)
         self.plan, self.trace, self.rng = plan, trace, random.Random(f"world {plan.seed}")
@@ -81,12 +83,6 @@ class World(Cluster):
             self._nursery.start_soon(advertise_old_version, self, *self.plan.liar)
 
     # --- node processes ---
-
-    def make(self, index):
-        """Every machine stores the images, and still reports them after a restart."""
-        node = super().make(index)
-        node.pack.images = lambda: tuple(IMAGES.values())
-        return node
 
     def make_hypervisor(self, index, clock):
         self.hypervisors[index] = Hypervisor(self, index, clock)

@@ -83,6 +83,7 @@ async def test_a_stalled_vm_waits_for_space(tmp_path, free, monkeypatch, cause):
 
 async def test_an_idle_copy_is_current_only_while_its_runner_confirms_it(tmp_path):
     async with cluster(tmp_path, voters=2) as nodes:
+        await nodes.share_image()
         vm_id = await copied_vm(nodes, failover_s=0, every_s=5)
         home, other = nodes.holder(vm_id), standby(nodes, vm_id)
         await trio.sleep(30)

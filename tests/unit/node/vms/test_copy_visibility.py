@@ -19,6 +19,7 @@ REQUEST = VmSubmitted(name="db", volumes=(DATA,), copies=CopyPolicy(every_s=5), 
 @pytest.mark.slow
 async def test_dead_holder_is_reported_until_it_returns(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=3) as nodes:
+        await nodes.share_image()
         vm_id = await nodes.submit(REQUEST)
         await nodes.settle(vm_id)
         runner = nodes.holder(vm_id)
