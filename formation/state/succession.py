@@ -8,7 +8,8 @@
 3. The founder becomes the only voter, and admits the other survivors. Invitations and votes in progress are dropped.
 4. Everything else is kept, including the placements on lost nodes: they are what keeps a VM from starting with empty disks.
 5. An unplaced VM with data to lose gets `UNKNOWN_PLACEMENT`, because the founder may have missed its placement. A claim
-   that is not final may have lost to that placement, so it counts only if its node went on to report on the VM.
+   that is not final may have lost to that placement, so it counts only if its node went on to report on the VM. With failover,
+   no placement counts before the VM is known to have disks: it may have moved since, or would now move without them.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from formation.state.log.block import Head, LaneId, ValidatedOp
 from formation.state.machine.apply import State
 from formation.state.machine.object_table import VM
 from formation.state.machine.vm_changes import read_spec, write_spec
+from formation.state.machine.vms import PLACEMENT
 from formation.state.replica.checkpoints import META_FORMAT
 from formation.state.replica.order import Covered, cover
 from formation.state.replica.replica import Replica
@@ -167,12 +169,20 @@ def _apply_pending(state: State, last: LastState) -> int:
 def _mark_unplaced(state: State) -> None:
     for vm_id in sorted(state.objects.cells[VM]):
         cell = state.objects.find(VM, vm_id)
-        if cell is None or cell.is_deleted or cell.placed is not None or "" not in cell.fields:
+        if cell is None or cell.is_deleted or "" not in cell.fields:
             continue
         spec = read_spec(cell.fields[""])
-        if spec.recovery is None and not is_disposable(spec) and (spec.volumes or not spec.failover_s):
-            write_spec(cell.fields[""], spec, replace(spec, recovery=UNKNOWN_PLACEMENT), (0, state.hash))
-            state.objects.touch(VM, vm_id, cell)
+        if spec.recovery is not None or is_disposable(spec) or (spec.failover_s and not spec.volumes):
+            continue
+        if cell.placed is not None:
+            status, backups = cell.fields.get(cell.placed[0]), state.backups.get(vm_id)
+            has_data = (status is not None and "has" in status.read()) or (backups is not None and backups.head is not None)
+            if not spec.failover_s or has_data:
+                continue
+            state.claims.release(PLACEMENT, vm_id, cell.placed[0], now_ms=state.time_ms)
+            cell.placed = None
+        write_spec(cell.fields[""], spec, replace(spec, recovery=UNKNOWN_PLACEMENT), (0, state.hash))
+        state.objects.touch(VM, vm_id, cell)
 
 
 def _is_dropped(section: str, identity: str) -> bool:

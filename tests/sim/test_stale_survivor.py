@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 MUTATIONS = {
     "forgotten-volumes-ignored": Mutation("empty", 18, {"client.volumes.Volumes.orphans": lambda _: ()}),
-    "pending-claims-count": Mutation("empty", 12, {"state.succession.VmClaimed": ()}),
+    "pending-claims-count": Mutation("empty", 204, {"state.succession.VmClaimed": ()}),
 }
 
 
@@ -35,7 +35,7 @@ def run_seed(seed, mutation=None):
     return run(replace(draw_plan(seed), node_count=2, voter_count=1, liar=None), mutation, play=play)
 
 
-@pytest.mark.parametrize("seed", [18, *sweep((12, *range(12)))])
+@pytest.mark.parametrize("seed", [18, *sweep((204, *range(13)))])
 def test_the_app_returns_with_its_data(seed):
     result = run_seed(seed)
     assert not result.check, result.describe()
@@ -48,6 +48,7 @@ def test_a_check_notices_the_empty_boot(mutation):
 
 
 @pytest.mark.deep("seeds")
-@pytest.mark.xfail(strict=True, reason="the survivor holds the placement, and cannot know that the VM failed over")
-def test_a_vm_that_failed_over_before_its_first_boot_does_not_boot_empty():
-    assert not run_seed(33).check
+@pytest.mark.parametrize("seed", [30, 63], ids=["placed-on-the-survivor", "placed-on-the-lost-node"])
+def test_a_vm_with_failover_whose_first_boot_was_missed_does_not_boot_empty(seed):
+    result = run_seed(seed)
+    assert not result.check, result.describe()
