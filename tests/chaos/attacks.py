@@ -78,7 +78,7 @@ class Liar(StateService):
             return [frame]
         ack = parse_ack(frame[1:]).ack
         heads = tuple(Head(head.lane, head.seq + self._rng.randrange(2), self._rng.randbytes(32)) for head in ack.heads)
-        return [self._ack(replace(ack, voter=voter, heads=heads)) for voter in range(len(self._voters))]
+        return [self._ack(replace(ack, voter=voter, heads=heads)) for voter in range(len(self.replica.state.committee.seats))]
 
     def false_finals(self, frame: bytes, to: NodeId) -> Iterable[bytes]:
         """Send one node a finality proof for a different proposal, with forged votes."""
