@@ -35,7 +35,7 @@ def run_seed(seed, mutation=None):
     return run(replace(draw_plan(seed), node_count=2, voter_count=1, liar=None), mutation, play=play)
 
 
-@pytest.mark.parametrize("seed", [18, *sweep((204, *range(13)))])
+@pytest.mark.parametrize("seed", [18, *sweep((204, 33, *range(13)))])
 def test_the_app_returns_with_its_data(seed):
     result = run_seed(seed)
     assert not result.check, result.describe()
