@@ -20,8 +20,8 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -384,7 +384,5 @@ def _text_of(key: KeyPair, passphrase: str) -> str:
     return EncryptedKey.of(key, passphrase, salt=os.urandom(SALT_SIZE_BYTES)).text if passphrase else key_text(key)
 
 
-@contextmanager
-def _disk_errors(path: Path) -> Iterator[None]:
-    with host_errors(f"cannot write in the directory of {path}", hint="check the directory's owner and mode"):
-        yield
+def _disk_errors(path: Path) -> AbstractContextManager[None]:
+    return host_errors(f"cannot write in the directory of {path}", hint="check the directory's owner and mode")

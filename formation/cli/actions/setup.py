@@ -9,7 +9,6 @@ import contextlib
 import os
 import re
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -153,10 +152,8 @@ class Setup:
             path.mkdir(parents=True, exist_ok=True, mode=_DIRECTORY_MODE)
 
 
-@contextlib.contextmanager
-def _write_errors(path: Path) -> Iterator[None]:
-    with host_errors(f"cannot write {path}", hint="fix its owner or mode, or choose another path"):
-        yield
+def _write_errors(path: Path) -> contextlib.AbstractContextManager[None]:
+    return host_errors(f"cannot write {path}", hint="fix its owner or mode, or choose another path")
 
 
 def exists(path: Path) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -115,11 +115,9 @@ def _sync(path: Path, flags: int) -> None:
         os.close(fd)
 
 
-@contextmanager
-def disk_errors(place: Path) -> Iterator[None]:
+def disk_errors(place: Path) -> AbstractContextManager[None]:
     """Convert OSError to a HostError that names the path."""
-    with host_errors(f"disk error at {place}", hint="check that the disk is writable and not full"):
-        yield
+    return host_errors(f"disk error at {place}", hint="check that the disk is writable and not full")
 
 
 @contextmanager

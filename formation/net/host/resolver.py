@@ -19,7 +19,7 @@ import contextlib
 import os
 import re
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import ip_address
@@ -304,10 +304,8 @@ def _check_target(suffix: str, place: Place) -> None:
         )
 
 
-@contextlib.contextmanager
-def _changing(path: str) -> Iterator[None]:
-    with host_errors(f"cannot change /{path}", hint="run this as root"):
-        yield
+def _changing(path: str) -> contextlib.AbstractContextManager[None]:
+    return host_errors(f"cannot change /{path}", hint="run this as root")
 
 
 def _read(path: Path) -> str:
