@@ -432,7 +432,9 @@ class Placer:
             node_id = self.node_id if is_claimed else vm.placement.node_id if vm.placement is not None else None
             if node_id is None:
                 continue
-            if (port := shared_port(ports, vm)) and self.routed_ports(node_id).get(port, vm.owner) == vm.owner:
+            # A VM does not reserve a port that its node has refused it.
+            grantable = (port for port in ports if not routed_conflict(self.routed_ports(node_id), vm.owner, (port,)))
+            if shared_port(ports, vm) and (port := shared_port(list(grantable), vm)):
                 taken_ports[node_id] = port
             if vm.owner != owner:
                 continue

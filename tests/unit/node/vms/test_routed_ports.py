@@ -151,8 +151,8 @@ async def test_a_friends_vm_cannot_take_a_port_that_leads_to_the_owners_app(tmp_
         nursery.start_soon(router.reads.routed.run)
         await trio.sleep(5)
 
-        async def submit(event, vm_id=""):
-            response = await nodes.client(2).post("/v1/intents", nodes.sign(event, vm_id, key=OTHER).signed.raw)
+        async def submit(event, vm_id="", account=OTHER):
+            response = await nodes.client(2).post("/v1/intents", nodes.sign(event, vm_id, key=account).signed.raw)
             await trio.sleep(20)
             assert router.reads.routed.holds(key)
             return nodes[2].reads.vm(nodes[2].state.view.vm(response.json()["object_id"]))
@@ -165,6 +165,11 @@ async def test_a_friends_vm_cannot_take_a_port_that_leads_to_the_owners_app(tmp_
         assert reason in (await submit(VmUpdated(publish=(TCP,)), placed["vm_id"]))["reason"]
         verdicts = (await nodes.client(2).get(f"/v1/vms/{own}/why")).json()["nodes"]
         assert [each["why"] for each in verdicts if not each["fits"]] == ["cannot run VMs"]
+        # The refused port does not hide another one.
+        both = (TCP, PortMap(81, "tcp", PORT + 1))
+        await submit(VmUpdated(publish=both), placed["vm_id"])
+        rival = await submit(requested(image, "rival", publish=both, require=there), account=USER)
+        assert (rival["placement"], f"{PORT + 1}/tcp" in rival["reason"]) == (None, True)
 
 
 async def test_a_migrating_vm_gets_its_port_only_once_it_runs_here(tmp_path, hosts, autojump_clock):
