@@ -10,11 +10,15 @@ import pytest
 
 from formation.cli.demo.local_network import LocalCluster, end_processes_of, environment_for
 from formation.cli.demo.machines import Machines
+from formation.core.linux.architecture import AMD64
 from tests.e2e.conftest import ROOT, Commands, wait_for
+from tests.e2e.two_architectures import push_busybox
+from tests.unit.pack.container_images import running_registry
 
 pytestmark = [pytest.mark.deep("apps"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 PATIENCE_S = 600
+HELLO = str(ROOT / "examples" / "hello")
 SIZES = {"memory": "192MiB", "disk": "1GiB"}
 SHOP = {
     "db": {"image": "hello", "volumes": ["data:/data", "./site:/uploads"], "x-formation": SIZES | {"volume_size": "1GiB"}},
@@ -26,7 +30,14 @@ SHOP = {
         "x-formation": SIZES | {"schedule": "@yearly"},
     },
 }
-BLOG = {"web": {"image": "hello", "volumes": ["./site:/site:ro"], "secrets": ["password"], "x-formation": SIZES}}
+BLOG = {"web": {"image": "web:1", "volumes": ["./site:/site:ro"], "secrets": ["password"], "x-formation": SIZES}}
+
+
+@pytest.fixture
+def mirrors(tmp_path):
+    with running_registry(tmp_path / "registry") as registry:
+        push_busybox(registry, "library/web:1", architectures=(AMD64,))
+        yield f'registry_mirrors = ["docker.io={registry.host}", "docker.io=none"]'
 
 
 def deploy(formation, directory):
@@ -37,7 +48,7 @@ def deploy(formation, directory):
     # Too large for the secrets, so it goes into a layer of the images.
     (directory / "site/video").write_bytes(bytes(1 << 20))
     shared = {"volumes": {"data": {}}, "secrets": {"password": {"file": "password"}}}
-    formation("image", "build", str(ROOT / "examples" / "hello"), timeout_s=PATIENCE_S)
+    formation("image", "build", HELLO, timeout_s=PATIENCE_S)
     for name, services in (("shop", SHOP), ("blog", BLOG)):
         file = directory / f"{name}.yaml"
         file.write_text(json.dumps({"name": name, "services": services, **shared}))
@@ -47,24 +58,28 @@ def deploy(formation, directory):
 def has_everything(node, written_ms):
     images = {row["digest"] for row in node.client.rows("/v1/images", "images") if node.key.node_id in row["holders"]}
     secrets = {"", *(f"sha256:{path.name}" for path in node.folder.glob("vms/secrets/*"))}
-    return [
+    return {
         vm["spec"]["image"] in images
         and vm["spec"].get("secrets", "") in secrets
         and (not vm["spec"]["volumes"] or vm["copies"]["taken_ms"] > written_ms)
         for vm in node.client.rows("/v1/vms", "vms")
-    ] == [True] * 3
+    } == {True}
 
 
 @pytest.mark.parametrize("case", ["member", "voter", "without-images"])
-def test_two_commands_bring_every_app_back(tmp_path, case):
+def test_two_commands_bring_every_app_back(tmp_path, mirrors, case):
     is_voter = case == "voter"
-    with closing(Machines(node_settings=('registry_mirrors = ["docker.io=none"]',))) as machines:
+    with closing(Machines(node_settings=(mirrors,))) as machines:
         first = machines.found("home", "attic")
         cluster, attic = machines.cluster, Commands(machines.cluster)
         assert ["formation key backup" in text for text in deploy(attic, tmp_path / "apps")] == [True, False]
         projects = (tmp_path / "apps").rename(tmp_path / "elsewhere")
         attic("exec", "shop-db", "--", "sh", "-c", "echo row >/data/rows; echo photo >/uploads/photo; sync")
         written_ms = time.time() * 1000
+        if case == "without-images":
+            attic("vm", "create", "hello", "plain", "--memory", "192MiB", "--volume", "own=1GiB:/own")
+            attic("exec", "plain", "--", "sh", "-c", "echo note >/own/note")
+            attic("vm", "stop", "plain")
         second = machines.join("cellar", is_voter=is_voter, is_same_owner=True)
         machines.wait_joined(second, is_voter=is_voter)
         cellar = Commands(
@@ -87,14 +102,19 @@ def test_two_commands_bring_every_app_back(tmp_path, case):
         assert "EMPTY" not in cellar(*found.split(), "--yes", timeout_s=PATIENCE_S).stdout
         assert "from a copy" in cellar(*recover.split(), status=2).stdout
         if case == "without-images":
-            assert "formation up --pull always --build" in cellar(*recover.split(), "--yes", status=1).stderr
-            cellar("image", "build", str(ROOT / "examples" / "hello"), timeout_s=PATIENCE_S)
-            for file in projects.glob("*.yaml"):
-                cellar("up", "-f", str(file), timeout_s=PATIENCE_S)
+            hints = cellar(*recover.split(), "--yes", status=1).stderr
+            assert "formation up --pull always --build" in hints
+            cellar("up", "-f", str(projects / "blog.yaml"), "--pull", "always", "--build", timeout_s=PATIENCE_S)
+            cellar("image", "build", HELLO, timeout_s=PATIENCE_S)
+            cellar("up", "-f", str(projects / "shop.yaml"), timeout_s=PATIENCE_S)
+            for command in re.search("formation (vm update .*) && formation (.* plain)", hints).groups():
+                cellar(*command.replace("IMAGE", "hello").split(), timeout_s=PATIENCE_S)
+            assert cellar("exec", "plain", "--", "cat", "/own/note").stdout == "note\n"
         else:
             cellar(*recover.split(), "--yes", timeout_s=PATIENCE_S)
 
-        assert {app["name"]: app["state"] for app in cellar.json("app", "list")} == {"blog": "running", "shop": "running"}
+        apps = cellar.json("app", "list")
+        assert {app["name"]: app["state"] for app in apps} == {"blog": "running", "shop": "running"}, json.dumps(apps)
         files = cellar("exec", "shop-db", "--", "cat", "/data/rows", "/uploads/photo", "/uploads/page")
         assert files.stdout.split() == ["row", "photo", "site/page"]
         files = cellar("exec", "blog-web", "--", "cat", "/site/page", "/run/secrets/password")

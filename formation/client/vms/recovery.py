@@ -40,6 +40,8 @@ def check_has_image(vm: ShownVm) -> None:
     if vm.get("is_image_missing"):
         name = vm["spec"]["name"]
         command = "formation up --pull always --build" if app_of(vm) else f"formation vm update {name} --image IMAGE"
+        if not app_of(vm) and vm["spec"]["desired"] != "running":
+            command += f" && formation vm start {name}"
         raise ConflictError(
             f"{name} keeps its data, but cannot start: no reachable node has its image {vm['spec']['image_name']}",
             hint=f"start a node that has it, or pull or build it again: {command}",
