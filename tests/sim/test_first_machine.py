@@ -37,7 +37,8 @@ SERVICES = {
 
 def keep_image_on_first(world):
     """The second node can get the image only from the first."""
-    holders, make, world.is_image_slow = {0}, world.make, False
+    holders = world.image_holders = {0}
+    make, world.is_image_slow = world.make, False
 
     def make_node(index):
         node = make(index)
@@ -138,6 +139,20 @@ def test_nothing_counts_as_safe_before_its_image_has_arrived():
         assert "only its own node has its image" in cache["no_standby"]["text"]
         items = await lose_first(world, user, awaits_copies=False)
         assert ["no reachable node has its image" in item.problem for item in items] == [True] * len(SERVICES)
+
+    check(script)
+
+
+def test_up_starts_the_services_that_waited_long_for_their_image():
+    async def script(world, user):
+        before, world.is_image_slow = rows_of(world), True
+        await add_second(world)
+        await lose_first(world, user, awaits_copies=False)
+        await trio.sleep(170)
+        world.is_image_slow = False
+        world.image_holders.add(1)
+        assert await user.up()
+        assert rows_of(world) == before
 
     check(script)
 

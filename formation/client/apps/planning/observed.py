@@ -59,6 +59,11 @@ class ObservedVm:
         return is_failing(self.phase, self.reason)
 
     @property
+    def retries_first_boot(self) -> bool:
+        """Whether it has never run on its node, which waits to try again. `up` may bring what it lacks, such as its image."""
+        return parse_reason(self.reason) is Reason.RESTARTING and not (self.record.status.boot_ms or self.is_on_trial)
+
+    @property
     def is_waiting(self) -> bool:
         """Whether its dependencies delay its boot."""
         return parse_reason(self.reason) is Reason.WAITING

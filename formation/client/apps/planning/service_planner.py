@@ -269,9 +269,9 @@ class ServicePlanner:
             state = "it was left in maintenance" if vm.spec.is_in_maintenance else state
             self._why = "it has not succeeded" if spec.job and not is_scheduled else state
             self._main += [*self._points_before_job(spec), StartVm(spec.name), *([] if is_idle else [AwaitVm(spec)])]
-        elif self._restarts_with and not (is_idle or spec.job):
+        elif (self._restarts_with or vm.retries_first_boot) and not (is_idle or spec.job):
             self._actions.add(Action.START)
-            self._why = f"it restarts after an update of {self._restarts_with[0]}"
+            self._why = f"it restarts after an update of {self._restarts_with[0]}" if self._restarts_with else vm.reason
             must_serve = vm.is_serving and bool(spec.scaling)
             self._main += [StartVm(spec.name, is_restart=True), AwaitVm(spec, must_serve=must_serve)]
         elif vm.is_failing and vm.is_current and not vm.is_on_trial and self._was_applied():
