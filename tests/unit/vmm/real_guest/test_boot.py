@@ -151,4 +151,6 @@ async def test_guest_lifecycle_across_node_restarts(tmp_path: Path) -> None:
             while vmm.statistics()["held"]:  # noqa: ASYNC110 - a process
                 await trio.sleep(0.05)
         assert state.verbs()[-1] == "vm.gone"
-    assert [path.name for path in (tmp_path / "vms").iterdir() if path.is_dir()] == []
+    # A template is cached for the account's next VM.
+    assert {path.name for path in (tmp_path / "vms").iterdir() if path.is_dir()} <= {"templates"}
+    assert list((tmp_path / "vms").glob("templates/vm-*")) == []
