@@ -42,7 +42,7 @@ async def test_killed_node_continues_after_a_restart(site: Site, moment: str) ->
     """A VM that should run has exactly one process, and a deleted VM leaves nothing."""
     folder = site.root.parent
     # Create the node's own files, which outlive any VM, before the inventory.
-    ledger, net = Ledger(folder / "node" / "vms"), make_manager(folder).net
+    ledger, net = Ledger(site.root), make_manager(folder).net
     await ledger.add(VM, LedgerEntry(name="", trace_id=""))
     await ledger.remove(VM)
     catalog = DiskCatalog(ledger.folder)
@@ -73,5 +73,5 @@ async def test_killed_node_continues_after_a_restart(site: Site, moment: str) ->
         await until(lambda: not rig.service.statistics()["held"] and not rig.service.statistics()["working"])
         nursery.cancel_scope.cancel()
     assert not make_manager(folder).net.leases()
-    assert not Ledger(folder / "node" / "vms").vm_ids()
+    assert not Ledger(site.root).vm_ids()
     assert site.inventory() == before
