@@ -55,15 +55,15 @@ def deploy(formation, directory):
         yield formation("up", "-f", str(file), timeout_s=PATIENCE_S).stderr
 
 
-def has_everything(node, written_ms):
+def has_everything(node, written_ms, vm_count):
     images = {row["digest"] for row in node.client.rows("/v1/images", "images") if node.key.node_id in row["holders"]}
     secrets = {"", *(f"sha256:{path.name}" for path in node.folder.glob("vms/secrets/*"))}
-    return {
+    return [
         vm["spec"]["image"] in images
         and vm["spec"].get("secrets", "") in secrets
         and (not vm["spec"]["volumes"] or vm["copies"]["taken_ms"] > written_ms)
         for vm in node.client.rows("/v1/vms", "vms")
-    } == {True}
+    ] == [True] * vm_count
 
 
 @pytest.mark.parametrize("case", ["member", "voter", "without-images"])
@@ -86,7 +86,9 @@ def test_two_commands_bring_every_app_back(tmp_path, mirrors, case):
             LocalCluster(cluster.folder, cluster.manifest, [second], environment_for(second.folder / "config.toml"))
         )
         wait_for(
-            lambda: has_everything(second, written_ms), what="cellar has the copies, images and secrets", timeout_s=PATIENCE_S
+            lambda: has_everything(second, written_ms, vm_count=4 if case == "without-images" else 3),
+            what="cellar has the copies, images and secrets",
+            timeout_s=PATIENCE_S,
         )
 
         cluster.kill(first)
