@@ -76,6 +76,8 @@ class SavedVolume(msgspec.Struct, frozen=True, kw_only=True):
     is_growing: bool = False
     architecture: str = ""
     """That of its data, if no service of the release tells it."""
+    data_bytes: int | None = None
+    """The stored size of this volume alone, whereas `size_bytes` is that of its whole point. None: not known."""
 
     @classmethod
     def of(cls, volume: VolumeSpec | VolumeRecord, backups: BackupSet, point: Point) -> SavedVolume:
@@ -98,6 +100,10 @@ class AppBackup(msgspec.Struct, frozen=True, kw_only=True):
     images: dict[str, ImageFiles] = {}
     secrets: dict[str, tuple[bytes, ...]] = {}
     """By digest, a sealed box for each of the owner's keys."""
+    node_name: str = ""
+    """The machine that wrote the backup. Version 0.3.0 did not record it."""
+    warnings: tuple[str, ...] = ()
+    """Each guarantee that this backup does not give, as a sentence for its owner."""
 
     @property
     def roots(self) -> set[bytes]:

@@ -1,4 +1,4 @@
-"""An account's backup targets, as `Cloud.backups.targets`. See docs/reference/backups.md."""
+"""An account's backup targets, as `Cloud.backups.targets`. See docs/reference/backup-targets.md."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import trio
 
 from formation.node.backups.imports import PointImports
-from formation.node.backups.targets import upload
+from formation.node.backups.targets import contents
 from formation.pack.oci.layout import BundleFile
 from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.plan import APP, Fault
@@ -25,7 +25,7 @@ def fake_images(patch):
     async def add_image(_, digest, layout):
         assert (layout / "index.json").read_text() == digest
 
-    patch.setattr(upload, "bundle_image", bundle_image)
+    patch.setattr(contents, "bundle_image", bundle_image)
     patch.setattr(PointImports, "add_image", add_image)
 
 
