@@ -104,6 +104,8 @@ class AppBackup(msgspec.Struct, frozen=True, kw_only=True):
     """The machine that wrote the backup. Version 0.3.0 did not record it."""
     warnings: tuple[str, ...] = ()
     """Each guarantee that this backup does not give, as a sentence for its owner."""
+    pause_ms: int = 0
+    """How long the app's writes waited for the capture."""
 
     @property
     def roots(self) -> set[bytes]:
