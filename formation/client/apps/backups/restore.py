@@ -12,10 +12,10 @@ from contextlib import ExitStack
 
 from msgspec import UNSET
 
-from formation.api.backups import FETCH_APP_BACKUP
+from formation.api.restores import FETCH_APP_BACKUP
 from formation.backup.target.location import Access
-from formation.backup.target.messages import FetchBackup, WantedVolume
 from formation.backup.target.record import SavedVolume
+from formation.backup.target.restore_messages import FetchBackup, WantedVolume
 from formation.client.apps.backups.choice import remember
 from formation.client.apps.backups.plan import RestorePlan
 from formation.client.apps.backups.platform import converted

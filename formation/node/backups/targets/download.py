@@ -12,10 +12,11 @@ from formation.backup.reader import restore_disk
 from formation.backup.store import ObjectStore, storage_errors
 from formation.backup.target.history import BackupName
 from formation.backup.target.location import Access
-from formation.backup.target.messages import FetchBackup, WantedVolume
-from formation.backup.target.packs import PackReader, Packs, incomplete
+from formation.backup.target.pack_reader import PackReader, incomplete
+from formation.backup.target.packs import Packs
 from formation.backup.target.record import ImageFiles
 from formation.backup.target.repository import FILE_DISK
+from formation.backup.target.restore_messages import FetchBackup, WantedVolume
 from formation.core.event.copies import import_set_id
 from formation.core.ids import check_digest, check_label
 from formation.core.units import MIB

@@ -1,0 +1,42 @@
+"""What the routes that manage and read backup targets share."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar, cast
+
+import trio
+
+from formation.api.backups import (
+    BackupProgress,
+)
+from formation.backup.target.entries import TARGETS_VERB
+from formation.node.backups.access import check_permit
+from formation.node.backups.peer_jobs import with_heartbeat
+from formation.node.http.route import Job, RouteRequest, SendLine
+from formation.node.queries.node import NodeQueries
+
+Line = TypeVar("Line", bound=BackupProgress)
+
+
+def permitted_account(reads: NodeQueries, request: RouteRequest) -> str:
+    """Return the account whose `backup.targets` permit for this node a request has, or raise `DeniedError`."""
+    return check_permit(reads, request.permit, verb=TARGETS_VERB, object_id=reads.node_id, caller=request.account_id).account_id
+
+
+def target_job(
+    work: Callable[[SendLine[Line]], Awaitable[Line]], status: Callable[[], BackupProgress] = BackupProgress
+) -> Job[Line]:
+    """Return a job that reports its `status` until `work` returns the last line."""
+
+    async def run(send: SendLine[Line]) -> None:
+        lock = trio.Lock()
+
+        async def send_in_turn(line: BackupProgress) -> None:
+            async with lock:
+                await send(cast("Line", line))
+
+        await send(await with_heartbeat(partial(work, send_in_turn), lambda: send_in_turn({"activity": "waiting", **status()})))
+
+    return Job(run)
