@@ -247,16 +247,18 @@ async def _ask(transport: Transport, token: JoinToken, member: Member, address: 
 async def _send_request(requests: Requests, member: NodeId, request: JoinRequest) -> bytes:
     """Send a request in the newest protocol that the member serves. Raises as `Requests.request`."""
     send = partial(requests.request, member, payload=encode(request), response_size_max_bytes=join_wire.RESPONSE_SIZE_MAX_BYTES)
-    try:
-        return await send(join_wire.PROTOCOL)
-    except UnavailableError:
+    failures = []
+    for protocol in join_wire.LEVELS:
         try:
-            return await send(join_wire.FIRST_PROTOCOL)
+            return await send(protocol)
+        except UnavailableError as exc:
+            failures.append(exc)
         except ConflictError as exc:
-            if not exc.message.startswith(join_wire.TOO_OLD):
+            if not failures or not exc.message.startswith(join_wire.TOO_OLD):
                 raise
-        # The member is not an older one, so the first failure had another cause.
-        raise
+            # The member is not an older one, so the earlier failure had another cause.
+            break
+    raise failures[-1]
 
 
 async def _with_owner_key(

@@ -10,10 +10,9 @@ from formation.core.event import InvitationRedeemed
 from formation.core.event.state import PublicKey
 from formation.core.model.join_token import Member
 
-PROTOCOL = "/formation/join/2"
-FIRST_PROTOCOL = "/formation/join/1"
-LEVELS = {PROTOCOL: "0.3.0", FIRST_PROTOCOL: "0.2.0"}
-"""The messages are the same in each protocol. A machine uses the newest that it knows, which shows its feature level."""
+PROTOCOL = "/formation/join/3"
+LEVELS = {PROTOCOL: "0.4.0", "/formation/join/2": "0.3.0", "/formation/join/1": "0.2.0"}
+"""The protocols, newest first, have the same messages. A machine uses the newest that it knows, which shows its level."""
 TOO_OLD = "the cluster needs Formation"
 """How the refusal of an older machine begins."""
 # Takes the same request after a same-owner invitation, and responds with the encrypted account key.

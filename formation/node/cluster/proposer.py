@@ -24,7 +24,7 @@ from formation.node.cluster.readiness import Obstacle, addresses_of, find_obstac
 from formation.node.queries.node import NodeQueries
 from formation.state.change_feed import ChangeFilter, Level
 from formation.state.machine.members.approvals import seats_after
-from formation.state.machine.members.features import NEWEST_LEVEL, UPGRADE_HINT, needs_version
+from formation.state.machine.members.features import NEWEST_LEVEL, RECORDED_LEVELS, UPGRADE_HINT, needs_version
 from formation.state.machine.members.invitations import Invitation
 
 log = structlog.get_logger(__name__)
@@ -174,20 +174,22 @@ class Proposer:
         return is_busy or self._reads.state.replica.state.committee.decision is not None
 
     async def _raise_level(self) -> None:
-        """Record this release's feature level once all members advertise it."""
+        """Record the highest feature level that all members advertise."""
         features, view = self._reads.state.replica.state.features, self._reads.state.view
         if features.has(NEWEST_LEVEL):
             return
         # Certified advertisements count, because they become final with the write at the latest.
         members = [view.node(node_id) for node_id in view.member_ids() if view.may_write(node_id)]
-        if any(node is not None and release_of(node.version) < release_of(NEWEST_LEVEL) for node in members):
+        releases = [release_of(node.version) for node in members if node is not None]
+        level = next((each for each in reversed(RECORDED_LEVELS) if all(release_of(each) <= own for own in releases)), None)
+        if level is None or features.has(level):
             self._raisable_since_s = None
             return
         if self._raisable_since_s is None:
             self._raisable_since_s = trio.current_time()
         has_waited = trio.current_time() >= self._raisable_since_s + UNKNOWN_MEMBER_WAIT_S
-        if None not in members or (has_waited and not features.void_raise(NEWEST_LEVEL)):
-            await write_final(self._reads, LevelRaised(level=NEWEST_LEVEL, without=()), LEVEL_OBJECT_ID)
+        if None not in members or (has_waited and not features.void_raise(level)):
+            await write_final(self._reads, LevelRaised(level=level, without=()), LEVEL_OBJECT_ID)
 
     # ── approving ──
 

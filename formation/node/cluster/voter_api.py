@@ -49,7 +49,7 @@ from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, check_ad
 from formation.node.queries.node import NodeQueries
 from formation.node.queries.state import StateQueries, command_of
 from formation.state.machine.members.approvals import APPROVAL_COUNT_MAX, seats_after
-from formation.state.machine.members.features import NEWEST_LEVEL, describe_names
+from formation.state.machine.members.features import FIRST_RECORDED_LEVEL, describe_names
 
 # A node that has just started connects and catches up within seconds, so wait that long before refusing it.
 READY_WAIT_S = 8.0
@@ -231,7 +231,7 @@ class VoterApi:
         if (void := self._version_void(motion)) and not self._raises_level(motion):
             hint = "upgrade those nodes (formation node list shows versions), or replace or dismiss them"
             if self._raises_level(msgspec.structs.replace(motion, is_forced=True)):
-                older = describe_names(self._reads.state.replica.state.features.older_than(NEWEST_LEVEL).values())
+                older = describe_names(self._reads.state.replica.state.features.older_than(FIRST_RECORDED_LEVEL).values())
                 hint = f"upgrade {older}, or add --force; those that really are older then stop until they are upgraded"
             raise ConflictError(f"cannot change to committee size {len(seats_after(self._seats, motion))}: {void}", hint=hint)
 
@@ -245,9 +245,9 @@ class VoterApi:
         if not motion.is_forced or motion.add or motion.is_withdrawn or features.recorded:
             return False
         # Unless a version blocks the removal, no node but the dismissed voters may be left behind.
-        is_harmless = motion.is_dismissal and features.older_than(NEWEST_LEVEL).keys() <= set(motion.remove)
+        is_harmless = motion.is_dismissal and features.older_than(FIRST_RECORDED_LEVEL).keys() <= set(motion.remove)
         is_needed = is_harmless or bool(self._version_void(motion))
-        return is_needed and not features.void_raise(NEWEST_LEVEL, without=motion.remove)
+        return is_needed and not features.void_raise(FIRST_RECORDED_LEVEL, without=motion.remove)
 
     async def _check_safe(self, motion: Motion) -> None:
         reads, seats = self._reads, seats_after(self._seats, motion)
@@ -309,7 +309,7 @@ class VoterApi:
         reads = self._reads
         for event in events:
             if self._raises_level(event.motion):
-                await write_final(reads, LevelRaised(level=NEWEST_LEVEL, without=event.motion.remove), LEVEL_OBJECT_ID)
+                await write_final(reads, LevelRaised(level=FIRST_RECORDED_LEVEL, without=event.motion.remove), LEVEL_OBJECT_ID)
             await self._keep_members(event.motion)
             own = reads.state.replica.state.approvals.held.get((reads.node_id, event.motion.change_id))
             # This decision must be the newest, whatever the clocks say.

@@ -24,8 +24,9 @@ from formation.state.consensus.membership import CommitteeState
 from formation.state.machine.object_table import ObjectTable
 from formation.state.machine.writers import Writers
 
-NEWEST_LEVEL = "0.3.0"
-"""The last release that added an event or changed a replicated rule."""
+RECORDED_LEVELS = ("0.3.0", "0.4.0")
+"""The releases that added an event or changed a replicated rule, and that clusters record, oldest first."""
+FIRST_RECORDED_LEVEL, NEWEST_LEVEL = RECORDED_LEVELS[0], RECORDED_LEVELS[-1]
 UNRECORDED_LEVEL = "0.2.0"
 FIRST_LEVEL = "0.1.0"
 UPGRADE_HINT = "upgrade those nodes (formation node list shows versions), or remove them with formation voter"

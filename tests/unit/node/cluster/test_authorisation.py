@@ -16,7 +16,7 @@ from formation.core.event import NodeAdmitted
 from formation.core.event.voters import APPROVAL_OBJECT_ID, MOTION_VERB, VoterApproved
 from formation.node.cluster import join_wire
 from formation.state.checkpoint.tree import StateTree
-from formation.state.machine.members.features import NEWEST_LEVEL
+from formation.state.machine.members.features import NEWEST_LEVEL, RECORDED_LEVELS
 from formation.state.succession import initial_state, last_state
 from tests.unit.node.cluster.test_joining import INVITATION, issue, join
 from tests.unit.node.cluster.test_voter_api import cluster
@@ -38,14 +38,23 @@ async def test_an_older_member_does_not_block_a_revocation(tmp_path: Path, versi
             await join(nodes)
 
 
-async def test_an_older_machine_is_refused_and_keeps_its_token(tmp_path: Path) -> None:
+async def test_the_level_follows_the_oldest_member(tmp_path: Path) -> None:
+    async with cluster(tmp_path, 2, 0, version="0.2.0") as nodes:
+        await nodes.advertise(0, version=__version__)
+        for version in RECORDED_LEVELS:
+            await nodes.advertise(1, version=version)
+            await eventually(lambda version=version: nodes[0].state.view.proven_level() == version)
+
+
+@pytest.mark.parametrize(("protocol", "version"), list(join_wire.LEVELS.items())[1:])
+async def test_an_older_machine_is_refused_and_keeps_its_token(tmp_path: Path, protocol: str, version: str) -> None:
     assert join_wire.LEVELS[join_wire.PROTOCOL] == NEWEST_LEVEL
     async with cluster(tmp_path, 1, 1) as nodes:
         await eventually(lambda: nodes[0].state.view.has_level(NEWEST_LEVEL))
         await issue(nodes)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(join_wire, "PROTOCOL", join_wire.FIRST_PROTOCOL)
-            with pytest.raises(ConflictError, match=r"or later, but this machine runs 0\.2\.0"):
+            patch.setattr(join_wire, "PROTOCOL", protocol)
+            with pytest.raises(ConflictError, match=f"or later, but this machine runs {version}"):
                 await join(nodes)
         assert not (await join(nodes)).is_unneeded
 
@@ -59,7 +68,7 @@ async def test_a_voter_that_has_always_claimed_to_be_older_can_be_dismissed(tmp_
         request = {"action": "propose", "remove": ["n3"], "dismiss": True}
         assert b"add --force" in (await nodes.post(0, **request)).body
         await nodes.do(0, **request, force=True, dry_run=True)
-        assert not nodes[0].state.view.has_level(NEWEST_LEVEL)
+        assert not nodes[0].state.view.has_level(RECORDED_LEVELS[0])
         await nodes.do(0, USER, **request, force=True)
         await nodes.become(range(3))
         assert set(nodes[0].state.view.member_ids()) == set(map(nodes.id, range(3)))
@@ -71,7 +80,7 @@ async def test_a_forced_dismissal_leaves_no_older_worker_behind(tmp_path: Path) 
         for index in (1, 2):
             await nodes.advertise(index, version=__version__)
         await nodes.do(1, action="propose", remove=["n0"], dismiss=True, force=True)
-        assert not nodes[1].state.view.has_level(NEWEST_LEVEL)
+        assert not nodes[1].state.view.has_level(RECORDED_LEVELS[0])
 
 
 @pytest.mark.parametrize("host", [0, 3])
