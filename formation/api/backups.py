@@ -90,6 +90,8 @@ class LastAppBackup(TypedDict):
     keys: list[str]
     error: str
     hint: str
+    warnings: NotRequired[list[str]]
+    """The guarantees that the last backup does not give."""
 
 
 class ShownTarget(BackupProgress):
@@ -157,6 +159,10 @@ class SentBackup(TypedDict):
     taken_ms: NotRequired[int]
     sent_bytes: NotRequired[int]
     failure: NotRequired[BackupFailure]
+    pause_ms: NotRequired[int]
+    """How long the app's writes waited."""
+    warnings: NotRequired[list[str]]
+    """What the owner should know although the backup succeeded."""
 
 
 class SentBackupsLine(BackupProgress, total=False):

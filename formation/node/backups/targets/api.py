@@ -160,7 +160,9 @@ class TargetApi:
 
         async def back_up(node_id: str, row: SentBackup) -> None:
             try:
-                row["taken_ms"], row["sent_bytes"] = await self._targets.back_up(node_id, row["target"], request.permit)
+                sent = await self._targets.back_up(node_id, row["target"], request.permit)
+                row["taken_ms"], row["sent_bytes"] = sent.taken_ms, sent.sent_bytes
+                row["pause_ms"], row["warnings"] = sent.pause_ms, list(sent.warnings)
             except FormationError as exc:
                 row["failure"] = {"code": exc.code, "message": exc.message, "hint": exc.hint}
 

@@ -1,7 +1,6 @@
 """Stores this node's targets, and backs up their owners' apps on schedule and on request.
 
-A target belongs to the node on which it was added, and its credentials never leave that node. Another node passes on the
-owner's request on `/formation/backup-app/1`, as the CBOR array [target, permit]. The response is [time, bytes sent].
+A target belongs to the node on which it was added, and its credentials never leave that node.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ import shutil
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import structlog
@@ -22,15 +22,13 @@ from formation.backup.target.entries import APP_VERB, KEY_PREFIX, split_target_k
 from formation.backup.target.messages import AddTarget, CheckTarget
 from formation.backup.target.storage import check_writable, read_marker
 from formation.core.app import AppRecord
-from formation.core.codec import decode, encode
-from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, UnavailableError
+from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
 from formation.core.files.atomic_write import replace_durably, sync_directory
 from formation.core.files.formats import encode_file, read_file
 from formation.core.ids import NodeId
 from formation.node.backups.access import check_permit
-from formation.node.backups.create import RESPONSE_SIZE_MAX_BYTES
-from formation.node.backups.peer_jobs import request_job, serve_jobs
 from formation.node.backups.targets.connection import Connection
+from formation.node.backups.targets.remote import Sent, request_backup, serve_backups
 from formation.node.backups.targets.settings import AppResult, Target, is_due, problem_of, removed_release_ms, target_id
 from formation.node.backups.targets.sources import Sources, target_nodes
 from formation.node.backups.targets.upload import Upload, check_target, damage_error
@@ -41,7 +39,6 @@ from formation.pack.service import PackService
 
 log = structlog.get_logger(__name__)
 
-PROTOCOL = "/formation/backup-app/1"
 TARGETS_FOLDER = "backup-targets"
 # Each may have an upload with its packs in memory.
 TARGET_COUNT_MAX = 16
@@ -76,7 +73,7 @@ class BackupTargets:
             except FormationError as exc:
                 text = f"a backup target gets no backups: {exc.message}"
                 self._unreadable[path.stem] = Problem(kind="backup", subject=path.stem, text=text, hint=exc.hint)
-        serve_jobs(reads, PROTOCOL, self._serve)
+        serve_backups(reads, partial(self.back_up, reads.node_id))
         reads.problems.add_source(self._problems)
 
     async def run(self) -> None:
@@ -164,23 +161,11 @@ class BackupTargets:
         async with self._using(self._entry(account, name)):
             yield
 
-    async def back_up(self, node_id: str, name: str, permit: bytes) -> tuple[int, int]:
-        """Back up the app that a permit names to a target of any node. Return the backup's time and the bytes sent."""
+    async def back_up(self, node_id: str, name: str, permit: bytes) -> Sent:
+        """Back up the app that a permit names to a target of any node."""
         reads, app_name = self._reads, parse_permit(permit).intent.object_id
         if node_id != reads.node_id:
-            hint = f"start that node, or run formation backup target remove {name}"
-            error = UnavailableError(f"its node {reads.node_name(node_id)} is unreachable", hint=hint)
-            if not reads.vmm.copies.context.is_live(NodeId(node_id)):
-                raise error
-            response = await request_job(
-                reads,
-                NodeId(node_id),
-                PROTOCOL,
-                encode([name, permit]),
-                size_max_bytes=RESPONSE_SIZE_MAX_BYTES,
-                unreachable=error,
-            )
-            return decode(response, tuple[int, int])
+            return await request_backup(reads, NodeId(node_id), name, permit)
         account = check_permit(reads, permit, verb=APP_VERB, object_id=app_name).account_id
         async with self._using(entry := self._entry(account, name)):
             return await self._upload(entry, self.find_app(account, app_name))
@@ -191,11 +176,6 @@ class BackupTargets:
             raise NotFoundError(f"there is no app named {name[:64]!r}", hint="formation app list")
         return app
 
-    async def _serve(self, _: NodeId, raw: bytes) -> bytes:
-        name, permit = decode(raw, tuple[str, bytes])
-        await self._reads.state.catch_up()
-        return encode(await self.back_up(self._reads.node_id, name, permit))
-
     async def _back_up_due(self, entry: _Entry) -> None:
         for app in self.apps_of(entry.target.account):
             with suppress(FormationError):
@@ -205,7 +185,7 @@ class BackupTargets:
                         await self._upload(entry, current)
         entry.is_scheduled = False
 
-    async def _upload(self, entry: _Entry, app: AppRecord) -> tuple[int, int]:
+    async def _upload(self, entry: _Entry, app: AppRecord) -> Sent:
         target, tried_ms, failure = entry.target, self._reads.now_ms(), None
         keys = self._reads.state.view.account_keys(app.owner)
         is_down = all(
@@ -228,14 +208,17 @@ class BackupTargets:
             log.exception("backup.fault", target=target.name, app=app.name)
             failure = FormationError("an internal error occurred", hint="formation node logs")
         changes: dict[str, Any] = {"error": failure.message if failure else "", "hint": failure.hint if failure else ""}
-        if upload.done is not None:
-            changes |= {"done_ms": upload.done.taken_ms, "removed_release_ms": removed_release_ms(app) if is_down else 0}
+        if upload.backup is not None:
+            changes |= {"done_ms": upload.backup.taken_ms, "removed_release_ms": removed_release_ms(app) if is_down else 0}
+            changes["warnings"] = upload.backup.warnings
         await self._note(entry, app.name, tried_ms=tried_ms, keys=keys, **changes)
         if failure is not None:
             log.warning("backup.failed", target=target.name, app=app.name, error=failure.message)
             raise failure
         log.info("backup.done", target=target.name, app=app.name, sent_bytes=upload.sent_bytes)
-        return changes["done_ms"], upload.sent_bytes
+        backup = upload.backup
+        assert backup is not None
+        return Sent(taken_ms=backup.taken_ms, sent_bytes=upload.sent_bytes, pause_ms=backup.pause_ms, warnings=backup.warnings)
 
     async def _note(self, entry: _Entry, app: str, **changes: Any) -> None:
         apps = entry.target.apps | {app: replace(entry.target.apps.get(app, AppResult()), **changes)}

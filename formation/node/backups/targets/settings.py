@@ -27,6 +27,8 @@ class AppResult(msgspec.Struct, frozen=True, kw_only=True):
     """The owner's public keys at that attempt."""
     error: str = ""
     hint: str = ""
+    warnings: tuple[str, ...] = ()
+    """The guarantees that the last backup does not give."""
 
 
 class Target(AddTarget, frozen=True, kw_only=True):

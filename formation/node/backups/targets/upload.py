@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from formation.api.backups import BackupProgress, CheckedBackups
-from formation.backup.target.history import BackupName
 from formation.backup.target.messages import CheckTarget
+from formation.backup.target.record import AppBackup
 from formation.backup.target.repository import Repository, list_backups
 from formation.backup.target.storage import check_writable
 from formation.core.app import AppRecord
@@ -35,7 +35,7 @@ class Upload:
     app: AppRecord
     status: BackupProgress
     """Receives the progress."""
-    done: BackupName | None = None
+    backup: AppBackup | None = None
     """Set as soon as the target has the backup, even if pruning then fails."""
     sent_bytes: int = 0
 
@@ -50,10 +50,10 @@ class Upload:
                     reads=self.reads, pack=self.pack, sources=self.sources, target=target, app=app, report=self._report
                 )
                 backup = await contents.send(connection, repository)
-                self.done = await connection.run(repository.commit, backup, self.reads.state.view.account_keys(app.owner))
-                self.sent_bytes = packs.sent_bytes
+                name = await connection.run(repository.commit, backup, self.reads.state.view.account_keys(app.owner))
+                self.backup, self.sent_bytes = backup, packs.sent_bytes
                 self._report("pruning")
-                if damaged := await connection.run(repository.prune, self.done, target.schedule):
+                if damaged := await connection.run(repository.prune, name, target.schedule):
                     raise damage_error(target, len(damaged))
 
     def _report(self, activity: str, done_bytes: int = 0, total_bytes: int = 0) -> None:
