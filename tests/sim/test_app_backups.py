@@ -8,6 +8,7 @@ from formation.core.errors import ConflictError, DeniedError, NotFoundError, Una
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.node.backups.targets import sources
 from formation.node.backups.targets.api import TargetApi
+from formation.node.backups.targets.restore_api import RestoreApi
 from formation.node.http.route import RouteRequest
 from formation.vmm.disks.retained import Origin
 from tests.sim.nodes.app_backups import restore, rows_of
@@ -146,11 +147,15 @@ def test_neither_a_node_nor_an_account_gets_the_data_of_another():
         request = sources.SourceRequest("point", vm.owner, vm.vm_id)
         with pytest.raises(DeniedError):
             await world[1 - home].targets._sources._request(world.node_ids[home], request, 60)
-        api = TargetApi(world[0].reads, None, None, world[0].targets)
+        api = RestoreApi(world[0].reads, None, None, world[0].targets)
         permit = await do(lambda cloud: cloud.permit(TARGETS_VERB, world.node_ids[0]))
         body = b'{"source": {"location": "/nonexistent"}}'
         remote = RouteRequest(path={"name": "usb"}, query={}, body=body, is_local=False, chunks=None, permit=permit)
-        for handle in (api.post_backup_target, api.post_backup_read, api.post_backup_fetch):
+        for handle in (
+            TargetApi(world[0].reads, world[0].targets).post_backup_target,
+            api.post_backup_read,
+            api.post_backup_fetch,
+        ):
             with pytest.raises(DeniedError, match="admins"):
                 await handle(remote)
         origin = Origin(name="loot", owner="did:key:another", volume_id="vol-another")

@@ -1,15 +1,12 @@
-"""The requests with which a client manages targets and restores from them."""
+"""The requests with which a client manages targets."""
 
 from __future__ import annotations
-
-from typing import Annotated
 
 import msgspec
 
 from formation.backup.target.history import Schedule
 from formation.backup.target.location import Access
-from formation.backup.target.record import ImageFiles, WriterKey
-from formation.core.model.copies import ObjectId
+from formation.backup.target.record import WriterKey
 
 
 class AddTarget(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,30 +22,3 @@ class CheckTarget(msgspec.Struct, frozen=True, kw_only=True):
 
     reads_data: bool = True
     removes_damaged: bool = False
-
-
-class ReadTarget(msgspec.Struct, frozen=True, kw_only=True):
-    """Where to read backups."""
-
-    source: str | Access
-    """The name of one of the account's targets on this node, or a location."""
-    backup: str = ""
-    """The name of a record."""
-
-
-class WantedVolume(msgspec.Struct, frozen=True, kw_only=True):
-    """A volume to fetch."""
-
-    name: Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9-]{1,63}$")]
-    root: ObjectId
-    size_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]
-    keyring: bytes = b""
-    """With its keys, it becomes a retained disk here. Without, its point is imported."""
-
-
-class FetchBackup(ReadTarget, frozen=True, kw_only=True):
-    """What to fetch of a backup."""
-
-    volumes: tuple[WantedVolume, ...]
-    images: dict[str, ImageFiles]
-    image_keyring: bytes

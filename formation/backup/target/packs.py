@@ -19,7 +19,7 @@ from formation.backup.parallel import map_in_threads
 from formation.backup.target.pack import OBJECT_COUNT_MAX, PACK_SIZE_BYTES, Pack, decode_pack, encode_pack, parse_pack_name
 from formation.backup.target.pack_index import PackIndex, Place
 from formation.backup.target.storage import PARTIAL_SUFFIX, Storage
-from formation.core.errors import HostError, NotFoundError
+from formation.core.errors import HostError
 from formation.core.units import MIB
 
 DAMAGED_SUFFIX = ".damaged"
@@ -228,34 +228,3 @@ class Packs:
     def _path(self, name: str) -> str:
         # FAT limits the entries of a directory.
         return f"{self._folder}/{name[0]}/{name}"
-
-
-class PackReader(threading.local):
-    """Implements `tree.ObjectSource`. A thread that reads a leaf page gets that page's blocks in few requests."""
-
-    def __init__(self, packs: Packs) -> None:
-        self._packs = packs
-        self._blocks: dict[bytes, memoryview] = {}
-
-    def get(self, object_id: bytes) -> bytes:
-        """Return a verified object, or raise `NotFoundError`."""
-        try:
-            page = self._packs.get(object_id)
-        except NotFoundError:
-            if (data := self._packs.read([object_id]).get(object_id)) is None:
-                raise incomplete() from None
-            return data
-        if (header := objects.decode_header(page)).position.level == objects.LEAF_LEVEL:
-            places = [place for key in set(header.children.values()) for place in self._packs.index.places(key)[:1]]
-            self._blocks.clear()
-            self._blocks.update(self._packs.read_places(places))
-        return page
-
-    def get_unverified(self, object_id: bytes) -> bytes:
-        """Return a block of the last leaf page, or nothing."""
-        return bytes(self._blocks.get(object_id, b""))
-
-
-def incomplete() -> NotFoundError:
-    """Return the error for a backup that cannot be read whole."""
-    return NotFoundError("a part of the backup is missing or damaged", hint="choose another one with --list and --at TIME")

@@ -12,6 +12,7 @@ import msgspec
 from formation.api import Operation, backups
 from formation.api.backups import AddedTarget, CheckedBackups, SentBackup, ShownTarget, TargetSchedule
 from formation.api.node import GET_STATUS
+from formation.api.restores import READ_APP_BACKUP
 from formation.backup.target.entries import APP_VERB, TARGETS_VERB, target_key
 from formation.client.backups.jobs import Line, await_line, start_job
 from formation.client.intents import Account
@@ -104,7 +105,7 @@ class Targets:
 
     def read(self, source: str | Access, backup: str = "") -> bytes:
         """Return a record, or else the names of all records."""
-        lines = self.start(backups.READ_APP_BACKUP, body={"source": source, "backup": backup})
+        lines = self.start(READ_APP_BACKUP, body={"source": source, "backup": backup})
         return b"".join(b64decode(line.get("piece", "")) for line in lines)
 
     def start(self, operation: Operation[Line], *arguments: str, body: object) -> Iterator[Line]:

@@ -11,6 +11,7 @@ from formation.node.backups.create import PointRequests
 from formation.node.backups.export import PointExports
 from formation.node.backups.imports import PointImports
 from formation.node.backups.targets.api import TargetApi
+from formation.node.backups.targets.restore_api import RestoreApi
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.http.route import ApiRoute, job_route, json_route
 from formation.node.queries.node import NodeQueries
@@ -35,5 +36,6 @@ def backup_routes(
         json_route(GET_POINT_ROOT, exports.get_point_root, into_guest=True),
         ApiRoute("GET", export_path, exports.get_point_export, query=("no_image",), answer=MEDIA_TYPE, into_guest=True),
         job_route(IMPORT_POINT, imports.post_import, takes_stream=True, body=MEDIA_TYPE),
-        *TargetApi(reads, pack, imports, targets).routes(),
+        *TargetApi(reads, targets).routes(),
+        *RestoreApi(reads, pack, imports, targets).routes(),
     )

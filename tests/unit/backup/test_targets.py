@@ -19,7 +19,8 @@ from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.target import history, packs
 from formation.backup.target.history import BackupName, Schedule, candidates, kept
 from formation.backup.target.location import Access, Location, parse_location
-from formation.backup.target.packs import PackReader, Packs
+from formation.backup.target.pack_reader import PackReader
+from formation.backup.target.packs import Packs
 from formation.backup.target.record import AppBackup, Envelope, WriterKey, encode_record
 from formation.backup.target.repository import FILE_DISK, Repository, packs_folder, read_record
 from formation.backup.target.storage import Directory, read_marker
