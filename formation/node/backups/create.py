@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from formation.api.backups import TakenPointLine
+from formation.api.backups import TAKE_POINT, TakenPointLine
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
@@ -15,7 +15,7 @@ from formation.core.model.copies import PointRef
 from formation.core.spec import VmRecord
 from formation.node.backups.access import CREATE_VERB, check_permit
 from formation.node.backups.peer_jobs import request_job, serve_jobs, with_heartbeat
-from formation.node.http.route import Job, RouteRequest, SendLine
+from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route
 from formation.node.proxy.permit import parse_permit
 from formation.node.queries.node import Handlers
 from formation.p2p.wire.rpc import ERROR_SIZE_MAX_BYTES
@@ -30,6 +30,10 @@ class PointRequests(Handlers):
     def serve(self) -> None:
         """Register the peer protocol."""
         serve_jobs(self._reads, PROTOCOL, self._serve)
+
+    def routes(self) -> tuple[ApiRoute, ...]:
+        """Return the HTTP routes."""
+        return (job_route(TAKE_POINT, self.post_point),)
 
     async def post_point(self, request: RouteRequest) -> Job[TakenPointLine]:
         """Take a point of the VM with this id. The last line's `result` identifies it. Requires a `backup.create` permit.
