@@ -88,6 +88,47 @@ class SavedVolume(msgspec.Struct, frozen=True, kw_only=True):
         return cls(set_id=backups.set_id, sealed_keys=backups.sealed_keys, **fields)
 
 
+class FolderSnapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """A restic snapshot of a host folder."""
+
+    id: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+    started_ms: int
+    ended_ms: int
+    size_bytes: int
+    file_count: int
+    unread_count: int = 0
+    """How many files and directories could not be read."""
+    inode: int = 0
+    """That of the folder itself, which tells an emptied folder from another directory in its place."""
+    mount_points: tuple[str, ...] = ()
+    """Those inside the folder, relative to it."""
+
+
+class FolderRepository(msgspec.Struct, frozen=True, kw_only=True):
+    """The restic repository in which one writer stores the folders of one node."""
+
+    name: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16}\.[0-9a-f]{16}\Z")]
+    essentials: dict[str, bytes] = {}
+    """Copies of its `config` and its key file, because damage to either would lose everything."""
+    damaged: tuple[str, ...] = ()
+    """The files in it that were known to be damaged."""
+
+
+class SavedFolder(msgspec.Struct, frozen=True, kw_only=True):
+    """A host folder of the app. With neither `snapshots` nor an `error`, its owner has left it out."""
+
+    path: str
+    share: str
+    node_id: str
+    mount_point: str = "/"
+    """Of the file system that contained it."""
+    repository: FolderRepository | None = None
+    snapshots: tuple[FolderSnapshot, ...] = ()
+    """The newest one and, if that lacks files, the last complete one. After an `error` they may be an earlier backup's."""
+    error: str = ""
+    hint: str = ""
+
+
 class AppBackup(msgspec.Struct, frozen=True, kw_only=True):
     """All that brings an app back."""
 
@@ -106,6 +147,7 @@ class AppBackup(msgspec.Struct, frozen=True, kw_only=True):
     """Each guarantee that this backup does not give, as a sentence for its owner."""
     pause_ms: int = 0
     """How long the app's writes waited for the capture."""
+    folders: tuple[SavedFolder, ...] = ()
 
     @property
     def roots(self) -> set[bytes]:
@@ -147,6 +189,11 @@ def encode_record(backup: AppBackup, key: WriterKey, recipients: Sequence[bytes]
     nonce, sealed_keys = os.urandom(12), tuple(seal_keyring(key.keyring, recipient) for recipient in recipients)
     content = AESGCM(_derive(key.secret, "record")).encrypt(nonce, msgspec.json.encode(backup), None)
     return encode(Envelope(sealed_keys=sealed_keys, signer=key.signer, signature=key.signature, nonce=nonce, content=content))
+
+
+def folder_password(keyring: Keyring, repository: str) -> str:
+    """Return the password of one of a writer's restic repositories. It opens nothing else."""
+    return _derive(keyring.keys[0][1], f"folders {repository}").hex()
 
 
 def _derive(secret: bytes, purpose: str) -> bytes:
