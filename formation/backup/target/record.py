@@ -78,6 +78,8 @@ class SavedVolume(msgspec.Struct, frozen=True, kw_only=True):
     """That of its data, if no service of the release tells it."""
     data_bytes: int | None = None
     """The stored size of this volume alone, whereas `size_bytes` is that of its whole point. None: not known."""
+    token: str = ""
+    """Identifies the capture to the VM's hypervisor, so that the next backup reads only the changes."""
 
     @classmethod
     def of(cls, volume: VolumeSpec | VolumeRecord, backups: BackupSet, point: Point) -> SavedVolume:
