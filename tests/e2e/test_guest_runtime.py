@@ -209,6 +209,15 @@ def test_a_failing_service_is_reported_and_leaves_no_processes(formation: Comman
 
 
 @pytest.mark.deep("guests")
+def test_a_crash_loop_ends_before_its_report_is_withdrawn(formation: Commands) -> None:
+    formation("vm", "create", "worker", "app")
+    shell(formation, "app", "touch /crash")
+    wait_for(lambda: "crash loop" in reason_of(formation, "app"), what="the crash loop shows")
+    shell(formation, "app", "rm /crash")
+    wait_for(lambda: "was restarted" in reason_of(formation, "app"), what="the crash loop ends", timeout_s=120)
+
+
+@pytest.mark.deep("guests")
 def test_a_guest_returns_space_and_keeps_time(formation: Commands) -> None:
     """Deleted files free the host's disk, a pause leaves the clock right, and a restart keeps /etc/hosts and the volume."""
     formation("vm", "create", "worker", "app", "--volume", "data=1GiB:/etc/data")

@@ -27,6 +27,8 @@ START_TIMEOUT_S = 300.0
 JOB_TIMEOUT_S = 3600.0
 # Without a health check, only time shows that a service does not end at once.
 SETTLE_S = 2.0
+# The same for one that has ended before and has no port. A service that ends at once is in a crash loop by then.
+STEADY_S = 10.0
 # Many services end until their database is up, and a guest restarts them after at most 30 s.
 FAILING_S_MAX = 45.0
 # A service may publish a port that it opens late or never, which is no reason to fail.
@@ -113,14 +115,14 @@ class Waiter:
 
     def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
         """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""
-        started_s = up_s = well_s = time.monotonic()
+        started_s = up_s = well_s = serving_s = time.monotonic()
         limit_s, is_broken = self.timeout_s(spec), False
         while True:
             now_s, vm = time.monotonic(), self._checked(spec)
-            # A restart is reported for a minute afterwards, so a service that answers again counts as recovered.
-            is_failing = (
-                vm.is_current and vm.is_failing and not (vm.is_serving and (spec.health or spec.expose or spec.publish))
-            )
+            # A restart is reported for a minute afterwards, so a service that answers again or stays up counts as recovered.
+            serving_s = serving_s if vm.is_current and vm.is_serving else now_s
+            has_recovered = vm.is_serving and (spec.health or spec.expose or spec.publish or now_s - serving_s >= STEADY_S)
+            is_failing = vm.is_current and vm.is_failing and not has_recovered
             is_up = vm.is_current and vm.phase is VmPhase.RUNNING and not is_failing and spec.job is None
             # A guest that boots again has not recovered yet. One that has never been healthy may only be slow, as in a trial.
             is_slow = vm.phase is not VmPhase.RUNNING and parse_reason(vm.reason) in (Reason.STARTING, Reason.UNHEALTHY)

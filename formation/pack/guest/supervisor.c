@@ -51,7 +51,11 @@ static pid_t service, probe, oom_victim;
 static int output, signals, kernel_log;
 static int backoff_s = 1, crash_count;
 /* 0: not scheduled. */
-static int64_t started_at_ms, restart_at_ms, recovered_at_ms, timeout_at_ms;
+static int64_t started_at_ms, restart_at_ms, steady_at_ms, recovered_at_ms, timeout_at_ms;
+/* Many services exit until their database is up, so a crash loop ends after STEADY_MS. A service that has run for so long
+   between two crashes has relapsed, and its crash loop ends only after RECOVERED_MS. */
+static bool has_relapsed;
+static char last_cause[64];
 static bool is_stopping, is_job, is_timed_out, has_oom_kill;
 static bool restarts_on_success = true, restarts_on_failure = true;
 
@@ -82,7 +86,11 @@ static void end_probe(void) {
 }
 
 static void schedule_restart(const char *cause) {
-    if (now_ms() - started_at_ms >= STEADY_MS) backoff_s = 1;
+    if (now_ms() - started_at_ms >= STEADY_MS) {
+        backoff_s = 1;
+        has_relapsed = crash_count > 0;
+    }
+    snprintf(last_cause, sizeof last_cause, "%s", cause);
     crash_count = MIN(crash_count + 1, CRASH_LOOP_COUNT);
     report("note the service %s; again in %d s", cause, backoff_s);
     report("failed the service %s", cause);
@@ -90,13 +98,13 @@ static void schedule_restart(const char *cause) {
     if (crash_count < CRASH_LOOP_COUNT) report("problem the service %s and was restarted", cause);
     else report("problem crash loop: the service %s", cause);
     restart_at_ms = now_ms() + backoff_s * 1000;
-    recovered_at_ms = 0;
+    steady_at_ms = recovered_at_ms = 0;
     backoff_s = MIN(backoff_s * 2, BACKOFF_S_MAX);
 }
 
 /* Report that the service has ended for good. `cause` is empty, or starts with a space. */
 static void finish(int status, const char *cause) {
-    timeout_at_ms = recovered_at_ms = 0;
+    timeout_at_ms = steady_at_ms = recovered_at_ms = 0;
     sync_guest();
     report("note the service ended with status %d", status);
     report("exited %d%s", status, cause);
@@ -113,6 +121,7 @@ static void start(void) {
         return;
     }
     if (crash_count) recovered_at_ms = started_at_ms + RECOVERED_MS;
+    if (crash_count == CRASH_LOOP_COUNT && !has_relapsed) steady_at_ms = started_at_ms + STEADY_MS;
     start_probe();
 }
 
@@ -259,12 +268,16 @@ int supervise(void) {
     spawn(BUSYBOX, (char *[]){"sh", RUNTIME "/init", "console", NULL}, find_port() ? CONSOLE_DELAY_US : 0);
     while (!is_stopping) {
         if (restart_at_ms && now_ms() >= restart_at_ms) start();
+        if (steady_at_ms && now_ms() >= steady_at_ms) {
+            steady_at_ms = 0;
+            report("problem the service %s and was restarted", last_cause);
+        }
         if (recovered_at_ms && now_ms() >= recovered_at_ms) {
             recovered_at_ms = crash_count = 0;
             report("problem ");
         }
         if (timeout_at_ms && now_ms() >= timeout_at_ms) time_out();
-        else handle_events(timeout_at_ms ? timeout_at_ms : restart_at_ms ? restart_at_ms : recovered_at_ms);
+        else handle_events(timeout_at_ms ? timeout_at_ms : restart_at_ms ? restart_at_ms : steady_at_ms ? steady_at_ms : recovered_at_ms);
     }
     shut_down();
     return 1;
