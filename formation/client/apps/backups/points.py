@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
 from formation.api.backups import ShownBackups, ShownPoint
@@ -62,15 +62,19 @@ class ClusterPoints:
         """Return the time of the last `take_points`."""
         return max((int(m[1]) for point in self._all_points() if (m := _POINT_NAME.fullmatch(point["name"]))), default=None)
 
-    def find(self, until_ms: int | None) -> AppBackup | None:
-        """Return the app as it was at a time, or as in the newest points; None if one of its volumes has no such point."""
+    def find(self, until_ms: int | None, only: Collection[str] = ()) -> AppBackup | None:
+        """Return the app as it was at a time, or as in the newest points; None if one of its volumes has no such point.
+
+        Args:
+          only: the volumes that need a point. Empty: all.
+        """
         if not (releases := [each for each in self._observed.releases if until_ms is None or each.created_ms <= until_ms]):
             return None
         release, volumes = release_in_use(releases), []
         for name in sorted({name for service in release.services for name in service.spec.named_volumes}):
             if found := self._find_volume(name, until_ms):
                 volumes.append(found)
-            elif name not in self._unused:
+            elif name not in self._unused and (not only or name in only):
                 return None
         taken_ms = max((volume.taken_ms for volume in volumes), default=release.created_ms)
         if any(point["name"] == f"app-backup-{until_ms}" for point in self._all_points()):
