@@ -9,7 +9,7 @@ from pathlib import Path
 from formation.compose.definition import AppDefinition
 from formation.compose.history import History
 from formation.compose.load.model import ComposeError
-from formation.compose.load.project import load_project
+from formation.compose.load.project import load_project, project_name
 from formation.compose.mapping.key_check import Findings, check_keys
 from formation.compose.mapping.project import map_project
 
@@ -49,7 +49,7 @@ def load_app(
         check_keys(exc.model, {}, findings)
         errors = sorted((*exc.findings, *findings.errors), key=lambda error: (error.location.path, error.location.line))
         raise ComposeError(errors, warnings=exc.warnings) from None
-    is_named_by_file = not (name or project.has_default_name or project.environment.get("COMPOSE_PROJECT_NAME"))
+    is_named_by_file = not (name or project.has_default_name) and project.name == _own_name(project.directory)
 
     def mapped(history: History) -> AppDefinition:
         return replace(
@@ -61,3 +61,11 @@ def load_app(
         )
 
     return mapped(History())
+
+
+def _own_name(directory: Path) -> str:
+    """Return the name that a directory's project has without flags and without the caller's variables; empty: none."""
+    try:
+        return project_name(directory=directory, environ={})[0]
+    except ComposeError:
+        return ""

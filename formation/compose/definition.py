@@ -170,6 +170,7 @@ class AppDefinition:
     """Services that a profile or a selection leaves out. Their VMs, if any, stay as they are."""
     warnings: tuple[Finding, ...] = ()
     has_name_from_file: bool = False
+    """The directory's default files or its `.env` give the name, and the caller has not selected another."""
     with_history: Callable[[History], AppDefinition] | None = field(default=None, repr=False, compare=False)
     """Maps the same files for an app that has been deployed before."""
 

@@ -82,6 +82,8 @@ def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: boo
         refusal = UsageError(f"{'; '.join(plan.questions)}; nothing was changed", hint=hint)
         if not is_confirmed(cli, "Continue?", refusal=refusal):
             return 1
+    elif plan.cautions and not yes and not is_confirmed(cli, f"Deploy {plan.name} as a separate app?", refusal=None):
+        return 1
     with live_progress(cli, plan.name) as on_progress:
         # A new image can raise a further question, which only --yes answers.
         done = apps_of(cli).apply(

@@ -72,7 +72,7 @@ def remove_app(
 
 def is_removal_confirmed(cli: Cli, removal: Removal, directory: Path | None, *, asks_about_volumes: bool = True) -> bool:
     """Ask if a removal deletes data, or may concern another project than that of `directory`."""
-    from formation.client.apps.operations import origin_of
+    from formation.client.apps.data.renaming import origin_of
     from formation.client.apps.planning.targets import is_from_elsewhere
 
     app, volumes = removal.name, [f"volume {volume}" for volume in removal.deleted_volumes]

@@ -51,7 +51,7 @@ def _first_plan(
     project: Project, observed: Observed, services: Collection[str], prefer: Literal["local", "service"] | None
 ) -> AppPlan | None:
     """Return None if there are no files to deliver, or none that are known to be this app's."""
-    from formation.client.apps.operations import origin_of
+    from formation.client.apps.data.renaming import origin_of
     from formation.client.apps.planning.targets import is_from_elsewhere
 
     deployed = (each for release in observed.releases[-2:] for each in release.services)

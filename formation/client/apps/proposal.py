@@ -45,6 +45,8 @@ class AppPlan:
     """What would be lost or replaced. Such a plan is applied only with `yes`."""
     may_be_other_project: bool = False
     """One of the questions is whether the app belongs to another project of the same name."""
+    cautions: tuple[str, ...] = ()
+    """What may be a mistake, but is usual in scripts. The CLI asks about it only on a terminal."""
     rollback_of: int = 0
     command: str = ""
     """The command that makes this plan again, which is shown if the release is interrupted. Every node can read it."""
@@ -169,7 +171,7 @@ class AppPlan:
             notes += standby_notes(service, self.observed, source.widening if source else "")
         if any(source.work for source in self._sources.values()):
             notes.append("an image that is yet to be pulled or built may declare further volumes, or prove to be unchanged")
-        return [*self.plan.notes, *notes]
+        return [*self.plan.notes, *notes, *self.cautions]
 
 
 def _running(spec: VmSpec) -> list[VmSpec]:

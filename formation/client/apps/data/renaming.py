@@ -1,0 +1,78 @@
+"""Notices that a new app may be an existing one under another name, and would start without that one's data.
+
+A script that deploys a second copy must keep working. So `up` needs a confirmation only if the project itself has got another
+name. If the caller has selected the name, or the app merely resembles another one, it asks on a terminal, and otherwise warns.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.steps import Target
+from formation.client.apps.planning.targets import SELECTED_NAME
+from formation.compose.definition import AppDefinition
+from formation.core.app import AppRecord, ServiceRelease
+
+
+class Renaming(NamedTuple):
+    """The signs of a renamed app, for the fields of `AppPlan` that have these names."""
+
+    questions: tuple[str, ...] = ()
+    cautions: tuple[str, ...] = ()
+
+
+def origin_of(directory: Path | None) -> str:
+    """Identify a project's directory on this machine, without revealing it."""
+    if directory is None:
+        return ""
+    return hashlib.sha256(os.fsencode(f"{socket.gethostname()}:{directory.resolve()}")).hexdigest()[:32]
+
+
+def release_origin(app: AppDefinition) -> str:
+    """Return the origin that a release of these files records."""
+    is_selected = app.directory is not None and not (app.has_default_name or app.has_name_from_file)
+    return origin_of(app.directory) + (SELECTED_NAME if is_selected else "")
+
+
+def find_renaming(app: AppDefinition, target: Target, observed: Observed, apps: Sequence[AppRecord]) -> Renaming:
+    """Compare an app that has neither VMs nor data with the account's other apps."""
+    if app.directory is None or observed.own_volumes or observed.members():
+        return Renaming()
+    questions, cautions = [], []
+    unused = observed.volumes.keys() - {*target.volumes, *target.external_volumes}
+    for other in (each for each in apps if unused.intersection(each.volumes)):
+        last = other.releases[-1]
+        effect = f"{app.name} would start without its data (to keep using it, name the app {other.name} again)"
+        origin, shares_services = last.origin.removesuffix(SELECTED_NAME), _names(last.services) & _names(target.services)
+        if origin == origin_of(app.directory) or (shares_services and origin in _former_origins(app.directory, other.name)):
+            sign = f"this directory was deployed as the app {other.name}, and {effect}"
+            if app.has_default_name or (app.has_name_from_file and not last.origin.endswith(SELECTED_NAME)):
+                questions.append(sign)
+            elif shares_services:
+                cautions.append(sign)
+        elif _outline(last.services) == _outline(target.services):
+            cautions.append(f"the app {other.name} has the same services, and {effect}")
+    return Renaming(tuple(questions), tuple(cautions))
+
+
+def _former_origins(directory: Path, name: str) -> Iterator[str]:
+    """Yield the origins of the directories beside this one that would give an app this name, and that are gone."""
+    for spelling in {name, name.replace("-", "_")}:
+        for each in {spelling, spelling.capitalize(), spelling.title(), spelling.upper()}:
+            if not (sibling := directory.resolve().parent / each).exists():
+                yield origin_of(sibling)
+
+
+def _names(services: Sequence[ServiceRelease]) -> set[str]:
+    return {service.name for service in services}
+
+
+def _outline(services: Sequence[ServiceRelease]) -> dict[str, set[str]]:
+    """Return the paths of each service's volumes. The names of volumes and of built images change with the app's."""
+    return {service.name: {volume.path for volume in service.spec.volumes} for service in services}
