@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from formation.backup.cipher import Cipher
+from formation.backup.ext4.lost import LostRanges
 from formation.backup.index import Disk, Entry, decrypt_root, read_page
 from formation.backup.keyring import Keyring
 from formation.backup.objects import BLOCK, LEAF_LEVEL, SLOT_BITS, SLOT_COUNT, TOP, Position, decode_header
 from formation.backup.parallel import map_in_threads
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.store import start_writeback, storage_errors, write_at
-from formation.backup.tree import ObjectSource
+from formation.backup.tree import ObjectSource, Pages
 from formation.backup.writer import Progress
 from formation.core.errors import DecodeError, NotFoundError
 from formation.core.files.atomic_write import sync_directory
@@ -66,10 +68,36 @@ def verify_object(data: bytes, cipher: Cipher) -> None:
     cipher.decrypt(data, decode_header(data).position)
 
 
+def find_disk(store: Pages, cipher: Cipher, root: bytes, name: str) -> Disk:
+    """Return a disk of a point. Raises `NotFoundError` or `DecodeError`."""
+    if (disk := decrypt_root(cipher, store.get(root)).disk(name)) is None:
+        raise NotFoundError(f"the backup has no disk named {name!r}")
+    return disk
+
+
+def decrypt_block(cipher: Cipher, data: bytes, entry: Entry) -> bytes:
+    """Return the content of the block that an entry describes, or raise `DecodeError`."""
+    _, content = cipher.decrypt(data, BLOCK)
+    # A false digest would make a later point skip a changed block.
+    if (len(data), len(content), cipher.digest(content, entry.key_id)) != (entry.size_bytes, BLOCK_SIZE_BYTES, entry.digest):
+        raise DecodeError("a block of the backup does not match the index")
+    return content
+
+
 def restore_disk(
-    store: ObjectSource, keyring: Keyring, root: bytes, name: str, target: Path, progress: Progress | None = None
+    store: ObjectSource,
+    keyring: Keyring,
+    root: bytes,
+    name: str,
+    target: Path,
+    progress: Progress | None = None,
+    *,
+    lost: LostRanges | None = None,
 ) -> None:
     """Write one disk of a point as a sparse file. `target` is replaced only when the file is complete and durable.
+
+    Args:
+      lost: if given, it receives the ranges whose objects the store lacks, and those become zeros.
 
     Raises:
       NotFoundError: the point has no such disk, or the store lacks an object.
@@ -77,15 +105,13 @@ def restore_disk(
       HostError: the file cannot be written (`DiskFullError`).
     """
     cipher = Cipher(keyring)
-    disk = decrypt_root(cipher, store.get(root)).disk(name)
-    if disk is None:
-        raise NotFoundError(f"the backup has no disk named {name!r}")
+    disk = find_disk(store, cipher, root, name)
     partial = target.with_name(f".{target.name}.partial")
     with storage_errors("restore a disk to", target):
         partial.unlink(missing_ok=True)
         fd = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
-            _DiskReader(store, cipher, disk).copy_to(fd, progress or (lambda _done, _total: None))
+            _DiskReader(store, cipher, disk, lost).copy_to(fd, progress or (lambda _done, _total: None))
             partial.replace(target)
         finally:
             os.close(fd)
@@ -119,8 +145,9 @@ def verify_point(
 
 
 class _DiskReader:
-    def __init__(self, store: ObjectSource, cipher: Cipher, disk: Disk) -> None:
+    def __init__(self, store: ObjectSource, cipher: Cipher, disk: Disk, lost: LostRanges | None = None) -> None:
         self._store, self._cipher, self._disk = store, cipher, disk
+        self._lost, self._lock = lost, threading.Lock()
 
     def leaves(self, position: Position, entry: Entry | None, base: Entry | None) -> Iterator[_Leaf]:
         """Yield the leaves below a page that differ from the base."""
@@ -130,7 +157,7 @@ class _DiskReader:
             yield _Leaf(position, entry, base)
             return
         old = read_page(self._store, self._cipher, position, base)
-        for slot, child in read_page(self._store, self._cipher, position, entry).items():
+        for slot, child in self._page(position, entry).items():
             yield from self.leaves(position.child(slot), child, old.get(slot))
 
     def verify_leaf(self, leaf: _Leaf) -> int:
@@ -160,24 +187,37 @@ class _DiskReader:
     def _blocks(self, leaf: _Leaf, read: Callable[[bytes], bytes]) -> Iterator[tuple[int, bytes]]:
         """Yield the offset and the verified content of each block that differs from the base."""
         old = read_page(self._store, self._cipher, leaf.position, leaf.base)
-        for slot, entry in read_page(self._store, self._cipher, leaf.position, leaf.entry).items():
+        for slot, entry in self._page(leaf.position, leaf.entry).items():
             if entry == old.get(slot):
                 continue
             offset = (leaf.position.number << SLOT_BITS | slot) * BLOCK_SIZE_BYTES
             try:
-                content = self._decrypt_block(read(entry.object_id), entry, offset)
-            except DecodeError:
-                # Distinguish a damaged file, which another holder can replace, from an invalid point.
-                content = self._decrypt_block(self._store.get(entry.object_id), entry, offset)
+                content = self._block(entry, read)
+            except NotFoundError as exc:
+                self._lose(offset, BLOCK_SIZE_BYTES, exc)
+                continue
             rest_bytes = self._disk.size_bytes - offset
             if rest_bytes <= 0 or any(content[rest_bytes:]):
                 raise DecodeError(f"backup of disk {self._disk.name}: there is data beyond the end of the disk")
             yield offset, content[:rest_bytes]
 
-    def _decrypt_block(self, data: bytes, entry: Entry, offset: int) -> bytes:
-        _, content = self._cipher.decrypt(data, BLOCK)
-        # A false digest would make a later point skip a changed block.
-        found = (len(data), len(content), self._cipher.digest(content, entry.key_id))
-        if found != (entry.size_bytes, BLOCK_SIZE_BYTES, entry.digest):
-            raise DecodeError(f"backup of disk {self._disk.name}: the block at byte {offset} does not match the index")
-        return content
+    def _block(self, entry: Entry, read: Callable[[bytes], bytes]) -> bytes:
+        try:
+            return decrypt_block(self._cipher, read(entry.object_id), entry)
+        except DecodeError:
+            # Distinguish a damaged file, which another holder can replace, from an invalid point.
+            return decrypt_block(self._cipher, self._store.get(entry.object_id), entry)
+
+    def _page(self, position: Position, entry: Entry) -> dict[int, Entry]:
+        try:
+            return read_page(self._store, self._cipher, position, entry)
+        except NotFoundError as exc:
+            size_bytes = BLOCK_SIZE_BYTES * SLOT_COUNT**position.level
+            self._lose(position.number * size_bytes, size_bytes, exc)
+            return {}
+
+    def _lose(self, offset: int, size_bytes: int, error: NotFoundError) -> None:
+        if self._lost is None:
+            raise error
+        with self._lock:
+            self._lost.add(offset, offset + size_bytes)

@@ -11,6 +11,7 @@ import re
 import struct
 from dataclasses import dataclass
 
+from formation.backup.ext4.paging import Fill
 from formation.backup.ext4.tool import Poll, keep_running, run_tool
 from formation.core.errors import HostError
 
@@ -24,7 +25,8 @@ _MAGIC, _STATE_ERRORS, _INCOMPAT_RECOVER, _INCOMPAT_64BIT, _RO_COMPAT_CHECKSUMS 
 _LOG_BLOCK_SIZE_MAX = 6
 _CRC32C_POLYNOMIAL = 0x82F6_3B78
 # The first backup superblock, as mke2fs places it in a disk of 1 GiB or more.
-_FROM_BACKUP = ("-b", "32768", "-B", "4096")
+BACKUP_SUPERBLOCK, USUAL_BLOCK_SIZE_BYTES = 32768, 4096
+_FROM_BACKUP = ("-b", str(BACKUP_SUPERBLOCK), "-B", str(USUAL_BLOCK_SIZE_BYTES))
 _UNCORRECTED, _ABORTED = 4, 8
 # A guest removes an empty lost+found, and Linux writes the totals only when it unmounts.
 _HARMLESS = re.compile(
@@ -44,6 +46,7 @@ class Superblock:
     """The state of a file system."""
 
     size_bytes: int
+    block_size_bytes: int
     used_inode_count: int
     has_errors: bool
     needs_replay: bool
@@ -62,6 +65,7 @@ def parse_superblock(data: bytes) -> Superblock | None:
         block_count |= struct.unpack_from("<I", data, 0x150)[0] << 32
     return Superblock(
         size_bytes=block_count * 1024 << log_block_size,
+        block_size_bytes=1024 << log_block_size,
         used_inode_count=inode_count - free_inode_count,
         has_errors=bool(state & _STATE_ERRORS),
         needs_replay=bool(incompat & _INCOMPAT_RECOVER),
@@ -87,11 +91,11 @@ def needs_replay(fd: int) -> bool:
     return superblock is not None and superblock.needs_replay and not is_truncated(fd)
 
 
-def replay_journal(fd: int, poll: Poll = keep_running) -> bool:
+def replay_journal(fd: int, poll: Poll = keep_running, fill: Fill | None = None) -> bool:
     """Do what mounting and unmounting would, to an image that no guest has mounted. Returns False if damage prevents that."""
     # Without the dry run, e2fsck would delete a journal that it cannot find or read.
-    if needs_replay(fd) and not _reports_damage(*_e2fsck(fd, "-n", "-E", "journal_only", poll=poll)):
-        _e2fsck(fd, "-p", "-E", "journal_only", poll=poll)
+    if needs_replay(fd) and not _reports_damage(*_e2fsck(fd, "-n", "-E", "journal_only", poll=poll, fill=fill)):
+        _e2fsck(fd, "-p", "-E", "journal_only", poll=poll, fill=fill)
     return not needs_replay(fd)
 
 
@@ -124,9 +128,9 @@ def _reports_damage(status: int, report: bytes) -> bool:
     return status >= _ABORTED or (status > 0 and b"? no" in _HARMLESS.sub(b"", report)) or b"trying backup blocks" in report
 
 
-def _e2fsck(fd: int, mode: str, *options: str, poll: Poll) -> tuple[int, bytes]:
+def _e2fsck(fd: int, mode: str, *options: str, poll: Poll, fill: Fill | None = None) -> tuple[int, bytes]:
     report = bytearray()
-    with run_tool(("e2fsck", mode, *options), fd, may_write="n" not in mode, poll=poll) as tool:
+    with run_tool(("e2fsck", mode, *options), fd, may_write="n" not in mode, poll=poll, fill=fill) as tool:
         for chunk in tool.output():
             report += chunk
             if len(report) > REPORT_SIZE_MAX_BYTES:

@@ -17,12 +17,21 @@ _SYSTEM_PATHS = ("/usr", "/lib", "/lib64", "/etc/ld.so.cache", "/proc/self/mount
 _EXECUTE, _WRITE, _READ, _FIRST_RIGHTS, _TRUNCATE = 1, 2, 4, (1 << 13) - 1, 1 << 14
 
 
-def execute(image: str, access: str, program: str, *arguments: str) -> None:
-    """Replace this process with the program. `access` is `r` or `rw`. Raises `OSError`."""
+def execute(image: str, access: str, channel: str, program: str, *arguments: str) -> None:
+    """Replace this process with the program. Raises `OSError`.
+
+    Args:
+      access: `r` or `rw`.
+      channel: the descriptor for `paging.offer_listener`; empty if the image is complete.
+    """
     status = os.stat(image)
     if resource.getrlimit(resource.RLIMIT_AS)[0] == resource.RLIM_INFINITY:
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_MAX_BYTES, MEMORY_MAX_BYTES))
     syscalls.call("prctl", syscalls.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    if channel:
+        from formation.backup.ext4.paging import offer_listener
+
+        offer_listener(int(channel))
     if (version := syscalls.landlock_version()) > 0:
         allowed = [(path, _READ | _EXECUTE) for path in (*_SYSTEM_PATHS, program) if os.path.exists(path)]
         allowed.append((image, _READ | _WRITE if access == "rw" else _READ))

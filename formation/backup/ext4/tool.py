@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import selectors
+import socket
 import subprocess
 import sys
 import time
@@ -12,6 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
+from formation.backup.ext4.paging import Fill, accept_listener, serve_request
 from formation.core.errors import HostError
 from formation.core.linux.packages import find_program, install_hint
 
@@ -35,32 +37,40 @@ def keep_running() -> None:
 class Tool:
     """A running program."""
 
-    def __init__(self, name: str, process: subprocess.Popen[bytes], poll: Poll) -> None:
+    def __init__(
+        self, name: str, process: subprocess.Popen[bytes], poll: Poll, listener: int | None, fill: Fill | None
+    ) -> None:
         self.errors = b""
         """The start of its standard error."""
         self.status: int | None = None
         """Set when `output` has ended."""
         self._name, self._process, self._poll = name, process, poll
+        self._listener, self._fill = listener, fill
 
     def output(self) -> Iterator[bytes]:
         """Yield the standard output until the program exits. Raises `HostError` if it hangs or did not start."""
         deadline_s = time.monotonic() + SILENCE_S_MAX
         with selectors.DefaultSelector() as selector:
-            for pipe in filter(None, (self._process.stdout, self._process.stderr)):
-                selector.register(pipe, selectors.EVENT_READ)
-            while selector.get_map() or self.status is None:
+            pipes = {pipe.fileno() for pipe in (self._process.stdout, self._process.stderr) if pipe}
+            for fd in pipes if self._listener is None else (*pipes, self._listener):
+                selector.register(fd, selectors.EVENT_READ)
+            while self.status is None:
                 self._poll()
                 if time.monotonic() > deadline_s:
                     raise HostError(f"{self._name} made no progress for {SILENCE_S_MAX:.0f} s", hint="see dmesg")
                 for key, _ in selector.select(_POLL_S):
-                    if not (data := os.read(key.fd, _READ_SIZE_BYTES)):
-                        selector.unregister(key.fileobj)
-                    elif key.fileobj is self._process.stderr:
+                    if self._fill and key.fd == self._listener:
+                        if not serve_request(key.fd, self._fill):
+                            selector.unregister(key.fd)
+                    elif not (data := os.read(key.fd, _READ_SIZE_BYTES)):
+                        selector.unregister(key.fd)
+                        pipes.remove(key.fd)
+                    elif self._process.stderr and key.fd == self._process.stderr.fileno():
                         self.errors = (self.errors + data)[:ERRORS_SIZE_MAX_BYTES]
                     else:
                         yield data
                         deadline_s = time.monotonic() + SILENCE_S_MAX
-                if not selector.get_map():
+                if not pipes:
                     with suppress(subprocess.TimeoutExpired):
                         self.status = self._process.wait(_POLL_S)
         if self.errors.startswith(b"Traceback") or self.status not in range(127):
@@ -79,7 +89,13 @@ def check_sandbox() -> None:
 
 @contextmanager
 def run_tool(
-    command: Sequence[str], fd: int, *, may_write: bool = False, stdin: IO[bytes] | None = None, poll: Poll = keep_running
+    command: Sequence[str],
+    fd: int,
+    *,
+    may_write: bool = False,
+    stdin: IO[bytes] | None = None,
+    poll: Poll = keep_running,
+    fill: Fill | None = None,
 ) -> Iterator[Tool]:
     """Run a program, with the open image as its last argument, until the block ends. Raises `HostError` or `OSError`."""
     name, *arguments = command
@@ -93,16 +109,22 @@ def run_tool(
             with suppress(OSError):
                 os.fchown(fd, _USER, -1)
                 stack.callback(os.fchown, fd, 0, -1)
+        ours, theirs = map(stack.enter_context, socket.socketpair())
+        channel = str(theirs.fileno()) if fill else ""
         process = subprocess.Popen(
-            (*start, f"/proc/self/fd/{fd}", "rw" if may_write else "r", os.path.abspath(program), *arguments),
+            (*start, f"/proc/self/fd/{fd}", "rw" if may_write else "r", channel, os.path.abspath(program), *arguments),
             stdin=stdin or subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            pass_fds=(fd,),
+            pass_fds=(fd, theirs.fileno()) if fill else (fd,),
             cwd="/",
             env={"LC_ALL": "C", "E2FSCK_CONFIG": "/dev/null", "DEBUGFS_PAGER": "__none__"},
             start_new_session=True,
         )
         stack.enter_context(process)
         stack.callback(process.kill)
-        yield Tool(name, process, poll)
+        theirs.close()
+        listener = accept_listener(ours, fill, os.fstat(fd).st_size) if fill else None
+        if listener is not None:
+            stack.callback(os.close, listener)
+        yield Tool(name, process, poll, listener, fill)

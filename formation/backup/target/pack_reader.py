@@ -3,25 +3,37 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Collection
 
 from formation.backup import objects
+from formation.backup.target.history import BackupName, parse_backup_name
 from formation.backup.target.packs import Packs
+from formation.backup.target.repository import RECORDS_FOLDER
+from formation.backup.target.spares import Spares
+from formation.backup.target.storage import Storage
 from formation.core.errors import NotFoundError
 
 
 class PackReader(threading.local):
     """Implements `tree.ObjectSource`. A thread that reads a leaf page gets that page's blocks in few requests."""
 
-    def __init__(self, packs: Packs) -> None:
-        self._packs = packs
+    def __init__(self, packs: Packs, spares: Spares | None = None) -> None:
+        self._packs, self._spares = packs, spares
         self._blocks: dict[bytes, memoryview] = {}
+
+    def read(self, ids: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return those of the objects that any target has intact."""
+        found = self._packs.read(ids)
+        if self._spares is not None and (rest := set(ids) - found.keys()):
+            found |= self._spares.read(rest)
+        return found
 
     def get(self, object_id: bytes) -> bytes:
         """Return a verified object, or raise `NotFoundError`."""
         try:
             page = self._packs.get(object_id)
         except NotFoundError:
-            if (data := self._packs.read([object_id]).get(object_id)) is None:
+            if (data := self.read([object_id]).get(object_id)) is None:
                 raise incomplete() from None
             return data
         if (header := objects.decode_header(page)).position.level == objects.LEAF_LEVEL:
@@ -37,4 +49,10 @@ class PackReader(threading.local):
 
 def incomplete() -> NotFoundError:
     """Return the error for a backup that cannot be read whole."""
-    return NotFoundError("a part of the backup is missing or damaged", hint="choose another one with --list and --at TIME")
+    return NotFoundError("a part of the backup is missing or damaged", hint="add --salvage to restore what is intact")
+
+
+def broken_records(storage: Storage) -> list[BackupName]:
+    """Return the records that `list_backups` omits for their size. Each is damaged, or else an interrupted upload."""
+    names = ((parse_backup_name(name), size_bytes) for name, size_bytes in storage.list(RECORDS_FOLDER).items())
+    return sorted(name for name, size_bytes in names if name and name.size_bytes != size_bytes)

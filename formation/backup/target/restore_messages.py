@@ -6,8 +6,11 @@ from typing import Annotated
 
 import msgspec
 
+from formation.backup.lazy_disk import BATCH_COUNT_MAX
+from formation.backup.target.history import BackupName, parse_backup_name
 from formation.backup.target.location import Access
 from formation.backup.target.record import ImageFiles
+from formation.core.errors import UsageError
 from formation.core.model.copies import ObjectId
 
 
@@ -18,6 +21,8 @@ class ReadTarget(msgspec.Struct, frozen=True, kw_only=True):
     """The name of one of the account's targets on this node, or a location."""
     backup: str = ""
     """The name of a record."""
+    app: str = ""
+    """Without `backup`: the app whose newest records follow the names."""
 
 
 class WantedVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,6 +33,10 @@ class WantedVolume(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]
     keyring: bytes = b""
     """With its keys, it becomes a retained disk here. Without, its point is imported."""
+    salvage_keyring: bytes = b""
+    """With these keys, a damaged volume is repaired."""
+    data_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 56)] | None = None
+    """The part of `size_bytes` that is this volume's."""
 
 
 class FetchBackup(ReadTarget, frozen=True, kw_only=True):
@@ -36,3 +45,28 @@ class FetchBackup(ReadTarget, frozen=True, kw_only=True):
     volumes: tuple[WantedVolume, ...]
     images: dict[str, ImageFiles]
     image_keyring: bytes
+    other_targets: Annotated[tuple[str, ...], msgspec.Meta(max_length=16)] = ()
+    """The targets of this node at which to look for an object that is damaged."""
+    salvages: bool = False
+    """Whether a damaged image is reported and left out."""
+
+
+class OpenBackup(msgspec.Struct, frozen=True, kw_only=True):
+    """The backup whose objects are to be read."""
+
+    target: str
+    backup: str
+
+
+class ReadObjects(msgspec.Struct, frozen=True, kw_only=True):
+    """Objects of an open backup."""
+
+    handle: str
+    ids: Annotated[tuple[ObjectId, ...], msgspec.Meta(max_length=BATCH_COUNT_MAX)]
+
+
+def backup_name(text: str) -> BackupName:
+    """Parse the name of a record in a request, or raise `UsageError`."""
+    if (name := parse_backup_name(text)) is None:
+        raise UsageError(f"{text[:160]!r} is not the name of a backup", hint="formation app restore APP --list")
+    return name

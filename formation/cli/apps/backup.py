@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.cli.actions.vm_columns import since_text
 from formation.cli.apps.applying import Timeout, apps_of, live_progress, parse_timeout_s, print_urls
 from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
@@ -16,15 +15,16 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.storage.backup import KeyFile, backups_of, decryption_key
+from formation.cli.storage.backup_choice import BACKUP_COLUMNS, From, Machine, describe_backup
 from formation.cli.storage.backup_output import shown_progress
 from formation.cli.storage.backup_target import ADD_HINT, Credentials, access_of, warn_of_omissions
 from formation.client.backups.lookup import time_text
 from formation.core.errors import UsageError
-from formation.core.units import format_size
+from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
     from formation.api.backups import SentBackup
-    from formation.client.apps.backups.choice import ListedBackup
+    from formation.client.apps.api import Restoration
 
 App = Annotated[str | None, typer.Argument(metavar="[APP]", help="Default: the app of this directory.")]
 
@@ -32,11 +32,6 @@ RESULT_COLUMNS: tuple[Column[SentBackup], ...] = (
     Column("TARGET", lambda row: row["target"] or "the cluster"),
     Column("TAKEN", lambda row: time_text(row["taken_ms"]), whole=True),
     Column("SENT", lambda row: format_size(row["sent_bytes"])),
-)
-BACKUP_COLUMNS: tuple[Column[ListedBackup], ...] = (
-    Column("AT", lambda row: row["at"], whole=True),
-    Column("AGE", lambda row: since_text(row["taken_ms"])),
-    Column("SOURCE", lambda row: row["source"]),
 )
 
 
@@ -50,6 +45,8 @@ def back_up_app(cli: Cli, app: App = None) -> None:
     with shown_progress(cli, f"backed up {name}") as on_progress:
         rows = apps_of(cli).backup(name, on_progress=on_progress)
     cli.out.rows(rows, RESULT_COLUMNS, name="target")
+    for warning in dict.fromkeys(text for row in rows for text in row.get("warnings", ())):
+        cli.out.warn(warning)
     if not rows[0]["target"]:
         cli.out.warn(f"the backup is only within the cluster; keep one outside it: {ADD_HINT}")
     warn_of_omissions(cli, name)
@@ -61,6 +58,7 @@ def back_up_app(cli: Cli, app: App = None) -> None:
     examples=(
         "formation app restore shop --list",
         "formation app restore shop --at 2h                      in place; asks first",
+        "formation app restore shop --volume uploads             only that volume",
         "formation app restore shop --from /mnt/usb/formation    on a new machine",
     ),
 )
@@ -70,7 +68,13 @@ def restore_app(
     at: Annotated[
         str | None, typer.Option("--at", metavar="TIME", help="Such as 2h or 2026-01-31T12:00. Default: the last backup.")
     ] = None,
-    from_: Annotated[str | None, typer.Option("--from", metavar="LOCATION", help="A location, or a target's name.")] = None,
+    from_: From = None,
+    machine: Machine = "",
+    volumes: Annotated[
+        list[str] | None,
+        typer.Option("--volume", metavar="NAME", help="Restore only this volume, and keep the present release."),
+    ] = None,
+    salvage: Annotated[bool, typer.Option("--salvage", help="Restore what is intact, and name the damaged files.")] = False,
     only_list: Annotated[bool, typer.Option("--list", help="Only list the backups.")] = False,
     platform: Annotated[
         str, typer.Option("--platform", metavar="PLATFORM", help="Use its volumes with images for this platform.")
@@ -88,29 +92,47 @@ def restore_app(
     targets = [row["name"] for row in backups_of(cli).targets.list()]
     source = from_ if from_ is None or from_ in targets else access_of(cli, from_, credentials)
     if only_list:
-        rows = apps.list_backups(name, source=source, warn=cli.out.warn)
+        rows = apps.list_backups(name, source=source, key=decryption_key(cli, key), warn=cli.out.warn)
         cli.out.rows(rows, BACKUP_COLUMNS, name="at", empty=f"No backups of {name} were found.")
         return 0
-    plan = apps.plan_restore(name, at=at, source=source, key=decryption_key(cli, key), platform=platform)
-    cli.out.remark(
-        f"The backup of {name} from {plan.source} was taken {since_text(plan.taken_ms)} ago, at {time_text(plan.taken_ms)}."
+    plan = apps.plan_restore(
+        name,
+        at=at,
+        source=source,
+        key=decryption_key(cli, key),
+        platform=platform,
+        machine=machine,
+        volumes=volumes or (),
+        salvage=salvage,
     )
-    for question in plan.questions:
-        cli.out.warn(question)
+    describe_backup(cli, plan.found)
+    for finding in (*plan.notes, *plan.questions):
+        cli.out.warn(finding)
     refusal = UsageError("this restore needs a confirmation; nothing was changed", hint="confirm it with --yes")
     if plan.questions and not yes and not is_confirmed(cli, "Restore it?", refusal=refusal):
         return 1
     with live_progress(cli, name) as on_progress:
         done = apps.apply_restore(plan, yes=True, timeout_s=timeout_s, on_progress=on_progress)
     if cli.out.is_for_people:
-        cli.out.line(f"{name} is restored: release {done.release}.")
+        cli.out.line(_outcome(done, is_partial=plan.is_partial))
         print_urls(cli, done)
     else:
-        cli.out.record(asdict(done) | {"taken_ms": plan.taken_ms, "source": plan.source}, (), name="name")
-    if waiting := plan.conversion.waiting:
-        cli.out.warn(f"to start {', '.join(sorted(waiting))}, run formation up in the project's directory")
+        cli.out.record(asdict(done), (), name="name")
+    if done.damaged_files:
+        cli.out.warn(
+            "an earlier backup may have the damaged files: formation backup cp VOLUME:PATH . --from LOCATION --at TIME"
+        )
+    if done.waiting:
+        cli.out.warn(f"to start {', '.join(done.waiting)}, run formation up in the project's directory")
     if plan.homes.keys() & plan.observed.volumes.keys():
         cli.out.hint("The replaced data takes space until you remove it: formation disk list")
     if source is not None and not targets:
         cli.out.warn(f"this cluster has no backup target yet: {ADD_HINT}")
     return 0
+
+
+def _outcome(done: Restoration, *, is_partial: bool) -> str:
+    damage = f", except for {format_count(len(done.damaged_files), 'damaged path')}" if done.damaged_files else ""
+    if is_partial:
+        return f"The data in {', '.join(done.volumes)} is restored{damage}."
+    return f"{done.name} is restored{damage}: release {done.release}."

@@ -1,12 +1,13 @@
-"""`formation backup ls|cp`: single files of a point."""
+"""`formation backup ls|cp`: single files of a point, or of a backup at a target."""
 
 from __future__ import annotations
 
 import os
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Annotated, TypedDict
 
@@ -20,19 +21,34 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.storage.backup import KeyFile, backups_of, decryption_key, group, list_backups
+from formation.cli.storage.backup_choice import From, Machine
 from formation.cli.storage.backup_output import point_text, shown_progress
+from formation.cli.storage.backup_target import Credentials
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError
 from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
     from formation.client.backups.guest_files import GuestFile, GuestFiles
+    from formation.core.crypto.keys import KeyPair
 
-_SOURCE_HELP = "A VM, a named volume or an exported file, and a path in the guest."
+_SOURCE_HELP = "A VM, a named volume, an app or an exported file, and a path in the guest."
 At = Annotated[
     str | None,
     typer.Option("--at", "--point", metavar="POINT", help="Number, name, or a time such as 2h. Default: the newest point."),
 ]
 IsVolume = Annotated[bool, typer.Option("--volume", help="SOURCE is a named volume, even if a VM has that name.")]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Options:
+    """The options that choose a backup."""
+
+    at: str | None
+    is_volume: bool
+    key: Path | None
+    from_: str | None
+    machine: str
+    credentials: Path | None
 
 
 class _FileRow(TypedDict):
@@ -63,6 +79,7 @@ _COLUMNS: tuple[Column[_FileRow], ...] = (
         "formation backup ls db:/data              a directory in the newest point",
         "formation backup ls notes:/ --at 2h       a named volume, two hours ago",
         "formation backup ls db.backup:/data       in an exported file; needs no node",
+        "formation backup ls shop:/ --from /mnt/usb/formation --key words.txt",
     ),
 )
 def list_files(
@@ -73,19 +90,33 @@ def list_files(
     at: At = None,
     volume: IsVolume = False,
     key: KeyFile = None,
+    from_: From = None,
+    machine: Machine = "",
+    credentials: Credentials = None,
 ) -> None:
     """List the files in a backup.
 
     A point has the VM's volumes and its changes to the image. Without :PATH, this is formation backup list.
+    With --from LOCATION it needs only the key, and no node.
     """
-    if not (at or volume or key) and (vm is None or not (":" in vm or _is_file(vm))):
+    if from_ is not None and vm is None:
+        from formation.cli.storage.target_browse import open_place, print_backups
+
+        with open_place(cli, from_, credentials) as place:
+            print_backups(cli, place, decryption_key(cli, key))
+        return
+    if not (at or volume or key or from_ or machine) and (vm is None or not (":" in vm or _is_file(vm))):
         list_backups(cli, vm)
         return
     source, path = _split(vm or "")
-    with _open(cli, source, at=at, is_volume=volume, key=key) as files:
+    options = _Options(at=at, is_volume=volume, key=key, from_=from_, machine=machine, credentials=credentials)
+    with _open(cli, source, path, options) as files:
         found = files.find(path)
-        rows = [_row(one) for one in files.describe(files.children([found]) if found.is_directory else [found])]
-    cli.out.rows(rows, _COLUMNS, name="path", empty="The directory is empty.")
+        listed = files.describe(files.children([found]) if found.is_directory else [found])
+        damaged = {str(one.path) for one in (*files.describe([found]), *listed) if files.is_damaged(one)}
+    _warn_of_damage(cli, damaged)
+    empty = "No entry can be read." if damaged else "The directory is empty."
+    cli.out.rows([_row(one) for one in listed], _COLUMNS, name="path", empty=empty)
 
 
 @command(
@@ -95,6 +126,7 @@ def list_files(
         "formation backup cp db:/data/report.pdf .",
         "formation backup cp db:/data/uploads old-uploads --at before-upgrade",
         "formation backup cp db.backup:/etc/app.conf -      from an exported file to standard output",
+        "formation backup cp shop-db:/data . --from /mnt/usb/formation --key words.txt",
     ),
 )
 def copy_files(
@@ -108,6 +140,9 @@ def copy_files(
     follow_link: Annotated[bool, typer.Option("--follow-link", "-L", help="If PATH is a link, copy its target.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
     key: KeyFile = None,
+    from_: From = None,
+    machine: Machine = "",
+    credentials: Credentials = None,
 ) -> None:
     """Copy a file or directory out of a backup.
 
@@ -125,7 +160,8 @@ def copy_files(
         place /= PurePosixPath(os.path.normpath(f"/{path}")).name or Path(source).stem
     if not place.parent.is_dir():
         raise NotFoundError(f"the directory {place.parent} does not exist", hint="create it first")
-    with _open(cli, source, at=at, is_volume=volume, key=key) as files:
+    options = _Options(at=at, is_volume=volume, key=key, from_=from_, machine=machine, credentials=credentials)
+    with _open(cli, source, path, options) as files:
         found = files.find(path, follows_link=follow_link or target == "-")
         if target == "-":
             _print_file(files, found)
@@ -136,15 +172,30 @@ def copy_files(
     row = {"path": _text(os.fsencode(place)), "file_count": copied.file_count, "size_bytes": copied.size_bytes}
     summary = f"{row['path']}: {format_count(copied.file_count, 'file')}, {format_size(copied.size_bytes)}"
     cli.out.record(row, (Column("Wrote", lambda _: summary),), name="path")
+    _warn_of_damage(cli, copied.damaged)
+    if copied.damaged:
+        message = f"the copy is incomplete, because the backup has {format_count(len(copied.damaged), 'damaged path')}"
+        raise NotFoundError(message, hint="get those from another backup, with --at TIME or --from LOCATION")
+
+
+def _warn_of_damage(cli: Cli, paths: Iterable[str]) -> None:
+    for path in sorted(paths):
+        cli.out.warn(f"damaged: {_text(os.fsencode(path))}")
 
 
 def _print_file(files: GuestFiles, file: GuestFile) -> None:
+    from formation.client.backups.guest_files import damage_error
 
+    (file,) = files.describe([file])
+    if files.is_damaged(file):
+        raise damage_error(file)
     if not stat.S_ISREG(file.entry.mode):
         raise UsageError(f"{file.path} is not a regular file", hint="give a name instead of -")
     writer = DataWriter()
     for _, chunks in files.read([file]):
         for chunk in chunks:
+            if files.is_damaged(file):
+                raise damage_error(file)
             writer.write(chunk)
 
 
@@ -162,28 +213,71 @@ def _is_file(source: str) -> bool:
 
 
 @contextmanager
-def _open(cli: Cli, source: str, *, at: str | None, is_volume: bool, key: Path | None) -> Iterator[GuestFiles]:
+def _open(cli: Cli, source: str, path: str, options: _Options) -> Iterator[GuestFiles]:
+    if options.machine and options.from_ is None:
+        raise UsageError("--machine chooses among the backups at one target", hint="add --from LOCATION")
+    key = decryption_key(cli, options.key)
+    with ExitStack() as stack:
+        if options.from_ is not None:
+            files = _open_target(cli, stack, source, options, key)
+        elif _is_file(source):
+            files = _open_exported(cli, stack, source, options, key)
+        else:
+            files = _open_newest(cli, stack, source, path, options, key)
+        try:
+            yield files
+        finally:
+            for warning in files.warnings:
+                cli.out.warn(warning)
+
+
+def _open_target(cli: Cli, stack: ExitStack, source: str, options: _Options, key: KeyPair) -> GuestFiles:
+    from formation.cli.storage.target_browse import announce, choose, open_place
+    from formation.client.apps.backups.browse import open_backup
+    from formation.client.apps.backups.selection import Wanted, parse_at
+    from formation.client.intents import now_ms
+
+    wanted = Wanted(until_ms=parse_at(options.at, now_ms()), machine=options.machine)
+    place = stack.enter_context(open_place(cli, options.from_ or "", options.credentials))
+    announce(cli, choice := choose(place, source, wanted, key))
+    return stack.enter_context(open_backup(place.reader, choice.found, source, key, is_volume=options.is_volume))
+
+
+def _open_exported(cli: Cli, stack: ExitStack, source: str, options: _Options, key: KeyPair) -> GuestFiles:
     from formation.client.backups.files import VerifiedFile, read_chunks
     from formation.client.backups.guest_files import open_files
     from formation.core.files.user_file import open_user_file
 
-    secret = decryption_key(cli, key)
-    with ExitStack() as stack:
-        if _is_file(source):
-            if at or is_volume:
-                raise UsageError("an exported file has one point of one VM", hint="omit --at and --volume")
-            with (
-                open_user_file(Path(source), hint="give a file that formation backup export wrote") as stream,
-                shown_progress(cli, f"read {source}") as on_progress,
-            ):
-                file = VerifiedFile(read_chunks(stream, source), secret, what=source)
-                files = stack.enter_context(open_files(file, on_progress=on_progress))
-        else:
-            backups, point, volume = _find_point(cli, source, at, is_volume=is_volume)
-            with shown_progress(cli, f"read {point_text(backups, point)}") as on_progress:
-                file = backups_of(cli).read_point(backups, point, has_image=False, key=secret, on_progress=on_progress)
-                files = stack.enter_context(open_files(file, volume=volume, on_progress=on_progress))
-        yield files
+    if options.at or options.is_volume:
+        raise UsageError("an exported file has one point of one VM", hint="omit --at and --volume")
+    with (
+        open_user_file(Path(source), hint="give a file that formation backup export wrote") as stream,
+        shown_progress(cli, f"read {source}") as on_progress,
+    ):
+        file = VerifiedFile(read_chunks(stream, source), key, what=source)
+        return stack.enter_context(open_files(file, on_progress=on_progress))
+
+
+def _open_newest(cli: Cli, stack: ExitStack, source: str, path: str, options: _Options, key: KeyPair) -> GuestFiles:
+    """Open a point of the cluster, unless one of this node's targets has a newer backup of the path."""
+    from formation.cli.storage.target_browse import announce, newer_at_targets
+    from formation.client.apps.backups.browse import open_backup
+    from formation.client.backups.guest_files import open_files
+
+    try:
+        backups, point, volume = _find_point(cli, source, options.at, is_volume=options.is_volume)
+    except (NotFoundError, ConflictError):
+        if (newer := newer_at_targets(cli, source, path, options.at, key, than_ms=0)) is None:
+            raise
+    else:
+        newer = newer_at_targets(cli, source, path, options.at, key, than_ms=point["taken_ms"])
+    if newer is not None:
+        place, choice = newer
+        announce(cli, choice)
+        return stack.enter_context(open_backup(place.reader, choice.found, source, key, is_volume=options.is_volume))
+    with shown_progress(cli, f"read {point_text(backups, point)}") as on_progress:
+        file = backups_of(cli).read_point(backups, point, has_image=False, key=key, on_progress=on_progress)
+        return stack.enter_context(open_files(file, volume=volume, on_progress=on_progress))
 
 
 def _find_point(cli: Cli, name: str, at: str | None, *, is_volume: bool) -> tuple[ShownBackups, ShownPoint, str]:

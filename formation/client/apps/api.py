@@ -22,7 +22,9 @@ from formation.core.errors import NotFoundError, UsageError, error_from_code
 
 if TYPE_CHECKING:
     from formation.api.backups import SentBackup
-    from formation.client.apps.backups.choice import ListedBackup, Source
+    from formation.api.restores import DamagedFile
+    from formation.client.apps.backups.catalog import Source
+    from formation.client.apps.backups.listing import ListedBackup
     from formation.client.apps.backups.plan import RestorePlan
     from formation.client.apps.logs import LogLine
     from formation.client.apps.proposal import AppPlan
@@ -47,6 +49,20 @@ class Deployment:
     """The number of the release that runs."""
     has_changed: bool
     urls: tuple[Endpoint, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Restoration(Deployment):
+    """The result of a restore. Its source differs from the plan's if that target has failed."""
+
+    taken_ms: int
+    source: str
+    machine: str
+    """The machine that made the backup; empty for the cluster's points."""
+    volumes: tuple[str, ...]
+    damaged_files: tuple[DamagedFile, ...]
+    waiting: tuple[str, ...]
+    """The services that lack their image until the next `up`."""
 
 
 class Apps:
@@ -351,18 +367,29 @@ class Apps:
         return rows
 
     def list_backups(
-        self, name: str, *, source: Source | None = None, warn: Callable[[str], None] = lambda _: None
+        self,
+        name: str,
+        *,
+        source: Source | None = None,
+        key: KeyPair | None = None,
+        warn: Callable[[str], None] = lambda _: None,
     ) -> tuple[ListedBackup, ...]:
         """List the times to which an app can be restored. `warn` receives why a target was left out."""
         from formation.client.apps.backups.choice import Finder
 
-        finder = Finder(self._session(name), source, self._find_signer().key)
-        for doubt in finder.doubts:
-            warn(doubt.message)
-        return tuple(finder.rows())
+        return tuple(Finder(self._session(name), source, key or self._find_signer().key).rows(warn))
 
     def plan_restore(
-        self, name: str, *, at: str | None = None, source: Source | None = None, key: KeyPair | None = None, platform: str = ""
+        self,
+        name: str,
+        *,
+        at: str | None = None,
+        source: Source | None = None,
+        key: KeyPair | None = None,
+        platform: str = "",
+        machine: str = "",
+        volumes: Sequence[str] = (),
+        salvage: bool = False,
     ) -> RestorePlan:
         """Choose a backup, and plan its restore. Nothing is changed.
 
@@ -371,21 +398,49 @@ class Apps:
           source: a target's name or a location; by default the connected node's targets, and the cluster's points.
           key: the key that opens the backup, if it is not the account's current one.
           platform: such as `linux/arm64`, to use the volumes with the images of another architecture.
+          machine: the name or the id of the machine whose backup to restore; by default this cluster's own.
+          volumes: restore only these, and keep the present release.
+          salvage: restore what is intact of a damaged backup. The result names the damaged files.
+
+        Raises:
+          ConflictError: the last backup may be the wrong one, so `at` or `machine` must name a backup.
         """
         from formation.client.apps.backups.plan import plan_restore
 
-        return plan_restore(self._session(name), source, at, key or self._find_signer().key, *named_platform(platform))
+        return plan_restore(
+            self._session(name),
+            source,
+            at,
+            key or self._find_signer().key,
+            *named_platform(platform),
+            machine=machine,
+            volumes=volumes,
+            salvages=salvage,
+        )
 
     def apply_restore(
         self, plan: RestorePlan, *, yes: bool = False, timeout_s: float | None = None, on_progress: OnProgress | None = None
-    ) -> Deployment:
+    ) -> Restoration:
         """Restore an app, and wait until its services are healthy. The arguments are as for `apply`."""
         from formation.client.apps.backups.restore import Restore
 
         if plan.questions and not yes:
             raise UsageError(f"{'; '.join(plan.questions)}; nothing was changed", hint="confirm it with yes=True")
         session = self._session(plan.name)
-        return self._deployment(session, Restore(session, plan, Reporter(on_progress), timeout_s).run(), has_changed=True)
+        restore = Restore(session, plan, Reporter(on_progress), timeout_s)
+        done = self._deployment(session, restore.run(), has_changed=True)
+        return Restoration(
+            name=done.name,
+            release=done.release,
+            has_changed=True,
+            urls=done.urls,
+            taken_ms=restore.plan.taken_ms,
+            source=restore.plan.source,
+            machine=restore.plan.found.machine,
+            volumes=tuple(plan.homes),
+            damaged_files=tuple(restore.damaged_files),
+            waiting=tuple(sorted(restore.plan.conversion.waiting)),
+        )
 
     def restore(
         self,
@@ -396,7 +451,7 @@ class Apps:
         timeout_s: float | None = None,
         on_progress: OnProgress | None = None,
         **options: Any,
-    ) -> Deployment:
+    ) -> Restoration:
         """Restore an app: `plan_restore` with these `options`, and then `apply_restore`."""
         return self.apply_restore(self.plan_restore(name, **options), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
 

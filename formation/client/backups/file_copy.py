@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from formation.client.backups.guest_files import GuestFile, GuestFiles
+from formation.client.backups.guest_files import GuestFile, GuestFiles, damage_error
 from formation.core.errors import ConflictError, DecodeError, UsageError
 from formation.core.files.atomic_write import disk_errors
 from formation.core.files.safe_tar import make_untrusted_link
@@ -26,6 +26,8 @@ class Copied:
     size_bytes: int = 0
     skipped_count: int = 0
     """Sockets, pipes and devices."""
+    damaged: list[str] = field(default_factory=list)
+    """The files that were left out, and the directories that may lack some."""
 
 
 def copy_out(files: GuestFiles, source: GuestFile, target: Path, *, replaces: bool = False) -> Copied:
@@ -37,10 +39,14 @@ def copy_out(files: GuestFiles, source: GuestFile, target: Path, *, replaces: bo
     is_file = not source.is_directory and (target.is_symlink() or target.is_file())
     if os.path.lexists(target) and not (replaces and is_file):
         raise ConflictError(f"{target} already exists", hint="choose another name" + ", or use --force" * is_file)
+    if not source.entry.mode:
+        raise damage_error(source)
     if stat.S_IFMT(source.entry.mode) not in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
         raise UsageError(f"{source.path} is a socket, a pipe or a device", hint="name a file or a directory")
     with disk_errors(target), TemporaryDirectory(prefix=".formation-", dir=target.absolute().parent) as work:
         copied = _copy_tree(files, source, Path(work, "copy"))
+        if not os.path.lexists(Path(work, "copy")):
+            raise damage_error(source)
         Path(work, "copy").replace(target)
     return copied
 
@@ -59,17 +65,24 @@ def _copy_tree(files: GuestFiles, source: GuestFile, top: Path) -> Copied:
                 if is_repeated or len(file.path.parts) > DEPTH_MAX:
                     raise DecodeError(f"its directories form a loop, or have more than {DEPTH_MAX} levels")
                 place(file).mkdir()
+            elif files.is_damaged(file):
+                continue
             elif stat.S_ISLNK(file.entry.mode):
                 make_untrusted_link(place(file), os.fsdecode(file.entry.target))
                 copied.file_count += 1
             elif not stat.S_ISREG(file.entry.mode):
                 copied.skipped_count += 1
-        for file, chunks in files.read(one for one in level if stat.S_ISREG(one.entry.mode)):
+        for file, chunks in files.read(one for one in level if stat.S_ISREG(one.entry.mode) and not files.is_damaged(one)):
             _write_sparse(place(file), chunks)
+            if files.is_damaged(file):
+                place(file).unlink()
+                continue
             _set_metadata(place(file), file)
             copied.file_count += 1
             copied.size_bytes += file.entry.size_bytes
-        level = files.children([one for one in level if one.is_directory])
+        children = files.children([one for one in level if one.is_directory])
+        copied.damaged += [str(one.path) for one in level if files.is_damaged(one)]
+        level = children
     for file in directories.values():
         _set_metadata(place(file), file)
     return copied

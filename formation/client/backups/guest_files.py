@@ -5,24 +5,25 @@ from __future__ import annotations
 import os
 import stat
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import NamedTuple
 
 from formation.backup.archive import Kind
-from formation.backup.ext4.check import replay_journal
 from formation.backup.ext4.files import ROOT_INODE, Entry, FileSystem
 from formation.backup.ext4.tool import check_sandbox
-from formation.backup.reader import restore_disk
+from formation.backup.keyring import Keyring
+from formation.backup.lazy_disk import LazyDisk, ReadObjects
 from formation.backup.store import ObjectStore
 from formation.client.backups.files import OnProgress, VerifiedFile, invalid_content, no_progress
 from formation.core.errors import DecodeError, HostError, NotFoundError, UsageError
 from formation.core.files.atomic_write import disk_errors
 from formation.core.model.workload.copied import DATA_DIRECTORY, TREE_DIRECTORY
 from formation.core.model.workload.guest import BoundMount
-from formation.core.spec import ROOT_DISK
+from formation.core.spec import ROOT_DISK, VmSpec
 
 # Linux's limit for one path (path_resolution(7)).
 LINK_COUNT_MAX = 40
@@ -31,7 +32,7 @@ ENTRY_COUNT_MAX = 1_000_000
 _TOP = PurePosixPath("/")
 # The directory of the root disk that is the upper layer of the guest's root; see pack/guest/init.
 _UPPER = b"upper"
-_Mounts = dict[PurePosixPath, tuple[str, PurePosixPath]]
+Mounts = dict[PurePosixPath, tuple[str, PurePosixPath]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,19 +50,58 @@ class GuestFile:
         return stat.S_ISDIR(self.entry.mode)
 
 
+class StoredDisk(NamedTuple):
+    """The tree that has a disk."""
+
+    keyring: Keyring
+    root: bytes
+
+
 @contextmanager
 def open_files(file: VerifiedFile, *, volume: str = "", on_progress: OnProgress = no_progress) -> Iterator[GuestFiles]:
     """Read a point into a private temporary directory. With `volume`, that volume is the root."""
     if volume and volume not in dict(file.manifest.disks):
         raise NotFoundError(f"the point has no volume {volume}", hint="choose another point: formation backup list")
+    with ExitStack() as stack, invalid_content("the point"):
+        folder = stack.enter_context(scratch_folder())
+        store = ObjectStore(folder / "objects")
+        for _, records in file.read("reading", on_progress):
+            with _scratch_errors(folder):
+                for kind, data in records:
+                    if kind is Kind.OBJECT:
+                        store.put(data)
+        disks = {disk.name: StoredDisk(file.keyring, file.header.root) for disk in file.manifest.disks}
+        mounts = mounts_of(file.attachment.spec, disks)
+        yield GuestFiles(lambda ids: {key: store.get(key) for key in ids}, disks, mounts, folder, stack, volume=volume)
+
+
+@contextmanager
+def scratch_folder() -> Iterator[Path]:
+    """Provide a private temporary directory."""
     # /tmp is often in memory.
     parent = Path(os.environ.get("TMPDIR") or "/var/tmp")  # noqa: S108
-    with ExitStack() as stack, invalid_content("the point"):
-        with _scratch_errors(parent):
-            folder = Path(stack.enter_context(TemporaryDirectory(prefix="formation-backup-", dir=parent)))
-        files = GuestFiles(file, folder, stack, volume=volume)
-        files.load(on_progress)
-        yield files
+    with _scratch_errors(parent):
+        directory = TemporaryDirectory(prefix="formation-backup-", dir=parent)
+    with directory as name:
+        yield Path(name)
+
+
+def mounts_of(spec: VmSpec, disks: Collection[str]) -> Mounts:
+    """Return where a VM's service sees these disks."""
+    paths = {one.name: one.path for one in spec.volumes}
+    paths |= {one.volume: one.path for one in (spec.guest.copied if spec.guest else ())}
+    mounts = {_TOP / path: (name, _TOP) for name, path in paths.items() if name in disks}
+    shared = spec.guest.shared if spec.guest else ()
+    mounts |= {_TOP / one.path: (one.volume, _TOP / one.subpath) for one in shared if one.volume in disks}
+    return _with_bound(mounts, spec.guest.bound or () if spec.guest else ())
+
+
+def volume_root(mounts: Mounts, volume: str) -> tuple[PurePosixPath, PurePosixPath]:
+    """Return a volume's mount point, and the directory of its disk that has its files."""
+    own = {path: part for path, (name, part) in mounts.items() if name == volume}
+    # The service may see one directory of it, or several files, which then keep the names that they have in it.
+    path = min(own, key=lambda each: len(own[each].parts), default=_TOP)
+    return path, own[path] if own.get(path) == _TOP / DATA_DIRECTORY else _TOP
 
 
 @contextmanager
@@ -74,35 +114,23 @@ def _scratch_errors(folder: Path) -> Iterator[None]:
 
 
 class GuestFiles:
-    """The directory tree of a point; see `open_files`. A disk is decrypted when it is first needed."""
+    """The directory tree of a point or of an app's backup. A block is fetched and decrypted when it is first needed."""
 
-    def __init__(self, file: VerifiedFile, folder: Path, stack: ExitStack, *, volume: str) -> None:
-        self._file, self._folder, self._stack, self._store = file, folder, stack, ObjectStore(folder / "objects")
+    def __init__(
+        self, read: ReadObjects, disks: Mapping[str, StoredDisk], mounts: Mounts, folder: Path, stack: ExitStack, *, volume: str
+    ) -> None:
+        self.warnings: list[str] = []
+        """The damage that concerns no single file."""
+        self._read, self._disks, self._folder, self._stack = read, disks, folder, stack
         self._opened: dict[str, FileSystem] = {}
-        spec, disks = file.attachment.spec, dict(file.manifest.disks)
-        paths = {one.name: one.path for one in spec.volumes}
-        paths |= {one.volume: one.path for one in (spec.guest.copied if spec.guest else ())}
-        mounts = {_TOP / path: (name, _TOP) for name, path in paths.items() if name in disks}
-        mounts = _with_bound(mounts, spec.guest.bound or () if spec.guest else ())
         self._volume_path = None
         if volume:
-            own = {path: part for path, (name, part) in mounts.items() if name == volume}
-            # The service may see one directory of it, or several files, which then keep the names that they have in it.
-            path = min(own, key=lambda each: len(own[each].parts), default=_TOP)
-            part = own[path] if own.get(path) == _TOP / DATA_DIRECTORY else _TOP
+            path, part = volume_root(mounts, volume)
             mounts, self._volume_path = {_TOP: (volume, part)}, path
-        self._mounts = {_TOP: (ROOT_DISK, _TOP)} | mounts
+        self._mounts = {_TOP: (ROOT_DISK if ROOT_DISK in disks else "", _TOP)} | mounts
         """Each mount point's disk, and the part of it that is mounted."""
         if any(path.root != "/" or ".." in path.parts or "\0" in str(path) for path in self._mounts):
             raise DecodeError("a volume has an invalid path")
-
-    def load(self, on_progress: OnProgress) -> None:
-        """Store the point's objects."""
-        for _, records in self._file.read("reading", on_progress):
-            with _scratch_errors(self._folder):
-                for kind, data in records:
-                    if kind is Kind.OBJECT:
-                        self._store.put(data)
 
     def find(self, text: str, *, follows_link: bool = False) -> GuestFile:
         """Look up a path. Links are resolved inside the point; the last one only with `follows_link` or a final slash."""
@@ -124,12 +152,7 @@ class GuestFiles:
                 rest[:0], trail = trail[-1].path.parent.parts[1:], trail[:1]
                 continue
             if (found := self._child(trail[-1], name, rest)) is None:
-                volumes = ", ".join(str(one) for one in self._mounts if one != _TOP) or "none"
-                hint = f"a point has the VM's volumes ({volumes}) and its changes to the image, but no shared volumes"
-                raise NotFoundError(
-                    f"the point has no {trail[-1].path / name}",
-                    hint="formation backup ls lists it" if self._volume_path else hint,
-                )
+                raise self._not_found(trail[-1], name)
             if not (stat.S_ISLNK(found.entry.mode) and (rest or follows_link)):
                 trail.append(found)
                 continue
@@ -139,6 +162,22 @@ class GuestFiles:
             rest[:0] = target.parts[target.is_absolute() :]
             trail = trail[:1] if target.is_absolute() else trail
         return trail[-1]
+
+    def _not_found(self, parent: GuestFile, name: str) -> NotFoundError:
+        if self.is_damaged(*self.describe([parent])):
+            return damage_error(parent)
+        volumes = ", ".join(str(one) for one in self._mounts if one != _TOP) or "none"
+        if self._volume_path:
+            hint = "formation backup ls lists it"
+        elif ROOT_DISK in self._disks:
+            hint = f"a point has the VM's volumes ({volumes}) and its changes to the image, but no shared volumes"
+        else:
+            hint = f"a backup at a target has only volumes ({volumes})"
+        return NotFoundError(f"the point has no {parent.path / name}", hint=hint)
+
+    def is_damaged(self, file: GuestFile) -> bool:
+        """Whether a described file has lost anything. That is certain only once it has been read or listed."""
+        return bool(file.disk) and self._open(file.disk).is_damaged(file.entry)
 
     def _child(self, parent: GuestFile, name: str, rest: Sequence[str]) -> GuestFile | None:
         path = parent.path / name
@@ -154,6 +193,8 @@ class GuestFiles:
         for each in part.parts[1:]:
             (entries,) = self._open(disk).list_directories([entry.inode]) if stat.S_ISDIR(entry.mode) else ([],)
             if (found := next((one for one in entries if one.name == os.fsencode(each)), None)) is None:
+                if self._open(disk).lost:
+                    return GuestFile(path, disk, replace(entry, mode=0))
                 return GuestFile(path, "", Entry(name=name, inode=ROOT_INODE))
             entry = replace(found, name=name)
         return GuestFile(path, disk, entry)
@@ -197,19 +238,26 @@ class GuestFiles:
     def _open(self, disk: str) -> FileSystem:
         if disk not in self._opened:
             check_sandbox()
-            path = self._folder / f"{disk}.raw"
             with _scratch_errors(self._folder):
-                restore_disk(self._store, self._file.keyring, self._file.header.root, disk, path)
-                fd = self._stack.enter_context(path.open("rb")).fileno()
-                # Even if this process is killed, no decrypted data stays behind.
-                path.unlink()
-            if not replay_journal(fd):
-                raise DecodeError(f"the journal of disk {disk} cannot be replayed")
-            self._opened[disk] = FileSystem(fd)
+                # It has no name, so even if this process is killed, no decrypted data stays behind.
+                fd = self._stack.enter_context(TemporaryFile(dir=self._folder)).fileno()  # noqa: SIM115
+            image = LazyDisk(self._read, *self._disks[disk], disk, fd, self._folder)
+            files = FileSystem(fd, image.lost, fill=image.fill)
+            if not files.replay():
+                if not image.lost:
+                    raise DecodeError(f"the journal of disk {disk} cannot be replayed")
+                self.warnings.append(f"the journal of {disk} is damaged, so the last changes to any file may be missing")
+            self._opened[disk] = files
         return self._opened[disk]
 
 
-def _with_bound(mounts: _Mounts, bound: Sequence[BoundMount]) -> _Mounts:
+def damage_error(file: GuestFile) -> NotFoundError:
+    """Return the error for a file that cannot be read whole."""
+    hint = "choose another backup with --at TIME or --from LOCATION; formation app restore --salvage keeps what is left of it"
+    return NotFoundError(f"{file.path} is damaged in this backup", hint=hint)
+
+
+def _with_bound(mounts: Mounts, bound: Sequence[BoundMount]) -> Mounts:
     """Return the mounts as the service sees them."""
     shown = {path: each for path, each in mounts.items() if not (bound and path.is_relative_to(TREE_DIRECTORY))}
     for mount in bound:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.client.apps.backups.choice import Attempt, Finder, Found, Source, resumed_ms, source_text
+from formation.backup.target.record import SavedVolume
+from formation.client.apps.backups.catalog import Found, Source, source_text
+from formation.client.apps.backups.choice import Attempt, Finder, unfinished
+from formation.client.apps.backups.partial import find_volume, partial_target, replaced_part
 from formation.client.apps.backups.platform import Conversion, check_nodes, converted, plan_conversion
+from formation.client.apps.backups.selection import Wanted, parse_at
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.folders import offer_command
 from formation.client.apps.planning.conflicts import shared_ports
@@ -20,7 +25,6 @@ from formation.client.apps.planning.steps import Problem, Target
 from formation.client.apps.planning.targets import event_of, target_of_release
 from formation.client.apps.session import Session
 from formation.client.backups.files import unseal
-from formation.client.backups.lookup import parse_time_ms
 from formation.client.backups.targets import Targets
 from formation.client.images.platforms import Needs, choose, labels_of
 from formation.client.images.source import source_salt
@@ -30,13 +34,14 @@ from formation.core.app import ServiceRelease
 from formation.core.crypto import sealed_box
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, DecodeError, UsageError
-from formation.core.event.volumes import VolumesRestored
+from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.ids import digest_of
+from formation.core.model.copies import PointRef
 from formation.core.model.restriction import permits
 from formation.core.model.secret import encode_secrets, parse_secrets
 from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share
 from formation.core.spec import Cordon
-from formation.core.spec.architectures import image_fields, suits
+from formation.core.spec.architectures import architecture_field, architecture_of, image_fields, suits
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,20 +62,114 @@ class RestorePlan:
     observed: Observed = field(repr=False)
     secrets: Mapping[str, bytes] = field(repr=False)
     conversion: Conversion = field(default_factory=Conversion)
+    notes: tuple[str, ...] = ()
+    """What else its owner should know about the backup."""
+    is_partial: bool = False
+    """Whether only some volumes are restored, and the present release stays."""
+    salvages: bool = False
+    targets: tuple[str, ...] = ()
+    """The targets that may provide an object which is damaged at `source`."""
+    substitutes: tuple[Found, ...] = field(default=(), repr=False)
+    earlier: Found | None = field(default=None, repr=False)
+    """Both are as in `Choice`."""
+
+    @property
+    def volumes(self) -> list[SavedVolume]:
+        """The volumes that are restored."""
+        return [volume for volume in self.found.backup.volumes if volume.name in self.homes]
+
+    def replaced(self, observed: Observed) -> Observed:
+        """Return the app with the VMs that are deleted."""
+        return replaced_part(observed, self.target) if self.is_partial else observed
+
+    def restored(
+        self, volume: SavedVolume, *, point: PointRef | None = None, disk_id: str = "", used_mib: int = 0
+    ) -> RestoredVolume:
+        """Return the record of a volume whose data is in a point or a retained disk."""
+        users = [each.spec for each in self.target.services if volume.name in each.spec.named_volumes]
+        architecture = self.conversion.architecture or next(map(architecture_of, users), volume.architecture)
+        return RestoredVolume(
+            name=volume.name,
+            size_gib=volume.size_gib,
+            is_growing=volume.is_growing or UNSET,
+            node_id=self.homes[volume.name],
+            only_on=next((spec.only_on for spec in users), ()),
+            point=point,
+            disk_id=disk_id,
+            used_mib=used_mib,
+            architecture=architecture_field(architecture) or UNSET,
+        )
 
 
-def plan_restore(session: Session, source: Source | None, at: str | None, key: KeyPair, architecture: str = "") -> RestorePlan:
+def plan_restore(
+    session: Session,
+    source: Source | None,
+    at: str | None,
+    key: KeyPair,
+    architecture: str = "",
+    *,
+    machine: str = "",
+    volumes: Sequence[str] = (),
+    salvages: bool = False,
+) -> RestorePlan:
     """Plan a restore, or raise the reason for which the app could not run afterwards."""
-    until_ms = None if at is None else parse_time_ms(at, now_ms())
-    if at is not None and until_ms is None:
-        raise UsageError(f"{at[:80]!r} is not a time", hint="write 2h, 2026-01-31 or 2026-01-31T12:00")
+    if volumes and architecture:
+        raise UsageError("the restore of a volume keeps the present images", hint="omit --platform or --volume")
+    wanted = Wanted(until_ms=parse_at(at, now_ms()), machine=machine, volumes=volumes)
+    request = digest_of(repr((at, source_text(source), *filter(None, (machine, sorted(volumes))))).encode())
+    if resumed := unfinished(session, request):
+        wanted = dataclasses.replace(wanted, until_ms=resumed.until_ms, machine=resumed.writer)
     finder, here = Finder(session, source, key), Targets(session.api, lambda: session.signer).node_id
-    request = digest_of(repr((at, source_text(source))).encode())
-    found, observed = finder.find(resumed_ms(session, request) or until_ms), session.observe()
-    backup, secrets = found.backup, dict[str, bytes]()
-    questions = [f"a newer backup may exist, but {doubt.message}" for doubt in finder.doubts]
+    choice = finder.find(wanted)
+    found, notes = choice.found, [*choice.found.backup.warnings, *choice.notes]
     if not found.is_authentic:
-        questions.append("its target was added with another key, so go on only if nobody else could write there")
+        choice.questions.append("its target was added with another key, so go on only if nobody else could write there")
+    plan = RestorePlan(
+        name=session.name,
+        taken_ms=found.backup.taken_ms,
+        source=source_text(found.source),
+        questions=tuple(choice.questions),
+        notes=tuple(notes),
+        homes={},
+        attempt=Attempt(request=request, until_ms=found.until_ms, writer=found.writer, started_ms=now_ms()),
+        found=found,
+        key=key,
+        target=Target(services=()),
+        observed=session.observe(),
+        secrets={},
+        salvages=salvages,
+        targets=tuple(finder.targets),
+        substitutes=tuple(choice.substitutes),
+        earlier=choice.earlier,
+    )
+    plan = _for_volumes(session, plan, here, volumes) if volumes else _for_app(session, plan, here, architecture)
+    for volume in plan.volumes:
+        unseal(volume.sealed_keys, key, what=f"volume {volume.name}")
+    return plan
+
+
+def _for_volumes(session: Session, plan: RestorePlan, here: str, given: Sequence[str]) -> RestorePlan:
+    """Complete a plan that restores only some volumes."""
+    observed, questions = plan.observed, list(plan.questions)
+    names = sorted({find_volume(plan.found.backup, name).name for name in given})
+    target = partial_target(observed, names)
+    _check(session, target, observed, replaced_part(observed, target))
+    if replaced := [name for name in names if name in observed.volumes]:
+        questions.append(f"the data in {', '.join(replaced)} would be replaced, and kept as retained disks")
+    if users := tuple(each for each in target.services if each.name not in target.untouched):
+        questions.append(f"{', '.join(each.name for each in users)} would restart")
+    live = {row["node_id"] for row in session.nodes() if row["live"]}
+    homes = {name: volume.node_id for name, volume in observed.volumes.items() if volume.node_id in live}
+    holders = tuple(each for each in target.services if not set(names).isdisjoint(each.spec.named_volumes))
+    homes |= _choose_nodes(session, Target(services=holders), observed, here, "")
+    homes = {name: homes.get(name, here) for name in names}
+    return dataclasses.replace(plan, questions=tuple(questions), homes=homes, target=target, is_partial=True)
+
+
+def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) -> RestorePlan:
+    """Complete a plan that restores the backup's release with all its volumes."""
+    found, key, observed, questions = plan.found, plan.key, plan.observed, list(plan.questions)
+    backup, secrets = found.backup, dict[str, bytes]()
     services = [_fitted(service, observed, here, questions) for service in backup.release.services]
     conversion = Conversion()
     if architecture:
@@ -87,8 +186,6 @@ def plan_restore(session: Session, source: Source | None, at: str | None, key: K
         services = [_with_secrets(service, found, key, session.owner, secrets) for service in services]
     used = {name for service in services for name in service.spec.named_volumes}
     volumes = {each.name: each for each in backup.volumes if each.name in used or each.name not in observed.volumes}
-    for volume in volumes.values():
-        unseal(volume.sealed_keys, key, what=f"volume {volume.name}")
     target = target_of_release(
         replace(backup.release, services=tuple(services)), Observed(name=session.name), untouched=conversion.waiting
     )
@@ -103,27 +200,20 @@ def plan_restore(session: Session, source: Source | None, at: str | None, key: K
         succeeded=frozenset(backup.succeeded if volumes else ()),
         adopted=frozenset(sizes),
     )
-    _check(session, target, observed)
+    _check(session, target, observed, observed)
     if replaced := sorted(volumes.keys() & observed.volumes.keys()):
         questions.append(f"the data in {', '.join(replaced)} would be replaced, and kept as retained disks")
     elif observed.members():
         questions.append(f"the services of {session.name} would be replaced")
-    newer = (name for name, volume in observed.volumes.items() if volume.node_id and name in used - volumes.keys())
-    questions += [f"volume {name} was unused at that time, and would keep its present data" for name in sorted(newer)]
+    for name in sorted(used - volumes.keys()):
+        has_data = name in observed.volumes and observed.volumes[name].node_id
+        questions.append(
+            f"volume {name} is not in this backup, and would {'keep its present data' if has_data else 'be empty'}"
+        )
     homes = _choose_nodes(session, target, observed, here, architecture)
-    return RestorePlan(
-        name=session.name,
-        taken_ms=backup.taken_ms,
-        source=source_text(found.source),
-        questions=tuple(questions),
-        homes={name: homes.get(name, here) for name in volumes},
-        conversion=conversion,
-        attempt=Attempt(request=request, until_ms=found.until_ms, started_ms=now_ms()),
-        found=found,
-        key=key,
-        target=target,
-        observed=observed,
-        secrets=secrets,
+    homes = {name: homes.get(name, here) for name in volumes}
+    return dataclasses.replace(
+        plan, questions=tuple(questions), homes=homes, conversion=conversion, target=target, secrets=secrets
     )
 
 
@@ -163,9 +253,10 @@ def _with_secrets(service: ServiceRelease, found: Found, key: KeyPair, owner: st
     )
 
 
-def _check(session: Session, target: Target, observed: Observed) -> None:
-    event_of(target, observed, origin="")
-    members = observed.members()
+def _check(session: Session, target: Target, observed: Observed, replaced: Observed) -> None:
+    if target.services:
+        event_of(target, observed, origin="")
+    members = replaced.members()
     others = {name: vm for name, vm in observed.vms.items() if vm not in members}
     volumes = {name: dataclasses.replace(volume, node_id="") for name, volume in observed.volumes.items()}
     after = dataclasses.replace(observed, vms=others, volumes=volumes)
@@ -175,7 +266,7 @@ def _check(session: Session, target: Target, observed: Observed) -> None:
         # Otherwise the nodes would count what the restore replaces.
         problems += plan_with_placement(session, target, after)[0].problems
     hint = "remove it first, or make a volume outlive its VM with formation volume keep"
-    problems += [Problem(f"it would delete {loss}", hint) for loss in (*plan_removal(observed).losses, *plan.losses)]
+    problems += [Problem(f"it would delete {loss}", hint) for loss in (*plan_removal(replaced).losses, *plan.losses)]
     if nodes_older_than(VolumesRestored.since, session.nodes()):
         problems.append(Problem(f"all nodes need version {VolumesRestored.since}", "formation node list shows their versions"))
     if problems:

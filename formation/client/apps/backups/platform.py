@@ -62,18 +62,23 @@ def check_nodes(services: Sequence[ServiceRelease], observed: Observed) -> None:
 def plan_conversion(services: Sequence[ServiceRelease], architecture: str, salts: Collection[bytes]) -> Conversion:
     """Plan the services for an architecture. `salts` are those with which their sources may have been digested."""
     lacking = [each for each in services if architecture not in images_of(each.spec)]
-    names = {target_of(each.spec): each.name for each in services}
-    users: dict[str, set[str]] = {}
-    for service in services:
-        for dependency in service.spec.depends_on:
-            users.setdefault(names.get(dependency.name, ""), set()).add(service.name)
-    waiting = reachable((each.name for each in lacking if not _is_pulled(each, salts)), users)
+    waiting = with_dependents([each.name for each in lacking if not is_pulled(each, salts)], services)
     return Conversion(
         architecture=architecture,
         pulled={each.name: each.spec.image_name for each in lacking if each.name not in waiting},
         waiting=frozenset(waiting),
         has_other_data=any(each.spec.named_volumes for each in lacking),
     )
+
+
+def with_dependents(names: Collection[str], services: Sequence[ServiceRelease]) -> set[str]:
+    """Return these services, and all that cannot start without them."""
+    by_target = {target_of(each.spec): each.name for each in services}
+    users: dict[str, set[str]] = {}
+    for service in services:
+        for dependency in service.spec.depends_on:
+            users.setdefault(by_target.get(dependency.name, ""), set()).add(service.name)
+    return reachable(names, users)
 
 
 def converted(service: ServiceRelease, conversion: Conversion, digests: Mapping[str, str]) -> ServiceRelease:
@@ -84,7 +89,7 @@ def converted(service: ServiceRelease, conversion: Conversion, digests: Mapping[
     return replace(service, spec=replace(service.spec, **images), other_base_images=UNSET)
 
 
-def _is_pulled(service: ServiceRelease, salts: Collection[bytes]) -> bool:
+def is_pulled(service: ServiceRelease, salts: Collection[bytes]) -> bool:
     """Whether its image is exactly what a registry has."""
     with suppress(UsageError):
         sources = {source_digest(service.spec.image_name, None, salt=salt) for salt in salts}

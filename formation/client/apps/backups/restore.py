@@ -8,17 +8,15 @@ from __future__ import annotations
 import dataclasses
 import time
 from base64 import b64decode
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
-from msgspec import UNSET
-
-from formation.api.restores import FETCH_APP_BACKUP
+from formation.api.restores import DamagedFile
 from formation.backup.target.location import Access
-from formation.backup.target.record import SavedVolume
-from formation.backup.target.restore_messages import FetchBackup, WantedVolume
+from formation.client.apps.backups.catalog import source_text
 from formation.client.apps.backups.choice import remember
+from formation.client.apps.backups.fetch import Fetch
 from formation.client.apps.backups.plan import RestorePlan
-from formation.client.apps.backups.platform import converted
+from formation.client.apps.backups.platform import converted, is_pulled, with_dependents
 from formation.client.apps.deployer import Deployer, SupersededError
 from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Plan
@@ -29,35 +27,29 @@ from formation.client.apps.session import Session
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import get_set
 from formation.client.backups.api import Backups
-from formation.client.backups.files import sealed_to, unseal
-from formation.client.backups.jobs import await_line
 from formation.client.backups.lookup import time_text
-from formation.client.backups.targets import Targets
 from formation.client.images.operations import pull_image
 from formation.client.images.session import ImageSession
+from formation.client.images.source import source_salt
 from formation.client.intents import now_ms
 from formation.client.vms.private import send_secrets
-from formation.core.codec import decode
-from formation.core.errors import ConflictError, DecodeError, NotFoundError
-from formation.core.event.copies import BackupImported, PointNamed, Receipt, import_set_id
+from formation.core.errors import ConflictError, DecodeError, FormationError, HostError, NotFoundError, UnavailableError
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.model.copies import PointRef
-from formation.core.spec.architectures import architecture_field, architecture_of
-from formation.core.units import format_size
 
 
 class Restore:
-    """One attempt."""
+    """One attempt. Afterwards, `plan` says what was restored."""
 
     def __init__(self, session: Session, plan: RestorePlan, report: Reporter, timeout_s: float | None) -> None:
-        self._session, self._plan, self._report, self._timeout_s = session, plan, report, timeout_s
+        self._session, self.plan, self._report, self._timeout_s = session, plan, report, timeout_s
         self._backups = Backups(session.api, lambda: session.signer)
-        self._volumes = [volume for volume in plan.found.backup.volumes if volume.name in plan.homes]
+        self.damaged_files: list[DamagedFile] = []
 
     def run(self) -> int:
         """Return the number of the release that runs."""
         self._pull()
-        remember(self._session, self._plan.attempt)
+        remember(self._session, self.plan.attempt)
         try:
             number = self._apply()
         except (NotFoundError, DecodeError):
@@ -69,16 +61,16 @@ class Restore:
 
     def _pull(self) -> None:
         """Get the images for another architecture. If one is missing, nothing has changed yet."""
-        plan, digests = self._plan, {}
+        plan, digests = self.plan, {}
         images = ImageSession(self._session.api, lambda: self._session.signer).only(plan.conversion.architecture)
         for name, reference in plan.conversion.pulled.items():
             with self._report.task(name, f"pulled {reference}", awaited=f"the pull of {reference}") as on_line:
                 digests[name] = pull_image(images, reference, on_line=on_line)["digest"]
         services = tuple(converted(service, plan.conversion, digests) for service in plan.target.services)
-        self._plan = dataclasses.replace(plan, target=dataclasses.replace(plan.target, services=services))
+        self.plan = dataclasses.replace(plan, target=dataclasses.replace(plan.target, services=services))
 
     def _apply(self) -> int:
-        session, plan = self._session, self._plan
+        session, plan = self._session, self.plan
         with ExitStack() as kept:
             restored = self._fetch() if plan.found.source is not None else self._from_cluster(kept)
             # Before the app stops, this proves that the nodes accept them. They expire if they are not used soon.
@@ -87,7 +79,12 @@ class Restore:
             if restored:
                 session.submit(VolumesRestored(volumes=tuple(restored)), session.owner)
             self._send_keys(restored)
-        observed = session.observe()
+        return self._deploy()
+
+    def _deploy(self) -> int:
+        session, plan, observed = self._session, self.plan, self._session.observe()
+        if plan.is_partial and all(each.name in plan.target.untouched for each in plan.target.services):
+            return observed.number
         steps = plan_release(plan.target, observed)
         if steps.problems:
             raise ConflictError(f"its volumes are restored, but {steps.problems[0].message}", hint=steps.problems[0].hint)
@@ -98,68 +95,80 @@ class Restore:
             confirmed_losses=(),
             timeout_s=self._timeout_s,
             needs_backups=False,
-            command=f"formation app restore {plan.name} --at {time_text(plan.attempt.until_ms)}"
-            + f" --platform linux/{plan.conversion.architecture}" * bool(plan.conversion.architecture)
-            + " --from LOCATION" * isinstance(plan.found.source, Access),
+            command=self._repeating_command(),
         )
+        if plan.is_partial:
+            rollout.repair(steps, observed)
+            return observed.number
         return rollout.release(steps, observed, origin=observed.releases[-1].origin if observed.releases else "", rollback_of=0)
 
+    def _command(self, at_ms: int) -> str:
+        volumes = [f"--volume {name}" for name in self.plan.homes] if self.plan.is_partial else []
+        return " ".join([f"formation app restore {self.plan.name}", *volumes, f"--at {time_text(at_ms)}"])
+
+    def _repeating_command(self) -> str:
+        plan, command = self.plan, self._command(self.plan.attempt.until_ms)
+        if plan.conversion.architecture:
+            command += f" --platform linux/{plan.conversion.architecture}"
+        if isinstance(plan.found.source, Access):
+            command += " --from LOCATION"
+        return f"{command} --salvage" if plan.salvages else command
+
     def _fetch(self) -> list[RestoredVolume]:
-        session, found, started_s = self._session, self._plan.found, time.monotonic()
-        assert found.source is not None
-        assert found.keyring is not None
-        targets, wanted, restored = Targets(session.api, lambda: session.signer), [], []
-
-        def progress(activity: str, done_bytes: int, total_bytes: int) -> None:
-            amount = f", {format_size(done_bytes)} of {format_size(total_bytes)}" if total_bytes else ""
-            self._report("waiting", "", f"the backup ({activity}{amount})", since_s=started_s)
-
-        # Any other volume needs a point for its next backups, because no VM takes it now.
-        running = (each.spec for each in self._plan.target.services if each.name not in self._plan.target.untouched)
-        mounted = {name for spec in running if spec.job is None for name in spec.named_volumes}
-        for volume in self._volumes:
-            is_here = volume.name in mounted and self._plan.homes[volume.name] == targets.node_id
-            keyring = unseal(volume.sealed_keys, self._plan.key, what=volume.name).encode() if is_here else b""
-            wanted.append(WantedVolume(name=volume.name, root=volume.root, size_bytes=volume.size_bytes, keyring=keyring))
-        request = FetchBackup(
-            source=found.source,
-            backup=found.name,
-            volumes=tuple(wanted),
-            images=found.backup.images,
-            image_keyring=found.keyring.encode(),
-        )
-        lines = targets.start(FETCH_APP_BACKUP, body=request)
-        for volume, each in zip(self._volumes, wanted, strict=True):
-            with self._report.task("", f"fetched volume {volume.name}"):
-                if each.keyring:
-                    restored.append(self._restored(volume, **await_line(lines, "disk", progress)["disk"]))
-                else:
-                    receipt = await_line(lines, "receipt", progress)["receipt"]
-                    restored.append(self._restored(volume, point=self._import(volume, receipt)))
-        with self._report.task("", "fetched its images"):
-            await_line(lines, "result", progress)
+        """Fetch the backup from the first target that can provide it."""
+        substitutes = list(self.plan.substitutes)
+        while True:
+            fetch = Fetch(self._session, self.plan, self._report)
+            try:
+                restored = fetch.run()
+                break
+            except (NotFoundError, DecodeError, UnavailableError, HostError) as exc:
+                if not substitutes:
+                    raise self._with_alternatives(exc) from exc
+                found = substitutes.pop(0)
+                source, taken_ms = source_text(found.source), found.backup.taken_ms
+                self._report("warning", "", f"{self.plan.source} failed: {exc.message}")
+                self._report("warning", "", f"trying the backup of {time_text(taken_ms)} at {source}")
+                self.plan = dataclasses.replace(self.plan, found=found, source=source, taken_ms=taken_ms)
+        self.damaged_files = fetch.damaged_files
+        # A service may fail on these files, so they are named before it starts.
+        for file in self.damaged_files:
+            self._report("warning", "", f"damaged: {file['volume']}:{file['path']} ({file['problem']})")
+        if fetch.damaged_images:
+            self._do_without(fetch.damaged_images)
         return restored
 
-    def _import(self, volume: SavedVolume, receipt: str) -> PointRef:
-        session = self._session
-        event = BackupImported(
-            name=volume.name,
-            sealed_keys=sealed_to(unseal(volume.sealed_keys, self._plan.key, what=volume.name), self._backups.own_keys()),
-            root=volume.root,
-            taken_ms=volume.taken_ms,
-            size_bytes=volume.size_bytes,
-            image=volume.image,
-            only_on=self._restored(volume).only_on,
-            receipt=decode(b64decode(receipt), Receipt),
+    def _with_alternatives(self, error: FormationError) -> FormationError:
+        hints, earlier = [error.hint], self.plan.earlier
+        is_damage = isinstance(error, NotFoundError | DecodeError)
+        if earlier is not None and (is_damage or earlier.source != self.plan.found.source):
+            source = f" --from {earlier.source}" if isinstance(earlier.source, str) else ""
+            hints.append(f"restore the backup before it with --at {time_text(earlier.until_ms)}{source}")
+        return type(error)(f"{error.message}; nothing was changed", hint="; or ".join(filter(None, hints)))
+
+    def _do_without(self, digests: set[str]) -> None:
+        """Pull damaged images again. A service whose registry no longer has the same one waits for the next `up`."""
+        session, plan, lacking = self._session, self.plan, []
+        salts = {source_salt(plan.key), source_salt(session.signer.key)}
+        for service in plan.target.services:
+            if digests.intersection(service.digests) and is_pulled(service, salts):
+                images, reference = ImageSession(session.api, lambda: session.signer), service.spec.image_name
+                task = self._report.task(service.name, f"pulled {reference}", awaited=f"the pull of {reference}")
+                with suppress(FormationError), task as on_line:
+                    digests = digests - {pull_image(images, reference, on_line=on_line)["digest"]}
+            if digests.intersection(service.digests):
+                self._report("warning", service.name, f"damaged: its image {service.spec.image_name}")
+                lacking.append(service.name)
+        waiting = plan.conversion.waiting | with_dependents(lacking, plan.target.services)
+        self.plan = dataclasses.replace(
+            plan,
+            conversion=dataclasses.replace(plan.conversion, waiting=waiting),
+            target=dataclasses.replace(plan.target, untouched=plan.target.untouched | waiting),
         )
-        set_id = session.submit(event, import_set_id(session.owner, volume.root))
-        # Without its name it expires, once the volume has a newer point.
-        session.submit(PointNamed(number=1, name=""), set_id)
-        return PointRef(set_id, 1)
 
     def _from_cluster(self, kept: ExitStack) -> list[RestoredVolume]:
         restored = []
-        for volume in self._volumes:
+        for volume in self.plan.volumes:
             backups = self._backups.get(volume.set_id)
             point = next(
                 (each for each in backups["points"] if b64decode(each["root"]) == volume.root and each["holders"]), None
@@ -167,28 +176,11 @@ class Restore:
             if point is None:
                 raise NotFoundError(f"the point of volume {volume.name} was pruned meanwhile", hint="run the command again")
             kept.enter_context(self._backups.keeping(backups, point))
-            restored.append(self._restored(volume, point=PointRef(volume.set_id, point["number"])))
+            restored.append(self.plan.restored(volume, point=PointRef(volume.set_id, point["number"])))
         return restored
 
-    def _restored(
-        self, volume: SavedVolume, *, point: PointRef | None = None, disk_id: str = "", used_mib: int = 0
-    ) -> RestoredVolume:
-        users = [each.spec for each in self._plan.target.services if volume.name in each.spec.named_volumes]
-        architecture = self._plan.conversion.architecture or next(map(architecture_of, users), volume.architecture)
-        return RestoredVolume(
-            name=volume.name,
-            size_gib=volume.size_gib,
-            is_growing=volume.is_growing or UNSET,
-            node_id=self._plan.homes[volume.name],
-            only_on=next((spec.only_on for spec in users), ()),
-            point=point,
-            disk_id=disk_id,
-            used_mib=used_mib,
-            architecture=architecture_field(architecture) or UNSET,
-        )
-
     def _send_keys(self, restored: list[RestoredVolume]) -> None:
-        session, plan = self._session, self._plan
+        session, plan = self._session, self.plan
         key = plan.key if plan.found.source is None else session.signer.key
         for volume in restored:
             if volume.point is not None:
@@ -198,14 +190,15 @@ class Restore:
 
     def _delete_vms(self) -> None:
         """Unlike `down`, keep the routes and the networks."""
-        session, observed = self._session, self._session.observe()
+        session, observed = self._session, self.plan.replaced(self._session.observe())
         removal = plan_removal(observed)
-        if observed.number != self._plan.observed.number or removal.losses:
+        if observed.number != self.plan.observed.number or removal.losses:
             raise SupersededError(f"{session.name} has changed meanwhile; nothing was restored", hint="run the command again")
-        mark_removed(session, observed)
+        if not self.plan.is_partial:
+            mark_removed(session, observed)
         deployer = Deployer(session, self._report, number=observed.number, timeout_s=self._timeout_s, is_removal=True)
         deployer.apply(Plan(services=removal.services))
         if set() < {vm.spec.name for vm in observed.members() if vm.spec.named_volumes} <= deployer.backed_up:
-            self._report("note", "", f"to undo this: formation app restore {session.name} --at {time_text(now_ms())}")
+            self._report("note", "", f"to undo this: {self._command(now_ms())}")
             # That time includes its whole second, in which the next release must not begin.
             time.sleep(1 - now_ms() % 1000 / 1000)

@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
+import os
+from base64 import b64encode
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
+import trio
+
 from formation.api.backups import BackupProgress, BackupTransferLine
+from formation.api.restores import FetchBackupLine
+from formation.backup.ext4.lost import LostRanges
+from formation.backup.ext4.salvage import salvage
 from formation.backup.keyring import Keyring
-from formation.backup.reader import restore_disk
+from formation.backup.lazy_disk import ReadObjects
+from formation.backup.reader import read_manifest, restore_disk
 from formation.backup.store import ObjectStore, storage_errors
 from formation.backup.target.history import BackupName
 from formation.backup.target.location import Access
 from formation.backup.target.pack_reader import PackReader, incomplete
-from formation.backup.target.packs import Packs
 from formation.backup.target.record import ImageFiles
-from formation.backup.target.repository import FILE_DISK
+from formation.backup.target.repository import FILE_DISK, packs_folder
 from formation.backup.target.restore_messages import FetchBackup, WantedVolume
+from formation.backup.target.spares import Spares
+from formation.backup.writer import WrittenPoint, write_point
+from formation.core.errors import DecodeError, NotFoundError
 from formation.core.event.copies import import_set_id
 from formation.core.ids import check_digest, check_label
 from formation.core.units import MIB
@@ -26,6 +37,8 @@ from formation.node.http.route import SendLine
 from formation.node.images.context_store import scratch_directory
 from formation.node.queries.node import NodeQueries
 from formation.pack.service import PackService
+from formation.vmm.hypervisor.process.disk_files import DiskFile
+from formation.vmm.hypervisor.process.layout import disk_file
 
 # One pack.
 BATCH_COUNT = 64
@@ -41,65 +54,132 @@ class Download:
     owner: str
     status: BackupProgress
     """Receives the progress."""
-    send: SendLine[BackupTransferLine]
+    send: SendLine[FetchBackupLine]
 
-    async def run(self, access: Access, name: BackupName, request: FetchBackup) -> None:
+    async def run(self, access: Access, others: Sequence[Access], name: BackupName, request: FetchBackup) -> None:
         """Fetch everything. A repeated request skips the volumes and images that are complete."""
         with closing(Connection(access)) as connection:
             async with (
                 scratch_directory(self.reads.settings.data_dir) as cache,
                 connection.packs(name.app, name.writer, cache) as packs,
             ):
-                for volume in request.volumes:
-                    self._report(f"fetching volume {check_label(volume.name, what='volume')}")
-                    if not await connection.run(packs.is_whole, volume.root):
-                        raise incomplete()
-                    await (self._write_disk if volume.keyring else self._import_point)(connection, packs, volume)
-                # Images come last, because one that nothing uses yet may be collected.
-                for digest, files in request.images.items():
-                    self._report(f"fetching image {check_digest(digest)[:19]}")
-                    async with scratch_directory(self.reads.settings.data_dir) as scratch:
-                        if not self.pack.has_image(digest):
-                            await connection.run(_write_layout, packs, request.image_keyring, files, scratch / "image")
-                        await self.imports.add_image(digest, scratch / "image")
+                spares = Spares(others, packs_folder(name.app, name.writer), cache)
+                try:
+                    await self._fetch(connection, PackReader(packs, spares), request)
+                finally:
+                    with trio.CancelScope(shield=True):
+                        await trio.to_thread.run_sync(spares.close)
 
-    async def _write_disk(self, connection: Connection, packs: Packs, volume: WantedVolume) -> None:
-        copies, keyring = self.reads.vmm.copies, Keyring.decode(volume.keyring)
+    async def _fetch(self, connection: Connection, reader: PackReader, request: FetchBackup) -> None:
+        for volume in request.volumes:
+            self._report(f"fetching volume {check_label(volume.name, what='volume')}")
+            try:
+                await (self._stage_disk if volume.keyring else self._import_point)(connection, reader, volume)
+            except (NotFoundError, DecodeError) as exc:
+                hint = "restore the other volumes with --volume NAME" if request.salvages else exc.hint
+                raise NotFoundError(f"cannot restore volume {volume.name}: {exc.message}", hint=hint) from exc
+        # Images come last, because one that nothing uses yet may be collected.
+        for digest, files in request.images.items():
+            self._report(f"fetching image {check_digest(digest)[:19]}")
+            async with scratch_directory(self.reads.settings.data_dir) as scratch:
+                try:
+                    if not self.pack.has_image(digest):
+                        await connection.run(_write_layout, reader, request.image_keyring, files, scratch / "image")
+                except NotFoundError as exc:
+                    if not request.salvages:
+                        raise NotFoundError(f"cannot restore image {digest[:19]}: {exc.message}", hint=exc.hint) from exc
+                    await self.send({"damaged_image": digest})
+                else:
+                    await self.imports.add_image(digest, scratch / "image")
+
+    async def _stage_disk(self, connection: Connection, reader: PackReader, volume: WantedVolume) -> None:
+        disks, is_written = self.reads.vmm.disks, False
+
+        async def write(path: Path) -> None:
+            nonlocal is_written
+            await self._write_disk(connection, reader, volume, path)
+            is_written = True
+
+        # A salvaged disk must never pass for a whole one, and only writing it again tells what it has lost.
+        identity = volume.root + b"salvaged" if volume.salvage_keyring else volume.root
+        disk_id, used_bytes = await disks.stage_volume(self.owner, volume.name, identity, write)
+        if volume.salvage_keyring and not is_written:
+            await write(disks.retention.folders.path(disk_id) / disk_file(volume.name))
+        await self.send({"disk": {"disk_id": disk_id, "used_mib": -(-used_bytes // MIB)}})
+
+    async def _write_disk(self, connection: Connection, reader: PackReader, volume: WantedVolume, path: Path) -> None:
+        stores, keyring = self.reads.vmm.copies.stores, Keyring.decode(volume.keyring or volume.salvage_keyring)
+        lost = LostRanges() if volume.salvage_keyring else None
 
         def progress(done_bytes: int, total_bytes: int) -> None:
             # Compression hides how much space the file needs.
-            copies.stores.check_spare(0)
+            stores.check_spare(0)
             self.status.update({"done_bytes": done_bytes, "total_bytes": total_bytes})
 
-        async def write(path: Path) -> None:
-            copies.stores.check_spare(volume.size_bytes)
-            await connection.run(restore_disk, PackReader(packs), keyring, volume.root, volume.name, path, progress)
+        stores.check_spare(volume.size_bytes if volume.data_bytes is None else volume.data_bytes)
+        await connection.run(restore_disk, reader, keyring, volume.root, volume.name, path, progress, lost=lost)
+        if lost:
+            self._report(f"repairing volume {volume.name}")
+            for file, problem in await trio.to_thread.run_sync(_repair, path, lost):
+                await self.send({"damaged_file": {"volume": volume.name, "path": file, "problem": problem}})
 
-        disk_id, used_bytes = await self.reads.vmm.disks.stage_volume(self.owner, volume.name, volume.root, write)
-        await self.send({"disk": {"disk_id": disk_id, "used_mib": -(-used_bytes // MIB)}})
+    async def _import_point(self, connection: Connection, reader: PackReader, volume: WantedVolume) -> None:
+        try:
+            await self._import(connection, reader.read, volume.root, volume.size_bytes)
+        except NotFoundError:
+            if not volume.salvage_keyring:
+                raise
+            # Only a whole point can be imported, so the repaired volume becomes a new one.
+            async with scratch_directory(self.reads.settings.data_dir) as scratch:
+                store, path = ObjectStore(scratch / "objects"), scratch / disk_file(volume.name)
+                await self._write_disk(connection, reader, volume, path)
+                self.reads.vmm.copies.stores.check_spare(volume.size_bytes)
+                point = await connection.run(_to_point, reader, volume, path, store)
+                await self._import(connection, lambda ids: {key: store.get(key) for key in ids}, point.root, point.size_bytes)
 
-    async def _import_point(self, connection: Connection, packs: Packs, volume: WantedVolume) -> None:
-        copies, set_id = self.reads.vmm.copies, import_set_id(self.owner, volume.root)
+    async def _import(self, connection: Connection, read: ReadObjects, root: bytes, size_bytes: int) -> None:
+        copies, set_id = self.reads.vmm.copies, import_set_id(self.owner, root)
 
         def copy(store: ObjectStore) -> None:
-            while ids := store.missing(volume.root, limit=BATCH_COUNT):
-                if len(found := packs.read(ids)) < len(ids) or store.size_bytes() > volume.size_bytes:
+            while ids := store.missing(root, limit=BATCH_COUNT):
+                if len(found := read(ids)) < len(ids) or store.size_bytes() > size_bytes:
                     raise incomplete()
                 for data in found.values():
                     store.put(data)
-                self.status.update({"done_bytes": store.size_bytes(), "total_bytes": volume.size_bytes})
+                self.status.update({"done_bytes": store.size_bytes(), "total_bytes": size_bytes})
             store.sync()
 
-        async with copies.holder.importing(set_id, self.owner, volume.size_bytes):
+        async def send_receipt(line: BackupTransferLine) -> None:
+            await self.send({"receipt": line["receipt"], "point": {"root": b64encode(root).decode(), "size_bytes": size_bytes}})
+
+        async with copies.holder.importing(set_id, self.owner, size_bytes):
             await connection.run(copy, copies.stores.open(set_id))
-            await self.imports.await_record(set_id, volume.root, self.send)
+            await self.imports.await_record(set_id, root, send_receipt)
 
     def _report(self, activity: str) -> None:
         self.status.update({"activity": activity, "done_bytes": 0, "total_bytes": 0})
 
 
-def _write_layout(packs: Packs, keyring: bytes, files: ImageFiles, folder: Path) -> None:
+def _repair(path: Path, lost: LostRanges) -> list[tuple[str, str]]:
+    with storage_errors("repair", path), path.open("r+b") as file:
+        problems = salvage(file.fileno(), lost, trio.from_thread.check_cancelled)
+        os.fsync(file.fileno())
+    return problems
+
+
+def _to_point(reader: PackReader, volume: WantedVolume, path: Path, store: ObjectStore) -> WrittenPoint:
+    """Replace a volume's file by a point that has only this disk."""
+    keyring = Keyring.decode(volume.salvage_keyring)
+    attachment = read_manifest(reader.get(volume.root), keyring).attachment
+    with closing(DiskFile.open(path.parent, volume.name)) as disk:
+        point = write_point(store, keyring, [disk], base=None, attachment=attachment)
+    with storage_errors("delete", path):
+        path.unlink()
+    return point
+
+
+def _write_layout(reader: PackReader, keyring: bytes, files: ImageFiles, folder: Path) -> None:
     for name, root in files.items():
         with storage_errors("create", folder):
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        restore_disk(PackReader(packs), Keyring.decode(keyring), root, FILE_DISK, folder / name)
+        restore_disk(reader, Keyring.decode(keyring), root, FILE_DISK, folder / name)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from base64 import b64encode
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import TypeVar, cast
 
@@ -12,12 +13,16 @@ from formation.api.backups import (
     BackupProgress,
 )
 from formation.backup.target.entries import TARGETS_VERB
+from formation.core.units import KIB
 from formation.node.backups.access import check_permit
 from formation.node.backups.peer_jobs import with_heartbeat
 from formation.node.http.route import Job, RouteRequest, SendLine
 from formation.node.queries.node import NodeQueries
 
 Line = TypeVar("Line", bound=BackupProgress)
+
+# Well below a client's limit for one line.
+PIECE_SIZE_BYTES = 512 * KIB
 
 
 def permitted_account(reads: NodeQueries, request: RouteRequest) -> str:
@@ -40,3 +45,9 @@ def target_job(
         await send(await with_heartbeat(partial(work, send_in_turn), lambda: send_in_turn({"activity": "waiting", **status()})))
 
     return Job(run)
+
+
+def pieces(data: bytes) -> Iterator[str]:
+    """Yield data in base64, in pieces that each fit into a line."""
+    for start in range(0, len(data), PIECE_SIZE_BYTES):
+        yield b64encode(data[start : start + PIECE_SIZE_BYTES]).decode()

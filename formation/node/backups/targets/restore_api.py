@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-from base64 import b64encode
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, suppress
 
 import trio
 
 from formation.api.backups import (
     BackupProgress,
-    BackupTransferLine,
 )
-from formation.api.restores import FETCH_APP_BACKUP, READ_APP_BACKUP
-from formation.backup.target.history import BackupName, parse_backup_name
+from formation.api.restores import FETCH_APP_BACKUP, READ_APP_BACKUP, FetchBackupLine, ReadBackupLine
 from formation.backup.target.location import Access
+from formation.backup.target.pack_reader import broken_records
 from formation.backup.target.repository import list_backups, read_record
-from formation.backup.target.restore_messages import FetchBackup, ReadTarget
-from formation.core.errors import UsageError
-from formation.core.units import KIB, MIB
+from formation.backup.target.restore_messages import FetchBackup, ReadTarget, backup_name
+from formation.core.errors import FormationError
+from formation.core.units import MIB
 from formation.node.backups.imports import PointImports
+from formation.node.backups.targets.browse_api import BrowseApi
 from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.download import Download
-from formation.node.backups.targets.jobs import permitted_account, target_job
+from formation.node.backups.targets.jobs import permitted_account, pieces, target_job
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, check_admin, job_route, parse_body
 from formation.node.queries.node import NodeQueries
@@ -29,8 +28,8 @@ from formation.pack.service import PackService
 
 # The keyrings and image files of the largest app.
 FETCH_SIZE_MAX_BYTES = 4 * MIB
-# Well below a client's limit for one line.
-PIECE_SIZE_BYTES = 512 * KIB
+# About 1,500 typical records. A client requests further ones singly.
+RECORDS_SIZE_MAX_BYTES = 32 * MIB
 
 
 class RestoreApi:
@@ -43,11 +42,12 @@ class RestoreApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
+            *BrowseApi(self._reads, self._targets).routes(),
             job_route(READ_APP_BACKUP, self.post_backup_read, body=ReadTarget),
             job_route(FETCH_APP_BACKUP, self.post_backup_fetch, body=FetchBackup, body_size_max_bytes=FETCH_SIZE_MAX_BYTES),
         )
 
-    async def post_backup_read(self, request: RouteRequest) -> Job[BackupTransferLine]:
+    async def post_backup_read(self, request: RouteRequest) -> Job[ReadBackupLine]:
         """Read a backup's encrypted record, or else the names of all records, one per line. Each `piece` is in base64.
 
         Raises:
@@ -58,19 +58,18 @@ class RestoreApi:
         account, body = permitted_account(self._reads, request), parse_body(request.body, ReadTarget)
         access = self._access(request, account, body)
 
-        async def read(send: SendLine[BackupTransferLine]) -> BackupTransferLine:
+        async def read(send: SendLine[ReadBackupLine]) -> ReadBackupLine:
             with closing(Connection(access)) as connection:
                 if body.backup:
-                    data = await connection.run(read_record, connection.storage, _backup_name(body))
+                    for piece in pieces(await connection.run(read_record, connection.storage, backup_name(body.backup))):
+                        await send({"piece": piece})
                 else:
-                    data = "\n".join(map(str, await connection.run(list_backups, connection.storage))).encode()
-            for start in range(0, len(data), PIECE_SIZE_BYTES):
-                await send({"piece": b64encode(data[start : start + PIECE_SIZE_BYTES]).decode()})
+                    await _send_listing(connection, body.app, send)
             return {"result": None}
 
         return target_job(read)
 
-    async def post_backup_fetch(self, request: RouteRequest) -> Job[BackupTransferLine]:
+    async def post_backup_fetch(self, request: RouteRequest) -> Job[FetchBackupLine]:
         """Fetch a backup's volumes and images. Each volume gets a line with its `disk`, or a `receipt` as for an import.
 
         Raises:
@@ -80,16 +79,17 @@ class RestoreApi:
         """
         check_admin(request, "restore from a backup target")
         account, body, status = permitted_account(self._reads, request), parse_body(request.body, FetchBackup), BackupProgress()
-        access, name = self._access(request, account, body), _backup_name(body)
+        access, name = self._access(request, account, body), backup_name(body.backup)
+        others = [self._targets.get(account, each).access for each in body.other_targets]
 
-        async def fetch(send: SendLine[BackupTransferLine]) -> BackupTransferLine:
+        async def fetch(send: SendLine[FetchBackupLine]) -> FetchBackupLine:
             async with self._fetching, AsyncExitStack() as stack:
                 if isinstance(body.source, str):
                     await stack.enter_async_context(self._targets.paused(account, body.source))
                 download = Download(
                     reads=self._reads, pack=self._pack, imports=self._imports, owner=account, status=status, send=send
                 )
-                await download.run(access, name, body)
+                await download.run(access, others, name, body)
             return {"result": None}
 
         return target_job(fetch, lambda: status)
@@ -101,7 +101,19 @@ class RestoreApi:
         return body.source
 
 
-def _backup_name(body: ReadTarget) -> BackupName:
-    if (name := parse_backup_name(body.backup)) is None:
-        raise UsageError(f"{body.backup[:160]!r} is not the name of a backup", hint="formation app restore APP --list")
-    return name
+async def _send_listing(connection: Connection, app: str, send: SendLine[ReadBackupLine]) -> None:
+    names, size_bytes = await connection.run(list_backups, connection.storage), 0
+    for piece in pieces("\n".join(map(str, names)).encode()):
+        await send({"piece": piece})
+    if not app:
+        return
+    for name in await connection.run(broken_records, connection.storage):
+        if name.app == app:
+            await send({"truncated": str(name)})
+    # If the client needs a record that has failed here, it requests that one and gets the error.
+    with suppress(FormationError):
+        for name in sorted((each for each in names if each.app == app), key=lambda each: -each.taken_ms):
+            if (size_bytes := size_bytes + name.size_bytes) > RECORDS_SIZE_MAX_BYTES:
+                return
+            for piece in pieces(await connection.run(read_record, connection.storage, name)):
+                await send({"record": str(name), "piece": piece})

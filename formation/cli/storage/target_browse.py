@@ -1,0 +1,127 @@
+"""Finds the backup at a target that `formation backup ls|cp` reads."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+from formation.backup.target.rclone import open_storage
+from formation.backup.target.record import WriterKey
+from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column
+from formation.cli.storage.backup import backups_of
+from formation.cli.storage.backup_choice import BACKUP_COLUMNS, describe_backup
+from formation.cli.storage.backup_target import access_of
+from formation.client.apps.backups.browse import find_backup
+from formation.client.apps.backups.catalog import Catalog, Source
+from formation.client.apps.backups.listing import target_rows
+from formation.client.apps.backups.readers import DirectReader, NodeReader, Reader
+from formation.client.apps.backups.selection import Choice, Wanted
+from formation.client.apps.records import list_apps
+from formation.client.backups.guest_files import mounts_of
+from formation.client.backups.lookup import parse_time_ms
+from formation.client.intents import now_ms
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import FormationError, NotFoundError
+
+
+class Place(NamedTuple):
+    """A target, and how to read it."""
+
+    reader: Reader
+    source: Source
+    own_writer: str = ""
+
+
+@contextmanager
+def open_place(cli: Cli, from_: str, credentials: Path | None) -> Iterator[Place]:
+    """Provide the target of `--from`. Only a target's name needs a node."""
+    if _is_target_name(cli, from_):
+        yield _through_node(cli, from_)
+        return
+    access = access_of(cli, from_, credentials)
+    with closing(open_storage(access)) as storage:
+        yield Place(DirectReader(storage), access)
+
+
+def print_backups(cli: Cli, place: Place, key: KeyPair) -> None:
+    """List the backups of all apps at a target."""
+    rows = []
+    for app in sorted({each.name.app for each in place.reader.records(place.source)}):
+        records = [each for each in place.reader.records(place.source, app) if each.name.app == app]
+        rows += sorted(target_rows(Catalog(records, place.reader.read, key), cli.out.warn), key=lambda row: row["taken_ms"])
+    columns = (Column("APP", lambda row: row["app"], whole=True), *(each for each in BACKUP_COLUMNS if each.title != "SOURCE"))
+    cli.out.rows(rows, columns, name="at", empty="No backups were found.")
+
+
+def choose(place: Place, name: str, wanted: Wanted, key: KeyPair) -> Choice:
+    """Return the backup at a target that has an app, a VM or a volume."""
+    return find_backup(place.reader, place.source, name, wanted, key, lambda found: found.writer == place.own_writer)
+
+
+def announce(cli: Cli, choice: Choice) -> None:
+    """Say which backup is read, and what is doubtful about it."""
+    describe_backup(cli, choice.found)
+    for finding in (*choice.found.backup.warnings, *choice.notes, *choice.questions):
+        cli.out.warn(finding)
+    for objection in choice.objections:
+        cli.out.warn(f"{objection.message}; {objection.hint}")
+
+
+def newer_at_targets(
+    cli: Cli, name: str, path: str, at: str | None, key: KeyPair, *, than_ms: int
+) -> tuple[Place, Choice] | None:
+    """Return this node's newest backup of a path in an app's volume, if it is newer than a point of the cluster."""
+    app, is_in_point = _app_with(cli, name, PurePosixPath("/", path.lstrip("/")))
+    wanted = Wanted(until_ms=None if at is None else parse_time_ms(at, now_ms()))
+    names_point = at is not None and wanted.until_ms is None
+    if names_point or not app:
+        return None
+    best, best_ms = None, than_ms if is_in_point else 0
+    last_ms = {row["name"]: row["apps"][app]["done_ms"] for row in backups_of(cli).targets.list() if app in row["apps"]}
+    for target in sorted(last_ms, key=last_ms.__getitem__, reverse=True):
+        if last_ms[target] <= best_ms:
+            break
+        try:
+            choice = choose(place := _through_node(cli, target), name, wanted, key)
+        except NotFoundError:
+            continue
+        except FormationError as exc:
+            cli.out.warn(f"a newer backup may exist, but {exc.message}")
+            continue
+        if (choice.is_own or choice.found.until_ms == last_ms[target]) and choice.found.until_ms > best_ms:
+            best, best_ms = (place, choice), choice.found.until_ms
+    return best
+
+
+def _app_with(cli: Cli, name: str, path: PurePosixPath) -> tuple[str, bool]:
+    """Return the app whose volumes have a path, if any, and whether a point of that name would have the path too."""
+    for app in list_apps(cli.client, cli.signer().account_id):
+        specs = [service.spec for release in reversed(app.releases) for service in release.services]
+        volumes = {*app.volumes, *(volume for spec in specs for volume in spec.named_volumes)}
+        if spec := next((each for each in specs if each.name == name), None):
+            above = [volume for mount, (volume, _) in sorted(mounts_of(spec, volumes).items()) if path.is_relative_to(mount)]
+            if above:
+                return app.name, above[-1] in spec.named_volumes
+        if name in (app.name, *volumes):
+            return app.name, True
+    return "", True
+
+
+def _is_target_name(cli: Cli, text: str) -> bool:
+    if "/" in text or ":" in text:
+        return False
+    try:
+        return any(row["name"] == text for row in backups_of(cli).targets.list())
+    except FormationError:
+        if os.path.isdir(text):
+            return False
+        raise
+
+
+def _through_node(cli: Cli, target: str) -> Place:
+    targets = backups_of(cli).targets
+    return Place(NodeReader(targets), target, WriterKey.derive(cli.signer().key, targets.node_id).writer)

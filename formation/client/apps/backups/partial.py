@@ -1,0 +1,64 @@
+"""Plans the restore of single volumes, under the release that an app has now. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+
+from formation.backup.target.record import AppBackup, SavedVolume
+from formation.client.apps.backups.selection import volume_names
+from formation.client.apps.planning.observed import Observed, service_of
+from formation.client.apps.planning.steps import Target
+from formation.client.apps.planning.targets import target_of_release
+from formation.client.backups.lookup import time_text
+from formation.core.app import Outcome, release_in_use, succeeded_jobs
+from formation.core.errors import ConflictError, NotFoundError
+from formation.core.intent import TIME_MS_MAX
+from formation.core.spec import VmSpec
+
+
+def find_volume(backup: AppBackup, given: str) -> SavedVolume:
+    """Return a volume by its full name or its name in the Compose file, or raise `NotFoundError`."""
+    volumes = {each.name: each for each in backup.volumes}
+    for name in volume_names(backup.app, given):
+        if name in volumes:
+            return volumes[name]
+    raise NotFoundError(
+        f"the backup of {time_text(backup.taken_ms)} has no volume {given[:64]!r}",
+        hint=f"it has {', '.join(volumes) or 'none'}; --list shows the other backups",
+    )
+
+
+def partial_target(observed: Observed, volumes: Collection[str]) -> Target:
+    """Return the present release, in which only the users of these volumes are deployed. An app that is down stays down."""
+    target, members = Target(services=()), observed.members()
+    if observed.releases:
+        release = release_in_use(observed.releases, [vm.spec for vm in members])
+        is_down = observed.releases[-1].outcome is Outcome.REMOVED
+        users = {each.name for each in release.services if _uses(each.spec, volumes) and not is_down}
+        # A mount does not outlive its file server, whichever volume it is of.
+        served = {name for each in release.services if each.name in users for name in each.spec.named_volumes}
+        users |= {each.name for each in release.services if _uses(each.spec, served)}
+        others = {*(each.name for each in release.services), *(service_of(vm.spec) for vm in members)} - users
+        target = dataclasses.replace(
+            target_of_release(release, observed, untouched=others),
+            untouched=frozenset(others),
+            succeeded=frozenset(succeeded_jobs(release, [vm.record for vm in members], until_ms=TIME_MS_MAX)),
+        )
+    replaced = replaced_part(observed, target).members()
+    for vm in observed.vms.values():
+        if vm not in replaced and (held := set(volumes).intersection(vm.spec.named_volumes)):
+            message = f"cannot restore volume {min(held)}: {vm.spec.name} has it, and is not in the release of {observed.name}"
+            raise ConflictError(message, hint=f"delete that VM first: formation vm delete {vm.spec.name}")
+    return target
+
+
+def replaced_part(observed: Observed, target: Target) -> Observed:
+    """Return the app with only the VMs that such a target replaces."""
+    vms = {vm.spec.name: vm for vm in observed.members() if service_of(vm.spec) not in target.untouched}
+    return dataclasses.replace(observed, vms=vms)
+
+
+def _uses(spec: VmSpec, volumes: Collection[str]) -> bool:
+    shared = [mount.volume for mount in spec.guest.shared] if spec.guest else []
+    return any(name in volumes for name in (*spec.named_volumes, *shared))

@@ -1,0 +1,90 @@
+"""`backup ls` and `cp` at a target, with only the words of the key."""
+
+import json
+import socket
+
+import pytest
+
+from formation.backup.ext4.paging import accept_listener
+from formation.backup.target.storage import Directory
+from formation.core.crypto.keys import write_key_file
+from formation.core.units import MIB
+from tests.unit.backup.archives import OWNER
+from tests.unit.backup.real_target import RealTarget
+
+pytestmark = pytest.mark.slow
+deep = pytest.mark.deep("backups")
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory):
+    return RealTarget(tmp_path_factory.mktemp("browse"))
+
+
+@pytest.fixture
+def backup(run, target, tmp_path):
+    write_key_file(words := tmp_path / "words", OWNER)
+    return lambda *more: run("backup", *map(str, more), "--from", str(target.path), "--key", str(words))
+
+
+def files_in(folder):
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_a_file_is_read_without_fetching_the_others(backup, target, monkeypatch):
+    sizes, read = [], Directory.read
+    monkeypatch.setattr(Directory, "read", lambda *arguments: sizes.append(arguments[-1]) or read(*arguments))
+    before = sorted(target.path.rglob("*"))
+    result = backup("cp", "shop-db:/data/rows", "-")
+    assert result.out == "new"
+    assert "Machine attic" in result.err
+    assert 0 < sum(sizes) < MIB
+    assert sorted(target.path.rglob("*")) == before
+
+
+def test_a_target_lists_its_backups(backup):
+    (row,) = json.loads(backup("ls", "--json").out)
+    assert (row["app"], row["machine"].split()[0], list(row["volumes"])) == ("shop", "attic", ["shop-data"])
+    assert "shop-db, shop-data" in backup("ls", "shop-typo:/").err
+
+
+@deep
+@pytest.mark.parametrize("source", ["shop:/shop-data/album", "shop-data:/album", "shop-db:/data/album"])
+def test_an_app_a_volume_and_a_vm_lead_to_the_same_files(backup, source):
+    assert [row["name"] for row in json.loads(backup("ls", source, "--json").out)] == ["a", "b"]
+
+
+@pytest.mark.parametrize("level", [0, pytest.param(1, marks=deep)])
+def test_a_copy_has_the_intact_files_and_names_the_others(backup, target, tmp_path, level):
+    with target.damaged(target.offset_of("video", 17 * MIB), level=level):
+        result = backup("cp", "shop-db:/data", tmp_path / "copy")
+    assert (result.status, "damaged: /data/video" in result.err) == (5, True)
+    assert files_in(tmp_path / "copy") == {name: data for name, data in target.files.items() if name != "video"}
+
+
+@deep
+def test_a_damaged_file_does_not_replace_an_existing_one(backup, target, tmp_path):
+    (tmp_path / "video").write_text("mine")
+    with target.damaged(target.offset_of("video", MIB)):
+        assert "/data/video is damaged" in backup("cp", "shop-db:/data/video", tmp_path, "--force").err
+    assert (tmp_path / "video").read_text() == "mine"
+
+
+@deep
+def test_lost_metadata_is_not_shown_as_absence(backup, target):
+    with target.damaged(target.offset_of("album")):
+        assert "damaged: /data/album" in backup("ls", "shop-db:/data/album").err
+        assert "/data/album is damaged" in backup("cp", "shop-db:/data/album/b", "-").err
+    with target.damaged(target.inode_offset_of("/")):
+        assert "damaged: /data" in backup("ls", "shop-db:/data").err
+    with target.damaged(0):
+        result = backup("ls", "shop-db:/data")
+        assert ("video" in result.out, "last changes" in result.err) == (True, True)
+
+
+def test_without_a_listener_the_whole_image_is_fetched():
+    (ours, theirs), filled = socket.socketpair(), []
+    with ours, theirs:
+        theirs.send(b"\n")
+        assert accept_listener(ours, lambda *span: filled.append(span), 7) is None
+    assert filled == [(0, 7)]
