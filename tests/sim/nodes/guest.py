@@ -40,6 +40,7 @@ class Guest(msgspec.Struct, kw_only=True):
     is_ready: bool = False
     is_overdue: bool = False
     is_hung: bool = False
+    has_relapsed: bool = False
     is_healthy: bool = False
     has_passed_check: bool = False
     has_failed: bool = False
@@ -76,6 +77,8 @@ class Guest(msgspec.Struct, kw_only=True):
             return
         self.is_listening |= has_started and not self.is_job
         self.is_healthy = self.is_listening and not self.is_hung and "unhealthy" not in defects
+        if self.problem.startswith("crash loop: ") and ran_s >= STEADY_S and not self.has_relapsed:
+            yield from self._report(f"{self.problem.removeprefix('crash loop: ')} and was restarted")
         if self.crash_count and ran_s >= RECOVERED_S:
             self.crash_count = 0
             yield from self._report("")
@@ -91,6 +94,8 @@ class Guest(msgspec.Struct, kw_only=True):
             yield f"exited {self.exit_status}"
 
     def _restart(self, ran_s):
+        if ran_s >= STEADY_S:
+            self.has_relapsed = self.crash_count > 0
         delay_s = 1 if ran_s >= STEADY_S else self.backoff_s
         self.started_s, self.backoff_s = self.now_s + delay_s, min(2 * delay_s, BACKOFF_S_MAX)
         self.is_listening = self.is_healthy = self.is_hung = False
