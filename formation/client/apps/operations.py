@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-import hashlib
-import os
-import socket
-from collections.abc import Collection, Iterable, Iterator, Set
-from pathlib import Path
+from collections.abc import Collection
 
 from formation.client.apps.data.history import as_deployed
-from formation.client.apps.data.losses import renaming_questions
 from formation.client.apps.data.orphans import orphan_questions
+from formation.client.apps.data.renaming import find_renaming, release_origin
 from formation.client.apps.data.request import Request, wanted_by
 from formation.client.apps.deployer import SupersededError
 from formation.client.apps.placement import plan_with_placement
@@ -29,30 +25,14 @@ from formation.client.images.session import ImageSession
 from formation.client.vms.private import send_secrets
 from formation.client.vms.updates import nodes_without_trials
 from formation.compose.definition import AppDefinition
-from formation.core.app import AppRecord
 from formation.core.errors import ConflictError, UsageError
-
-
-def origin_of(directory: Path | None) -> str:
-    """Identify a project's directory on this machine, without revealing it."""
-    if directory is None:
-        return ""
-    return hashlib.sha256(os.fsencode(f"{socket.gethostname()}:{directory.resolve()}")).hexdigest()[:32]
-
-
-def former_origins(directory: Path, services: Set[str], apps: Iterable[AppRecord]) -> Iterator[str]:
-    """Yield the origins that a directory would have had before it was renamed: an app's directory beside it, which is gone."""
-    for app in (each for each in apps if any(service.name in services for service in each.releases[-1].services)):
-        for name in {app.name, app.name.replace("-", "_")}:
-            if not (sibling := directory.resolve().parent / name).exists():
-                yield origin_of(sibling)
 
 
 def plan_files(session: Session, images: ImageSession, app: AppDefinition, request: Request) -> AppPlan:
     """Plan the deployment of an app's files."""
     if old := nodes_without_trials(session.nodes()):
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
-    observed, origin = session.observe(), origin_of(app.directory)
+    observed, origin = session.observe(), release_origin(app)
     loaded, app = app, as_deployed(app, observed)
     folders = plan_folders(session, app, observed)
     if is_files_only := request.files_only is not None:
@@ -73,10 +53,8 @@ def plan_files(session: Session, images: ImageSession, app: AppDefinition, reque
     signs = list(
         targets.takeover_questions(plan, observed, origin=origin * app.has_default_name, may_remove_all=request.may_remove_all)
     )
-    if observed.app is None and app.directory is not None and (app.has_default_name or app.has_name_from_file):
-        others = list_apps(session.api, session.owner)
-        origins = {origin, *former_origins(app.directory, {each.name for each in app.services}, others)}
-        signs += renaming_questions(observed, others, origins=origins)
+    renaming = find_renaming(app, target, observed, () if observed.members() else list_apps(session.api, session.owner))
+    signs += renaming.questions
     return AppPlan(
         name=app.name,
         questions=(
@@ -87,6 +65,7 @@ def plan_files(session: Session, images: ImageSession, app: AppDefinition, reque
             *orphan_questions(session, target, observed),
         ),
         may_be_other_project=bool(signs),
+        cautions=renaming.cautions,
         target=target,
         observed=observed,
         plan=plan,
