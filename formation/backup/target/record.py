@@ -127,8 +127,10 @@ class SavedFolder(msgspec.Struct, frozen=True, kw_only=True):
     repository: FolderRepository | None = None
     snapshots: tuple[FolderSnapshot, ...] = ()
     """The newest one and, if that lacks files, the last complete one. After an `error` they may be an earlier backup's."""
+    sent_bytes: int = 0
     error: str = ""
     hint: str = ""
+    is_target_full: bool = False
 
 
 class AppBackup(msgspec.Struct, frozen=True, kw_only=True):
