@@ -48,6 +48,8 @@ class TakenPoint(TypedDict):
 
     set_id: str
     number: int
+    warnings: NotRequired[list[str]]
+    """Each guarantee that the point does not give."""
 
 
 class TakenPointLine(BackupProgress, total=False):

@@ -12,15 +12,19 @@ import re
 import subprocess
 import threading
 from base64 import b64encode
+from collections import deque
 from collections.abc import Mapping, MutableSequence, Sequence
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 
 import msgspec
 
+from formation.backup.target.directory_process import DirectoryProcess
 from formation.backup.target.location import Access, Location, parse_location
-from formation.backup.target.storage import Directory, Storage
-from formation.core.errors import HostError, UnavailableError
+from formation.backup.target.pack import PACK_SIZE_BYTES
+from formation.backup.target.storage import MARKER_FOLDER, DeletionDeniedError, Disk, Storage, TargetFullError
+from formation.backup.target.watch import Watched
+from formation.core.errors import HostError, NotFoundError, UnavailableError
 from formation.core.linux.packages import find_program, install_hint
 from formation.core.linux.syscalls import memfd_create
 from formation.core.units import MIB
@@ -32,6 +36,11 @@ ATTEMPT_COUNT = 3
 RETRY_PAUSE_S = 0.5
 # The names of the packs of 10 TiB.
 LISTING_SIZE_MAX_BYTES = 64 * MIB
+# Each concurrent request to an SFTP server is a login. `ufw limit` allows five in 30 s, and a Hetzner Storage Box ten at once.
+SFTP_REQUEST_COUNT_MAX = 2
+S3_REQUEST_COUNT_MAX = 8
+_EXIT_NO_DIRECTORY = 3
+_LOG_LINE_COUNT_MAX = 64
 _LOG_LINE_SIZE_MAX_BYTES = 4096
 _CAUSE_LENGTH_MAX = 300
 _INHERITED = ("PATH", "HOME", "SSL_CERT_FILE", "SSL_CERT_DIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
@@ -43,7 +52,17 @@ _OPTIONS = (
     "--low-level-retries=2",
     "--buffer-size=0",
     "--use-server-modtime",
+    f"--checkers={SFTP_REQUEST_COUNT_MAX}",
+    f"--streaming-upload-cutoff={PACK_SIZE_BYTES + 2 * MIB}B",
+    # The server verifies Content-MD5. With some kinds of encryption, the ETag that rclone would compare is no checksum.
+    "--ignore-checksum",
 )
+# SFTP version 3, which OpenSSH speaks, has only its general failure for a full disk or quota.
+_FULL = re.compile(
+    r"quota ?exceeded|StorageFull|storage cap exceeded|insufficient ?storage|status ?code: 507|no space left|SSH_FX_FAILURE",
+    re.IGNORECASE,
+)
+_DENIED = re.compile(r"AccessDenied|ObjectLocked|WORM|status ?code: 40[135]|permission denied|not permitted", re.IGNORECASE)
 _PREAMBLE = re.compile(r"^[0-9/]+ [0-9:]+ (Failed to .*?: )?(last error was: )?(error in ListJSON: )?")
 _SERVING = re.compile(r"Serving restic REST API on \W?http://127\.0\.0\.1:([0-9]+)")
 
@@ -55,12 +74,13 @@ class _File(msgspec.Struct):
 
 class _LogLine(msgspec.Struct):
     msg: str
+    object: str = ""
 
 
 def open_storage(access: Access) -> Storage:
     """Return the storage at a location, which the caller must close. Nothing is contacted yet."""
     location = parse_location(access.location)
-    return Directory(location.path) if location.kind == "directory" else Rclone(access, location)
+    return Watched(DirectoryProcess(location.path) if location.kind == "directory" else Rclone(access, location))
 
 
 class Rclone:
@@ -72,12 +92,18 @@ class Rclone:
         self.location, self._access, self._program = access.location, access, program
         self._location = location
         self._password, self._port, self._cause = os.urandom(16).hex(), 0, ""
+        self._log: deque[_LogLine] = deque(maxlen=_LOG_LINE_COUNT_MAX)
+        self._turns = threading.Semaphore(SFTP_REQUEST_COUNT_MAX if location.kind == "sftp" else S3_REQUEST_COUNT_MAX)
         self._processes: list[subprocess.Popen[bytes]] = []
         self._started, self._closed = threading.Event(), threading.Event()
         threading.Thread(target=self._serve, name="rclone", daemon=True).start()
 
     def list(self, folder: str) -> dict[str, int]:
         """See `Storage`."""
+        with self._turns:
+            return self._list(folder)
+
+    def _list(self, folder: str) -> dict[str, int]:
         data = self._request("GET", f"{folder}/", {"Accept": "application/vnd.x.restic.rest.v2"}, LISTING_SIZE_MAX_BYTES)
         try:
             return {file.name: file.size for file in msgspec.json.decode(data, type=tuple[_File, ...])}
@@ -86,15 +112,47 @@ class Rclone:
 
     def read(self, path: str, offset: int, size_bytes: int) -> bytes:
         """See `Storage`."""
-        return self._request("GET", path, {"Range": f"bytes={offset}-{offset + size_bytes - 1}"}, size_bytes)
+        with self._turns:
+            return self._request("GET", path, {"Range": f"bytes={offset}-{offset + size_bytes - 1}"}, size_bytes)
 
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
         """See `Storage`."""
-        self._request("POST", path, {"Content-Length": str(sum(map(len, pieces)))}, 0, pieces)
+        # Only a file of unknown length is buffered and sent with Content-MD5, which a bucket with object lock demands.
+        headers = {} if self._location.kind == "s3" else {"Content-Length": str(sum(map(len, pieces)))}
+        with self._turns:
+            self._request("POST", path, headers, 0, pieces)
 
     def delete(self, path: str) -> None:
         """See `Storage`."""
-        self._request("DELETE", path, {}, 0)
+        with self._turns:
+            self._request("DELETE", path, {}, 0)
+
+    def probe(self) -> Disk | None:
+        """See `Storage`."""
+        self._list(MARKER_FOLDER)
+        return None
+
+    def prepare(self, *, may_create: bool) -> tuple[str, ...]:
+        """See `Storage`."""
+        if self._location.kind != "s3":
+            return ()
+        bucket, notes = self._location.path.partition("/")[0], []
+        # Some servers create a bucket with its first file, so a write would not reveal a mistyped name.
+        if self._run("lsf", f"target:{self._location.path}/{MARKER_FOLDER}/") == _EXIT_NO_DIRECTORY:
+            if not may_create:
+                raise NotFoundError(f"there is no bucket {bucket!r}", hint="check its name; to create it, add --create")
+            if self._run("mkdir", f"target,no_check_bucket=false:{bucket}"):
+                raise self._failure(self._cause)
+        with open(memfd_create("output"), "rb") as output:
+            self._run("backend", "versioning", f"target:{bucket}", stdout=output.fileno())
+            is_versioned = b"Enabled" in os.pread(output.fileno(), _LOG_LINE_SIZE_MAX_BYTES, 0)
+        if is_versioned or self._location.host.endswith(".backblazeb2.com"):
+            notes.append(
+                "the bucket keeps deleted files, so pruning frees nothing unless a lifecycle rule expires old versions"
+            )
+        if self._location.host.endswith(".wasabisys.com"):
+            notes.append("Wasabi bills each file for at least 90 days, even if it is pruned; --every 1d stores fewer changes")
+        return tuple(notes)
 
     def close(self) -> None:
         """See `Storage`."""
@@ -108,6 +166,7 @@ class Rclone:
         if not self._started.wait(START_TIMEOUT_S) or not self._port:
             raise self._failure(self._cause or "it does not respond")
         headers = {**headers, "Authorization": "Basic " + b64encode(f"formation:{self._password}".encode()).decode()}
+        self._cause = ""
         for _ in range(ATTEMPT_COUNT):
             try:
                 with closing(HTTPConnection("127.0.0.1", self._port, timeout=SILENCE_S_MAX)) as connection:
@@ -121,6 +180,12 @@ class Rclone:
                 cause = str(exc)
             if self._closed.wait(RETRY_PAUSE_S):
                 break
+            cause = next((line.msg for line in reversed(self._log.copy()) if line.object == path), cause)
+            if method == "DELETE" and _DENIED.search(cause):
+                hint = "add the target again with credentials that may delete, or wait until the file's lock expires"
+                raise DeletionDeniedError(self._failure(cause).message, hint=hint)
+        if body is not None and _FULL.search(cause):
+            raise TargetFullError(f"{self._failure(cause).message}; it seems to have no space left", sum(map(len, body)))
         if path.endswith("/") and not self._closed.is_set():
             # For a listing, the server logs only the error's type.
             self._run("lsf", f"target:{self._location.path}/{path}")
@@ -132,17 +197,23 @@ class Rclone:
         hint = "check the network, the location and the credentials"
         if "knownhosts" in cause:
             hint = "if you trust the server, put all keys from ssh-keyscan into ~/.ssh/known_hosts, and add the target again"
+        elif "NoSuchBucket" in cause:
+            hint = "check the name of the bucket"
+        elif self._location.path.startswith("/") and re.search("mkdir|permission denied", cause, re.IGNORECASE):
+            hint = "check the path; within the home directory, as on a rented storage box, it is sftp://USER@HOST/~/PATH"
         return UnavailableError(f"cannot use {self.location}: {' '.join(cause.split())[-_CAUSE_LENGTH_MAX:]}", hint=hint)
 
     def _serve(self) -> None:
         try:
-            self._run("serve", "restic", "--addr=127.0.0.1:0", f"target:{self._location.path}")
+            # rclone 1.60 names the version of a cached upload in later requests. R2 rejects that, and so does object lock.
+            caching = f"--cache-objects={self._location.kind != 's3'}"
+            self._run("serve", "restic", caching, "--addr=127.0.0.1:0", f"target:{self._location.path}")
         finally:
             self._closed.set()
             self._started.set()
 
-    def _run(self, *arguments: str) -> None:
-        """Run rclone and read its log. The kernel kills it if this thread ends, and so also with the node."""
+    def _run(self, *arguments: str, stdout: int = subprocess.DEVNULL) -> int:
+        """Run rclone and return its status. The kernel kills it if this thread ends, and so also with the node."""
         files: list[int] = []
         try:
             settings = {f"RCLONE_CONFIG_TARGET_{key}": value for key, value in self._settings(files).items() if value}
@@ -152,7 +223,7 @@ class Rclone:
                 env={**env, **settings, "RCLONE_USER": "formation", "RCLONE_PASS": self._password},
                 pass_fds=files,
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
+                stdout=stdout,
                 stderr=subprocess.PIPE,
             ) as process:
                 self._processes.append(process)
@@ -161,8 +232,10 @@ class Rclone:
                 assert process.stderr is not None
                 while line := process.stderr.readline(_LOG_LINE_SIZE_MAX_BYTES):
                     self._note(line.decode(errors="replace"))
+            return process.returncode
         except (OSError, subprocess.SubprocessError) as exc:
             self._cause = f"cannot run rclone: {exc}"
+            return 1
         finally:
             for fd in files:
                 os.close(fd)
@@ -173,7 +246,8 @@ class Rclone:
             self._started.set()
             return
         try:
-            self._cause = msgspec.json.decode(line, type=_LogLine).msg
+            self._log.append(parsed := msgspec.json.decode(line, type=_LogLine))
+            self._cause = parsed.msg
         except msgspec.DecodeError:
             self._cause = self._cause[-_CAUSE_LENGTH_MAX:] + line if line[0].isspace() else _PREAMBLE.sub("", line)
 
@@ -187,6 +261,8 @@ class Rclone:
                 "REGION": location.region,
                 "ACCESS_KEY_ID": access.key_id,
                 "SECRET_ACCESS_KEY": access.secret,
+                "NO_HEAD": "true",
+                "NO_CHECK_BUCKET": "true",
             }
 
         def memory_file(text: str) -> str:

@@ -35,6 +35,12 @@ def list_backups(storage: Storage) -> list[BackupName]:
     return sorted(name for name, size_bytes in names if name and 0 < name.size_bytes == size_bytes <= RECORD_SIZE_MAX_BYTES)
 
 
+def broken_records(storage: Storage) -> list[BackupName]:
+    """Return the records that `list_backups` omits for their size. Each is damaged, or else an interrupted upload."""
+    names = ((parse_backup_name(name), size_bytes) for name, size_bytes in storage.list(RECORDS_FOLDER).items())
+    return sorted(name for name, size_bytes in names if name and name.size_bytes != size_bytes)
+
+
 def read_record(storage: Storage, name: BackupName) -> bytes:
     """Return a record as it is stored."""
     return storage.read(f"{RECORDS_FOLDER}/{name}", 0, min(name.size_bytes, RECORD_SIZE_MAX_BYTES))
@@ -55,6 +61,15 @@ class Repository:
     def backups(self) -> list[BackupName]:
         """Return the backups, oldest first."""
         return [name for name in list_backups(self._storage) if (name.app, name.writer) == (self._app, self._key.writer)]
+
+    def newest(self) -> AppBackup | None:
+        """Return the newest record that opens."""
+        for name in reversed(self.backups()):
+            try:
+                return Envelope.parse(read_record(self._storage, name)).open(self._key.keyring)
+            except DecodeError:
+                continue
+        return None
 
     def find_image(self, digest: str) -> dict[str, bytes] | None:
         """Return the files of an image that is known to be whole here."""

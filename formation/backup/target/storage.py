@@ -8,9 +8,9 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from formation.backup.store import start_writeback, storage_errors
+from formation.backup.store import DiskFullError, start_writeback, storage_errors
 from formation.core.errors import HostError, UnavailableError, UsageError
 from formation.core.files.atomic_write import sync_directory
 
@@ -22,6 +22,29 @@ PARTIAL_SUFFIX = ".partial"
 _SKIPPED_BYTES = 256 * 1024
 _MARKER = re.compile(r"([0-9]{1,4})-[0-9a-f]{32}")
 _MARKER_TEXT = b"These are encrypted backups. To restore one: formation app restore APP --from LOCATION\n"
+
+
+class TargetFullError(HostError):
+    """A target has no space for a file of `size_bytes`, or its quota is used up."""
+
+    def __init__(self, message: str, size_bytes: int = 0, *, hint: str = "free space there, or use a larger target") -> None:
+        super().__init__(message, hint=hint)
+        self.size_bytes = size_bytes
+
+
+class DeletionDeniedError(HostError):
+    """The credentials may not delete a file, or the file is locked."""
+
+
+class AbsentTargetError(UnavailableError):
+    """A location has no marker, as when its disk is not mounted."""
+
+
+class Disk(NamedTuple):
+    """The file system of a directory."""
+
+    device: int
+    free_bytes: int
 
 
 class Storage(Protocol):
@@ -36,10 +59,16 @@ class Storage(Protocol):
         """Return a range of a file."""
 
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
-        """Store a file. An interruption may leave a shorter one, or one with `PARTIAL_SUFFIX`."""
+        """Store a file. An interruption may leave a shorter one, or one with `PARTIAL_SUFFIX`. May raise `TargetFullError`."""
 
     def delete(self, path: str) -> None:
-        """Delete a file."""
+        """Delete a file. May raise `DeletionDeniedError`."""
+
+    def probe(self) -> Disk | None:
+        """Make a small request that no cache answers. Return the file system, if the target is a directory."""
+
+    def prepare(self, *, may_create: bool) -> tuple[str, ...]:
+        """Return what the owner of a new target should know. Create a missing bucket, or raise `NotFoundError`."""
 
     def close(self) -> None:
         """End the transfers in progress. It does not block."""
@@ -58,14 +87,18 @@ def read_marker(storage: Storage, *, may_create: bool = False) -> str:
     return markers[0]
 
 
-def check_writable(storage: Storage) -> None:
-    """Write, read and delete a file."""
+def check_writable(storage: Storage) -> bool:
+    """Write and read a file. Return whether it could be deleted."""
     path = f"{MARKER_FOLDER}/test-{os.urandom(8).hex()}"
     storage.write(path, [_MARKER_TEXT])
     found = storage.read(path, 0, len(_MARKER_TEXT))
-    storage.delete(path)
     if found != _MARKER_TEXT:
         raise HostError(f"{storage.location} did not return what was written to it", hint="use another location")
+    try:
+        storage.delete(path)
+    except DeletionDeniedError:
+        return False
+    return True
 
 
 class Directory:
@@ -88,10 +121,19 @@ class Directory:
     def read(self, path: str, offset: int, size_bytes: int) -> bytes:
         """See `Storage`."""
         with storage_errors("read", self._path / path), (self._path / path).open("rb") as file:
-            return _read_around_errors(file.fileno(), offset, size_bytes)
+            data = _read_around_errors(file.fileno(), offset, size_bytes)
+            # The next verification must read the disk again.
+            start_writeback(file.fileno(), offset, size_bytes)
+            return data
 
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
         """See `Storage`."""
+        try:
+            self._write(path, pieces)
+        except DiskFullError as exc:
+            raise TargetFullError(exc.message, sum(map(len, pieces))) from exc
+
+    def _write(self, path: str, pieces: Sequence[bytes]) -> None:
         target, partial = self._path / path, self._path / (path + PARTIAL_SUFFIX)
         with storage_errors("write to", self._path):
             if path.startswith(MARKER_FOLDER) and not self._path.parent.is_dir():
@@ -117,8 +159,24 @@ class Directory:
     def delete(self, path: str) -> None:
         """See `Storage`."""
         with storage_errors("delete", self._path / path):
-            (self._path / path).unlink(missing_ok=True)
+            try:
+                (self._path / path).unlink()
+            except FileNotFoundError:
+                return
+            except PermissionError as exc:
+                message = f"cannot delete {self._path / path}: {exc.strerror}"
+                raise DeletionDeniedError(message, hint="let the node's user delete files there") from exc
             sync_directory((self._path / path).parent)
+
+    def probe(self) -> Disk | None:
+        """See `Storage`."""
+        with storage_errors("read", self._path):
+            space = os.statvfs(self._path)
+            return Disk(self._path.stat().st_dev, space.f_bavail * space.f_frsize)
+
+    def prepare(self, *, may_create: bool) -> tuple[str, ...]:
+        """See `Storage`."""
+        return ()
 
     def close(self) -> None:
         """See `Storage`."""
@@ -140,6 +198,6 @@ def _read_around_errors(fd: int, offset: int, size_bytes: int) -> bytes:
     return b"".join(pieces)
 
 
-def _not_a_target(location: str) -> UnavailableError:
+def _not_a_target(location: str) -> AbsentTargetError:
     hint = "mount its disk, and check the path" if location.startswith("/") else "check the location"
-    return UnavailableError(f"there is no backup target at {location}", hint=hint)
+    return AbsentTargetError(f"there is no backup target at {location}", hint=hint)

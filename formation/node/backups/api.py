@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from formation.api.backups import GET_POINT_ROOT, IMPORT_POINT, TAKE_POINT
+from formation.api.backups import GET_POINT_ROOT, IMPORT_POINT
 from formation.backup.archive import MEDIA_TYPE
 from formation.node.backups.access import is_read_permitted
 from formation.node.backups.create import PointRequests
@@ -32,7 +32,7 @@ def backup_routes(
     exports, imports = PointExports(reads, pack), PointImports(reads, pack, submitter)
     export_path = "/v1/backups/{id}/points/{number}/export"
     return (
-        job_route(TAKE_POINT, PointRequests(reads).post_point),
+        *PointRequests(reads).routes(),
         json_route(GET_POINT_ROOT, exports.get_point_root, into_guest=True),
         ApiRoute("GET", export_path, exports.get_point_export, query=("no_image",), answer=MEDIA_TYPE, into_guest=True),
         job_route(IMPORT_POINT, imports.post_import, takes_stream=True, body=MEDIA_TYPE),

@@ -18,7 +18,8 @@ from nacl import bindings
 from nacl.exceptions import BadSignatureError
 
 from formation.backup import parallel
-from formation.backup.target import packs
+from formation.backup.target import packs, rclone
+from formation.backup.target.storage import Directory
 from formation.core.units import GIB
 from formation.testing.transport import LoopbackTransport
 from tests.sim.nodes.clock import sleep
@@ -101,6 +102,8 @@ def simulated_system(on_log):
             patch.setattr(shutil, "disk_usage", _disk_usage)
             patch.setattr(parallel, "ThreadPoolExecutor", _InlineExecutor)
             patch.setattr(packs, "ThreadPoolExecutor", _InlineExecutor)
+            patch.setattr(rclone, "DirectoryProcess", Directory)
+            patch.setattr(rclone, "Watched", lambda storage: storage)
             patch.setattr(bindings, "crypto_sign", _sign)
             patch.setattr(bindings, "crypto_sign_open", _verify)
             yield patch

@@ -39,7 +39,7 @@ def test_sftp_works_only_with_the_right_credentials_and_host_key(tmp_path, monke
             assert "SHA256:" in warnings[0]
             with closing(open_storage(access)) as storage:
                 Site(tmp_path, storage).back_up(1)
-                assert "canary" not in str(storage._processes[0].args)
+                assert "canary" not in str(storage._inner._processes[0].args)
             with closing(open_storage(find_access(access.location, tmp_path / "user"))) as storage:
                 assert Site(tmp_path, storage).restorable() == [1]
             impostor = f"[127.0.0.1]:{port} {(tmp_path / 'user.pub').read_text()}"

@@ -1,0 +1,114 @@
+"""Uses a `Directory` from a child process, so that the node never has a file open on a mount that hangs.
+
+A thread is not enough. On NFS and FUSE, closing any copy of a descriptor waits for the server, so one open file would block
+every program that the node starts, and the node's exit. Each call passes the child a new socket.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, cast
+
+from formation.backup.target.storage import Directory, Disk
+from formation.core.errors import FormationError, UnavailableError
+
+_START = f"import sys; sys.path.insert(0, sys.argv[1]); from {__name__} import serve; serve(sys.argv[2])"
+
+
+class DirectoryProcess:
+    """Implements `Storage`. The child starts with the first call, and ends when its standard input is closed."""
+
+    def __init__(self, location: str) -> None:
+        self.location = location
+        self._control, self._childs_end = socket.socketpair()
+        self._lock = threading.Lock()
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def list(self, folder: str) -> dict[str, int]:
+        """See `Storage`."""
+        return cast("dict[str, int]", self._call("list", folder))
+
+    def read(self, path: str, offset: int, size_bytes: int) -> bytes:
+        """See `Storage`."""
+        return cast("bytes", self._call("read", path, offset, size_bytes))
+
+    def write(self, path: str, pieces: Sequence[bytes]) -> None:
+        """See `Storage`."""
+        self._call("write", path, [bytes(piece) for piece in pieces])
+
+    def delete(self, path: str) -> None:
+        """See `Storage`."""
+        self._call("delete", path)
+
+    def probe(self) -> Disk | None:
+        """See `Storage`."""
+        return cast("Disk", self._call("probe"))
+
+    def prepare(self, *, may_create: bool) -> tuple[str, ...]:
+        """See `Storage`."""
+        return ()
+
+    def close(self) -> None:
+        """See `Storage`."""
+        with self._lock:
+            self._control.close()
+            self._childs_end.close()
+            if self._process is not None:
+                self._process.kill()
+
+    def _call(self, method: str, *arguments: object) -> Any:
+        try:
+            ours, theirs = socket.socketpair()
+            with ours, ours.makefile("rwb") as stream:
+                with theirs:
+                    self._pass_on(theirs)
+                pickle.dump((method, arguments), stream)
+                stream.flush()
+                result = pickle.load(stream)  # noqa: S301 - the child is this program
+        except (OSError, EOFError, pickle.UnpicklingError) as exc:
+            raise UnavailableError(f"the process that uses {self.location} failed: {exc}", hint="formation node logs") from exc
+        if isinstance(result, FormationError):
+            raise result
+        return result
+
+    def _pass_on(self, connection: socket.socket) -> None:
+        with self._lock:
+            # This fails after `close`, before a child is started.
+            socket.send_fds(self._control, [b"."], [connection.fileno()])
+            if self._process is None:
+                with self._childs_end:
+                    command = (sys.executable, "-P", "-X", "utf8", "-c", _START, str(Path(__file__).parents[3]), self.location)
+                    self._process = subprocess.Popen(
+                        command, stdin=self._childs_end.fileno(), stdout=subprocess.DEVNULL, start_new_session=True
+                    )
+                threading.Thread(target=self._process.wait, name="directory", daemon=True).start()
+
+
+def serve(location: str) -> None:
+    """Run the child."""
+    control, directory = socket.socket(fileno=0), Directory(location)
+    while fds := socket.recv_fds(control, 1, 1)[1]:
+        threading.Thread(target=_respond, args=(directory, fds[0]), daemon=True).start()
+    os._exit(0)
+
+
+def _respond(directory: Directory, fd: int) -> None:
+    with (
+        suppress(ConnectionError, EOFError, pickle.UnpicklingError),
+        socket.socket(fileno=fd) as connection,
+        connection.makefile("rwb") as stream,
+    ):
+        method, arguments = pickle.load(stream)  # noqa: S301 - the parent is this program
+        try:
+            result = getattr(directory, method)(*arguments)
+        except FormationError as exc:
+            result = exc
+        pickle.dump(result, stream)
