@@ -3,6 +3,7 @@
 from typing import TypedDict
 
 from formation.api import Operation
+from formation.api.backups import BackupProgress
 from formation.api.records import AppRecordJson
 
 
@@ -91,6 +92,31 @@ class ShownFolders(TypedDict):
     folders: list[ShownFolder]
 
 
+class FolderFindings(TypedDict):
+    """What a task has found or done in a host folder."""
+
+    path: str
+    mount_point: str
+    exists: bool
+    has_restic: bool
+    size_bytes: int
+    """Of the folder, or of what a restore fetches."""
+    is_size_complete: bool
+    snapshot: None
+    missing_count: int
+    changed_count: int
+    failed: list[str]
+    """The first damaged paths, relative to the folder."""
+    failed_count: int
+    replaced_into: str
+
+
+class FolderTaskLine(BackupProgress, total=False):
+    """A line of the job that measures or restores a host folder."""
+
+    result: FolderFindings
+
+
 LIST_APPS = Operation("GET", "/v1/apps", list[ShownApp])
 GET_APP = Operation("GET", "/v1/apps/{name}", ShownApp)
 GET_NODE_PORTS = Operation("GET", "/v1/net/ports", NodePorts)
@@ -98,4 +124,5 @@ GET_NODE_PORTS = Operation("GET", "/v1/net/ports", NodePorts)
 GET_ROUTING = Operation("GET", "/v1/vms/{ref}/routing", Routing, timeout_s=30.0)
 LIST_FOLDERS = Operation("GET", "/v1/folders", ShownFolders)
 OFFER_FOLDER = Operation("POST", "/v1/folders", OfferResult)
+RUN_FOLDER_TASK = Operation("POST", "/v1/folders/tasks", FolderTaskLine)
 WITHDRAW_FOLDER = Operation("POST", "/v1/folders/withdrawals", list[ShownFolder])

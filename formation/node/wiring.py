@@ -46,6 +46,7 @@ from formation.node.api.app import ApiParts
 from formation.node.api.disks import DiskApi
 from formation.node.apps.routing import RoutingApi
 from formation.node.backups.api import serve_backups
+from formation.node.backups.folders.peers import serve_folder_tasks
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.cluster.invitation_api import InvitationApi
 from formation.node.cluster.join_server import JoinServer
@@ -423,6 +424,7 @@ def assemble(
     DiskApi(reads).serve()
     RoutingApi(reads).serve()
     serve_backups(reads)
+    serve_folder_tasks(reads)
     InvitationApi(reads).serve()
     JoinServer(reads).serve()
     SealedSecretsApi(reads, key).serve()

@@ -43,6 +43,7 @@ RECOMMENDS = (
     "mmdebstrap",
     "musl-tools",
     "rclone",
+    "restic",
     "slirp4netns",
     "uidmap",
     "wireguard-go",

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from formation.api.records import CopySummaryJson
     from formation.api.volumes import ShownVolume
     from formation.client.apps.status import AppStatus, AppSummary, MemberStatus, ReleaseStatus
+    from formation.client.backups.folders import AppFolder
 
     class _VmRow(MemberStatus):
         """A service without a VM has only `service` and `state`."""
@@ -94,6 +95,11 @@ _FIELDS: tuple[Column[AppStatus], ...] = (
     Column("Last attempt", lambda app: "" if app["newest_release"] == app["release"] else _release(app["newest_release"])),
     Column("URLs", _urls),
     Column("Left over", _left_over),
+)
+_FOLDER_COLUMNS: tuple[Column[AppFolder], ...] = (
+    Column("HOST FOLDER", lambda row: row["path"], whole=True),
+    Column("ACCESS", lambda row: "read-only" if row["is_read_only"] else "writable"),
+    Column("BACKUPS", lambda row: "included, at targets" if row["is_in_backups"] else "left out"),
 )
 _VM_COLUMNS: tuple[Column[_VmRow], ...] = (
     Column("SERVICE", lambda row: row["service"]),
@@ -177,6 +183,9 @@ def show_app(cli: Cli, app: App = None) -> None:
     if volumes and not cli.out.has_chosen_columns:
         cli.out.line("")
         cli.out.rows(volumes, _VOLUME_COLUMNS, name="name")
+    if status["folders"] and not cli.out.has_chosen_columns:
+        cli.out.line("")
+        cli.out.rows(status["folders"], _FOLDER_COLUMNS, name="path")
     print_warnings(cli.out, vms)
     if status["state"] == "degraded":
         cli.out.hint(f"Find the cause: formation app logs {status['name']}. Start what is stopped or missing: formation up")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -14,7 +14,10 @@ from formation.cli.framework.command import command, root_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.core.errors import UsageError
+from formation.core.errors import NotFoundError, UsageError
+
+if TYPE_CHECKING:
+    from formation.client.backups.folders import AppFolder
 
 group = root_group("folder")
 
@@ -91,6 +94,62 @@ def withdraw_folder(
         cli.out.line(f"{offered} is no longer offered")
     else:
         cli.out.rows(gone, COLUMNS, name="path")
+
+
+@command(
+    group,
+    "backup",
+    examples=("formation folder backup /mnt/photos", "formation folder backup /mnt/films --off    leave it out"),
+)
+def back_up_folder(
+    cli: Cli,
+    path: Directory,
+    off: Annotated[bool, typer.Option("--off", help="Leave it out. Earlier backups keep it until they expire.")] = False,
+) -> None:
+    """Include a host folder in your backups.
+
+    From their next backup on, it is part of all your apps that mount it.
+    """
+    from formation.client.backups.folders import choose_folder
+    from formation.client.intents import Account
+    from formation.core.share import folder_share_name
+
+    mounted, real = _app_folders(cli, ""), os.path.abspath(path)
+    # This machine's links mean nothing for a folder on another node.
+    if all(row["share"] != folder_share_name(Path(real)) for row in mounted):
+        real = _node_path(cli, path)
+    share = folder_share_name(Path(real))
+    apps = sorted({row["app"] for row in mounted if row["share"] == share})
+    if not apps and not off:
+        raise NotFoundError(
+            f"none of your apps mounts {real!r} as a host folder", hint="formation app show APP lists its folders"
+        )
+    choose_folder(Account(cli.client, cli.signer), share, is_included=not off)
+    if not cli.out.is_for_people:
+        cli.out.record({"path": real, "is_in_backups": not off, "apps": apps}, (), name="path")
+    elif not apps:
+        cli.out.warn(f"none of your apps mounts exactly {real}; if one does later, it will be left out of backups")
+    else:
+        cli.out.line(f"{real} is {'left out of' if off else 'included in'} the next backups of {', '.join(apps)}")
+
+
+def warn_of_left_out(cli: Cli, app: str = "") -> None:
+    """Name the host folders of one app, or of the account, that no backup gets."""
+    from formation.backup.folders.choice import include_command
+
+    for row in _app_folders(cli, app):
+        if not row["is_in_backups"]:
+            cli.out.warn(
+                f"{row['path']} is left out of the backups of {row['app']}; to include it: {include_command(row['path'])}"
+            )
+
+
+def _app_folders(cli: Cli, app: str) -> list[AppFolder]:
+    from formation.client.apps.records import list_apps
+    from formation.client.backups.folders import app_folders
+
+    owner = own_id(cli)
+    return app_folders(cli.client, owner, (each for each in list_apps(cli.client, owner) if app in ("", each.name)))
 
 
 def _node_path(cli: Cli, path: str | os.PathLike[str]) -> str:

@@ -121,7 +121,7 @@ def apply_plan(
             _refuse([each for each in wanted.questions if each not in shown.data_questions])
             _refuse(list(orphan_questions(session, target, observed, shown=shown.target)))
         wanted.transfers.record()
-    if shown.folders is not None and shown.folders.offers:
+    if shown.folders is not None and (shown.folders.offers or shown.folders.backed_up):
         offer_folders(session, shown.folders)
         observed = dataclasses.replace(observed, node_labels=session.observe().node_labels)
     plan, _ = plan_with_placement(session, target, observed)

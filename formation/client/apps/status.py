@@ -20,7 +20,8 @@ from formation.core.model.workload.sleep import SLEEPING
 from formation.core.spec.architectures import images_of
 
 if TYPE_CHECKING:
-    from formation.client.node import Client
+    from formation.client.backups.folders import AppFolder
+from formation.client.node import Client
 
 # The states in which a service does what its file says.
 _READY = ("running", SLEEPING, "completed", "scheduled")
@@ -93,6 +94,7 @@ class AppStatus(AppSummary):
 
     urls: list[dict[str, str]]
     volumes: list[ShownVolume]
+    folders: list[AppFolder]
 
 
 def find_app(api: Client, owner: str, name: str) -> AppRecord:
@@ -120,6 +122,7 @@ def app_summaries(api: Client, owner: str) -> list[AppSummary]:
 def app_status(api: Client, owner: str, name: str) -> AppStatus:
     """Describe an app: its state, release, services with their VMs, URLs and volumes. Raises NotFoundError."""
     from formation.client.apps.urls import app_urls
+    from formation.client.backups.folders import app_folders
 
     record = find_app(api, owner, name)
     resume = resume_command(api, record)
@@ -127,7 +130,12 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
     volumes = [v for v in api.fetch(LIST_VOLUMES) if v["owner"] == owner and v["is_named"] and v["name"] in names]
     vms = app_vms(api, owner, name)
     urls = [dataclasses.asdict(each) for each in app_urls(api, owner, vms)]
-    return {**summarise(record, vms, resume=resume), "urls": urls, "volumes": sorted(volumes, key=lambda v: v["name"])}
+    return {
+        **summarise(record, vms, resume=resume),
+        "urls": urls,
+        "volumes": sorted(volumes, key=lambda v: v["name"]),
+        "folders": app_folders(api, owner, [record]),
+    }
 
 
 def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "") -> AppSummary:

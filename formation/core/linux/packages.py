@@ -43,6 +43,7 @@ _PACKAGES = {
     "qemu-system-x86_64": _Packages(AMD64.qemu_package, "qemu-system-x86", "qemu-system-x86"),
     "rclone": _Packages("rclone", "rclone", "rclone"),
     "resolvectl": _Packages("systemd-resolved", "systemd-resolved", "systemd"),
+    "restic": _Packages("restic", "restic", "restic"),
     "slirp4netns": _Packages("slirp4netns", "slirp4netns", "slirp4netns"),
     "ssh": _Packages("openssh-client", "openssh-clients", "openssh"),
     "tar": _Packages("tar", "tar", "tar"),

@@ -54,6 +54,7 @@ from formation.node.apps.ports import PortsApi
 from formation.node.apps.records import AppRecords
 from formation.node.apps.routing import RoutingApi
 from formation.node.backups.api import backup_routes
+from formation.node.backups.folder_api import FolderTaskApi
 from formation.node.backups.keys_api import BackupKeysApi
 from formation.node.backups.records import BackupRecords
 from formation.node.backups.targets.service import BackupTargets
@@ -168,6 +169,7 @@ def _routes_of(parts: ApiParts, dashboard: Dashboard) -> tuple[ApiRoute, ...]:
         *PlacementApi(reads).routes(),
         *SharingApi(reads).routes(),
         *FolderApi(reads).routes(),
+        *FolderTaskApi(reads, parts.targets).routes(),
         *MigrateApi(reads).routes(),
         *SleepApi(reads).routes(),
         *DiskApi(reads).routes(),

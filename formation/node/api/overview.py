@@ -10,15 +10,18 @@ import trio
 
 from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
 from formation.api.vms import ShownVm
+from formation.backup.folders.choice import include_command, mounted_folders
 from formation.client.apps.heartbeat import resume_command_from
 from formation.client.apps.status import summarise
 from formation.client.apps.urls import Endpoint, urls_from
-from formation.core.app import AppRecord
+from formation.core.app import AppRecord, release_in_use
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import NotFoundError
 from formation.core.spec import VmRecord
 from formation.node.api.ingress import IngressApi
 from formation.node.apps.ports import PortsApi
+from formation.node.backups.folders.peers import is_included
+from formation.node.backups.folders.saving import known_path
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.backups.targets.settings import AppResult, problem_of
 from formation.node.dashboard.findings import NO_BACKUP, age_text, copy_finding, state_finding, summary_finding
@@ -91,9 +94,17 @@ class OverviewApi:
             "vms": states,
             "urls": [{"url": each.url, "remark": each.remark} for each in urls(app.owner, vms)],
             "copy": copy_finding(vms, now_ms),
-            "backup": self._backup(app, now_ms),
+            "backup": self._with_left_out(app, self._backup(app, now_ms)),
             "use": self._history.series(app_key(app.owner, app.name), now_ms // 1000),
         }
+
+    def _with_left_out(self, app: AppRecord, backup: Finding) -> Finding:
+        reads, folders = self._reads, mounted_folders(release_in_use(app.releases)) if app.releases else []
+        paths = [known_path(reads, app.owner, each) for each in folders if not is_included(reads, app.owner, each.share)]
+        if not paths or backup == NO_BACKUP:
+            return backup
+        text = f"{backup['text']}, without {', '.join(paths)}"
+        return Finding(tone=backup["tone"], text=text, hint=backup["hint"] or include_command(paths[0]))
 
     def _backup(self, app: AppRecord, now_ms: int) -> Finding:
         """Only the node of a target knows its results."""

@@ -238,6 +238,14 @@ def _shares(host: Host) -> Finding:
     return ok("; ".join(f"{share.name}: {share.path}{'' if share.is_read_only else ' (writable)'}" for share in shares))
 
 
+def _backup_tools(_: Host) -> Finding:
+    uses = {"restic": "backups of host folders", "rclone": "backups to S3 and SFTP"}
+    if missing := [program for program in uses if find_program(program) is None]:
+        text = "; ".join(f"{uses[program]} need {program}, which is not installed" for program in missing)
+        return Finding(Mark.NOTE, text, fix=install_hint(*missing))
+    return ok("restic and rclone are installed")
+
+
 def _versions(_: Host) -> Finding:
     return ok(f"Formation {__version__}, Python {platform.python_version()}, {platform.system()} {platform.release()}")
 
@@ -419,6 +427,7 @@ CHECKS: dict[str, Callable[[Host], Finding]] = {
     "confinement": _confinement,
     "gpus": _gpus,
     "shares": _shares,
+    "backup tools": _backup_tools,
     "clock": _clock,
     "versions": _versions,
 }

@@ -13,7 +13,7 @@ import os
 import struct
 
 from formation.core.linux.architecture import NATIVE
-from formation.core.linux.syscalls import FilterProgram, syscall
+from formation.core.linux.syscalls import FilterProgram, install_seccomp, syscall
 
 _CALLS = NATIVE.calls
 _SET_MODE_FILTER, _NEW_LISTENER = 1, 8
@@ -53,6 +53,16 @@ def restrict() -> int:
             steps += [(_RETURN, 0, 0, action), (_RETURN, 0, 0, _ALLOW)]
     program = FilterProgram(*steps, (_RETURN, 0, 0, _ALLOW))
     return syscall(_CALLS["seccomp"], _SET_MODE_FILTER, _NEW_LISTENER, ctypes.byref(program), "seccomp")
+
+
+def skip_set_id_by_path() -> None:
+    """Let a `chmod` by path that would set either bit succeed without an effect. Raises `OSError`."""
+    steps = [(_LOAD, 0, 0, 0)]
+    for name, index in (("chmod", 1), ("fchmodat", 2), ("fchmodat2", 2)):
+        if name in _CALLS:
+            steps += [(_IF_EQUAL, 0, 4, _CALLS[name]), (_LOAD, 0, 0, 16 + 8 * index), (_IF_ANY, 0, 1, _SET_ID)]
+            steps += [(_RETURN, 0, 0, _FAIL), (_RETURN, 0, 0, _ALLOW)]
+    install_seccomp(FilterProgram(*steps, (_RETURN, 0, 0, _ALLOW)))
 
 
 def answer(listener_fd: int) -> None:

@@ -39,7 +39,7 @@ _PLACE = "/share"
 _LIBRARIES = ("/usr/lib", "/etc/ld.so")
 _SOCKET_FD = 3
 _FAILED_STATUS = 127
-_NAMESPACES = syscalls.CLONE_NEWPID | syscalls.CLONE_NEWNS | syscalls.CLONE_NEWNET | syscalls.CLONE_NEWIPC
+NAMESPACES = syscalls.CLONE_NEWPID | syscalls.CLONE_NEWNS | syscalls.CLONE_NEWNET | syscalls.CLONE_NEWIPC
 # MS_REMOUNT, MS_BIND, MS_RDONLY, MS_NOSUID, MS_NODEV and MS_NOEXEC.
 _READ_ONLY_PROC = 0x102F
 # CHOWN, DAC_OVERRIDE, FOWNER, FSETID, SETGID and SETUID; SETPCAP and SYS_CHROOT, which virtiofsd drops once it has started.
@@ -74,7 +74,7 @@ def serve(argument: str, *, run: str, vm_user: int, place: str, read: list[str],
       place: the VM's cgroup; empty for none.
       read: what the hypervisor may read, including the server's libraries.
     """
-    server = _Server(argument)
+    server = Server(argument)
     path = share_socket(run, server.name)
     if os.path.lexists(path):
         os.unlink(path)
@@ -83,7 +83,7 @@ def serve(argument: str, *, run: str, vm_user: int, place: str, read: list[str],
         listener.bind(path)
         listener.listen(1)
         os.chown(path, vm_user, vm_user, follow_symlinks=False)
-        pid = server.fork(_NAMESPACES, has_own_users=not server.is_root)
+        pid = server.fork(NAMESPACES, has_own_users=not server.is_root)
         if pid == 0:
             try:
                 apply_limits()
@@ -102,7 +102,9 @@ def serve(argument: str, *, run: str, vm_user: int, place: str, read: list[str],
     return pid
 
 
-class _Server:
+class Server:
+    """The sandbox of a process that works in one directory. See `serve` for the argument."""
+
     def __init__(self, argument: str) -> None:
         self.name, is_read_only, user, groups, self._uid_map, self._gid_map, self._path = argument.split(":", 6)
         self._is_read_only, self._is_folder = is_read_only == "1", bool(user)
@@ -128,8 +130,8 @@ class _Server:
         os.close(held_fd)
         return pid
 
-    def enter_sandbox(self, read: list[str]) -> None:
-        """Build a root with only the directory and these files."""
+    def enter_sandbox(self, read: list[str], *, scratch: str = "", restrictions: int = 0) -> None:
+        """Build a root with only the directory, which gets these mount attributes, these files, and `scratch` as /scratch."""
         # Like the guard, leave these signals to the hypervisor.
         signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -143,10 +145,12 @@ class _Server:
         # A change of ids clears this.
         syscalls.die_with_parent()
         inert = mounts.NO_SUID | mounts.NO_DEVICES
-        attributes = inert | mounts.NO_PROGRAMS | (mounts.READ_ONLY if self._is_read_only else 0)
+        attributes = inert | restrictions | mounts.NO_PROGRAMS | (mounts.READ_ONLY if self._is_read_only else 0)
         clones = [(path, mounts.clone(path, inert | mounts.READ_ONLY)) for path in read]
         clones.append((_PLACE, mounts.clone(f"/proc/self/fd/{fd}", attributes)))
         os.close(fd)
+        if scratch:
+            clones.append(("/scratch", mounts.clone(scratch, inert | mounts.NO_PROGRAMS)))
         mounts.begin_root("/usr", clones, has_proc=True)
         mounts.finish_root()
         if self.is_root:

@@ -12,9 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, OfferResult, ShownFolders
+from formation.client.apps.placement.folder_backups import plan_folder_backups
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.steps import Problem
 from formation.client.apps.session import Session
+from formation.client.backups.folders import choose_folder
+from formation.client.intents import Account
 from formation.client.vms.restriction import resolve_only_on
 from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 from formation.core.errors import ConflictError, DeniedError, HostError, NotFoundError, UsageError
@@ -32,6 +35,8 @@ class FolderPlan:
     """The app, with each service that has a folder tied to its node."""
     offers: tuple[HostFolder, ...] = ()
     """What the connected node would offer."""
+    backed_up: tuple[str, ...] = ()
+    """The shares that would be added to the backups."""
     questions: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     problems: tuple[Problem, ...] = ()
@@ -54,17 +59,22 @@ def plan_folders(session: Session, app: AppDefinition, observed: Observed) -> Fo
     planner = _Planner(session, observed, shown)
     services = tuple(planner.tie(service) if service.folders else service for service in app.services)
     offers = tuple(planner.check_offers())
+    app = dataclasses.replace(app, services=services)
+    backups = plan_folder_backups(session, app, observed)
     return FolderPlan(
-        app=dataclasses.replace(app, services=services),
+        app=app,
+        backed_up=backups.added,
         offers=offers,
         questions=tuple(planner.questions),
-        notes=tuple(dict.fromkeys(planner.notes)),
+        notes=(*dict.fromkeys(planner.notes), *backups.notes),
         problems=tuple(planner.problems),
     )
 
 
 def offer_folders(session: Session, plan: FolderPlan) -> None:
-    """Make a confirmed plan's offers, and return once placement can see them."""
+    """Make a confirmed plan's offers, add its folders to the backups, and return once placement can see the offers."""
+    for share in plan.backed_up:
+        choose_folder(Account(session.api, lambda: session.signer), share, is_included=True)
     for folder in plan.offers:
         _offer(session, folder, is_preview=False)
 
@@ -87,7 +97,7 @@ class _Planner:
         name, paths = self._name(node_id), ", ".join(dict.fromkeys(str(each.source) for each in service.folders))
         if before not in ("", node_id):
             self.questions.append(f"{service.name} would use {paths} on {name}, no longer those on {self._name(before)}")
-        self.notes.append(f"{service.name} runs only on {name}, where it uses {paths} in place, without copies or backups")
+        self.notes.append(f"{service.name} runs only on {name}, where it uses {paths} in place, without copies")
         for folder in service.folders:
             known = self._needed.get((node_id, folder.source))
             if not self._offers(node_id, (folder,)) and (known is None or known.is_read_only):

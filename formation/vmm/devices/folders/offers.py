@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import errno
 import os
+import shlex
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -121,6 +123,14 @@ class FolderOffers:
             return exc.message
         return ""
 
+    async def examine(self, offer: Offer) -> tuple[Owners, Path]:
+        """Return the rights of an offer, which need not be stored, and its folder's mount point. Raises `FormationError`."""
+        return await self._check(offer, partial(self._check_present if offer in self.offers else self._check_new, offer))
+
+    async def create(self, offer: Offer, *, is_preview: bool) -> tuple[Owners, Path]:
+        """Create a folder that `examine` does not find, with its user's rights, and return the same as that would."""
+        return await self._check(offer, partial(self._create, offer, is_preview=is_preview))
+
     async def resolve(self, account: str, specs: Iterable[ShareSpec]) -> dict[str, Share]:
         """Return the host folders among a VM's shares, by name. Raises `FolderMissingError`."""
         shares = {}
@@ -162,10 +172,33 @@ class FolderOffers:
         if not (is_normal and offer.path.isprintable()) or len(offer.path.encode()) > PATH_SIZE_MAX_BYTES:
             raise UsageError("it is not a plain absolute path", hint="write it like /mnt/photos")
         owners, mount_point = self._check_present(offer, names_paths=True)
+        if (point := self._unmounted_above(path, mount_point)) and not os.listdir(path):
+            raise ConflictError(f"it is empty, and nothing is mounted at {point}", hint=f"mount {point} first")
+        return owners, mount_point
+
+    def _unmounted_above(self, path: Path, mount_point: Path) -> Path | None:
         expected = (*paths.planned_mount_points(), *(Path(each.mount_point) for each in self.offers))
-        for point in expected:
-            if path.is_relative_to(point) and mount_point in point.parents and not os.listdir(path):
-                raise ConflictError(f"it is empty, and nothing is mounted at {point}", hint=f"mount {point} first")
+        return next((point for point in expected if path.is_relative_to(point) and mount_point in point.parents), None)
+
+    def _create(self, offer: Offer, *, is_preview: bool) -> tuple[Owners, Path]:
+        # Any other reason against the path comes before its absence.
+        with suppress(NotFoundError):
+            return self._check_new(offer)
+        path, owners = Path(offer.path), owners_of(offer.user)
+        mount_point = paths.mount_of(path, paths.read_mounts()).point
+        if point := self._unmounted_above(path, mount_point):
+            raise ConflictError(f"nothing is mounted at {point}", hint=f"mount {point} first")
+        missing = [each for each in (*reversed(path.parents), path) if not os.path.lexists(each)]
+        try:
+            for each in missing:
+                _open_as(owners, each.parent, is_read_only=False)
+                if is_preview:
+                    break
+                with reaching_as(owners.user, owners.groups), OwnedFd(open_directory(str(each.parent))) as fd:
+                    os.mkdir(each.name, 0o755, dir_fd=fd)
+        except OSError as exc:
+            hint = f"run: sudo install -d -o {offer.user} {shlex.quote(offer.path)}"
+            raise DeniedError(f"it does not exist, and uid {offer.user} cannot create it", hint=hint) from exc
         return owners, mount_point
 
     def _check_present(self, offer: Offer, *, names_paths: bool = False) -> tuple[Owners, Path]:

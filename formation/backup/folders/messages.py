@@ -1,0 +1,73 @@
+"""The work that a node does in one of its host folders, for a client or for the node of a target."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Literal
+
+import msgspec
+
+from formation.backup.target.location import Access
+from formation.backup.target.record import FolderRepository, FolderSnapshot
+
+FOLDER_VERB = "backup.folder"
+"""The verb of the permit for one task, whose digest is its object."""
+
+
+class FolderTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What to do in a folder.
+
+    A restore has three steps: `compare` changes nothing, `stage` fetches files into a hidden directory, and `place` moves them
+    to their paths after it has fetched what is still missing.
+    """
+
+    action: Literal["measure", "save", "compare", "stage", "place"]
+    node_id: str
+    account: str
+    share: str
+    path: str = ""
+    """With it, the node's operator needs no offer."""
+    password: str = ""
+    snapshots: tuple[FolderSnapshot, ...] = ()
+    """Those to restore, or those of the previous backup."""
+    overwrites: bool = False
+    salvages: bool = False
+
+    @property
+    def digest(self) -> str:
+        """The object of its permit."""
+        return hashlib.sha256(msgspec.json.encode(self)).hexdigest()
+
+    def __repr__(self) -> str:
+        return f"FolderTask({self.action}, {self.share})"
+
+
+class FolderRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A client's task, and where its snapshots are."""
+
+    task: FolderTask
+    source: str | Access | None = None
+    """The name of one of the account's targets on this node, or a location."""
+    repository: FolderRepository | None = None
+
+
+class FolderResult(msgspec.Struct, frozen=True, kw_only=True):
+    """What a task has found or done."""
+
+    path: str = ""
+    mount_point: str = "/"
+    exists: bool = True
+    has_restic: bool = True
+    size_bytes: int = 0
+    """Of the folder, or of what a restore fetches."""
+    is_size_complete: bool = True
+    snapshot: FolderSnapshot | None = None
+    missing_count: int = 0
+    """The files that a restore puts back."""
+    changed_count: int = 0
+    """The files that differ from the backup."""
+    failed: tuple[str, ...] = ()
+    """The first paths that could not be read or restored, relative to the folder."""
+    failed_count: int = 0
+    replaced_into: str = ""
+    """The directory in the folder that has the replaced files."""

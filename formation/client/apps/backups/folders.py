@@ -1,0 +1,257 @@
+"""Plans and restores the host folders of an app's backup.
+
+By default, only missing files are put back. Replacing files is a mode of its own, which no confirmation implies.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import posixpath
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+
+from msgspec.structs import replace
+
+from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER
+from formation.backup.folders.choice import MountedFolder, mounted_folders
+from formation.backup.folders.messages import FolderRequest, FolderResult, FolderTask
+from formation.backup.target.record import SavedFolder, folder_password
+from formation.client.apps.backups.catalog import Found
+from formation.client.apps.placement.folders import offer_command
+from formation.client.apps.planning.observed import Observed
+from formation.client.apps.progress import Reporter
+from formation.client.apps.session import Session
+from formation.client.backups.files import OnProgress
+from formation.client.backups.folders import choose_folder, folder_choices, run_folder_task
+from formation.client.backups.lookup import time_text
+from formation.client.intents import Account
+from formation.core.app import ServiceRelease
+from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError, error_from_code
+from formation.core.share import access_label, folder_share_name, share_label
+from formation.core.units import format_count, format_size
+
+MODES = ("missing", "overwrite", "keep")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Step:
+    path: str
+    request: FolderRequest
+    is_staged: bool
+    """Whether its files can be fetched while the app still runs."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FolderRestorePlan:
+    """What a restore does to an app's host folders."""
+
+    owner: str = ""
+    questions: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    steps: tuple[_Step, ...] = field(default=(), repr=False)
+    offers: tuple[MountedFolder, ...] = ()
+    """What the connected node would offer."""
+    included: tuple[str, ...] = ()
+    """The shares of the folders that were being backed up."""
+
+    @property
+    def pending(self) -> frozenset[str]:
+        """The names of the shares that a placement preview should take as offered."""
+        return frozenset(folder.share for folder in self.offers)
+
+    def as_offered(self, observed: Observed) -> Observed:
+        """Return the cluster as it will be with the offers."""
+        labels = {node_id: dict(each) for node_id, each in observed.node_labels.items()}
+        for folder in self.offers:
+            labels[folder.node_id][share_label(folder.share, self.owner)] = access_label(is_read_only=folder.is_read_only)
+        return dataclasses.replace(observed, node_labels=labels)
+
+
+def plan_folder_restore(
+    session: Session,
+    found: Found,
+    services: Sequence[ServiceRelease],
+    observed: Observed,
+    *,
+    mode: str = "missing",
+    salvages: bool = False,
+) -> FolderRestorePlan:
+    """Compare the folders of services that are fitted to this cluster with their backup. Nothing is changed."""
+    if mode not in MODES:
+        raise UsageError(f"{mode[:40]!r} is not a way to restore folders", hint=f"choose one of {', '.join(MODES)}")
+    planner = _Planner(session, found, observed, mode=mode, salvages=salvages)
+    for mounted in mounted_folders(replace(found.backup.release, services=tuple(services))):
+        planner.add(mounted)
+    return FolderRestorePlan(
+        owner=session.owner,
+        questions=tuple(planner.questions),
+        notes=tuple(planner.notes),
+        # A folder comes before those inside it.
+        steps=tuple(sorted(planner.steps, key=lambda step: step.path)),
+        offers=tuple(planner.offers),
+        included=tuple(each.share for each in found.backup.folders if each.snapshots or each.error),
+    )
+
+
+def stage_folders(session: Session, plan: FolderRestorePlan, report: Reporter) -> None:
+    """Fetch the files into hidden directories of their folders. The app may still be running."""
+    for step in plan.steps:
+        if step.is_staged and not any(step.path.startswith(f"{other.path}/") for other in plan.steps):
+            with report.task("", f"fetched the files of {step.path}"):
+                _run(session, step.path, step.request, "stage", _progress(report, step.path))
+
+
+def place_folders(session: Session, plan: FolderRestorePlan, report: Reporter) -> list[str]:
+    """Put the files in place and offer the folders, while the app is stopped. Return the paths of the damaged files."""
+    lost = []
+    for step in plan.steps:
+        started_s = time.monotonic()
+        result = _run(session, step.path, step.request, "place", _progress(report, step.path))
+        report("done", "", f"restored {format_count(result.missing_count, 'missing file')} in {step.path}", since_s=started_s)
+        if result.replaced_into:
+            report("note", "", f"the replaced files take space until you delete {step.path}/{result.replaced_into}")
+        elif result.changed_count and not step.request.task.overwrites:
+            report("warning", "", _kept_text(step.path, result))
+        lost += [posixpath.join(step.path, path) for path in result.failed]
+        if unnamed_count := result.failed_count - len(result.failed):
+            lost.append(f"{format_count(unnamed_count, 'more file')} in {step.path}")
+    for folder in plan.offers:
+        session.api.post(OFFER_FOLDER, body={"path": folder.path, "account": plan.owner, "is_read_only": folder.is_read_only})
+    if plan.included:
+        for share in sorted(set(plan.included) - folder_choices(session.api, session.owner).keys()):
+            choose_folder(Account(session.api, lambda: session.signer), share, is_included=True)
+    return lost
+
+
+class _Planner:
+    def __init__(self, session: Session, found: Found, observed: Observed, *, mode: str, salvages: bool) -> None:
+        self._session, self._found, self._observed, self._mode, self._salvages = session, found, observed, mode, salvages
+        self.questions: list[str] = []
+        self.notes: list[str] = []
+        self.steps: list[_Step] = []
+        self.offers: list[MountedFolder] = []
+
+    def add(self, folder: MountedFolder) -> None:
+        saved = self._saved(folder)
+        if saved is not None and folder_share_name(PurePosixPath(saved.path)) == folder.share:
+            folder = dataclasses.replace(folder, path=saved.path)
+        access = self._observed.node_labels.get(folder.node_id, {}).get(share_label(folder.share, self._session.owner))
+        is_offered = access in (access_label(is_read_only=False), access_label(is_read_only=folder.is_read_only))
+        if saved is None or not saved.snapshots or self._mode == "keep":
+            self._leave(folder, saved, is_offered=is_offered)
+            return
+        may_offer = self._may_offer(folder)
+        if not (is_offered or may_offer):
+            raise self._not_offered(folder, "its node does not offer it")
+        newest = saved.snapshots[0]
+        amount = f"{format_count(newest.file_count, 'file')}, {format_size(newest.size_bytes)}"
+        self.notes.append(f"host folder {folder.path}: {amount}, read at {time_text(newest.started_ms)}")
+        self.questions += _doubts(folder.path, saved)
+        if may_offer or access == access_label(is_read_only=False):
+            self._compare(folder, saved)
+        else:
+            self.questions.append(f"{folder.path} would not be restored, because its node offers it read-only")
+        if not is_offered:
+            self._add_offer(folder)
+
+    def _saved(self, folder: MountedFolder) -> SavedFolder | None:
+        same = [each for each in self._found.backup.folders if each.share == folder.share]
+        choices = [each for each in same if each.node_id == folder.node_id] or same
+        if len(choices) > 1:
+            self.questions.append(f"several machines had {folder.path}, and only the files of one would be restored")
+        return next(iter(choices), None)
+
+    def _compare(self, folder: MountedFolder, saved: SavedFolder) -> None:
+        found, path = self._found, folder.path
+        if saved.repository is None or found.keyring is None:
+            raise DecodeError(f"the backup does not say where {path} is stored")
+        task = FolderTask(
+            action="compare",
+            node_id=folder.node_id,
+            account=self._session.owner,
+            share=folder.share,
+            path=path,
+            password=folder_password(found.keyring, saved.repository.name),
+            snapshots=saved.snapshots,
+            overwrites=self._mode == "overwrite",
+            salvages=self._salvages,
+        )
+        request = FolderRequest(task=task, source=found.source, repository=saved.repository)
+        result = _run(self._session, path, request, "compare", None)
+        self.steps.append(_Step(path=path, request=request, is_staged=result.exists and result.size_bytes > 0))
+        if not result.exists:
+            self.questions.append(f"{path} would be created")
+        elif result.missing_count:
+            self.questions.append(f"{format_count(result.missing_count, 'missing file')} would be put back into {path}")
+        if PurePosixPath(result.mount_point) in PurePosixPath(saved.mount_point).parents:
+            self.questions.append(f"{path} was on a disk at {saved.mount_point}, where nothing is mounted now")
+        if task.overwrites and result.changed_count:
+            changed = format_count(result.changed_count, "changed file")
+            self.questions.append(f"{changed} in {path} would be replaced, and kept in a hidden directory there")
+        elif result.changed_count:
+            self.notes.append(_kept_text(path, result))
+        if (result.missing_count or task.overwrites) and (others := self._other_users(folder)):
+            self.questions.append(f"{path} is also used by {', '.join(others)}, which would keep running")
+
+    def _other_users(self, folder: MountedFolder) -> list[str]:
+        others = (
+            vm for vm in self._observed.vms.values() if vm not in self._observed.members() and vm.node_id == folder.node_id
+        )
+        return sorted(vm.spec.name for vm in others if any(share.name == folder.share for share in vm.spec.shares))
+
+    def _leave(self, folder: MountedFolder, saved: SavedFolder | None, *, is_offered: bool) -> None:
+        why = "is not restored" if saved is not None and saved.snapshots else "is not in this backup"
+        if saved is not None and saved.error and self._mode != "keep":
+            self.questions.append(f"host folder {folder.path} {why}: {saved.error}")
+        else:
+            self.notes.append(f"host folder {folder.path} {why}, and stays as it is")
+        if not is_offered:
+            # Only the operator can know whether the directory at that path has the app's files.
+            raise self._not_offered(folder, f"it {why}, and its node does not offer it")
+
+    def _may_offer(self, folder: MountedFolder) -> bool:
+        shown = self._session.api.fetch(LIST_FOLDERS)
+        return shown["may_offer"] and shown["node_id"] == folder.node_id
+
+    def _add_offer(self, folder: MountedFolder) -> None:
+        self.offers.append(folder)
+        self.questions.append(f"this gives the app {'read' if folder.is_read_only else 'write'} access to {folder.path}")
+
+    def _not_offered(self, folder: MountedFolder, why: str) -> ConflictError:
+        command = offer_command(folder.path, self._session.owner, is_read_only=folder.is_read_only)
+        message = f"cannot restore {self._session.name} without its host folder {folder.path}: {why}"
+        return ConflictError(message, hint=f"mount or create it, and run this on its machine: {command}")
+
+
+def _doubts(path: str, saved: SavedFolder) -> Iterator[str]:
+    if saved.error:
+        yield f"the backup of {path} failed ({saved.error}), so its files are from {time_text(saved.snapshots[0].started_ms)}"
+    for earlier in saved.snapshots[1:]:
+        yield f"the files of {path} that this backup lacks would come from {time_text(earlier.started_ms)}"
+
+
+def _kept_text(path: str, result: FolderResult) -> str:
+    changed = format_count(result.changed_count, "file")
+    return f"{path} keeps {changed} that changed since the backup; to replace them, add --folders overwrite"
+
+
+def _run(session: Session, path: str, request: FolderRequest, action: str, on_progress: OnProgress | None) -> FolderResult:
+    account = Account(session.api, lambda: session.signer)
+    try:
+        return run_folder_task(account, replace(request, task=replace(request.task, action=action)), on_progress)
+    except FormationError as exc:
+        fix = "restore what is intact with --salvage" if isinstance(exc, DecodeError) else exc.hint
+        hint = f"{fix}; or leave the folder as it is with --folders keep"
+        raise error_from_code(exc.code, f"cannot restore {path}: {exc.message}", hint) from exc
+
+
+def _progress(report: Reporter, path: str) -> OnProgress:
+    started_s = time.monotonic()
+
+    def on_progress(_activity: str, done_bytes: int, total_bytes: int) -> None:
+        amount = f" ({format_size(done_bytes)} of {format_size(total_bytes)})" if total_bytes else ""
+        report("waiting", "", f"the files of {path}{amount}", since_s=started_s)
+
+    return on_progress

@@ -1,0 +1,76 @@
+"""Chooses the host folders that an account backs up, and has nodes work in them. See docs/reference/folder-backups.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypedDict
+
+import msgspec
+
+from formation.api.accounts import LIST_VALUES
+from formation.api.apps import LIST_FOLDERS, RUN_FOLDER_TASK
+from formation.backup.folders.choice import INCLUDED, KEY_PREFIX, LEFT_OUT, mounted_folders
+from formation.client.backups.jobs import await_line, start_job
+from formation.client.intents import Account
+from formation.client.node import Client
+from formation.core.app import AppRecord, release_in_use
+from formation.core.errors import NotFoundError
+
+if TYPE_CHECKING:
+    from formation.backup.folders.messages import FolderRequest, FolderResult
+    from formation.client.backups.files import OnProgress
+
+
+class AppFolder(TypedDict):
+    """A host folder of an app."""
+
+    app: str
+    path: str
+    share: str
+    is_read_only: bool
+    is_in_backups: bool
+
+
+def folder_choices(api: Client, owner: str) -> dict[str, bool]:
+    """Return whether an account backs up each folder, by its share. One that is absent is left out, but not by choice."""
+    rows = api.fetch(LIST_VALUES, query={"account": owner, "prefix": KEY_PREFIX, "level": "certified"})
+    return {row["key"].removeprefix(KEY_PREFIX): row["text"] == INCLUDED.decode() for row in rows if row["text"]}
+
+
+def choose_folder(account: Account, share: str, *, is_included: bool) -> None:
+    """Add a folder to the account's next backups, or leave it out of them."""
+    account.put(KEY_PREFIX + share, INCLUDED if is_included else LEFT_OUT)
+
+
+def app_folders(api: Client, owner: str, apps: Iterable[AppRecord]) -> list[AppFolder]:
+    """Return the host folders of some of an account's apps."""
+    mounted = [(app.name, each) for app in apps if app.releases for each in mounted_folders(release_in_use(app.releases))]
+    if not mounted:
+        return []
+    choices, paths = folder_choices(api, owner), _offered_paths(api)
+    return [
+        AppFolder(
+            app=app,
+            path=paths.get(each.share, each.path),
+            share=each.share,
+            is_read_only=each.is_read_only,
+            is_in_backups=choices.get(each.share, False),
+        )
+        for app, each in mounted
+    ]
+
+
+def run_folder_task(account: Account, request: FolderRequest, on_progress: OnProgress | None = None) -> FolderResult:
+    """Have a folder's node do a task."""
+    from formation.backup.folders.messages import FOLDER_VERB, FolderResult
+
+    permit = account.permit(FOLDER_VERB, request.task.digest)
+    lines = start_job(account.api, RUN_FOLDER_TASK, body=[msgspec.json.encode(request)], permit=permit)
+    return msgspec.convert(await_line(lines, "result", on_progress)["result"], FolderResult)
+
+
+def _offered_paths(api: Client) -> Mapping[str, str]:
+    with suppress(NotFoundError):
+        return {row["share"]: row["path"] for row in api.fetch(LIST_FOLDERS)["folders"]}
+    return {}

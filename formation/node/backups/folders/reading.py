@@ -1,0 +1,138 @@
+"""Measures a folder, and takes its snapshot. This runs in the folder's sandbox."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from formation.backup.folders.messages import FolderResult, FolderTask
+from formation.backup.folders.restic import ERROR_LINE_COUNT_MAX, ROOT, Outcome, Restic
+from formation.backup.folders.snapshot import UNKNOWN_BYTE, as_listed
+from formation.backup.target.record import FolderSnapshot
+from formation.core.errors import HostError
+from formation.core.units import format_count
+from formation.node.backups.folders.changes import NOT_DATA, is_empty
+from formation.node.backups.folders.wire import NAMED_COUNT_MAX
+from formation.vmm.devices.folders.paths import read_mounts
+
+# A plan waits for the size.
+MEASURE_S_MAX = 3.0
+_INCOMPLETE_STATUS = 3
+_ID = "[0-9a-f]" * 16
+# A target inside the folder would otherwise store itself again with each backup.
+_TARGET_FILES = (f"formation-target/*-{_ID}{_ID}", f"backups/*.{_ID}.*.*.*", f"packs/*.{_ID}", f"folders/{_ID}.{_ID}")
+
+
+class _Line(msgspec.Struct):
+    """The fields of all that `restic backup --json` prints."""
+
+    message_type: str = ""
+    item: str = ""
+    during: str = ""
+    files_done: int = 0
+    bytes_done: int = 0
+    total_bytes: int = 0
+    total_files_processed: int = 0
+    total_bytes_processed: int = 0
+    snapshot_id: str = ""
+
+
+def measure() -> FolderResult:
+    """Add up the sizes of the files, for a limited time."""
+    size_bytes, deadline_s, pending = 0, time.monotonic() + MEASURE_S_MAX, [ROOT]
+    while pending:
+        with suppress(OSError), os.scandir(pending.pop()) as entries:
+            for entry in entries:
+                if time.monotonic() > deadline_s:
+                    return FolderResult(size_bytes=size_bytes, is_size_complete=False)
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(entry.path)
+                else:
+                    size_bytes += entry.stat(follow_symlinks=False).st_size
+    return FolderResult(size_bytes=size_bytes)
+
+
+def take_snapshot(restic: Restic, task: FolderTask, path: str, report: Callable[[int, int], None]) -> FolderResult:
+    """Back up the folder, whose `path` on the host is for messages."""
+    started_ms = time.time_ns() // 1_000_000
+    mount_points = [as_listed(str(each.point.relative_to(ROOT))) for each in read_mounts() if Path(ROOT) in each.point.parents]
+    if task.snapshots:
+        _check_same_folder(task.snapshots[0], mount_points, path)
+    summary, unread = _back_up(restic, task.share, path, report)
+    if unread:
+        # restic also reports the files that it has stored again after damage, and those that were replaced as it read them.
+        summary, unread = _back_up(restic, task.share, path, report)
+    # Version 0.14 prints only the beginning of the id.
+    stored = [file for file in restic.files.sizes if file.startswith(f"snapshots/{summary.snapshot_id}")]
+    if not (summary.snapshot_id and stored):
+        raise HostError("restic has stored no snapshot", hint="check that restic is version 0.14 or later")
+    snapshot = FolderSnapshot(
+        id=stored[-1].removeprefix("snapshots/"),
+        started_ms=started_ms,
+        ended_ms=time.time_ns() // 1_000_000,
+        size_bytes=summary.total_bytes_processed,
+        file_count=summary.total_files_processed,
+        unread_count=len(unread),
+        inode=os.stat(ROOT).st_ino,
+        mount_points=tuple(mount_points[:NAMED_COUNT_MAX]),
+    )
+    return FolderResult(snapshot=snapshot, failed=tuple(unread[:NAMED_COUNT_MAX]), failed_count=len(unread))
+
+
+def _check_same_folder(previous: FolderSnapshot, mount_points: Sequence[str], path: str) -> None:
+    if previous.file_count and os.stat(ROOT).st_ino != previous.inode and is_empty(Path(ROOT)):
+        raise HostError(
+            f"an empty directory has taken the place of its {format_count(previous.file_count, 'file')}",
+            hint="mount its disk, or restore the app; to start again without those files, put any file into it",
+        )
+    for point in previous.mount_points:
+        if point not in mount_points and os.path.isdir(f"{ROOT}/{point}") and not os.listdir(f"{ROOT}/{point}"):
+            raise HostError(f"nothing is mounted at {path}/{point}", hint="mount it, or remove that empty directory")
+
+
+def _back_up(restic: Restic, share: str, path: str, report: Callable[[int, int], None]) -> tuple[_Line, list[str]]:
+    summary, status = _Line(), _Line()
+
+    def on_line(data: bytes) -> None:
+        nonlocal summary, status
+        line = _parse(data)
+        if line.message_type == "summary":
+            summary = line
+        elif line.message_type == "status" and line != status:
+            status = line
+            report(line.bytes_done, line.total_bytes)
+
+    excluded = (f"--exclude={pattern}" for pattern in (*(f"{ROOT}/{name}" for name in NOT_DATA), *_TARGET_FILES))
+    # restic compares the files with the last snapshot of the same host.
+    outcome = restic.run("backup", "--json", f"--host={share}", f"--tag={path}", *excluded, ROOT, on_line=on_line)
+    if outcome.status != _INCOMPLETE_STATUS:
+        outcome.check()
+        return summary, []
+    return summary, sorted({item[len(ROOT) + 1 :] for item in _unread(outcome)})
+
+
+def _unread(outcome: Outcome) -> Iterator[str]:
+    """Yield the paths that restic could not read. A file that was deleted meanwhile is no loss."""
+    lines = (_parse(os.fsencode(line)) for line in outcome.errors)
+    items = [line.item for line in lines if line.message_type == "error" and line.during != "scan"]
+    if not items or len(outcome.errors) == ERROR_LINE_COUNT_MAX:
+        yield ROOT
+    for item in items:
+        try:
+            os.lstat(item)
+        except OSError as exc:
+            if isinstance(exc, FileNotFoundError) and item.startswith(ROOT) and UNKNOWN_BYTE not in item:
+                continue
+        yield item
+
+
+def _parse(data: bytes) -> _Line:
+    try:
+        return msgspec.json.decode(data, type=_Line)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return _Line()

@@ -1,0 +1,136 @@
+"""Adds an app's host folders to one of its backups.
+
+A folder that fails costs the app nothing else. Its entry in the record has the error and the snapshots of the previous backup,
+so retention never drops the last good one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from formation.backup.folders.choice import MountedFolder, mounted_folders
+from formation.backup.folders.messages import FolderResult, FolderTask
+from formation.backup.folders.restic import find_restic
+from formation.backup.target.record import Envelope, FolderRepository, FolderSnapshot, SavedFolder, WriterKey
+from formation.backup.target.repository import list_backups, read_record
+from formation.backup.target.storage import DeletionDeniedError, Storage, TargetFullError
+from formation.core.app import AppRecord, AppRelease
+from formation.core.errors import DecodeError, FormationError
+from formation.core.units import format_count
+from formation.node.backups.folders.peers import is_included, run_task
+from formation.node.backups.folders.serving import FileService, TargetConnection
+from formation.node.backups.folders.upkeep import OwnTarget, open_repository
+from formation.node.queries.node import NodeQueries
+from formation.p2p.wire.rpc import printable
+from formation.vmm.devices.folders.offers import PATH_SIZE_MAX_BYTES
+
+
+async def save_folders(
+    reads: NodeQueries,
+    connection: TargetConnection,
+    target: OwnTarget,
+    app: AppRecord,
+    release: AppRelease,
+    report: Callable[..., None],
+) -> tuple[tuple[SavedFolder, ...], tuple[str, ...]]:
+    """Back up a release's folders. Return them, and warnings. `report` takes an activity, the bytes done and their total."""
+    mounted, saved, warnings = mounted_folders(release), [], list[str]()
+    included = [folder for folder in mounted if is_included(reads, app.owner, folder.share)]
+    earlier = await connection.run(_previous_folders, connection.storage, app.name, target.key) if included else {}
+    for each in mounted:
+        folder = SavedFolder(path=known_path(reads, app.owner, each), share=each.share, node_id=each.node_id)
+        if each in included:
+            # After a change of nodes, the last good snapshot is that of the other node.
+            moved = next((one for one in earlier.values() if one.share == each.share), folder)
+            previous = earlier.get((each.node_id, each.share), moved)
+            previous = replace(previous, node_id=each.node_id, sent_bytes=0, error="", hint="", is_target_full=False)
+            try:
+                folder = await _save(
+                    reads, connection, target, app.owner, previous, partial(report, f"sending {folder.path} to")
+                )
+            except FormationError as exc:
+                folder = replace(previous, error=exc.message, hint=exc.hint, is_target_full=isinstance(exc, TargetFullError))
+            warnings += _warnings(previous, folder)
+        saved.append(folder)
+    return tuple(saved), tuple(warnings)
+
+
+def known_path(reads: NodeQueries, account: str, folder: MountedFolder) -> str:
+    """Return a folder's absolute path if this node offers it, and otherwise what its release calls it."""
+    offers = reads.vmm.folders.offers if reads.vmm.folders else ()
+    return next((offer.path for offer in offers if (offer.account, offer.name) == (account, folder.share)), folder.path)
+
+
+async def _save(
+    reads: NodeQueries,
+    connection: TargetConnection,
+    target: OwnTarget,
+    account: str,
+    previous: SavedFolder,
+    report: Callable[[int, int], None],
+) -> SavedFolder:
+    find_restic()
+    report(0, 0)
+    known = FolderRepository(name=f"{target.key.writer}.{hashlib.sha256(previous.node_id.encode()).hexdigest()[:16]}")
+    if previous.repository is not None and previous.repository.name == known.name:
+        known = previous.repository
+    repository = await open_repository(reads, connection, target, known)
+    await connection.run(repository.prepare)
+    service = FileService(connection=connection, files=repository.files(), may_write=True, report=report)
+    task = FolderTask(
+        action="save",
+        node_id=previous.node_id,
+        account=account,
+        share=previous.share,
+        path=previous.path,
+        password=repository.password,
+        snapshots=previous.snapshots,
+    )
+    try:
+        result = await run_task(reads, task, service.respond)
+    except TargetFullError:
+        with suppress(DeletionDeniedError):
+            await connection.run(repository.discard)
+        raise
+    if result.snapshot is None:
+        raise DecodeError("its node has named no snapshot")
+    await connection.run(repository.confirm, previous.share, result.snapshot.id)
+    folder = replace(
+        previous,
+        path=printable(result.path, PATH_SIZE_MAX_BYTES),
+        mount_point=printable(result.mount_point, PATH_SIZE_MAX_BYTES),
+        repository=repository.recorded(),
+        snapshots=(result.snapshot,),
+        sent_bytes=service.sent_bytes,
+    )
+    return _incomplete(folder, result, previous.snapshots if known is previous.repository else ()) if result.failed else folder
+
+
+def _incomplete(folder: SavedFolder, result: FolderResult, earlier: tuple[FolderSnapshot, ...]) -> SavedFolder:
+    first = printable(f"{folder.path}/{result.failed[0]}")
+    return replace(
+        folder,
+        snapshots=(*folder.snapshots, *(each for each in earlier if not each.unread_count)),
+        error=f"{format_count(result.failed_count, 'path')} in it could not be read, such as {first}",
+        hint="check the disk and the permissions; to read all files, offer it with: sudo formation folder offer",
+    )
+
+
+def _warnings(previous: SavedFolder, folder: SavedFolder) -> Iterator[str]:
+    if previous.snapshots and previous.snapshots[0].file_count and not folder.snapshots[0].file_count:
+        yield f"{folder.path} is empty, and had {format_count(previous.snapshots[0].file_count, 'file')} at the backup before"
+
+
+def _previous_folders(storage: Storage, app: str, key: WriterKey) -> dict[tuple[str, str], SavedFolder]:
+    """Return the folders of the app's last readable record, by node and share."""
+    for name in reversed(list_backups(storage)):
+        if (name.app, name.writer) == (app, key.writer):
+            with suppress(DecodeError):
+                folders = Envelope.parse(read_record(storage, name)).open(key.keyring).folders
+                return {(folder.node_id, folder.share): folder for folder in folders}
+    return {}

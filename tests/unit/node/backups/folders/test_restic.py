@@ -1,0 +1,265 @@
+"""Backups and restores of a folder, with real restic."""
+
+import os
+import shutil
+import stat
+import subprocess
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import trio
+
+from formation.backup.folders.browse import copy_from_folder, find_folder, list_folder
+from formation.backup.target.record import folder_password
+from formation.backup.target.storage import TargetFullError
+from formation.core.errors import DecodeError, DeniedError, NotFoundError
+from formation.core.share import folder_share_name
+from formation.core.units import MIB
+from formation.node.backups.folders.upkeep import folder_failure
+from tests.unit.node.backups.folders.home import Home, contents, flip, write
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")]
+deep = pytest.mark.deep("backups")
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+NOBODY = 65534
+NAMES = ("a.jpg", "2024/b [1]*.jpg", "2024/new\nline", "ü: \\ $HOME, ", "caf\udce9", "caf\udce8", "\udcff/c")
+FILES = {name: os.fsencode(name) for name in NAMES}
+
+
+@pytest.fixture
+async def home(tmp_path):
+    home = Home(tmp_path)
+    await home.offer()
+    write(home.photos, FILES)
+    return home
+
+
+@contextmanager
+def mounted(path, size="8m"):
+    path.mkdir(exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", path], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "-l", path], check=True)
+
+
+async def test_a_lost_folder_comes_back_with_its_links_modes_and_times(home):
+    photos = home.photos
+    (photos / "link").symlink_to("/nowhere")
+    (photos / "same").hardlink_to(photos / "a.jpg")
+    for name, mode in (("", 0o750), ("2024", 0o2775), ("a.jpg", 0o4755)):
+        (photos / name).chmod(mode)
+    os.utime(photos / "a.jpg", (1, 1))
+    saved = await home.back_up()
+    assert (saved.error, saved.snapshots[0].file_count) == ("", len(FILES) + 1)
+    shutil.rmtree(photos)
+    with pytest.raises(NotFoundError):
+        await home.restore(saved)
+    assert not (await home.restore(saved, "compare", operator=os.geteuid())).exists
+    assert not photos.exists()
+    await home.restore(saved, operator=os.geteuid())
+    assert contents(photos) == FILES | {"same": b"a.jpg"}
+    assert [stat.S_IMODE((photos / name).stat().st_mode) for name in ("", "2024", "a.jpg")] == [0o750, 0o2775, 0o755]
+    assert ((photos / "same").stat().st_nlink, (photos / "same").stat().st_mtime) == (2, 1)
+    assert (photos / "link").readlink() == Path("/nowhere")
+
+
+@deep
+async def test_a_restore_replaces_only_on_request_and_keeps_what_it_replaces(home):
+    saved, later = await home.back_up(), {"a.jpg": b"edited", "caf\udce8": b"edited", "new": b"new"}
+    for name in NAMES:
+        (home.photos / name).unlink()
+    write(home.photos, later)
+    await home.restore(saved, "stage")
+    assert contents(home.photos) == later
+    assert (await home.restore(saved)).missing_count == len(FILES) - 2
+    assert contents(home.photos) == FILES | later
+    await home.restore(saved, "stage", overwrites=True)
+    write(home.photos, {NAMES[1]: b"meanwhile"})
+    result = await home.restore(saved, overwrites=True)
+    assert contents(home.photos) == FILES | {"new": b"new"}
+    assert contents(home.photos / result.replaced_into) == {"a.jpg": b"edited", "caf\udce8": b"edited", NAMES[1]: b"meanwhile"}
+
+
+@deep
+async def test_a_restore_stays_within_the_folder_and_its_offer(home, tmp_path):
+    saved, outside = await home.back_up(), tmp_path / "outside"
+    outside.mkdir()
+    shutil.rmtree(home.photos / "2024")
+    for name in ("2024", ".formation-restore"):
+        (home.photos / name).symlink_to(outside)
+    await home.restore(saved, overwrites=True)
+    assert (contents(home.photos), os.listdir(outside)) == (FILES, [])
+    with pytest.raises(DeniedError, match="does not offer"):
+        await home.restore(saved, account="another")
+    private = tmp_path / "data/new"
+    with pytest.raises(DeniedError, match="private to the node"):
+        await home.restore(saved, operator=os.geteuid(), path=str(private), share=folder_share_name(private))
+    await home.offer(is_read_only=True)
+    with pytest.raises(DeniedError, match="for writing"):
+        await home.restore(saved)
+
+
+@deep
+async def test_a_missing_folder_is_an_error_and_keeps_its_last_snapshot(home, tmp_path):
+    good = await home.back_up()
+    home.photos.rename(tmp_path / "away")
+    assert "does not exist" in (await home.back_up()).error
+    home.photos.mkdir()
+    failed = await home.back_up()
+    assert f"{home.photos}: an empty directory" in folder_failure(home.last).message
+    assert failed.snapshots == good.snapshots
+    await home.prune(failed, is_urgent=True)
+    await home.restore(failed)
+    assert contents(home.photos) == FILES
+
+
+@deep
+async def test_a_folder_that_its_app_has_emptied_gives_a_warning(tmp_path):
+    home = Home(tmp_path)
+    await home.offer()
+    write(home.photos, {"scan": b"1"})
+    await home.back_up()
+    (home.photos / "scan").unlink()
+    assert not (await home.back_up()).error
+    assert "is empty" in home.last.warnings[0]
+
+
+@deep
+@as_root
+async def test_an_unmounted_disk_is_an_error_also_inside_the_folder(home):
+    with mounted(home.photos):
+        await home.offer()
+        with mounted(home.photos / "nas"):
+            write(home.photos, {"nas/old/a": b"1"})
+            saved = await home.back_up()
+            shutil.rmtree(home.photos / "nas/old")
+            await home.restore(saved)
+            assert contents(home.photos) == {"nas/old/a": b"1"}
+        assert (await home.back_up()).error == f"nothing is mounted at {home.photos}/nas"
+    assert (await home.back_up()).error == "its file system is not mounted"
+
+
+@deep
+@as_root
+async def test_a_backup_has_the_rights_of_the_offer_and_reports_what_it_cannot_read():
+    with tempfile.TemporaryDirectory() as root:
+        os.chmod(root, 0o755)
+        home = Home(Path(root))
+        os.chown(home.photos, NOBODY, NOBODY)
+        await home.offer(user=NOBODY)
+        write(home.photos, {"a": b"1", "b": b"1"})
+        assert not (await home.back_up()).error
+        write(home.photos, {"a": b"2", "b": b"secret"})
+        (home.photos / "b").chmod(0o600)
+        saved = await home.back_up()
+        assert saved.error == f"1 path in it could not be read, such as {home.photos}/b"
+        await home.prune(saved)
+        for name in "ab":
+            (home.photos / name).unlink()
+        await home.restore(saved)
+        assert contents(home.photos) == {"a": b"2", "b": b"1"}
+        assert (home.photos / "a").stat().st_uid != 0
+
+
+@deep
+async def test_a_folder_is_stored_once_even_with_two_apps_and_the_target_inside(tmp_path):
+    home = Home(tmp_path, usb="photos/usb")
+    await home.offer()
+    write(home.photos, {"video": os.urandom(MIB), "usb/notes": b"mine"})
+    first, second = await home.back_up(), await home.back_up("gallery")
+    assert second.sent_bytes < MIB // 20 < MIB < first.sent_bytes
+    assert second.snapshots[0].file_count == 2
+
+
+@deep
+@pytest.mark.parametrize("harm", [flip, Path.unlink])
+async def test_damage_is_found_salvaged_and_repaired_from_the_folder(home, tmp_path, harm):
+    first, video = await home.back_up(), {"2024/video": os.urandom(MIB)}
+    write(home.photos, video)
+    second = await home.back_up()
+    assert not (await home.verify(first, second)).damaged
+    harm(home.stored("data")[0])
+    before = contents(home.usb)
+    assert (await home.verify(first, second)).damaged == {second.snapshots[0].id}
+    shutil.rmtree(home.photos / "2024")
+    with pytest.raises(DecodeError):
+        await home.restore(second, "stage")
+    assert (await home.restore(second, salvages=True)).failed == ("2024/video",)
+    assert (contents(home.photos), contents(home.usb)) == (FILES, before)
+    # The repair drops the pack from the index.
+    await home.back_up()
+    lost = copy_from_folder(home.storage, home.target.key.keyring, second, "2024", tmp_path / "copy")
+    assert (lost, len(contents(tmp_path / "copy"))) == ([f"{home.photos}/2024/video"], 2)
+
+
+@deep
+@pytest.mark.parametrize("kind", ["data", "index", "keys", "trees"])
+async def test_the_next_backup_heals_earlier_ones(home, kind):
+    write(home.photos, {"video": os.urandom(MIB)})
+    first, files = await home.back_up(), contents(home.photos)
+    flip(home.stored("data")[-1] if kind == "trees" else home.stored(kind)[0])
+    if kind in ("index", "keys"):
+        assert list_folder(home.storage, home.target.key.keyring, first, "video")[0].size == MIB
+    healths = [await home.verify(first, share=0.51) for _ in range(3)]
+    assert bool(healths[-1].damaged) == (kind in ("data", "trees"))
+    second = await home.back_up()
+    assert not second.error
+    assert not (await home.verify(first, second, share=0)).damaged
+    await home.prune(first, second)
+    env = os.environ | {"RESTIC_PASSWORD": folder_password(home.target.key.keyring, first.repository.name)}
+    repository = home.usb / "folders" / first.repository.name
+    await trio.run_process(["restic", "--no-cache", "--no-lock", "-r", repository, "check", "--read-data"], env=env)
+    shutil.rmtree(home.photos)
+    await home.restore(first, operator=os.geteuid())
+    assert contents(home.photos) == files
+
+
+@deep
+@as_root
+async def test_a_full_target_gets_its_space_back_and_can_be_pruned(tmp_path):
+    with mounted(tmp_path / "usb"):
+        home = Home(tmp_path)
+        await home.offer()
+        write(home.photos, {"video": os.urandom(3 * MIB)})
+        await home.back_up()
+        write(home.photos, {"video": os.urandom(3 * MIB)})
+        kept, packs = await home.back_up(), home.stored("data")
+        write(home.photos, {"video": os.urandom(3 * MIB)})
+        failed = await home.back_up()
+        assert isinstance(folder_failure(home.last), TargetFullError)
+        assert (failed.snapshots, home.stored("data")) == (kept.snapshots, packs)
+        write(home.usb, {"filler": bytes(shutil.disk_usage(home.usb).free)})
+        await home.prune(failed, is_urgent=True)
+        (home.usb / "filler").unlink()
+        assert not (await home.back_up()).error
+        assert not (await home.verify(kept)).damaged
+
+
+@deep
+async def test_an_interrupted_backup_goes_on_where_it_was(home):
+    write(home.photos, {"video": os.urandom(96 * MIB)})
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(home.back_up)
+        while not list(home.usb.glob("folders/*/data/*/" + "?" * 64)):  # noqa: ASYNC110 - another process writes them
+            await trio.sleep(0.01)
+        nursery.cancel_scope.cancel()
+    saved = await home.back_up()
+    assert not saved.error
+    assert 0 < saved.sent_bytes < 90 * MIB
+
+
+@deep
+async def test_files_are_listed_and_copied_without_a_node(home, tmp_path):
+    await home.back_up()
+    assert find_folder(home.last, f"{home.photos}2") is None
+    folder, inner = find_folder(home.last, f"{home.photos}/2024/")
+    source = home.storage, home.target.key.keyring, folder
+    assert [entry.name for entry in list_folder(*source, inner)] == ["b [1]*.jpg", "new\nline"]
+    assert copy_from_folder(*source, "a.jpg", tmp_path / "copy") == []
+    assert (tmp_path / "copy").read_bytes() == b"a.jpg"
+    with pytest.raises(NotFoundError):
+        copy_from_folder(*source, "absent", tmp_path / "other")
