@@ -106,6 +106,17 @@ class ShownTarget(BackupProgress):
     location: str
     schedule: TargetSchedule | None
     apps: dict[str, LastAppBackup]
+    damaged_ms: NotRequired[dict[str, list[int]]]
+    """By app, the times of the backups that are known to be damaged."""
+    verified_ms: NotRequired[int]
+    """All of its packs and records have been written or read since then; 0: not known."""
+    verify_limit_bytes: NotRequired[int | None]
+    """How much scheduled verification may download in a month; null: any amount."""
+    away_s: NotRequired[int]
+    is_away: NotRequired[bool]
+    """Its disk is unplugged, and has not been for longer than `away_s`."""
+    notes: NotRequired[list[str]]
+    """What its owner should know about the stored backups."""
 
 
 class ShownTargets(TypedDict):
@@ -115,9 +126,10 @@ class ShownTargets(TypedDict):
 
 
 class AddedTarget(TypedDict):
-    """Whether a new target would be lost with the node's data."""
+    """Whether a new target would be lost with the node's data, and what else its owner should know."""
 
     is_on_data_disk: bool
+    notes: NotRequired[list[str]]
 
 
 class AddedTargetLine(BackupProgress, total=False):
@@ -143,6 +155,23 @@ class CheckedBackupsLine(BackupProgress, total=False):
     """A line of the job that checks a target."""
 
     result: list[CheckedBackups]
+
+
+class PrunedBackups(TypedDict):
+    """What pruning has done to an app's backups at a target. The sizes do not include host folders."""
+
+    target: str
+    app: str
+    removed_count: int
+    kept_count: int
+    freed_bytes: int
+    size_bytes: int
+
+
+class PrunedBackupsLine(BackupProgress, total=False):
+    """A line of the job that prunes a target."""
+
+    result: list[PrunedBackups]
 
 
 class BackupFailure(TypedDict):
@@ -183,4 +212,5 @@ LIST_TARGETS = Operation("GET", "/v1/backup-targets", ShownTargets, timeout_s=30
 ADD_TARGET = Operation("POST", "/v1/backup-targets/{name}", AddedTargetLine)
 REMOVE_TARGET = Operation("POST", "/v1/backup-targets/{name}/remove", BackupTransferLine)
 CHECK_TARGET = Operation("POST", "/v1/backup-targets/{name}/check", CheckedBackupsLine)
+PRUNE_TARGET = Operation("POST", "/v1/backup-targets/{name}/prune", PrunedBackupsLine)
 BACK_UP_APP = Operation("POST", "/v1/apps/{name}/backups", SentBackupsLine)

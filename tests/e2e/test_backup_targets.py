@@ -112,7 +112,17 @@ def test_the_app_returns_from_s3_although_uploads_and_pruning_were_killed(tmp_pa
                 formation("key", "backup", str(tmp_path / "words.txt"))
                 wrong = Commands(old.cluster, CREDENTIALS | {"AWS_SECRET_ACCESS_KEY": "wrong"})
                 assert "SignatureDoesNotMatch" in wrong("backup", "target", "add", "cloud", location, status=None).stderr
-                formation("backup", "target", "add", "cloud", location, "--keep-hourly=0", "--keep-daily=0", "--keep-monthly=0")
+                formation(
+                    "backup",
+                    "target",
+                    "add",
+                    "cloud",
+                    location,
+                    "--create",
+                    "--keep-hourly=0",
+                    "--keep-daily=0",
+                    "--keep-monthly=0",
+                )
                 formation("app", "backup", "notes", timeout_s=PATIENCE_S)
                 for _ in range(KILL_COUNT):
                     change(notes, 20)

@@ -132,7 +132,7 @@ def test_a_damaged_backup_is_found_and_leaves_the_app_running(tmp_path):
             await do(lambda cloud: cloud.apps.restore(APP, yes=True))
         assert (world.processes("db"), world.retained_rows()) == ([process], set())
         (row,) = await do(lambda cloud: cloud.backups.targets.check("usb"))
-        assert (row["whole_count"], len(row["damaged_ms"]), len(problems(world))) == (0, 1, 1)
+        assert (row["whole_count"], len(row["damaged_ms"]), len(problems(world))) == (0, 1, 2)
         await do(lambda cloud: cloud.backups.targets.check("usb", remove_damaged=True))
         await eventually(lambda: not problems(world))
         assert await do(lambda cloud: restore(world, cloud))

@@ -6,7 +6,7 @@ A node numbers its backups, and retention counts periods that have one. A wrong 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import groupby
 from typing import Annotated, NamedTuple
@@ -55,14 +55,36 @@ def parse_backup_name(text: str) -> BackupName | None:
 
 def kept(backups: Sequence[BackupName], schedule: Schedule) -> list[BackupName]:
     """Return those of one writer's backups that stay. Both lists are oldest first."""
+    return sorted({*backups[-NEWEST_COUNT:], *_periodic(backups, schedule)})
 
+
+def essential(parts: Mapping[BackupName, Collection[str]], damaged: Collection[BackupName]) -> set[BackupName]:
+    """Return the newest backup and the newest whole one: of the app, and of each volume or folder in `parts`."""
+    newest: dict[tuple[str, bool], BackupName] = {}
+    for name in sorted(parts):
+        for part in ("", *parts[name]):
+            newest[part, False] = name
+            if name not in damaged:
+                newest[part, True] = name
+    return set(newest.values())
+
+
+def expendable(
+    parts: Mapping[BackupName, Collection[str]], damaged: Collection[BackupName], schedule: Schedule
+) -> list[BackupName]:
+    """Return the order in which a full target gives up backups: those that stand for no period, then the oldest."""
+    periodic = _periodic([name for name in sorted(parts) if name not in damaged], schedule)
+    return sorted(parts.keys() - essential(parts, damaged), key=lambda name: (name in periodic, name))
+
+
+def _periodic(backups: Sequence[BackupName], schedule: Schedule) -> set[BackupName]:
     def first_of(period: Callable[[int], object], count: int) -> list[BackupName]:
         return [next(group) for _, group in groupby(backups, lambda each: period(each.taken_ms))][::-1][:count]
 
     hourly = first_of(lambda at_ms: at_ms // _HOUR_MS, schedule.hourly)
     daily = first_of(lambda at_ms: at_ms // _DAY_MS, schedule.daily)
     monthly = first_of(lambda at_ms: datetime.fromtimestamp(at_ms // 1000, UTC).timetuple()[:2], schedule.monthly)
-    return sorted({*backups[-NEWEST_COUNT:], *hourly, *daily, *monthly})
+    return {*hourly, *daily, *monthly}
 
 
 def candidates(backups: Iterable[BackupName], *, until_ms: int | None, now_ms: int) -> list[BackupName]:

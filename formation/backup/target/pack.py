@@ -20,6 +20,7 @@ PACK_SIZE_MAX_BYTES = 2 * PACK_SIZE_BYTES
 OBJECT_COUNT_MAX = 4096
 
 _ENTRY = struct.Struct(">32sII")
+ENTRY_SIZE_BYTES = _ENTRY.size
 _NAME = re.compile(r"[0-9a-f]{24}-([1-9][0-9]{0,3})-([1-9][0-9]{0,8})-([1-9][0-9]{0,8})")
 
 

@@ -1,21 +1,24 @@
-"""A local cache of the heads of a target's packs, in SQLite so that memory stays flat. Threads may share it."""
+"""What a node knows of one repository at a target, in SQLite so that memory stays flat. Threads may share it."""
 
 from __future__ import annotations
 
 import sqlite3
 import threading
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from formation.backup.objects import object_id
-from formation.backup.target.pack import Packed
+from formation.backup.target.pack import ENTRY_SIZE_BYTES, Packed
+from formation.backup.target.verification import StoredFile
 from formation.core.errors import HostError, NotFoundError
 
 # SQLite before 3.32 takes at most 999 values in a statement.
 _ROW_COUNT_MAX = 128
+# Only a target that cannot be pruned has more records.
+RECORD_COPY_COUNT_MAX = 1024
 _SCHEMA = """
 PRAGMA locking_mode = EXCLUSIVE;
 PRAGMA journal_mode = WAL;
@@ -26,6 +29,9 @@ CREATE TABLE IF NOT EXISTS objects (id BLOB, pack INTEGER REFERENCES packs ON DE
 CREATE INDEX IF NOT EXISTS by_id ON objects (id);
 CREATE INDEX IF NOT EXISTS by_pack ON objects (pack);
 CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
+CREATE TABLE IF NOT EXISTS damaged (pack INTEGER PRIMARY KEY REFERENCES packs ON DELETE CASCADE);
+CREATE TABLE IF NOT EXISTS records (name TEXT PRIMARY KEY, state TEXT, summary BLOB, copy BLOB);
+CREATE TABLE IF NOT EXISTS verified (name TEXT PRIMARY KEY, at_ms INTEGER, is_read INTEGER);
 CREATE TEMP TABLE marks (id BLOB PRIMARY KEY) WITHOUT ROWID;
 """
 
@@ -53,14 +59,14 @@ class PackIndex:
         with self._locked():
             self._db.close()
 
-    def has(self, object_id: bytes) -> bool:
-        """Whether a pack has the object."""
-        return bool(self._query("SELECT 1 FROM objects WHERE id = ?", object_id))
+    def sync(self) -> None:
+        """Make the changes so far survive a power cut."""
+        self._query("PRAGMA wal_checkpoint")
 
-    def absent(self, ids: Collection[bytes]) -> set[bytes]:
-        """Return those of the objects that no pack has."""
-        query = "SELECT column1 FROM (VALUES {}) WHERE NOT EXISTS (SELECT 1 FROM objects WHERE id = column1)"
-        return {key for (key,) in self._query_rows(query, [(key,) for key in ids])}
+    def find(self, ids: Collection[bytes]) -> dict[bytes, str]:
+        """Return the name of a pack for each of the objects that is in one."""
+        query = "SELECT id, name FROM (VALUES {}) CROSS JOIN objects ON id = column1 JOIN packs USING (pack)"
+        return dict(self._query_rows(query, [(key,) for key in ids]))
 
     def get(self, wanted: bytes, /) -> bytes:
         """Return an index page, or raise `NotFoundError`."""
@@ -78,12 +84,18 @@ class PackIndex:
         """Return the sizes of the packs' files, by name."""
         return dict(self._query("SELECT name, stored FROM packs"))
 
-    def put_pack(self, name: str, stored_bytes: int, entries: Iterable[Packed]) -> None:
+    def put_pack(self, name: str, stored_bytes: int, entries: Iterable[Packed], *, is_damaged: bool = False) -> None:
         """Add or replace a pack."""
         with self._locked(), self._db:
             self._db.execute("DELETE FROM packs WHERE name = ?", (name,))
             number = self._db.execute("INSERT INTO packs VALUES (NULL, ?, ?)", (name, stored_bytes)).lastrowid
             self._query_rows("INSERT INTO objects VALUES {}", [(key, number, *rest) for key, *rest in entries])
+            if is_damaged:
+                self._db.execute("INSERT INTO damaged VALUES (?)", (number,))
+
+    def damaged_packs(self) -> set[str]:
+        """Return the packs that lack some of their objects."""
+        return {name for (name,) in self._query("SELECT name FROM packs JOIN damaged USING (pack)")}
 
     def drop_pack(self, name: str) -> None:
         """Forget a pack."""
@@ -100,6 +112,52 @@ class PackIndex:
             self._db.execute("REPLACE INTO notes VALUES (?, ?)", (key, value))
             self._db.execute("DELETE FROM notes WHERE value IS NULL")
 
+    def record_states(self) -> dict[str, str]:
+        """Return the state of each record, by name."""
+        return dict(self._query("SELECT name, state FROM records"))
+
+    def set_record_state(self, name: str, state: str) -> None:
+        """Add a record, or change its state."""
+        self._change(
+            "INSERT INTO records (name, state) VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET state = excluded.state",
+            name,
+            str(state),
+        )
+
+    def record_summary(self, name: str) -> bytes:
+        """Return a record's summary, or nothing."""
+        return next((data or b"" for (data,) in self._query("SELECT summary FROM records WHERE name = ?", name)), b"")
+
+    def record_copy(self, name: str) -> bytes:
+        """Return a record as it was stored, or nothing."""
+        return next((data or b"" for (data,) in self._query("SELECT copy FROM records WHERE name = ?", name)), b"")
+
+    def set_record_copy(self, name: str, copy: bytes, summary: bytes) -> None:
+        """Keep the content of a record that has a state."""
+        self._change("UPDATE records SET copy = ?, summary = ? WHERE name = ?", copy, summary, name)
+        self._change(
+            "UPDATE records SET copy = NULL "
+            "WHERE rowid IN (SELECT rowid FROM records WHERE length(copy) ORDER BY rowid DESC LIMIT -1 OFFSET ?)",
+            RECORD_COPY_COUNT_MAX,
+        )
+
+    def drop_record(self, name: str) -> None:
+        """Forget a record."""
+        self._change("DELETE FROM records WHERE name = ?", name)
+
+    def track(self, sizes: Mapping[str, int], now_ms: int) -> list[StoredFile]:
+        """Track the verification of exactly these files, and return them."""
+        with self._locked(), self._db:
+            known = {name for (name,) in self._query("SELECT name FROM verified")}
+            self._query_rows("DELETE FROM verified WHERE name IN (VALUES {})", [(name,) for name in known - sizes.keys()])
+            self._query_rows("INSERT INTO verified VALUES {}", [(name, now_ms, False) for name in sizes if name not in known])
+            rows = self._query("SELECT name, at_ms, is_read FROM verified")
+        return [StoredFile(at_ms, bool(is_read), name, sizes[name]) for name, at_ms, is_read in rows]
+
+    def set_verified(self, name: str, now_ms: int) -> None:
+        """Note that a file was read."""
+        self._change("REPLACE INTO verified VALUES (?, ?, 1)", name, now_ms)
+
     def clear_marks(self) -> None:
         """Start a garbage collection."""
         self._query("DELETE FROM marks")
@@ -109,8 +167,9 @@ class PackIndex:
         self._query_rows("INSERT OR IGNORE INTO marks VALUES {}", [(key,) for key in ids])
 
     def marked_bytes(self) -> dict[str, int]:
-        """Return the size of the marked objects of each pack that has any."""
-        return dict(self._query("SELECT name, sum(size) FROM packs JOIN objects USING (pack) WHERE id IN marks GROUP BY pack"))
+        """Return the space that the marked objects take in each pack that has any."""
+        query = "SELECT name, sum(size + ?) FROM packs JOIN objects USING (pack) WHERE id IN marks GROUP BY pack"
+        return dict(self._query(query, ENTRY_SIZE_BYTES))
 
     def marked_in(self, name: str) -> dict[bytes, int]:
         """Return the sizes of a pack's marked objects, by id."""
@@ -126,6 +185,10 @@ class PackIndex:
             placeholders = ",".join([f"({','.join('?' * len(batch[0]))})"] * len(batch))
             found += self._query(query.format(placeholders), *chain.from_iterable(batch))
         return found
+
+    def _change(self, statement: str, *values: object) -> None:
+        with self._locked(), self._db:
+            self._db.execute(statement, values)
 
     def _query(self, query: str, *values: object) -> list[Any]:
         with self._locked():

@@ -18,8 +18,8 @@ from formation.backup import objects, tree
 from formation.backup.parallel import map_in_threads
 from formation.backup.target.pack import OBJECT_COUNT_MAX, PACK_SIZE_BYTES, Pack, decode_pack, encode_pack, parse_pack_name
 from formation.backup.target.pack_index import PackIndex, Place
-from formation.backup.target.storage import PARTIAL_SUFFIX, Storage
-from formation.core.errors import HostError
+from formation.backup.target.storage import PARTIAL_SUFFIX, Storage, TargetFullError, read_or_nothing
+from formation.core.errors import HostError, UnavailableError
 from formation.core.units import MIB
 
 DAMAGED_SUFFIX = ".damaged"
@@ -31,6 +31,8 @@ OFFER_WAIT_S = 0.05
 GAP_MAX_BYTES = MIB
 # A pack is rewritten once most of it is garbage, so packs take at most twice the size of their data.
 LIVE_SHARE_MIN = 0.5
+# At a full target, space is worth more than the time to rewrite a pack.
+TIGHT_LIVE_SHARE_MIN = 0.9
 # The trees of a typical backup. Each makes a traversal read more pages.
 WHOLE_COUNT_MAX = 16
 
@@ -45,6 +47,9 @@ class Packs:
     def __init__(self, storage: Storage, folder: str, cache: Path, check: Callable[[], None]) -> None:
         self.index = PackIndex(cache)
         self.sent_bytes = 0
+        self.has_stored = False
+        self.used: set[str] = set()
+        """The packs that were written, or in which an object was found. Another attempt at a failed backup needs them."""
         self._storage, self._folder, self._check = storage, folder, check
         self._lock = threading.Lock()
         self._is_closed = False
@@ -54,7 +59,7 @@ class Packs:
         self._pending_bytes = 0
         self._pool = ThreadPoolExecutor(UPLOAD_COUNT_MAX, thread_name_prefix="upload")
         self._uploads: deque[Future[None]] = deque()
-        self._partial: list[str] = []
+        self._other_files: set[str] = set()
         self._whole: deque[bytes] = deque(maxlen=WHOLE_COUNT_MAX)
         """Trees that were found whole since the index last lost anything. What others share with them is not examined."""
 
@@ -65,38 +70,54 @@ class Packs:
         self._pool.shutdown(cancel_futures=True)
         self.index.close()
 
-    def refresh(self, *, reads_data: bool = False) -> None:
-        """Update the index from the target. With `reads_data`, read everything, and forget the damaged objects."""
+    def refresh(self) -> None:
+        """Update the index from the target's listing. It does not write to the target."""
         listed, known = self._storage.list(self._folder), self.index.packs()
-        leftovers = (name for name in listed if name.endswith((PARTIAL_SUFFIX, DAMAGED_SUFFIX)))
-        self._partial = [name for name in leftovers if parse_pack_name(stem := name.partition(".")[0]) and stem not in listed]
+        others = (name for name in listed if name.endswith((PARTIAL_SUFFIX, DAMAGED_SUFFIX)))
+        self._other_files = {name for name in others if parse_pack_name(name.partition(".")[0])}
         for name in known.keys() - listed.keys():
             self._whole.clear()
             self.index.drop_pack(name)
 
         def read(pack: Pack) -> None:
-            self._check()
-            self._whole.clear()
-            stored_bytes, mark = listed[pack.name], pack.name + DAMAGED_SUFFIX
             # A server may have written the parts of an interrupted upload out of order.
-            is_suspect = mark in listed or stored_bytes != pack.size_bytes
-            size_bytes = min(stored_bytes, pack.size_bytes if reads_data or is_suspect else pack.head_bytes)
-            data = self._storage.read(self._path(pack.name), 0, size_bytes) if size_bytes > 0 else b""
-            self.index.put_pack(pack.name, stored_bytes, entries := list(decode_pack(pack, data, stored_bytes)))
-            if reads_data and not is_suspect and len(entries) < pack.object_count:
-                self._storage.write(self._path(mark), [b"\n"])
+            is_suspect = pack.name + DAMAGED_SUFFIX in listed or listed[pack.name] != pack.size_bytes
+            self._read_pack(pack, listed[pack.name], pack.size_bytes if is_suspect else pack.head_bytes)
 
-        names = [name for name in sorted(listed) if reads_data or known.get(name) != listed[name]]
+        names = [name for name in sorted(listed) if known.get(name) != listed[name]]
         with map_in_threads(read, filter(None, map(parse_pack_name, names))) as results:
             deque(results, maxlen=0)
 
+    def verify(self, name: str, stored_bytes: int) -> None:
+        """Read a whole pack, and forget its damaged objects."""
+        pack = parse_pack_name(name)
+        assert pack is not None
+        self._read_pack(pack, stored_bytes, pack.size_bytes)
+
+    def _read_pack(self, pack: Pack, stored_bytes: int, size_bytes: int) -> None:
+        self._check()
+        self._whole.clear()
+        data = read_or_nothing(self._storage, self._path(pack.name), wanted_bytes := min(stored_bytes, size_bytes))
+        entries = list(decode_pack(pack, data, stored_bytes if len(data) == wanted_bytes else len(data)))
+        self.index.put_pack(pack.name, stored_bytes, entries, is_damaged=len(entries) < pack.object_count)
+
+    def mark_damaged(self) -> None:
+        """Tell other readers which packs are damaged, if the target takes a write."""
+        with suppress(HostError, UnavailableError):
+            for mark in sorted({name + DAMAGED_SUFFIX for name in self.index.damaged_packs()} - self._other_files):
+                self._storage.write(self._path(mark), [b"\n"])
+                self._other_files.add(mark)
+
     def has(self, object_id: bytes) -> bool:
         """Whether the object is stored, or will be after `flush`."""
-        return object_id in self._pending or self.index.has(object_id)
+        return not self.absent([object_id])
 
     def absent(self, ids: Collection[bytes]) -> set[bytes]:
         """Return those of the objects that `has` rejects."""
-        return self.index.absent([key for key in ids if key not in self._pending])
+        wanted = {key for key in ids if key not in self._pending}
+        found = self.index.find(wanted)
+        self.used.update(found.values())
+        return wanted - found.keys()
 
     def get(self, object_id: bytes) -> bytes:
         """Return an index page, or raise `NotFoundError`."""
@@ -170,7 +191,12 @@ class Packs:
         self.index.put_pack(pack.name, pack.size_bytes, decode_pack(pack, pieces[0], pack.size_bytes))
         self._pending, self._pending_bytes = {}, 0
         self._by_thread.clear()
-        self._uploads.append(self._pool.submit(self._storage.write, self._path(pack.name), pieces))
+        self.used.add(pack.name)
+        self._uploads.append(self._pool.submit(self._upload, pack.name, pieces))
+
+    def _upload(self, name: str, pieces: Sequence[bytes]) -> None:
+        self._storage.write(self._path(name), pieces)
+        self.has_stored = True
 
     def read(self, ids: Iterable[bytes], *, without: Collection[str] = ()) -> dict[bytes, bytes]:
         """Return those of the objects that have an intact copy outside the packs `without`."""
@@ -194,36 +220,72 @@ class Packs:
             data = memoryview(self._storage.read(self._path(run[0].pack), start, end - start))
             yield from ((place.object_id, data[place.offset - start :][: place.size_bytes]) for place in run)
 
-    def collect(self, roots: Iterable[bytes]) -> None:
-        """Delete what these whole trees do not need. A pack goes only when the target has its live objects elsewhere."""
+    def live_bytes(self, roots: Iterable[bytes]) -> dict[str, int]:
+        """Mark the objects of these trees, and return the space that they take in each pack that has any."""
         self.index.clear_marks()
         tree.mark(self, roots, self.index.mark, index_only=False)
-        marked = self.index.marked_bytes()
-        live = {name: (marked.get(name, 0), size) for name, size in self.index.packs().items()}
-        self._delete([*self._partial, *(name for name, (live_bytes, _) in live.items() if not live_bytes)])
-        self._partial = []
-        sparse = {name for name, (live_bytes, size_bytes) in live.items() if 0 < live_bytes < size_bytes * LIVE_SHARE_MIN}
-        emptied = []
-        for name in sorted(sparse):
+        return self.index.marked_bytes()
+
+    def collect(self, roots: Iterable[bytes], *, held: Collection[str], spared: Collection[str], live_share_min: float) -> None:
+        """Delete what these trees do not need. A pack goes only when the target has its live objects elsewhere.
+
+        Args:
+          held: packs to leave as they are.
+          spared: packs to keep even if the trees need nothing in them.
+          live_share_min: a pack with less live data is rewritten, as is a damaged one. 0: none is.
+        """
+        self.flush()
+        live, damaged = self.live_bytes(roots), self.index.damaged_packs()
+        sizes = {name: size_bytes for name, size_bytes in self.index.packs().items() if name not in held}
+        self._delete([name for name in sizes if name not in live and name not in spared])
+        if live_share_min:
+            sparse = [name for name in live if name in sizes and (name in damaged or live[name] < sizes[name] * live_share_min)]
+            sparse.sort(key=lambda name: (live[name], name))
+            try:
+                self._repack(sparse, batch_bytes=PACK_SIZE_BYTES)
+            except TargetFullError:
+                # Each pack that is rewritten alone makes room for the next, larger one.
+                remaining = self.index.packs()
+                with suppress(TargetFullError):
+                    self._repack([name for name in sparse if name in remaining], batch_bytes=0)
+
+    def _repack(self, sparse: Sequence[str], *, batch_bytes: int) -> None:
+        batch, emptied, without = dict[bytes, bytes](), list[str](), set(sparse)
+        for name in sparse:
             ids = self.index.marked_in(name).keys()
             # An interrupted collection has already moved some.
-            needed = ids - self.read(ids, without=sparse).keys()
+            needed = ids - self.read(ids, without=without).keys()
             moved = self.read(needed)
-            for key, data in moved.items():
-                self.add(key, data)
-            emptied += [name] if moved.keys() == needed else []
-            if self._uploads or self._pending_bytes >= PACK_SIZE_BYTES * LIVE_SHARE_MIN:
+            size_bytes = sum(map(len, (*batch.values(), *moved.values())))
+            if size_bytes > batch_bytes or len(batch) + len(moved) > OBJECT_COUNT_MAX:
+                self._write_moved(batch)
                 self._delete(emptied)
-                emptied = []
+                batch, emptied = {}, []
+            if moved.keys() == needed:
+                batch |= moved
+                emptied.append(name)
+            else:
+                self.verify(name, self.index.packs()[name])
+        self._write_moved(batch)
         self._delete(emptied)
 
+    def _write_moved(self, batch: dict[bytes, bytes]) -> None:
+        """Store objects at once, so that a failure leaves the index true."""
+        if batch:
+            pack, pieces = encode_pack(batch, os.urandom(12))
+            self._storage.write(self._path(pack.name), pieces)
+            self.index.put_pack(pack.name, pack.size_bytes, decode_pack(pack, pieces[0], pack.size_bytes))
+
     def _delete(self, names: Sequence[str]) -> None:
-        self.flush()
+        """Delete packs, and the marks and partial files that belong to no pack."""
         for name in names:
             self._check()
             self._whole.clear()
             self._storage.delete(self._path(name))
             self.index.drop_pack(name)
+        for name in sorted(self._other_files - {name + DAMAGED_SUFFIX for name in self.index.packs()}):
+            self._storage.delete(self._path(name))
+            self._other_files.remove(name)
 
     def _path(self, name: str) -> str:
         # FAT limits the entries of a directory.

@@ -7,23 +7,27 @@ is interrupted.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from formation.backup.keyring import seal_keyring
+from formation.backup.parallel import map_in_threads
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.store import storage_errors
-from formation.backup.target.history import BackupName, Schedule, kept, parse_backup_name
-from formation.backup.target.packs import Packs
-from formation.backup.target.record import RECORD_SIZE_MAX_BYTES, AppBackup, Envelope, WriterKey, encode_record
-from formation.backup.target.storage import PARTIAL_SUFFIX, Storage, read_marker
+from formation.backup.target.history import BackupName, Schedule, expendable, kept, parse_backup_name
+from formation.backup.target.ledger import RECORDS_FOLDER as RECORDS_FOLDER
+from formation.backup.target.ledger import Ledger
+from formation.backup.target.packs import LIVE_SHARE_MIN, TIGHT_LIVE_SHARE_MIN, Packs
+from formation.backup.target.record import RECORD_SIZE_MAX_BYTES, AppBackup, WriterKey, encode_record
+from formation.backup.target.storage import DeletionDeniedError, Storage, read_marker
+from formation.backup.target.verification import StoredFile
+from formation.backup.tree import MissingCursor
 from formation.backup.writer import write_point
-from formation.core.errors import ConflictError, DecodeError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, UnavailableError
 
-RECORDS_FOLDER = "backups"
+_HELD_NOTE = "held"
 FILE_DISK = "file"
 """Each file of an image is the only disk of a tree."""
 
@@ -52,24 +56,25 @@ def packs_folder(app: str, writer: str) -> str:
 
 
 class Repository:
-    """Writes, checks and prunes them. `packs` must be up to date."""
+    """Writes, checks and prunes them. `packs` must be up to date. The constructor lists the records."""
 
     def __init__(self, storage: Storage, packs: Packs, app: str, key: WriterKey) -> None:
         self.packs = packs
         self._storage, self._app, self._key = storage, app, key
+        listed = storage.list(RECORDS_FOLDER)
+        # A disk that was unmounted lists nothing, and has lost nothing.
+        self.marker = read_marker(storage)
+        self.ledger = Ledger(storage, packs.index, app, key, listed)
+        self.damaged_snapshots: Collection[str] = ()
+        """The caller sets the ids of the damaged snapshots of host folders."""
 
     def backups(self) -> list[BackupName]:
-        """Return the backups, oldest first."""
-        return [name for name in list_backups(self._storage) if (name.app, name.writer) == (self._app, self._key.writer)]
+        """Return the backups that the target should have, oldest first."""
+        return self.ledger.names()
 
     def newest(self) -> AppBackup | None:
         """Return the newest record that opens."""
-        for name in reversed(self.backups()):
-            try:
-                return Envelope.parse(read_record(self._storage, name)).open(self._key.keyring)
-            except DecodeError:
-                continue
-        return None
+        return next(filter(None, map(self.ledger.open, reversed(self.backups()))), None)
 
     def find_image(self, digest: str) -> dict[str, bytes] | None:
         """Return the files of an image that is known to be whole here."""
@@ -96,63 +101,119 @@ class Repository:
         """Write a backup's record, once the target lists all that it needs."""
         self.packs.flush()
         self.packs.refresh()
+        if read_marker(self._storage) != self.marker:
+            raise UnavailableError(f"the disk at {self._storage.location} was changed meanwhile", hint="try again")
         if not all(map(self.packs.is_whole, backup.roots)):
             raise UnavailableError(f"{self._storage.location} has not kept all that it was sent", hint="check its disk")
         data, number = encode_record(backup, self._key, recipients), max((each.number for each in self.backups()), default=0)
         if len(data) > RECORD_SIZE_MAX_BYTES:
             raise ConflictError("its secrets are too large for a backup", hint="move large files into an image or a volume")
         name = BackupName(self._app, self._key.writer, number + 1, backup.taken_ms, len(data))
-        self._storage.write(f"{RECORDS_FOLDER}/{name}", [data])
-        if read_record(self._storage, name) != data:
-            raise UnavailableError(f"{self._storage.location} did not return what was written to it", hint="check its disk")
-        self.packs.index.set_note(str(name), msgspec.json.encode(sorted(backup.roots)))
+        self.ledger.add(name, data, backup)
         return name
 
-    def damaged(self, backups: Sequence[BackupName], *, rereads_records: bool = False) -> list[BackupName]:
-        """Return those of the backups that cannot be restored, as far as the index knows."""
-        trees = self._roots(backups, {} if rereads_records else self.packs.index.notes())
-        return [name for name, roots in trees if roots is None or not all(map(self.packs.is_whole, roots))]
+    def files(self, now_ms: int) -> list[StoredFile]:
+        """Return the packs and the records."""
+        return self.packs.index.track(
+            self.packs.index.packs() | {str(name): name.size_bytes for name in self.backups()}, now_ms
+        )
 
-    def remove(self, name: BackupName | str) -> None:
-        """Delete a backup's record. The next `prune` deletes its data."""
-        self._storage.delete(f"{RECORDS_FOLDER}/{name}")
+    def verify(self, files: Sequence[StoredFile], now_ms: int, on_read: Callable[[int], None] = lambda _: None) -> None:
+        """Read files back, so that `damaged` knows their state. `on_read` gets the size of each."""
 
-    def prune(self, newest: BackupName, schedule: Schedule) -> list[BackupName]:
-        """Apply the retention rule after a backup. If any that stay are damaged, delete nothing and return those."""
-        backups = self.backups()
-        if backups[-1:] != [newest]:
-            raise UnavailableError(f"{self._storage.location} does not list the new backup", hint="check its disk")
-        staying = kept(backups, schedule)
-        if damaged := self.damaged(staying):
-            return damaged
-        notes, names = self.packs.index.notes(), set(map(str, staying))
-        for file in sorted(self._storage.list(RECORDS_FOLDER).keys() - names):
-            name = parse_backup_name(file.removesuffix(PARTIAL_SUFFIX))
-            if name is not None and (name.app, name.writer) == (self._app, self._key.writer):
-                self.remove(file)
-        live = {root for _, roots in self._roots(staying, notes) for root in roots or ()}
-        self.packs.collect(live)
-        for key in notes.keys() - names:
-            if parse_backup_name(key) or not live.issuperset(msgspec.json.decode(notes[key], type=dict[str, bytes]).values()):
+        def read(file: StoredFile) -> int:
+            if name := parse_backup_name(file.name):
+                self.ledger.verify(name)
+            else:
+                self.packs.verify(file.name, file.size_bytes)
+            self.packs.index.set_verified(file.name, now_ms)
+            return file.size_bytes
+
+        with map_in_threads(read, files) as sizes:
+            for size_bytes in sizes:
+                on_read(size_bytes)
+        self.packs.mark_damaged()
+
+    def damaged(self, backups: Sequence[BackupName]) -> list[BackupName]:
+        """Return those of the backups that cannot be restored whole, as far as the index knows."""
+
+        def is_whole(name: BackupName) -> bool:
+            summary = self.ledger.summary(name)
+            if summary is None or not self.ledger.is_intact(name) or not summary.snapshots.isdisjoint(self.damaged_snapshots):
+                return False
+            return all(map(self.packs.is_whole, sorted(summary.roots)))
+
+        return [name for name in backups if not is_whole(name)]
+
+    def restore_record(self, name: BackupName) -> None:
+        """Write a lost or damaged record again, unless none of its trees is left."""
+        roots = self.roots([name])
+        if not self.ledger.is_intact(name) and (not roots or any(map(self.packs.has, roots))):
+            self.ledger.rewrite(name)
+
+    def retained(self, schedule: Schedule) -> tuple[list[BackupName], list[BackupName]]:
+        """Return the backups that the retention keeps, and the damaged ones among them. Those displace no whole one."""
+        backups, examined, damaged = self.backups(), set[BackupName](), set[BackupName]()
+        while not examined.issuperset(whole := kept([name for name in backups if name not in damaged], schedule)):
+            damaged.update(self.damaged([name for name in whole if name not in examined]))
+            examined.update(whole)
+        staying = sorted({*kept(backups, schedule), *whole})
+        return staying, [name for name in staying if name in damaged]
+
+    def expendable(self, schedule: Schedule) -> list[BackupName]:
+        """Return the backups that a full target may give up, in that order."""
+        summaries = {name: self.ledger.summary(name) for name in self.backups()}
+        parts = {name: set() if summary is None else summary.parts for name, summary in summaries.items()}
+        return expendable(parts, self.damaged(self.backups()), schedule)
+
+    def roots(self, backups: Collection[BackupName]) -> set[bytes]:
+        """Return the trees that backups are known to need."""
+        return {root for summary in map(self.ledger.summary, backups) if summary is not None for root in summary.roots}
+
+    def prune(self, schedule: Schedule, *, is_tight: bool = False, spared: Collection[str] = ()) -> None:
+        """Delete the backups that the retention does not keep, and the data that no other needs.
+
+        Args:
+          is_tight: rewrite packs even for a small gain.
+          spared: packs that an unfinished backup needs.
+
+        Raises:
+          DeletionDeniedError: some of it remains.
+        """
+        staying, damaged = self.retained(schedule)
+        held, expired = self._held(damaged), sorted(set(self.backups()).difference(staying))
+        try:
+            for name in expired:
+                self.ledger.remove(name)
+            self.ledger.remove_leftovers()
+        except DeletionDeniedError:
+            # Where files are locked for a period, the oldest can go. Rewriting a locked pack would only add data.
+            if expired and expired[0] not in self.backups():
+                self.packs.collect(self.roots(self.backups()), held=held, spared=spared, live_share_min=0)
+            raise
+        live = self.roots(staying)
+        self.packs.collect(live, held=held, spared=spared, live_share_min=TIGHT_LIVE_SHARE_MIN if is_tight else LIVE_SHARE_MIN)
+        for key, note in self.packs.index.notes().items():
+            if key != _HELD_NOTE and not live.issuperset(msgspec.json.decode(note, type=dict[str, bytes]).values()):
                 self.packs.index.set_note(key, None)
-        return []
 
-    def _roots(
-        self, backups: Sequence[BackupName], notes: Mapping[str, bytes]
-    ) -> Iterator[tuple[BackupName, set[bytes] | None]]:
-        """Yield each backup's trees; None if its record is damaged."""
-        for name in backups:
-            if str(name) in notes:
-                yield name, msgspec.json.decode(notes[str(name)], type=set[bytes])
-                continue
-            try:
-                envelope = Envelope.parse(read_record(self._storage, name))
-                is_sealed = all(seal_keyring(self._key.keyring, box.recipient) == box for box in envelope.sealed_keys)
-                roots = envelope.open(self._key.keyring).roots if is_sealed else None
-            except (DecodeError, UsageError):
-                roots = None
-            self.packs.index.set_note(str(name), None if roots is None else msgspec.json.encode(sorted(roots)))
-            yield name, roots
+    def _held(self, damaged: Sequence[BackupName]) -> set[str]:
+        """Return the packs that existed when damage was found. A lost page or record hides what a repair would need of them."""
+        index, note = self.packs.index, self.packs.index.notes().get(_HELD_NOTE, b"[[], []]")
+        known, held = msgspec.json.decode(note, type=tuple[set[str], set[str]])
+        obscured = {str(name) for name in damaged if not self._is_traceable(name)}
+        if not obscured:
+            held = set()
+        elif not obscured <= known:
+            held = set(index.packs())
+        index.set_note(_HELD_NOTE, msgspec.json.encode([sorted(obscured), sorted(held)]) if obscured else None)
+        # A loose cable looks like damage, so the only copy of an object stays even if it seems to be bad.
+        return held | index.damaged_packs() if damaged else held
+
+    def _is_traceable(self, name: BackupName) -> bool:
+        if (summary := self.ledger.summary(name)) is None:
+            return False
+        return not any(MissingCursor(self.packs, root, (), index_only=True).next(1) for root in summary.roots)
 
 
 @dataclass(frozen=True, slots=True)

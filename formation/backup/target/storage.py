@@ -20,6 +20,7 @@ PARTIAL_SUFFIX = ".partial"
 
 # A failing disk takes seconds for each attempt.
 _SKIPPED_BYTES = 256 * 1024
+_READ_ATTEMPT_COUNT = 2
 _MARKER = re.compile(r"([0-9]{1,4})-[0-9a-f]{32}")
 _MARKER_TEXT = b"These are encrypted backups. To restore one: formation app restore APP --from LOCATION\n"
 
@@ -87,6 +88,16 @@ def read_marker(storage: Storage, *, may_create: bool = False) -> str:
     return markers[0]
 
 
+def read_or_nothing(storage: Storage, path: str, size_bytes: int) -> bytes:
+    """Return the start of a file, or nothing if the target serves other files but not this one."""
+    for _ in range(_READ_ATTEMPT_COUNT):
+        try:
+            return storage.read(path, 0, size_bytes) if size_bytes > 0 else b""
+        except (HostError, UnavailableError):
+            storage.read(f"{MARKER_FOLDER}/{read_marker(storage)}", 0, 1)
+    return b""
+
+
 def check_writable(storage: Storage) -> bool:
     """Write and read a file. Return whether it could be deleted."""
     path = f"{MARKER_FOLDER}/test-{os.urandom(8).hex()}"
@@ -136,10 +147,11 @@ class Directory:
     def _write(self, path: str, pieces: Sequence[bytes]) -> None:
         target, partial = self._path / path, self._path / (path + PARTIAL_SUFFIX)
         with storage_errors("write to", self._path):
-            if path.startswith(MARKER_FOLDER) and not self._path.parent.is_dir():
+            is_marker = _MARKER.fullmatch(target.name) is not None
+            if is_marker and not self._path.parent.is_dir():
                 raise UsageError(f"the node has no directory {self._path.parent}", hint="mount its disk, or create it")
             # If the disk was unmounted meanwhile, the backup must not fill the file system below it.
-            if not path.startswith(MARKER_FOLDER) and not (self._path / MARKER_FOLDER).is_dir():
+            if not is_marker and not (self._path / MARKER_FOLDER).is_dir():
                 raise _not_a_target(self.location)
             for folder in reversed([each for each in target.parents if not each.exists()]):
                 folder.mkdir(exist_ok=True)

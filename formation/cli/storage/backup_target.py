@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from formation.api.backups import CheckedBackups, ShownTarget
+from formation.api.backups import CheckedBackups, PrunedBackups, ShownTarget
 from formation.api.vms import LIST_VMS
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import command, new_group
+from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.storage.backup import backups_of
 from formation.cli.storage.backup import group as backup_group
 from formation.cli.storage.backup_output import shown_progress
+from formation.cli.storage.folder import warn_of_left_out
 from formation.client.backups.lookup import time_text
 from formation.client.vms.condition import app_of
 from formation.core.errors import FormationError, NotFoundError
-from formation.core.units import format_count, format_duration, format_size, parse_duration_s
+from formation.core.units import format_count, format_duration, format_size, parse_duration_s, parse_size_bytes
 
 if TYPE_CHECKING:
     from formation.backup.target.location import Access
@@ -30,6 +34,8 @@ backup_group.add_typer(group, name="target")
 
 ADD_HINT = "formation backup target add NAME LOCATION"
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The target's name.")]
+Names = Annotated[str | None, typer.Argument(metavar="[NAME]", help="Default: all targets of this node.")]
+Row = TypeVar("Row")
 Credentials = Annotated[
     Path | None, typer.Option("--credentials", metavar="FILE", help="A private SSH key, or NAME=VALUE lines with credentials.")
 ]
@@ -38,9 +44,15 @@ Credentials = Annotated[
 def _state_text(row: ShownTarget) -> str:
     if not row["location"]:
         return "listed on its node" if row["is_node_up"] else "its node is unreachable"
-    errors = (f"{app} failed: {result['error']}" for app, result in row["apps"].items() if result["error"])
+    if row.get("is_away"):
+        return "away"
+    findings = [
+        *(f"{app} failed: {result['error']}" for app, result in row["apps"].items() if result["error"]),
+        *(f"{app} has {format_count(len(times), 'damaged backup')}" for app, times in row.get("damaged_ms", {}).items()),
+        *(f"{app}: {warning}" for app, result in row["apps"].items() for warning in result.get("warnings", ())),
+    ]
     is_done = all(result["done_ms"] for result in row["apps"].values())
-    return next(errors, "") or row["activity"] or ("no apps" if not row["apps"] else "ok" if is_done else "waiting")
+    return next(iter(findings), "") or row["activity"] or ("no apps" if not row["apps"] else "ok" if is_done else "waiting")
 
 
 def _last_text(row: ShownTarget) -> str:
@@ -63,6 +75,14 @@ CHECK_COLUMNS: tuple[Column[CheckedBackups], ...] = (
     Column("SIZE", lambda row: format_size(row["size_bytes"])),
     Column("DAMAGED", lambda row: ", ".join(map(time_text, row["damaged_ms"])) or "none"),
 )
+PRUNE_COLUMNS: tuple[Column[PrunedBackups], ...] = (
+    Column("TARGET", lambda row: row["target"]),
+    Column("APP", lambda row: row["app"]),
+    Column("REMOVED", lambda row: str(row["removed_count"])),
+    Column("KEPT", lambda row: str(row["kept_count"])),
+    Column("FREED", lambda row: format_size(row["freed_bytes"])),
+    Column("SIZE", lambda row: format_size(row["size_bytes"])),
+)
 
 
 def access_of(cli: Cli, location: str, credentials: Path | None) -> Access:
@@ -83,8 +103,11 @@ def warn_of_omissions(cli: Cli, app: str = "") -> None:
         spec = vm["spec"]
         included = spec["named_volumes"] if spec.get("app") else ()
         omitted = [f"volume {each['name']}" for each in spec["volumes"] if each["name"] not in included]
-        if omitted := [*omitted, *(f"share {each['name']}" for each in spec["shares"] if not each["is_read_only"])]:
-            cli.out.warn(f"only the volumes of apps are backed up, and not {', '.join(omitted)} of {spec['name']}")
+        shares = [each["name"] for each in spec["shares"] if not each["is_read_only"]]
+        omitted += [f"share {name}" for name in shares if not (spec.get("app") and name.startswith("folder-"))]
+        if omitted:
+            cli.out.warn(f"only the volumes and folders of apps are backed up, and not {', '.join(omitted)} of {spec['name']}")
+    warn_of_left_out(cli, app)
 
 
 @command(
@@ -93,7 +116,7 @@ def warn_of_omissions(cli: Cli, app: str = "") -> None:
     examples=(
         "formation backup target add usb /mnt/usb/formation",
         "formation backup target add cloud s3:https://s3.example.com/bucket",
-        "formation backup target add nas sftp://me@nas/backups --every 6h",
+        "formation backup target add nas sftp://me@nas/~/backups --every 6h",
     ),
 )
 def add_target(
@@ -105,7 +128,12 @@ def add_target(
     hourly: Annotated[int | None, typer.Option("--keep-hourly", metavar="N", help="Hours to keep. Default: 24.")] = None,
     daily: Annotated[int | None, typer.Option("--keep-daily", metavar="N", help="Days to keep. Default: 14.")] = None,
     monthly: Annotated[int | None, typer.Option("--keep-monthly", metavar="N", help="Months to keep. Default: 6.")] = None,
-) -> None:
+    verify_limit: Annotated[
+        str | None, typer.Option("--verify-limit", metavar="SIZE", help="Monthly downloads to verify, or none. For S3: 50GiB.")
+    ] = None,
+    away: Annotated[str | None, typer.Option("--away", metavar="DURATION", help="How long its disk may be unplugged.")] = None,
+    create: Annotated[bool, typer.Option("--create", help="Create the bucket, or start on another disk.")] = False,
+) -> int:
     """Back up all your apps to a location.
 
     The backups are encrypted. S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and SFTP needs SFTP_PASSWORD or a key: in
@@ -114,7 +142,18 @@ def add_target(
     every_s = None if every is None else round(parse_duration_s(every, what="--every"))
     given = {"every_s": every_s, "hourly": hourly, "daily": daily, "monthly": monthly}
     schedule = {key: value for key, value in given.items() if value is not None}
-    added = backups_of(cli).targets.add(name, access_of(cli, location, credentials), **schedule)
+    away_s = None if away is None else round(parse_duration_s(away, what="--away"))
+    limit_bytes, access = _parse_limit(verify_limit), access_of(cli, location, credentials)
+    add = partial(backups_of(cli).targets.add, name, access, verify_limit_bytes=limit_bytes, away_s=away_s)
+    try:
+        added = add(create=create, **schedule)
+    except FormationError as exc:
+        if create or not cli.is_interactive() or not exc.hint.endswith("add --create"):
+            raise
+        cli.out.warn(f"{exc.message}; {exc.hint.partition(';')[0]}")
+        if not is_confirmed(cli, "Create it?", refusal=None):
+            return exc.exit_status
+        added = add(create=True, **schedule)
     if cli.out.is_for_people:
         cli.out.line(
             f"Added {name}. Your apps will be backed up now, and then every {format_duration(added['schedule']['every_s'])}."
@@ -125,13 +164,28 @@ def add_target(
         cli.out.record(added, (Column("NAME", lambda _: name, whole=True),), name="name")
     if added["is_on_data_disk"]:
         cli.out.warn(f"{added['location']} is on the same file system as the node's data, and would be lost with it")
+    for note in added.get("notes", ()):
+        cli.out.warn(note)
     warn_of_omissions(cli)
+    return 0
+
+
+def _parse_limit(text: str | None) -> int | None:
+    from formation.backup.target.messages import NO_LIMIT
+
+    if text is None:
+        return None
+    return NO_LIMIT if text == "none" else parse_size_bytes(text, what="--verify-limit")
 
 
 @command(group, "list", examples=("formation backup target list",), aliases=("ls",))
 def list_targets(cli: Cli) -> None:
     """List targets and their last backups."""
-    cli.out.rows(backups_of(cli).targets.list(), TARGET_COLUMNS, name="name", empty=f"No targets. Add one: {ADD_HINT}")
+    rows = backups_of(cli).targets.list()
+    cli.out.rows(rows, TARGET_COLUMNS, name="name", empty=f"No targets. Add one: {ADD_HINT}")
+    for note in (note for row in rows for note in row.get("notes", ())):
+        cli.out.warn(note)
+    warn_of_left_out(cli)
 
 
 @command(group, "remove", examples=("formation backup target remove usb",), aliases=("rm", "delete"), output=False)
@@ -147,26 +201,16 @@ def remove_target(cli: Cli, name: Name) -> None:
 @command(group, "check", examples=("formation backup target check", "formation backup target check cloud --quick"))
 def check_targets(
     cli: Cli,
-    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="Default: all targets of this node.")] = None,
+    name: Names = None,
     quick: Annotated[bool, typer.Option("--quick", help="Only check that no file is missing.")] = False,
     remove_damaged: Annotated[bool, typer.Option("--remove-damaged", help="Delete the backups that are damaged.")] = False,
 ) -> int:
     """Read and verify a target's backups.
 
-    The next backup replaces damaged data that the cluster still has.
+    It needs no write access. Afterwards, the node repairs damage from the live data and from your other targets.
     """
-    targets, rows, status = backups_of(cli).targets, list[CheckedBackups](), 0
-    if not (names := [row["name"] for row in targets.list() if row["location"]] if name is None else [name]):
-        raise NotFoundError("this node has no backup targets", hint=ADD_HINT)
-    for each in names:
-        try:
-            with shown_progress(cli, f"read {each}") as on_progress:
-                rows += targets.check(each, quick=quick, remove_damaged=remove_damaged, on_progress=on_progress)
-        except FormationError as exc:
-            if len(names) == 1:
-                raise
-            cli.out.warn(f"cannot check {each}: {exc.message} ({exc.hint})")
-            status = exc.exit_status
+    check = partial(backups_of(cli).targets.check, quick=quick, remove_damaged=remove_damaged)
+    rows, status = _for_targets(cli, name, check, verb="check", done="read")
     cli.out.rows(rows, CHECK_COLUMNS, name="app", empty="There are no backups of this node to check.")
     for row in rows:
         if row["unchecked_count"]:
@@ -175,4 +219,38 @@ def check_targets(
         if row["whole_count"] == 0 or (row["damaged_ms"] and not remove_damaged):
             cli.out.warn(f"{row['target']} has lost backups of {row['app']}; make a new one: formation app backup {row['app']}")
             status = 1
+    warn_of_left_out(cli)
     return status
+
+
+@command(group, "prune", examples=("formation backup target prune usb",))
+def prune_targets(cli: Cli, name: Names = None) -> int:
+    """Delete expired backups and unused data.
+
+    To keep fewer backups, first add the target again with lower --keep options.
+    """
+    rows, status = _for_targets(cli, name, backups_of(cli).targets.prune, verb="prune", done="pruned")
+    cli.out.rows(rows, PRUNE_COLUMNS, name="app", empty="There are no backups of this node to prune.")
+    return status
+
+
+def _for_targets(
+    cli: Cli, name: str | None, work: Callable[..., Sequence[Row]], *, verb: str, done: str
+) -> tuple[list[Row], int]:
+    """Run a job on one target, or on all of this node. Return their rows and an exit status."""
+    own = [row for row in backups_of(cli).targets.list() if row["location"]]
+    if not (names := [row["name"] for row in own] if name is None else [name]):
+        raise NotFoundError("this node has no backup targets", hint=ADD_HINT)
+    rows: list[Row] = []
+    failures: dict[str, int] = {}
+    for each in names:
+        try:
+            with shown_progress(cli, f"{done} {each}") as on_progress:
+                rows += work(each, on_progress=on_progress)
+        except FormationError as exc:
+            if len(names) == 1:
+                raise
+            cli.out.warn(f"cannot {verb} {each}: {exc.message} ({exc.hint})")
+            failures[each] = exc.exit_status
+    away = {row["name"] for row in backups_of(cli).targets.list() if row.get("is_away")} if rows else set()
+    return rows, max((status for each, status in failures.items() if each not in away), default=0)

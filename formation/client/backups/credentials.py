@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from urllib.parse import quote
@@ -15,6 +16,8 @@ from formation.core.files.user_file import read_user_text
 from formation.core.linux.packages import install_hint
 
 SSH_TIMEOUT_S = 30.0
+# In the order of rclone's preference. It negotiates a type without regard to the keys that are known.
+_KEY_TYPES = ("ecdsa", "rsa", "ed25519")
 _ASSIGNMENT = re.compile(r"""^[ \t]*(?:export +)?(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t]*$""", re.MULTILINE)
 _FILE_HINT = "give a private SSH key, or lines that set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or SFTP_PASSWORD"
 
@@ -33,7 +36,7 @@ def find_access(
         return Access(location=location)
     text = "" if file is None else read_user_text(file, size_max_bytes=CREDENTIAL_LENGTH_MAX, hint=_FILE_HINT)
     if parsed.kind == "sftp" and "PRIVATE KEY-----" in text:
-        return Access(location=location, ssh_key=text, known_hosts=_host_keys(parsed, warn))
+        return Access(location=location, ssh_key=text, known_hosts=_host_keys(parsed, warn, key=text))
     found = [(name.upper(), value) for name, _, value in _ASSIGNMENT.findall(text)]
     if file is not None and not 0 < len(found) == len(dict(found)):
         raise UsageError(f"{file} does not have exactly one set of credentials", hint=_FILE_HINT)
@@ -45,7 +48,8 @@ def find_access(
         return value
 
     if parsed.kind == "sftp":
-        return Access(location=location, secret=need("SFTP_PASSWORD", "Password"), known_hosts=_host_keys(parsed, warn))
+        password = need("SFTP_PASSWORD", "Password")
+        return Access(location=location, secret=password, known_hosts=_host_keys(parsed, warn, password=password))
     key_id, secret = need("AWS_ACCESS_KEY_ID", "Access key id"), need("AWS_SECRET_ACCESS_KEY", "Secret access key")
     return Access(location=_s3_location(parsed, values), key_id=key_id, secret=secret)
 
@@ -59,20 +63,50 @@ def _s3_location(parsed: Location, values: Mapping[str, str]) -> str:
     return f"s3:{endpoint.rstrip('/') or '/'}/{quote(parsed.path.strip('/'))}" + (region and f"?region={quote(region)}")
 
 
-def _host_keys(location: Location, warn: Callable[[str], None]) -> str:
+def _host_keys(location: Location, warn: Callable[[str], None], *, key: str = "", password: str = "") -> str:
     """Return the server's keys that the user trusts, or else those that it presents now."""
     name = location.host if location.port == SSH_PORT else f"[{location.host}]:{location.port}"
     if known := _run("ssh-keygen", "-q", "-F", name, "-f", os.path.expanduser("~/.ssh/known_hosts")):
-        return known
-    if not (keys := _run("ssh-keyscan", "-p", str(location.port), location.host)):
+        return known if f" {_KEY_TYPES[0]}-" in known else _completed(location, known, key=key, password=password)
+    # Each type takes a connection, and a firewall may allow only five.
+    scans = (_run("ssh-keyscan", "-t", kind, "-p", str(location.port), location.host) for kind in _KEY_TYPES)
+    if not (keys := next((scan for scan in scans if re.search(r"^[^#\s]", scan, re.MULTILINE)), "")):
         raise UnavailableError(f"no SSH server responds at {name}", hint="check the host, the port and the network")
     fingerprints = re.findall(r"SHA256:\S+", _run("ssh-keygen", "-l", "-f", "-", text=keys))
-    warn(f"{name} is not in ~/.ssh/known_hosts; trusting only its present keys: {', '.join(fingerprints)}")
+    warn(f"{name} is not in ~/.ssh/known_hosts; trusting only its present key: {', '.join(fingerprints)}")
     return keys
 
 
-def _run(*command: str, text: str = "") -> str:
+def _completed(location: Location, known: str, *, key: str, password: str) -> str:
+    """Log in with OpenSSH, to which a server that has a known key proves its other keys. The user's files are not changed."""
+    with tempfile.TemporaryDirectory() as folder:
+        files = {"hosts": known, "key": f"{key.strip()}\n", "ask": '#!/bin/sh\nprintf "%s\\n" "$SFTP_PASSWORD"\n'}
+        for name, content in files.items():
+            Path(folder, name).touch(mode=0o700)
+            Path(folder, name).write_text(content, encoding="utf-8")
+        options = {
+            "UserKnownHostsFile": f'"{folder}/hosts"',
+            "GlobalKnownHostsFile": os.devnull,
+            "StrictHostKeyChecking": "yes",
+            "UpdateHostKeys": "yes",
+            "IdentityFile": f'"{folder}/key"',
+            "IdentitiesOnly": "yes",
+            "PreferredAuthentications": "publickey" if key else "password,keyboard-interactive",
+            "NumberOfPasswordPrompts": "1",
+            "ConnectTimeout": "10",
+        }
+        env = {**os.environ, "SFTP_PASSWORD": password, "SSH_ASKPASS": f"{folder}/ask", "SSH_ASKPASS_REQUIRE": "force"}
+        flags = (f"-o{name}={value}" for name, value in options.items())
+        _run(
+            "ssh", "-F", os.devnull, *flags, "-p", str(location.port), "-l", location.user, "-s", location.host, "sftp", env=env
+        )
+        return Path(folder, "hosts").read_text(encoding="utf-8")
+
+
+def _run(*command: str, text: str = "", env: Mapping[str, str] | None = None) -> str:
     try:
-        return subprocess.run(command, input=text, capture_output=True, text=True, timeout=SSH_TIMEOUT_S, check=False).stdout
+        return subprocess.run(
+            command, input=text, env=env, capture_output=True, text=True, timeout=SSH_TIMEOUT_S, check=False
+        ).stdout
     except (OSError, subprocess.TimeoutExpired) as exc:
         raise HostError(f"cannot run {command[0]}: {exc}", hint=install_hint("ssh")) from exc

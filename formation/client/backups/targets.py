@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from formation.api import Operation, backups
-from formation.api.backups import AddedTarget, CheckedBackups, SentBackup, ShownTarget, TargetSchedule
+from formation.api.backups import AddedTarget, CheckedBackups, PrunedBackups, SentBackup, ShownTarget, TargetSchedule
 from formation.api.node import GET_STATUS
 from formation.api.restores import READ_APP_BACKUP
 from formation.backup.target.entries import APP_VERB, TARGETS_VERB, target_key
@@ -50,11 +50,24 @@ class Targets:
         """List the targets on all nodes. Only those of the connected node have a `location`, a `schedule` and `apps`."""
         return tuple(self._api.fetch(backups.LIST_TARGETS, permit=self._account.permit(TARGETS_VERB, self.node_id))["targets"])
 
-    def add(self, /, name: str, location: str | Access, **schedule: int) -> NewTarget:
+    def add(
+        self,
+        /,
+        name: str,
+        location: str | Access,
+        *,
+        create: bool = False,
+        verify_limit_bytes: int | None = None,
+        away_s: int | None = None,
+        **schedule: int,
+    ) -> NewTarget:
         """Add a target, or change its credentials or schedule.
 
         Args:
           location: its credentials come from the environment.
+          create: create a missing bucket, or start on another, empty disk at the location of an existing target.
+          verify_limit_bytes: how much scheduled verification may download in a month; -1: any amount.
+          away_s: for how long its disk may be unplugged before that is a problem.
           schedule: `every_s`, and the numbers of `hourly`, `daily` and `monthly` backups to keep. The others stay as they are.
         """
         from formation.backup.target.history import Schedule
@@ -69,7 +82,14 @@ class Targets:
         except msgspec.ValidationError as exc:
             raise UsageError(f"invalid schedule: {exc}", hint="give an interval of 10s to 31d, and counts up to 1000") from exc
         access = find_access(location) if isinstance(location, str) else location
-        body = AddTarget(access=access, schedule=plan, key=WriterKey.derive(self._account.signer.key, self.node_id))
+        body = AddTarget(
+            access=access,
+            schedule=plan,
+            key=WriterKey.derive(self._account.signer.key, self.node_id),
+            creates=create,
+            verify_limit_bytes=verify_limit_bytes,
+            away_s=away_s,
+        )
         line = await_line(self.start(backups.ADD_TARGET, check_label(name, what="target name"), body=body), "result", None)
         self._account.put(target_key(self.node_id, name), b"")
         for row in same:
@@ -95,6 +115,10 @@ class Targets:
         """Read the node's backups at a target, or with `quick` only their records and file sizes. Return a row per app."""
         body = {"reads_data": not quick, "removes_damaged": remove_damaged}
         return tuple(await_line(self.start(backups.CHECK_TARGET, name, body=body), "result", on_progress)["result"])
+
+    def prune(self, name: str, *, on_progress: OnProgress | None = None) -> tuple[PrunedBackups, ...]:
+        """Delete the node's backups that a target's retention does not keep, and unused data. Return a row per app."""
+        return tuple(await_line(self.start(backups.PRUNE_TARGET, name, body={}), "result", on_progress)["result"])
 
     def back_up(self, app: str, *, on_progress: OnProgress | None = None) -> tuple[SentBackup, ...]:
         """Back up an app to all targets, and return a row for each. `Apps.backup` also raises their failures."""

@@ -22,7 +22,7 @@ from formation.backup.target.location import Access, Location, parse_location
 from formation.backup.target.pack_reader import PackReader
 from formation.backup.target.packs import Packs
 from formation.backup.target.record import AppBackup, Envelope, WriterKey, encode_record
-from formation.backup.target.repository import FILE_DISK, Repository, packs_folder, read_record
+from formation.backup.target.repository import FILE_DISK, Repository, list_backups, packs_folder, read_record
 from formation.backup.target.storage import Directory, read_marker
 from formation.client.backups.credentials import find_access
 from formation.core.app import AppRelease
@@ -80,10 +80,13 @@ class Site:
         read_marker(self.storage, may_create=True)
 
     @contextmanager
-    def opened(self, cache="cache", key=KEY, **options):
+    def opened(self, cache="cache", key=KEY, reads_data=False):
         with closing(Packs(self.storage, packs_folder("shop", key.writer), self.folder / cache, lambda: None)) as opened:
-            opened.refresh(**options)
-            yield Repository(self.storage, opened, "shop", key)
+            opened.refresh()
+            repository = Repository(self.storage, opened, "shop", key)
+            if reads_data:
+                repository.verify(repository.files(0), 0)
+            yield repository
 
     def back_up(self, version, **options):
         """Return the bytes sent, and the times of the damaged backups."""
@@ -91,19 +94,21 @@ class Site:
             files = repository.find_image(f"v{version}") or repository.add_image(
                 f"v{version}", {"index.json": content(version)}
             )
-            name = repository.commit(replace(EMPTY, taken_ms=version, images={"image": files}), [OWNER.public_key])
+            repository.commit(replace(EMPTY, taken_ms=version, images={"image": files}), [OWNER.public_key])
             sent_bytes = repository.packs.sent_bytes
-            return sent_bytes, [each.taken_ms for each in repository.prune(name, Schedule(hourly=0, daily=0, monthly=0))]
+            repository.prune(Schedule(hourly=0, daily=0, monthly=0))
+            return sent_bytes, [each.taken_ms for each in repository.damaged(repository.backups())]
 
     def restorable(self, key=KEY):
         """Restore every backup as a new machine would, and return their times."""
         with self.opened(f"new{next(self._numbers)}", key) as repository:
-            for name in repository.backups():
+            names = [name for name in list_backups(self.storage) if name.writer == key.writer]
+            for name in names:
                 envelope = Envelope.parse(read_record(self.storage, name))
                 (root,) = envelope.open(keyring := open_keyring(envelope.sealed_keys, OWNER)).roots
                 restore_disk(PackReader(repository.packs), keyring, root, FILE_DISK, self.folder / "restored")
                 assert (self.folder / "restored").read_bytes() == content(name.taken_ms)
-            return [name.taken_ms for name in repository.backups()]
+            return [name.taken_ms for name in names]
 
     def files(self, pattern="packs/*/*/*"):
         return {path: path.stat().st_size for path in (self.folder / "target").glob(pattern)}
@@ -201,7 +206,7 @@ def test_every_backup_survives_an_interruption_at_any_change(site):
 def test_that_check_fails_if_a_pack_is_deleted_before_its_objects_have_moved(site, monkeypatch):
     site.back_up(1)
     site.back_up(2)
-    monkeypatch.setattr(Packs, "_delete", lambda self, names: [site.storage.delete(self._path(name)) for name in names])
+    monkeypatch.setattr(Packs, "_write_moved", lambda *_: None)
     site.back_up(3)
     with pytest.raises(NotFoundError):
         site.restorable()
@@ -236,7 +241,7 @@ def test_a_bad_sector_is_repaired_like_other_damage(site, monkeypatch):
     assert site.restorable() == [1, 1]
 
 
-def test_nothing_is_pruned_while_a_kept_backup_is_damaged(site):
+def test_a_damaged_backup_displaces_no_whole_one_and_expires_like_any_other(site):
     site.back_up(1)
     first = site.files("**/*")
     site.back_up(2)
@@ -244,6 +249,7 @@ def test_nothing_is_pruned_while_a_kept_backup_is_damaged(site):
         path.unlink()
     assert site.back_up(3)[1] == [2]
     assert first.keys() <= site.files("**/*").keys()
+    assert (site.back_up(4)[1], site.restorable()) == ([], [3, 4])
 
 
 def test_pruning_without_a_cache_spares_other_writers_and_foreign_files(site):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from functools import partial
 
@@ -15,6 +14,8 @@ from formation.api.backups import (
     BackupProgress,
     BackupTransferLine,
     CheckedBackupsLine,
+    LastAppBackup,
+    PrunedBackupsLine,
     SentBackup,
     SentBackupsLine,
     ShownTarget,
@@ -26,8 +27,10 @@ from formation.core.errors import FormationError, NotFoundError
 from formation.core.ids import NodeId, check_label
 from formation.node.backups.access import check_permit
 from formation.node.backups.targets.jobs import permitted_account, target_job
+from formation.node.backups.targets.remote import AwayError
 from formation.node.backups.targets.service import BackupTargets
-from formation.node.backups.targets.settings import AppResult
+from formation.node.backups.targets.settings import AppResult, Target
+from formation.node.backups.targets.upkeep.findings import target_notes
 from formation.node.http.route import ApiRoute, Job, RouteRequest, check_admin, job_route, json_route, parse_body
 from formation.node.queries.node import NodeQueries
 
@@ -45,6 +48,7 @@ class TargetApi:
             job_route(backups.ADD_TARGET, self.post_backup_target, body=AddTarget),
             job_route(backups.REMOVE_TARGET, self.post_target_removal),
             job_route(backups.CHECK_TARGET, self.post_target_check, body=CheckTarget),
+            job_route(backups.PRUNE_TARGET, self.post_target_pruning),
             job_route(backups.BACK_UP_APP, self.post_app_backup),
         )
 
@@ -69,12 +73,26 @@ class TargetApi:
             )
             if node_id == reads.node_id:
                 with suppress(NotFoundError):
-                    target = self._targets.get(account, name)
-                    apps = {app.name: target.apps.get(app.name, AppResult()) for app in self._targets.apps_of(account)}
-                    row["location"], row["schedule"] = target.access.location, msgspec.to_builtins(target.schedule)
-                    row = {**row, **self._targets.status(account, name), "apps": msgspec.to_builtins(apps)}
+                    row = self._with_details(row, self._targets.get(account, name))
             rows.append(row)
         return {"targets": rows}
+
+    def _with_details(self, row: ShownTarget, target: Target) -> ShownTarget:
+        now_ms, apps = self._reads.now_ms(), [app.name for app in self._targets.apps_of(target.account)]
+        results = msgspec.to_builtins({app: target.apps.get(app, AppResult()) for app in apps})
+        return {
+            **row,
+            **self._targets.status(target.account, target.name),
+            "location": target.access.location,
+            "schedule": msgspec.to_builtins(target.schedule),
+            "apps": msgspec.convert(results, dict[str, LastAppBackup]),
+            "damaged_ms": {app: list(health.damaged_ms) for app, health in target.health.items() if health.damaged_ms},
+            "verified_ms": min((health.verified_ms for health in target.health.values() if health.size_bytes), default=0),
+            "verify_limit_bytes": target.limit_bytes,
+            "away_s": target.away_s or 0,
+            "is_away": bool(apps) and all(target.is_away(app, now_ms) for app in apps),
+            "notes": target_notes(target, now_ms),
+        }
 
     async def post_backup_target(self, request: RouteRequest) -> Job[AddedTargetLine]:
         """Add a target to this node, or change its credentials or schedule.
@@ -87,11 +105,7 @@ class TargetApi:
         account, name, settings = permitted_account(self._reads, request), _name(request), parse_body(request.body, AddTarget)
 
         async def add(_: object) -> AddedTargetLine:
-            await self._targets.add(account, name, settings)
-            is_on_data_disk = False
-            with suppress(OSError):
-                is_on_data_disk = os.stat(settings.access.location).st_dev == self._reads.settings.data_dir.stat().st_dev
-            return {"result": {"is_on_data_disk": is_on_data_disk}}
+            return {"result": await self._targets.add(account, name, settings)}
 
         return target_job(add)
 
@@ -124,8 +138,24 @@ class TargetApi:
 
         return target_job(check, partial(self._targets.status, account, name))
 
+    async def post_target_pruning(self, request: RouteRequest) -> Job[PrunedBackupsLine]:
+        """Apply a target's retention to this node's backups now. The `result` has a row for each app.
+
+        Raises:
+          DeniedError: the `backup.targets` permit is missing.
+          UsageError: the name is invalid.
+        """
+        account, name = permitted_account(self._reads, request), _name(request)
+
+        async def prune(_: object) -> PrunedBackupsLine:
+            return {"result": await self._targets.prune(account, name)}
+
+        return target_job(prune, partial(self._targets.status, account, name))
+
     async def post_app_backup(self, request: RouteRequest) -> Job[SentBackupsLine]:
         """Back up an app to all of its owner's targets. The `result` has a row for each, with a `failure` if it failed.
+
+        A target whose disk is away, as its settings allow, has no row if another one has the backup.
 
         Raises:
           DeniedError: the `backup.app` permit for the app is missing.
@@ -134,6 +164,7 @@ class TargetApi:
         app, reads, rows = request.path["name"], self._reads, list[SentBackup]()
         account = check_permit(reads, request.permit, verb=APP_VERB, object_id=app, caller=request.account_id).account_id
         self._targets.find_app(account, app)
+        away: list[SentBackup] = []
 
         async def back_up(node_id: str, row: SentBackup) -> None:
             try:
@@ -142,13 +173,16 @@ class TargetApi:
                 row["pause_ms"], row["warnings"] = sent.pause_ms, list(sent.warnings)
             except FormationError as exc:
                 row["failure"] = {"code": exc.code, "message": exc.message, "hint": exc.hint}
+                if isinstance(exc, AwayError):
+                    away.append(row)
 
         async def back_up_all(_: object) -> SentBackupsLine:
             async with trio.open_nursery() as nursery:
                 for node_id, name in self._targets.locations(account):
                     rows.append({"target": name, "node": reads.node_name(node_id)})
                     nursery.start_soon(back_up, node_id, rows[-1])
-            return {"result": rows}
+            is_stored = any("failure" not in row for row in rows)
+            return {"result": [row for row in rows if not (is_stored and row in away)]}
 
         def status() -> BackupProgress:
             return next(filter(None, (self._targets.status(account, row["target"]) for row in rows)), BackupProgress())

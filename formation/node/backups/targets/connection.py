@@ -23,16 +23,21 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
+def index_path(cache: Path, app: str, writer: str) -> Path:
+    """Return the file of a repository's `PackIndex`."""
+    return cache / f"{app}.{writer}.db"
+
+
 class Connection:
     """The use of one target. The caller must close it."""
 
     def __init__(self, access: Access) -> None:
         self.storage = open_storage(access)
-        self._is_closed = False
+        self.is_closed = False
 
     def close(self) -> None:
         """Make the work in progress fail."""
-        self._is_closed = True
+        self.is_closed = True
         self.storage.close()
 
     async def run(self, work: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
@@ -56,14 +61,14 @@ class Connection:
         return await run_while(call, close_if_cancelled)
 
     @asynccontextmanager
-    async def packs(self, app: str, writer: str, cache: Path, *, reads_data: bool = False) -> AsyncIterator[Packs]:
+    async def packs(self, app: str, writer: str, cache: Path) -> AsyncIterator[Packs]:
         """Open a repository's packs, with an index in the directory `cache`."""
         await self.run(read_marker, self.storage)
         with storage_errors("create", cache):
             cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-        packs = await self.run(Packs, self.storage, packs_folder(app, writer), cache / f"{app}.{writer}.db", self._check)
+        packs = await self.run(Packs, self.storage, packs_folder(app, writer), index_path(cache, app, writer), self._check)
         try:
-            await self.run(packs.refresh, reads_data=reads_data)
+            await self.run(packs.refresh)
             yield packs
         except BaseException:
             self.close()
@@ -73,5 +78,5 @@ class Connection:
                 await trio.to_thread.run_sync(packs.close)
 
     def _check(self) -> None:
-        if self._is_closed:
+        if self.is_closed:
             raise UnavailableError("the transfer was interrupted", hint="try again")

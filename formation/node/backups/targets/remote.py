@@ -1,7 +1,7 @@
 """Passes an owner's request for a backup on to the node that has the target.
 
-The request on `/formation/backup-app/2` is the CBOR array [target, permit], and the response is `Sent` as JSON. Version 0.3.0
-has only `/formation/backup-app/1`, whose response is the CBOR array [time, bytes sent].
+The request on `/formation/backup-app/2` is the CBOR array [target, permit], and the response is `Sent` as JSON, or null if
+the target's disk is away. Version 0.3.0 has only `/formation/backup-app/1`, with the CBOR response [time, bytes sent].
 """
 
 from __future__ import annotations
@@ -23,6 +23,13 @@ FIRST_PROTOCOL = "/formation/backup-app/1"
 RESPONSE_SIZE_MAX_BYTES = MIB
 
 
+class AwayError(UnavailableError):
+    """A target's disk is unplugged, as its owner has allowed."""
+
+    def __init__(self) -> None:
+        super().__init__("its disk is away", hint="mount it")
+
+
 class Sent(msgspec.Struct, frozen=True, kw_only=True):
     """A backup that a target has."""
 
@@ -41,7 +48,10 @@ def serve_backups(reads: NodeQueries, back_up: Callable[[str, bytes], Awaitable[
         return await back_up(name, permit)
 
     async def serve(_: NodeId, raw: bytes) -> bytes:
-        return msgspec.json.encode(await run(raw))
+        try:
+            return msgspec.json.encode(await run(raw))
+        except AwayError:
+            return b"null"
 
     async def serve_first(_: NodeId, raw: bytes) -> bytes:
         sent = await run(raw)
@@ -63,7 +73,10 @@ async def request_backup(reads: NodeQueries, node_id: NodeId, name: str, permit:
         return await request_job(reads, node_id, protocol, raw, size_max_bytes=RESPONSE_SIZE_MAX_BYTES, unreachable=unreachable)
 
     try:
-        return msgspec.json.decode(await request(PROTOCOL), type=Sent)
+        sent: Sent | None = msgspec.json.decode(await request(PROTOCOL), type=Sent | None)
+        if sent is None:
+            raise AwayError
+        return sent
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
         raise DecodeError(f"node {reads.node_name(node_id)} sent an invalid response") from exc
     except UnavailableError as exc:

@@ -8,19 +8,18 @@ from __future__ import annotations
 import shutil
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing, suppress
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 import structlog
 import trio
 from msgspec.structs import asdict, replace
 
-from formation.api.backups import BackupProgress, CheckedBackups
+from formation.api.backups import AddedTarget, BackupProgress, CheckedBackups, PrunedBackups
 from formation.backup.store import storage_errors
 from formation.backup.target.entries import APP_VERB, KEY_PREFIX, split_target_key
 from formation.backup.target.messages import AddTarget, CheckTarget
-from formation.backup.target.storage import check_writable, read_marker
+from formation.backup.target.repository import list_backups
+from formation.backup.target.storage import AbsentTargetError, Storage, TargetFullError, check_writable, read_marker
 from formation.core.app import AppRecord
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
 from formation.core.files.atomic_write import replace_durably, sync_directory
@@ -28,10 +27,17 @@ from formation.core.files.formats import encode_file, read_file
 from formation.core.ids import NodeId
 from formation.node.backups.access import check_permit
 from formation.node.backups.targets.connection import Connection
-from formation.node.backups.targets.remote import Sent, request_backup, serve_backups
-from formation.node.backups.targets.settings import AppResult, Target, is_due, problem_of, removed_release_ms, target_id
+from formation.node.backups.targets.entry import Entry
+from formation.node.backups.targets.remote import AwayError, Sent, request_backup, serve_backups
+from formation.node.backups.targets.settings import Target, is_due, target_id
 from formation.node.backups.targets.sources import Sources, target_nodes
-from formation.node.backups.targets.upload import Upload, check_target, damage_error
+from formation.node.backups.targets.upkeep.findings import ADD_AGAIN, backup_problems, target_notes, target_problems
+from formation.node.backups.targets.upkeep.inspection import check_target
+from formation.node.backups.targets.upkeep.repair import Repairs
+from formation.node.backups.targets.upkeep.routine import is_sweep_due, sweep
+from formation.node.backups.targets.upkeep.space import prune_target
+from formation.node.backups.targets.upkeep.visit import Visit
+from formation.node.backups.targets.upload import Upload
 from formation.node.owner.problem import Problem
 from formation.node.proxy.permit import parse_permit
 from formation.node.queries.node import NodeQueries
@@ -43,17 +49,6 @@ TARGETS_FOLDER = "backup-targets"
 # Each may have an upload with its packs in memory.
 TARGET_COUNT_MAX = 16
 SWEEP_S = 10.0
-_FIX = "run formation backup target add again, with the same name"
-
-
-@dataclass(slots=True)
-class _Entry:
-    target: Target
-    lock: trio.Lock = field(default_factory=trio.Lock)
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """Cancels the work that has the lock."""
-    status: BackupProgress = field(default_factory=BackupProgress)
-    is_scheduled: bool = False
 
 
 class BackupTargets:
@@ -62,14 +57,15 @@ class BackupTargets:
     def __init__(self, reads: NodeQueries, pack: PackService) -> None:
         self._reads, self._pack, self._sources = reads, pack, Sources(reads)
         self._folder = reads.settings.data_dir / TARGETS_FOLDER
-        self._entries: dict[str, _Entry] = {}
+        self._entries: dict[str, Entry] = {}
         self._unreadable: dict[str, Problem] = {}
         self._orphans: list[Problem] = []
+        self._repairs = Repairs(reads, self._sources, self._entry)
         self._changing = trio.Lock()
         for path in sorted(self._folder.glob("*.json")):
             try:
-                if (target := read_file(path, Target, fix=_FIX)) is not None:
-                    self._entries[target.id] = _Entry(target)
+                if (target := read_file(path, Target, fix=ADD_AGAIN)) is not None:
+                    self._entries[target.id] = Entry(target, self._folder)
             except FormationError as exc:
                 text = f"a backup target gets no backups: {exc.message}"
                 self._unreadable[path.stem] = Problem(kind="backup", subject=path.stem, text=text, hint=exc.hint)
@@ -78,14 +74,19 @@ class BackupTargets:
 
     async def run(self) -> None:
         """Make the backups that are due, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            while True:
-                await trio.sleep(SWEEP_S)
-                self._orphans = list(self._find_orphans())
-                for entry in self._entries.values():
-                    if not entry.is_scheduled:
-                        entry.is_scheduled = True
-                        nursery.start_soon(self._back_up_due, entry)
+        try:
+            async with trio.open_nursery() as nursery:
+                while True:
+                    await trio.sleep(SWEEP_S)
+                    self._orphans = list(self._find_orphans())
+                    for entry in self._entries.values():
+                        entry.disconnect_if_idle()
+                        if not entry.is_scheduled:
+                            entry.is_scheduled = True
+                            nursery.start_soon(self._do_due_work, entry)
+        finally:
+            for entry in self._entries.values():
+                entry.disconnect()
 
     def locations(self, account: str) -> list[tuple[str, str]]:
         """Return the node id and the name of each of an account's targets in the cluster."""
@@ -105,29 +106,46 @@ class BackupTargets:
         """Return the apps that an account's targets back up."""
         return [app for app in self._reads.state.view.apps() if app.owner == account and app.releases]
 
-    async def add(self, account: str, name: str, settings: AddTarget) -> None:
-        """Add a target once it has proved to be writable, or change the credentials or the schedule of one."""
+    async def add(self, account: str, name: str, request: AddTarget) -> AddedTarget:
+        """Add a target once it has proved to be writable, or change the settings of one."""
+        location = request.access.location
+        is_new = self._check_addition(account, name, location, marker="") is None
+        with closing(Connection(request.access)) as connection:
+            storage = connection.storage
+            marker, notes = await connection.run(_set_up, storage, is_new=is_new, creates=request.creates)
+            may_delete = await connection.run(_may_delete, storage, is_new=is_new)
+            disk = await connection.run(storage.probe)
+        settings = {key: value for key, value in asdict(request).items() if key != "creates" and value is not None}
         async with self._changing:
-            old, location = self._entries.get(target_id(account, name)), settings.access.location
-            if old is not None and old.target.access.location != location:
-                hint = f"choose another name, or run formation backup target remove {name}"
-                raise ConflictError(f"target {name} is at {old.target.access.location}", hint=hint)
-            if old is None and len(self._entries) >= TARGET_COUNT_MAX:
-                raise ConflictError(f"a node can have {TARGET_COUNT_MAX} targets", hint="formation backup target remove NAME")
-            with closing(Connection(settings.access)) as connection:
-                # An existing target without its marker is an unmounted disk.
-                marker = await connection.run(read_marker, connection.storage, may_create=old is None)
-                await connection.run(check_writable, connection.storage)
-            for other in (each.target for each in self._entries.values() if each is not old and each.target.account == account):
-                if marker == other.marker or location == other.access.location:
-                    raise ConflictError(f"{location} is already the target {other.name}", hint="formation backup target list")
-            entry = old or _Entry(Target(**asdict(settings), account=account, name=name, marker=marker))
-            async with self._seized(entry):
-                known = entry.target.apps if (marker, settings.key) == (entry.target.marker, entry.target.key) else {}
-                apps = {app: replace(result, tried_ms=0) for app, result in known.items()}
-                await self._save(target := replace(entry.target, **asdict(settings), marker=marker, apps=apps))
+            old = self._check_addition(account, name, location, marker=marker)
+            entry = old or Entry(Target(**settings, account=account, name=name, marker=marker), self._folder)
+            async with entry.seized():
+                target = replace(entry.target, **settings, may_delete=may_delete, seen_ms=self._reads.now_ms(), is_absent=False)
+                if (marker, request.key) != (target.disk, entry.target.key):
+                    target = replace(target, apps={}, health={})
+                apps = {app: replace(result, tried_ms=0, is_too_large=False) for app, result in target.apps.items()}
+                health = {app: replace(each, given_up_ms=0) for app, each in target.health.items()}
+                await self._save(target := replace(target, apps=apps, health=health))
                 entry.target, self._entries[target.id] = target, entry
                 self._unreadable.pop(target.id, None)
+        return {
+            "is_on_data_disk": disk is not None and disk.device == self._reads.settings.data_dir.stat().st_dev,
+            "notes": [*notes, *target_notes(target, self._reads.now_ms())],
+        }
+
+    def _check_addition(self, account: str, name: str, location: str, *, marker: str) -> Entry | None:
+        """Return the target that would be changed, if any, or raise `ConflictError`."""
+        old = self._entries.get(target_id(account, name))
+        if old is not None and old.target.access.location != location:
+            hint = f"choose another name, or run formation backup target remove {name}"
+            raise ConflictError(f"target {name} is at {old.target.access.location}", hint=hint)
+        if old is None and len(self._entries) >= TARGET_COUNT_MAX:
+            raise ConflictError(f"a node can have {TARGET_COUNT_MAX} targets", hint="formation backup target remove NAME")
+        for other in self._targets_of(account):
+            if other.name != name and (marker in (other.marker, other.disk) or location == other.access.location):
+                hint = f"for a second disk that takes turns with the first, add {other.name} again with --create"
+                raise ConflictError(f"{location} is already the target {other.name}", hint=hint)
+        return old
 
     async def remove(self, account: str, name: str) -> None:
         """Forget a target, if this node has it. Its backups stay."""
@@ -141,25 +159,31 @@ class BackupTargets:
 
         async with self._changing:
             if (entry := self._entries.get(identity)) is not None:
-                async with self._seized(entry):
+                async with entry.seized():
+                    entry.is_removed = True
                     del self._entries[identity]
             await trio.to_thread.run_sync(delete)
             self._unreadable.pop(identity, None)
 
     async def check(self, account: str, name: str, options: CheckTarget) -> list[CheckedBackups]:
-        """See `check_target`. A finding makes a backup due."""
-        async with self._using(entry := self._entry(account, name)):
-            rows = await check_target(entry.target, self._folder / entry.target.id, options, entry.status)
-            for row in (row for row in rows if row["damaged_ms"] or row["whole_count"] == 0):
-                error = damage_error(entry.target, max(1, len(row["damaged_ms"])))
-                await self._note(entry, row["app"], tried_ms=0, error=error.message, hint=error.hint)
+        """See `check_target`. A finding makes a repair due."""
+        async with self._visiting(self._entry(account, name)) as visit:
+            return await check_target(visit, options)
+
+    async def prune(self, account: str, name: str) -> list[PrunedBackups]:
+        """See `prune_target`. Backups that have failed are then due."""
+        async with self._visiting(entry := self._entry(account, name)) as visit:
+            rows = await prune_target(visit)
+            for app in [app for app, result in entry.target.apps.items() if result.error]:
+                entry.update_result(app, tried_ms=0)
             return rows
 
     @asynccontextmanager
     async def paused(self, account: str, name: str) -> AsyncIterator[None]:
-        """Keep a target from being pruned during a restore."""
-        async with self._using(self._entry(account, name)):
-            yield
+        """Keep a target from being pruned during a restore. It does not wait for an upload."""
+        with (entry := self._entry(account, name)).unchanged():
+            async with entry.deleting:
+                yield
 
     async def back_up(self, node_id: str, name: str, permit: bytes) -> Sent:
         """Back up the app that a permit names to a target of any node."""
@@ -167,8 +191,13 @@ class BackupTargets:
         if node_id != reads.node_id:
             return await request_backup(reads, NodeId(node_id), name, permit)
         account = check_permit(reads, permit, verb=APP_VERB, object_id=app_name).account_id
-        async with self._using(entry := self._entry(account, name)):
-            return await self._upload(entry, self.find_app(account, app_name))
+        async with self._visiting(self._entry(account, name)) as visit:
+            try:
+                return await self._upload(visit, self.find_app(account, app_name), is_requested=True)
+            except AbsentTargetError as exc:
+                if visit.target.is_away(app_name, reads.now_ms()):
+                    raise AwayError from exc
+                raise
 
     def find_app(self, account: str, name: str) -> AppRecord:
         """Return an app, or raise `NotFoundError`."""
@@ -176,57 +205,48 @@ class BackupTargets:
             raise NotFoundError(f"there is no app named {name[:64]!r}", hint="formation app list")
         return app
 
-    async def _back_up_due(self, entry: _Entry) -> None:
+    async def _do_due_work(self, entry: Entry) -> None:
         for app in self.apps_of(entry.target.account):
             with suppress(FormationError):
-                async with self._using(entry):
-                    current, keys = self.find_app(app.owner, app.name), self._reads.state.view.account_keys(app.owner)
-                    if is_due(entry.target, current, keys, self._reads.now_ms()):
-                        await self._upload(entry, current)
+                if self._is_due(entry, app.name):
+                    async with self._visiting(entry) as visit:
+                        if self._is_due(entry, app.name):
+                            await self._upload(visit, self.find_app(app.owner, app.name), is_requested=False)
+        if is_sweep_due(entry.target, self._reads.now_ms()):
+            await self._sweep(entry)
         entry.is_scheduled = False
 
-    async def _upload(self, entry: _Entry, app: AppRecord) -> Sent:
-        target, tried_ms, failure = entry.target, self._reads.now_ms(), None
-        keys = self._reads.state.view.account_keys(app.owner)
-        is_down = all(
-            vm.owner != app.owner or not vm.spec.app or vm.spec.app.app != app.name for vm in self._reads.state.view.vms()
-        )
-        upload = Upload(
-            reads=self._reads,
-            pack=self._pack,
-            sources=self._sources,
-            target=target,
-            cache=self._folder / target.id,
-            app=app,
-            status=entry.status,
-        )
-        try:
-            await upload.run()
-        except FormationError as exc:
-            failure = exc
-        except Exception:
-            log.exception("backup.fault", target=target.name, app=app.name)
-            failure = FormationError("an internal error occurred", hint="formation node logs")
-        changes: dict[str, Any] = {"error": failure.message if failure else "", "hint": failure.hint if failure else ""}
-        if upload.backup is not None:
-            changes |= {"done_ms": upload.backup.taken_ms, "removed_release_ms": removed_release_ms(app) if is_down else 0}
-            changes["warnings"] = upload.backup.warnings
-        await self._note(entry, app.name, tried_ms=tried_ms, keys=keys, **changes)
-        if failure is not None:
-            log.warning("backup.failed", target=target.name, app=app.name, error=failure.message)
-            raise failure
-        log.info("backup.done", target=target.name, app=app.name, sent_bytes=upload.sent_bytes)
-        backup = upload.backup
-        assert backup is not None
-        return Sent(taken_ms=backup.taken_ms, sent_bytes=upload.sent_bytes, pause_ms=backup.pause_ms, warnings=backup.warnings)
+    def _is_due(self, entry: Entry, app: str) -> bool:
+        account = entry.target.account
+        keys = self._reads.state.view.account_keys(account)
+        return is_due(entry.target, self.find_app(account, app), keys, self._reads.now_ms())
 
-    async def _note(self, entry: _Entry, app: str, **changes: Any) -> None:
-        apps = entry.target.apps | {app: replace(entry.target.apps.get(app, AppResult()), **changes)}
-        existing = {each.name for each in self.apps_of(entry.target.account)}
-        entry.target = replace(entry.target, apps={name: result for name, result in apps.items() if name in existing})
-        # Losing a result only brings the next backup forward.
-        with suppress(HostError):
-            await self._save(entry.target)
+    async def _upload(self, visit: Visit, app: AppRecord, *, is_requested: bool) -> Sent:
+        return await Upload(
+            visit=visit, pack=self._pack, sources=self._sources, repairs=self._repairs, app=app, is_requested=is_requested
+        ).run()
+
+    async def _sweep(self, entry: Entry) -> None:
+        try:
+            async with self._visiting(entry) as visit:
+                await sweep(visit, self._repairs)
+        except FormationError as exc:
+            log.info("backup.not_verified", target=entry.target.name, error=exc.message)
+        except Exception:
+            log.exception("backup.fault", target=entry.target.name)
+
+    @asynccontextmanager
+    async def _visiting(self, entry: Entry) -> AsyncIterator[Visit]:
+        """Wait for a target's turn, and afterwards save what the job has found."""
+        async with entry.turn():
+            try:
+                yield Visit(self._reads, entry)
+            finally:
+                existing = {each.name for each in self.apps_of(entry.target.account)}
+                entry.update(apps={name: result for name, result in entry.target.apps.items() if name in existing})
+                # Losing a result only brings the next backup forward.
+                with suppress(HostError):
+                    await self._save(entry.target)
 
     async def _save(self, target: Target) -> None:
         def write() -> None:
@@ -238,27 +258,10 @@ class BackupTargets:
 
         await trio.to_thread.run_sync(write)
 
-    @asynccontextmanager
-    async def _using(self, entry: _Entry) -> AsyncIterator[None]:
-        async with entry.lock:
-            if self._entries.get(entry.target.id) is not entry:
-                raise NotFoundError(f"target {entry.target.name} was removed", hint="formation backup target list")
-            try:
-                with trio.CancelScope() as entry.scope:
-                    yield
-            finally:
-                entry.status = {}
-            if entry.scope.cancelled_caught:
-                raise ConflictError(f"target {entry.target.name} was changed meanwhile", hint="try again")
+    def _targets_of(self, account: str) -> list[Target]:
+        return [entry.target for entry in self._entries.values() if entry.target.account == account]
 
-    @asynccontextmanager
-    async def _seized(self, entry: _Entry) -> AsyncIterator[None]:
-        """Take a target's lock without waiting for an upload, which may take days."""
-        entry.scope.cancel()
-        async with entry.lock:
-            yield
-
-    def _entry(self, account: str, name: str) -> _Entry:
+    def _entry(self, account: str, name: str) -> Entry:
         if (entry := self._entries.get(target_id(account, name))) is None:
             message = f"node {self._reads.settings.name} has no backup target {name[:64]!r}"
             raise NotFoundError(message, hint="formation backup target list shows each target's node")
@@ -269,9 +272,12 @@ class BackupTargets:
         for target in (entry.target for entry in self._entries.values()):
             if target.key.signer not in self._reads.state.view.account_keys(target.account):
                 text = f"your former key still opens the images and definitions in new backups at {target.name}"
-                hint = f"{_FIX}; keep the former key for the earlier backups"
+                hint = f"{ADD_AGAIN}; keep the former key for the earlier backups"
                 yield Problem(kind="backup", subject=target.id, text=text, hint=hint, account=target.account)
-            yield from filter(None, (problem_of(target, app, self._reads.now_ms()) for app in self.apps_of(target.account)))
+            yield from target_problems(target, self._reads.now_ms())
+        for account in sorted({entry.target.account for entry in self._entries.values()}):
+            for app in self.apps_of(account):
+                yield from backup_problems(self._targets_of(account), app, self._reads.now_ms())
 
     def _find_orphans(self) -> Iterator[Problem]:
         """Yield the targets that the cluster knows, but that no member serves."""
@@ -288,3 +294,24 @@ class BackupTargets:
                     account=record.account,
                     is_shared=not is_lost,
                 )
+
+
+def _set_up(storage: Storage, *, is_new: bool, creates: bool) -> tuple[str, tuple[str, ...]]:
+    """Return a location's marker, and what its owner should know."""
+    notes = storage.prepare(may_create=creates)
+    try:
+        # An existing target without its marker may be an unmounted disk.
+        return read_marker(storage, may_create=is_new or creates), notes
+    except AbsentTargetError as exc:
+        exc.hint += "; to start on another, empty disk, add --create"
+        raise
+
+
+def _may_delete(storage: Storage, *, is_new: bool) -> bool:
+    """Test the credentials. A target that has backups must accept a shorter retention when it is full."""
+    try:
+        return check_writable(storage)
+    except TargetFullError:
+        if is_new and not list_backups(storage):
+            raise
+        return True

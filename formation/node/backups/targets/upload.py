@@ -1,100 +1,189 @@
-"""Makes one backup of an app at a target, and checks a target."""
+"""Makes one backup of an app at a target, and notes its result."""
 
 from __future__ import annotations
 
-from collections import Counter
-from contextlib import closing
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 
-from formation.api.backups import BackupProgress, CheckedBackups
-from formation.backup.target.messages import CheckTarget
-from formation.backup.target.record import AppBackup
-from formation.backup.target.repository import Repository, list_backups
-from formation.backup.target.storage import check_writable
+import structlog
+
+from formation.backup.target.record import AppBackup, SavedFolder
+from formation.backup.target.storage import AbsentTargetError, TargetFullError
+from formation.backup.target.watch import SilentTargetError
 from formation.core.app import AppRecord
-from formation.core.errors import ConflictError
-from formation.core.units import format_count
-from formation.node.backups.targets.connection import Connection
+from formation.core.errors import FormationError
+from formation.core.units import MIB
+from formation.node.backups.folders.upkeep import folder_failure
 from formation.node.backups.targets.contents import Contents
-from formation.node.backups.targets.settings import Target
+from formation.node.backups.targets.remote import Sent
+from formation.node.backups.targets.settings import RETRY_S, AppResult, removed_release_ms
 from formation.node.backups.targets.sources import Sources
-from formation.node.queries.node import NodeQueries
+from formation.node.backups.targets.upkeep.findings import stored_problems
+from formation.node.backups.targets.upkeep.repair import Repairs
+from formation.node.backups.targets.upkeep.routine import prune_app, repair_app, verify_app
+from formation.node.backups.targets.upkeep.space import Need, Shortage
+from formation.node.backups.targets.upkeep.visit import Visit
 from formation.pack.service import PackService
+
+log = structlog.get_logger(__name__)
+
+# Each attempt frees twice as much as the one before.
+ATTEMPT_COUNT_MAX = 32
+# A backup that does not fit starts from nothing each time, so it may take only a tenth of the time.
+FULL_PAUSE_FACTOR = 10
+# The size of restic's packs.
+FOLDER_STEP_BYTES = 16 * MIB
+# Most large folders have photos and videos, which shrink far less.
+COMPRESSION_FACTOR = 2
 
 
 @dataclass(slots=True, kw_only=True)
 class Upload:
-    """One backup. The caller has the target's lock."""
+    """One backup."""
 
-    reads: NodeQueries
+    visit: Visit
     pack: PackService
     sources: Sources
-    target: Target
-    cache: Path
+    repairs: Repairs
     app: AppRecord
-    status: BackupProgress
-    """Receives the progress."""
-    backup: AppBackup | None = None
-    """Set as soon as the target has the backup, even if pruning then fails."""
-    sent_bytes: int = 0
+    is_requested: bool
+    _sent_bytes: int = 0
+    _committed: AppBackup | None = None
+    _unsent_bytes: dict[str, int] = field(default_factory=dict)
+    _has_stored: bool = False
+    _used: frozenset[str] = frozenset()
+    """The packs that the last attempt needed."""
 
-    async def run(self) -> None:
-        """Send what the target lacks, write the record, and prune."""
-        app, target = self.app, self.target
-        self._report("connecting to")
-        with closing(Connection(target.access)) as connection:
-            async with connection.packs(app.name, target.key.writer, self.cache) as packs:
-                repository = Repository(connection.storage, packs, app.name, target.key)
-                contents = Contents(
-                    reads=self.reads, pack=self.pack, sources=self.sources, target=target, app=app, report=self._report
-                )
-                backup = await contents.send(connection, repository)
-                name = await connection.run(repository.commit, backup, self.reads.state.view.account_keys(app.owner))
-                self.backup, self.sent_bytes = backup, packs.sent_bytes
-                self._report("pruning")
-                if damaged := await connection.run(repository.prune, name, target.schedule):
-                    raise damage_error(target, len(damaged))
+    async def run(self) -> Sent:
+        """Verify, send what the target lacks, write the record, repair and prune."""
+        visit, app, reads = self.visit, self.app, self.visit.reads
+        tried_ms, keys = reads.now_ms(), reads.state.view.account_keys(app.owner)
+        try:
+            backup = await self._back_up(tried_ms, keys)
+        except FormationError as exc:
+            failure = exc
+        except Exception:
+            log.exception("backup.fault", target=visit.target.name, app=app.name)
+            failure = FormationError("an internal error occurred", hint="formation node logs")
+        else:
+            log.info("backup.done", target=visit.target.name, app=app.name, sent_bytes=self._sent_bytes)
+            warnings = (*backup.warnings, *self._findings(tried_ms))
+            return Sent(taken_ms=backup.taken_ms, sent_bytes=self._sent_bytes, pause_ms=backup.pause_ms, warnings=warnings)
+        pause_s = FULL_PAUSE_FACTOR * (reads.now_ms() - tried_ms) // 1000 if isinstance(failure, TargetFullError) else 0
+        visit.entry.update_result(
+            app.name, tried_ms=tried_ms, keys=keys, error=failure.message, hint=failure.hint, retry_s=max(RETRY_S, pause_s)
+        )
+        if not visit.target.is_away(app.name, tried_ms):
+            log.warning("backup.failed", target=visit.target.name, app=app.name, error=failure.message)
+        raise failure
+
+    async def _back_up(self, tried_ms: int, keys: tuple[bytes, ...]) -> AppBackup:
+        visit, app = self.visit, self.app
+        is_down = all(
+            vm.owner != app.owner or not vm.spec.app or vm.spec.app.app != app.name for vm in visit.reads.state.view.vms()
+        )
+        await visit.begin()
+        await verify_app(visit, app.name, is_requested=self.is_requested)
+        try:
+            backup = await self._send_making_room()
+        except (SilentTargetError, AbsentTargetError):
+            raise
+        except FormationError as exc:
+            with suppress(FormationError):
+                await self._clean_up(is_full=isinstance(exc, TargetFullError))
+            raise
+        failure = folder_failure(backup)
+        result = AppResult(
+            done_ms=backup.taken_ms,
+            removed_release_ms=removed_release_ms(app) if is_down else 0,
+            tried_ms=tried_ms,
+            keys=keys,
+            warnings=backup.warnings,
+            is_too_large=failure is not None and visit.target.apps.get(app.name, AppResult()).is_too_large,
+            error="" if failure is None else failure.message,
+            hint="" if failure is None else failure.hint,
+        )
+        visit.entry.update(apps=visit.target.apps | {app.name: result})
+        try:
+            await repair_app(visit, app.name, self.repairs, is_requested=self.is_requested)
+            await prune_app(visit, app.name)
+        except FormationError as exc:
+            visit.entry.update_health(app.name, error=f"pruned: {exc.message}")
+            visit.entry.disconnect()
+        # Pruning reads data, and may have found the new backup damaged.
+        if (result := visit.target.apps[app.name]).error:
+            raise failure or FormationError(result.error, hint=result.hint)
+        return backup
+
+    async def _send_making_room(self) -> AppBackup:
+        visit, name = self.visit, self.app.name
+        is_too_large = visit.target.apps.get(name, AppResult()).is_too_large
+        shortage = Shortage(visit, name, may_give_up=self.is_requested or not is_too_large)
+        for _ in range(ATTEMPT_COUNT_MAX):
+            try:
+                backup = await self._send()
+            except TargetFullError as exc:
+                error, need = exc, Need(size_bytes=exc.size_bytes)
+            else:
+                if not (full := [folder for folder in backup.folders if folder.is_target_full]):
+                    return backup
+                need = self._need_of(full)
+            await visit.begin()
+            if not await shortage.relieve(need, self._used):
+                break
+        if shortage.has_given_up:
+            visit.entry.update_result(name, is_too_large=True)
+        if self._committed is not None:
+            return self._committed
+        if shortage.has_given_up:
+            error.message += ", even after older backups were deleted"
+        raise error
+
+    async def _send(self) -> AppBackup:
+        """Make one attempt. Of those for which a folder does not fit, only the first gets a record, to save the volumes."""
+        visit, app = self.visit, self.app
+        async with visit.repository(app.name) as repository:
+            contents = Contents(
+                reads=visit.reads, pack=self.pack, sources=self.sources, target=visit.target, app=app, report=self._report
+            )
+            try:
+                backup = await contents.send(visit.connection, repository)
+                self._sent_bytes += sum(folder.sent_bytes for folder in backup.folders)
+                if self._committed is None or not any(folder.is_target_full for folder in backup.folders):
+                    await visit.run(repository.commit, backup, visit.reads.state.view.account_keys(app.owner))
+                    self._committed = backup
+                return backup
+            finally:
+                self._sent_bytes += repository.packs.sent_bytes
+                self._has_stored |= repository.packs.has_stored
+                self._used = frozenset(repository.packs.used)
 
     def _report(self, activity: str, done_bytes: int = 0, total_bytes: int = 0) -> None:
-        self.status.update({"activity": f"{activity} {self.target.name}", "done_bytes": done_bytes, "total_bytes": total_bytes})
+        self._unsent_bytes[activity] = total_bytes - done_bytes
+        self.visit.report(activity, done_bytes, total_bytes)
 
+    def _need_of(self, folders: Sequence[SavedFolder]) -> Need:
+        """Only of a folder's first backup is it known how much is left to send."""
+        new_bytes = sum(self._unsent_bytes.get(f"sending {folder.path} to", 0) for folder in folders if not folder.snapshots)
+        return Need(
+            size_bytes=FOLDER_STEP_BYTES,
+            rest_bytes=new_bytes // COMPRESSION_FACTOR,
+            discarded_bytes=sum(folder.sent_bytes for folder in folders),
+        )
 
-async def check_target(target: Target, cache: Path, options: CheckTarget, status: BackupProgress) -> list[CheckedBackups]:
-    """Check this node's backups at a target, and return a row for each app. The next backup replaces damaged objects."""
-    rows: list[CheckedBackups] = []
-    with closing(Connection(target.access)) as connection:
-        names = await connection.run(list_backups, connection.storage)
-        await connection.run(check_writable, connection.storage)
-        own = [name for name in names if name.writer == target.key.writer]
-        others = Counter(name.app for name in names if name.writer != target.key.writer)
-        for app in sorted({name.app for name in own} | {app for app, result in target.apps.items() if result.done_ms}):
-            status.update({"activity": f"checking {app} at {target.name}"})
-            async with connection.packs(app, target.key.writer, cache, reads_data=options.reads_data) as packs:
-                repository, backups = Repository(connection.storage, packs, app, target.key), [n for n in own if n.app == app]
-                damaged = await connection.run(repository.damaged, backups, rereads_records=True)
-                for name in damaged if options.removes_damaged else ():
-                    await connection.run(repository.remove, name)
-                size_bytes = sum((await connection.run(packs.index.packs)).values())
-            rows.append(
-                {
-                    "target": target.name,
-                    "app": app,
-                    "whole_count": len(backups) - len(damaged),
-                    "size_bytes": size_bytes,
-                    "damaged_ms": [name.taken_ms for name in damaged],
-                    "unchecked_count": others[app],
-                }
-            )
-    return rows + [
-        CheckedBackups(target=target.name, whole_count=None, size_bytes=0, damaged_ms=[], app=app, unchecked_count=others[app])
-        for app in sorted(others.keys() - {row["app"] for row in rows})
-    ]
+    async def _clean_up(self, *, is_full: bool) -> None:
+        """Keep only what lets the next attempt continue. A backup that does not fit leaves the space to the other apps."""
+        visit = self.visit
+        await visit.begin()
+        await repair_app(visit, self.app.name, self.repairs, is_requested=self.is_requested)
+        if is_full:
+            await prune_app(visit, self.app.name)
+        elif self._has_stored:
+            await prune_app(visit, self.app.name, self._used)
 
-
-def damage_error(target: Target, count: int) -> ConflictError:
-    """Return the error for backups that cannot be restored."""
-    return ConflictError(
-        f"the target has lost parts of {format_count(count, 'earlier backup')}, so nothing is pruned",
-        hint=f"check its disk; to give those up: formation backup target check {target.name} --remove-damaged",
-    )
+    def _findings(self, since_ms: int) -> list[str]:
+        """Return the problems of this app's backups, and what this run has done to those of others."""
+        target = self.visit.target
+        problems = ((app, each) for app in sorted(target.health) for each in stored_problems(target, app, since_ms=since_ms))
+        return [f"{each.text} ({each.hint})" for app, each in problems if app == self.app.name or each.is_event]

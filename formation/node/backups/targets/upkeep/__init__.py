@@ -1,0 +1,1 @@
+"""Keeps the stored backups usable: verification, repair and pruning."""

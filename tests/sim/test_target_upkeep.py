@@ -1,0 +1,270 @@
+"""Targets that are damaged, full, append-only or swapped, on whole nodes in virtual time."""
+
+import math
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+
+from formation.backup.target import history
+from formation.backup.target.storage import DeletionDeniedError, Directory, TargetFullError
+from formation.core.errors import FormationError, HostError, UnavailableError
+from formation.node.backups.targets.contents import Contents
+from formation.node.backups.targets.upkeep.repair import Repairs
+from tests.sim.nodes.app_backups import restore, rows_of
+from tests.sim.nodes.plan import APP
+from tests.sim.test_app_backups import deep, more_rows, play, problems
+from tests.unit.node.nodes import eventually
+
+pytestmark = pytest.mark.slow
+
+
+class Disk:
+    """A target of limited size, and its owner's commands."""
+
+    def __init__(self, path, patch):
+        self.path, self.capacity_bytes, self.kept_bytes, write = path, math.inf, 0, Directory.write
+
+        def write_if_it_fits(storage, name, pieces):
+            if (size_bytes := sum(map(len, pieces))) + self.used_bytes() > self.capacity_bytes:
+                raise TargetFullError("no space left", size_bytes)
+            write(storage, name, pieces)
+
+        patch.setattr(Directory, "write", write_if_it_fits)
+
+    def play(self, story, node_count=1, **settings):
+        async def whole(world, _, do):
+            self.world, self.do = world, do
+            await self.add(**settings)
+            await self.back_up()
+            await story(world, do)
+
+        play(whole, node_count=node_count)
+
+    def used_bytes(self):
+        return self.kept_bytes + sum(path.stat().st_size for path in self.path.rglob("*") if path.is_file())
+
+    def records(self):
+        return sorted(self.path.glob("backups/*"), key=lambda path: history.parse_backup_name(path.name))
+
+    def packs(self):
+        return set(self.path.glob("packs/*/*/*[0-9]"))
+
+    async def add(self, **settings):
+        return await self.do(lambda cloud: cloud.backups.targets.add("usb", str(self.path), **settings))
+
+    async def back_up(self, count=1):
+        """Return the last backup's warnings."""
+        for _ in range(count):
+            await more_rows(self.world)
+            rows = await self.do(lambda cloud: cloud.apps.backup(APP))
+        return " ".join(warning for row in rows for warning in row["warnings"])
+
+    async def check(self, **options):
+        """Return the numbers of whole and of damaged backups."""
+        rows = await self.do(lambda cloud: cloud.backups.targets.check("usb", **options))
+        return next((row["whole_count"], len(row["damaged_ms"])) for row in rows if row["app"] == APP)
+
+
+@pytest.fixture
+def usb(tmp_path, monkeypatch):
+    return Disk(tmp_path / "usb", monkeypatch)
+
+
+@pytest.fixture
+def without_points(monkeypatch):
+    async def nothing(*_):
+        return []
+
+    monkeypatch.setattr(Repairs, "_from_cluster", nothing)
+
+
+def flip(path):
+    data = path.read_bytes()
+    path.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+
+
+def refuse(error):
+    def call(*_):
+        raise error
+
+    return call
+
+
+def test_the_next_run_finds_and_repairs_a_bad_byte(usb):
+    async def story(world, _):
+        flip(*usb.packs())
+        assert "were repaired" in await usb.back_up()
+        assert len(problems(world)) == 1
+        assert (await usb.check(), problems(world), list(usb.path.rglob("*.damaged"))) == ((2, 0), [], [])
+
+    usb.play(story)
+
+
+def test_a_lost_record_is_found_without_write_access_and_written_again(usb, monkeypatch):
+    async def story(world, _):
+        await usb.back_up(2)
+        flipped, deleted, emptied = usb.records()
+        flip(flipped)
+        deleted.unlink()
+        emptied.write_bytes(b"")
+        with monkeypatch.context() as patch:
+            for method in ("write", "delete"):
+                patch.setattr(Directory, method, refuse(HostError("read-only")))
+            assert await usb.check(quick=True) == (0, 3)
+            assert "damaged or lost" in " ".join(problems(world))
+        await trio.sleep(15)
+        assert await usb.check() == (4, 0)
+
+    usb.play(story)
+
+
+def test_lasting_damage_fails_no_new_backup_and_expires(usb, monkeypatch, without_points):
+    monkeypatch.setattr(history, "NEWEST_COUNT", 2)
+
+    async def story(world, _):
+        usb.packs().pop().unlink()
+        assert "1 damaged backup" in await usb.back_up()
+        assert (await usb.back_up(), problems(world), await usb.check()) == ("", [], (2, 0))
+
+    usb.play(story, hourly=0, daily=0, monthly=0)
+
+
+@pytest.mark.parametrize("donor", ["here", pytest.param("elsewhere", marks=deep)])
+def test_an_old_backup_is_repaired_from_another_target(usb, tmp_path, without_points, donor):
+    async def story(world, do):
+        await do(lambda cloud: cloud.backups.targets.add("nas", str(tmp_path / "nas")), 0 if donor == "here" else 1)
+        await more_rows(world)
+        world.quiet.add("db")
+        await trio.sleep(15)
+        before = usb.packs()
+        await do(lambda cloud: cloud.apps.backup(APP))
+        flip(*usb.packs() - before)
+        world.quiet.clear()
+        assert "were repaired" in await usb.back_up()
+        assert await usb.check() == (3, 0)
+
+    usb.play(story, node_count=1 if donor == "here" else 2)
+
+
+@deep
+def test_an_app_that_is_down_is_still_verified_and_repaired(usb):
+    async def story(world, do):
+        await do(lambda cloud: cloud.apps.down(APP))
+        await trio.sleep(30)
+        flip(usb.records()[0])
+        await eventually(lambda: "were repaired" in " ".join(problems(world)), 60)
+        assert await usb.check() == (len(usb.records()), 0)
+
+    usb.play(story, every_s=10)
+
+
+def test_a_full_target_gives_up_old_backups_but_never_the_last(usb):
+    async def story(world, do):
+        await usb.back_up(5)
+        usb.capacity_bytes = usb.used_bytes()
+        await usb.add(hourly=1)
+        assert "deleted early" in await usb.back_up() + " ".join(problems(world))
+        saved = rows_of(world)
+        await usb.back_up(6)
+        assert 2 < len(usb.records()) <= 6
+        usb.capacity_bytes = 0
+        for _ in range(6):
+            with pytest.raises(FormationError, match="no space"):
+                await usb.back_up()
+        assert await usb.check() == (1, 0)
+        assert saved <= await do(lambda cloud: restore(world, cloud, source="usb"))
+
+    usb.play(story)
+
+
+@deep
+def test_the_history_survives_where_deleting_frees_nothing(usb, monkeypatch):
+    def delete(storage, name, original=Directory.delete):
+        usb.kept_bytes += Path(storage.location, name).stat().st_size
+        original(storage, name)
+
+    async def story(world, _):
+        await usb.back_up(9)
+        monkeypatch.setattr(Directory, "delete", delete)
+        usb.capacity_bytes = usb.used_bytes()
+        await usb.add(every_s=10)
+        await trio.sleep(120)
+        assert (len(usb.records()) >= 7, "no space" in " ".join(problems(world))) == (True, True)
+
+    usb.play(story)
+
+
+@deep
+def test_failing_backups_leave_only_the_last_attempt(usb, monkeypatch):
+    async def send_and_fail(self, connection, repository, send=Contents.send):
+        await send(self, connection, repository)
+        await connection.run(repository.packs.flush)
+        raise UnavailableError("an image is missing")
+
+    async def story(_, do):
+        monkeypatch.setattr(Contents, "send", send_and_fail)
+        for _ in range(5):
+            with pytest.raises(UnavailableError, match="image is missing"):
+                await usb.back_up()
+        assert len(usb.packs()) == 2
+        (row,) = await do(lambda cloud: cloud.backups.targets.prune("usb"))
+        assert (len(usb.packs()), row["kept_count"], row["freed_bytes"] > 0) == (1, 1, True)
+
+    usb.play(story)
+
+
+def test_a_target_that_denies_deletion_keeps_working(usb, monkeypatch):
+    monkeypatch.setattr(history, "NEWEST_COUNT", 1)
+    monkeypatch.setattr(Directory, "delete", refuse(DeletionDeniedError("denied")))
+
+    async def story(world, do):
+        assert (await usb.back_up(3), problems(world), await usb.check(), len(usb.packs())) == ("", [], (4, 0), 4)
+        (row,) = await do(lambda cloud: cloud.backups.targets.list())
+        assert "expired backups stay" in row["notes"][0]
+
+    usb.play(story)
+
+
+@deep
+def test_the_download_limit_holds_and_is_shown(usb):
+    async def story(world, do):
+        flip(*usb.packs())
+        assert (await usb.back_up(), problems(world)) == ("", [])
+        assert "not all data at usb is verified" in (await usb.add())["notes"][0]
+        assert (await usb.check())[1] > 0
+
+    usb.play(story, verify_limit_bytes=0)
+
+
+def test_two_disks_take_turns_at_one_mount_point(usb, tmp_path):
+    async def story(world, _):
+        drawer = usb.path.rename(tmp_path / "drawer")
+        with pytest.raises(UnavailableError, match="no backup target"):
+            await usb.add()
+        await usb.add(create=True)
+        for _ in range(4):
+            assert (await usb.back_up(), problems(world), await usb.check()) == ("", [], (len(usb.records()), 0))
+            for source, destination in ((usb.path, tmp_path / "hand"), (drawer, usb.path), (tmp_path / "hand", drawer)):
+                source.rename(destination)
+        usb.records()[0].unlink()
+        assert (await usb.check())[1] == 1
+
+    usb.play(story)
+
+
+@deep
+@pytest.mark.parametrize("fault", ["stays away", "both are away"])
+def test_two_targets_take_turns(usb, tmp_path, fault):
+    async def story(world, do):
+        await do(lambda cloud: cloud.backups.targets.add("other", str(tmp_path / "other"), every_s=10, away_s=120))
+        shutil.rmtree(usb.path)
+        await trio.sleep(40)
+        assert ([row["target"] for row in await do(lambda cloud: cloud.apps.backup(APP))], problems(world)) == (["other"], [])
+        if fault == "both are away":
+            shutil.rmtree(tmp_path / "other")
+        await trio.sleep(90 if fault == "stays away" else 40)
+        assert len(problems(world)) == (1 if fault == "stays away" else 2)
+
+    usb.play(story, every_s=10, away_s=120)
