@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import Protocol
 
 from formation.backup.target.record import FolderRepository
-from formation.backup.target.storage import PARTIAL_SUFFIX, Storage, read_marker
+from formation.backup.target.storage import PARTIAL_SUFFIX, Storage, read_marker, read_or_nothing
 from formation.core.errors import DecodeError
 from formation.core.units import MIB
 
@@ -66,6 +66,10 @@ class StoredFiles:
         """See `Files`."""
         size_bytes = min(size_bytes, self.sizes.get(path, 0) - offset, FILE_SIZE_MAX_BYTES)
         return self._storage.read(self._stored(path), offset, size_bytes) if size_bytes > 0 else b""
+
+    def read_whole(self, path: str) -> bytes:
+        """Return a file, or nothing if the target serves other files but not this one."""
+        return read_or_nothing(self._storage, self._stored(path), min(self.sizes[path], FILE_SIZE_MAX_BYTES))
 
     def write(self, path: str, data: bytes) -> None:
         """See `Files`."""

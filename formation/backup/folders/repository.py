@@ -16,7 +16,6 @@ import msgspec
 
 from formation.backup.folders.files import (
     CONFIG,
-    FILE_SIZE_MAX_BYTES,
     Draft,
     StoredFiles,
     UsableFiles,
@@ -214,7 +213,7 @@ class ResticRepository:
                 self._verify_file(path)
 
     def _verify_file(self, path: str) -> None:
-        ledger, data = self._ledger, self._stored.read(path, 0, FILE_SIZE_MAX_BYTES)
+        ledger, data = self._ledger, self._stored.read_whole(path)
         is_damaged = not has_own_name(path, data) or ledger.essentials.get(path, data) != data
         if is_damaged != (path in ledger.damaged):
             ledger.damaged ^= {path}

@@ -123,7 +123,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._files.delete(self._file)
         self._send(HTTPStatus.OK)
 
-    def log_message(self, *_: object) -> None:  # type: ignore[override] # it ignores the format
+    def log_message(self, *_: object) -> None:
         """Log nothing."""
 
     def _send(self, status: HTTPStatus, body: bytes = b"") -> None:

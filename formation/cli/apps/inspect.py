@@ -87,6 +87,14 @@ _LIST_COLUMNS: tuple[Column[AppSummary], ...] = (
     Column("NODES", _nodes),
     Column("UPDATED", lambda app: since_text(app["newest_release"]["created_ms"] if app["newest_release"] else 0)),
 )
+
+
+def _folder_backups(row: AppFolder) -> str:
+    if not row["is_included"]:
+        return "left out"
+    return "included" if row["has_target"] else "none: no target takes it"
+
+
 _FIELDS: tuple[Column[AppStatus], ...] = (
     Column("Name", lambda row: row["name"]),
     Column("State", lambda row: row["state"], style=lambda row: _STYLES.get(row["state"], "")),
@@ -99,7 +107,7 @@ _FIELDS: tuple[Column[AppStatus], ...] = (
 _FOLDER_COLUMNS: tuple[Column[AppFolder], ...] = (
     Column("HOST FOLDER", lambda row: row["path"], whole=True),
     Column("ACCESS", lambda row: "read-only" if row["is_read_only"] else "writable"),
-    Column("BACKUPS", lambda row: "included, at targets" if row["is_in_backups"] else "left out"),
+    Column("BACKUPS", _folder_backups),
 )
 _VM_COLUMNS: tuple[Column[_VmRow], ...] = (
     Column("SERVICE", lambda row: row["service"]),

@@ -126,7 +126,7 @@ def back_up_folder(
         )
     choose_folder(Account(cli.client, cli.signer), share, is_included=not off)
     if not cli.out.is_for_people:
-        cli.out.record({"path": real, "is_in_backups": not off, "apps": apps}, (), name="path")
+        cli.out.record({"path": real, "is_included": not off, "apps": apps}, (), name="path")
     elif not apps:
         cli.out.warn(f"none of your apps mounts exactly {real}; if one does later, it will be left out of backups")
     else:
@@ -136,12 +136,15 @@ def back_up_folder(
 def warn_of_left_out(cli: Cli, app: str = "") -> None:
     """Name the host folders of one app, or of the account, that no backup gets."""
     from formation.backup.folders.choice import include_command
+    from formation.client.backups.folders import SINCE
 
     for row in _app_folders(cli, app):
-        if not row["is_in_backups"]:
+        if not row["is_included"]:
             cli.out.warn(
                 f"{row['path']} is left out of the backups of {row['app']}; to include it: {include_command(row['path'])}"
             )
+        elif not row["has_target"]:
+            cli.out.warn(f"{row['path']} is not backed up until a node of version {SINCE} or later has a backup target")
 
 
 def _app_folders(cli: Cli, app: str) -> list[AppFolder]:

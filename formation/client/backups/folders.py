@@ -10,16 +10,21 @@ import msgspec
 
 from formation.api.accounts import LIST_VALUES
 from formation.api.apps import LIST_FOLDERS, RUN_FOLDER_TASK
+from formation.api.node import LIST_NODES
 from formation.backup.folders.choice import INCLUDED, KEY_PREFIX, LEFT_OUT, mounted_folders
+from formation.backup.target import entries
 from formation.client.backups.jobs import await_line, start_job
 from formation.client.intents import Account
 from formation.client.node import Client
+from formation.client.vm_request import nodes_older_than
 from formation.core.app import AppRecord, release_in_use
 from formation.core.errors import NotFoundError
 
 if TYPE_CHECKING:
     from formation.backup.folders.messages import FolderRequest, FolderResult
     from formation.client.backups.files import OnProgress
+
+SINCE = "0.4.0"
 
 
 class AppFolder(TypedDict):
@@ -29,13 +34,22 @@ class AppFolder(TypedDict):
     path: str
     share: str
     is_read_only: bool
-    is_in_backups: bool
+    is_included: bool
+    has_target: bool
+    """Whether the account has a backup target that takes folders."""
 
 
 def folder_choices(api: Client, owner: str) -> dict[str, bool]:
     """Return whether an account backs up each folder, by its share. One that is absent is left out, but not by choice."""
     rows = api.fetch(LIST_VALUES, query={"account": owner, "prefix": KEY_PREFIX, "level": "certified"})
     return {row["key"].removeprefix(KEY_PREFIX): row["text"] == INCLUDED.decode() for row in rows if row["text"]}
+
+
+def has_folder_target(api: Client, owner: str) -> bool:
+    """Whether an account has a target on a node whose version backs up folders."""
+    rows = api.fetch(LIST_VALUES, query={"account": owner, "prefix": entries.KEY_PREFIX, "level": "certified"})
+    node_ids = {entries.split_target_key(row["key"])[0] for row in rows if row["text"] is not None}
+    return any(node["node_id"] in node_ids and not nodes_older_than(SINCE, [node]) for node in api.fetch(LIST_NODES))
 
 
 def choose_folder(account: Account, share: str, *, is_included: bool) -> None:
@@ -48,14 +62,15 @@ def app_folders(api: Client, owner: str, apps: Iterable[AppRecord]) -> list[AppF
     mounted = [(app.name, each) for app in apps if app.releases for each in mounted_folders(release_in_use(app.releases))]
     if not mounted:
         return []
-    choices, paths = folder_choices(api, owner), _offered_paths(api)
+    choices, paths, has_target = folder_choices(api, owner), _offered_paths(api), has_folder_target(api, owner)
     return [
         AppFolder(
             app=app,
             path=paths.get(each.share, each.path),
             share=each.share,
             is_read_only=each.is_read_only,
-            is_in_backups=choices.get(each.share, False),
+            is_included=choices.get(each.share, False),
+            has_target=has_target,
         )
         for app, each in mounted
     ]

@@ -192,7 +192,7 @@ class _Planner:
             self.questions.append(f"{changed} in {path} would be replaced, and kept in a hidden directory there")
         elif result.changed_count:
             self.notes.append(_kept_text(path, result))
-        if (result.missing_count or task.overwrites) and (others := self._other_users(folder)):
+        if (result.missing_count or task.overwrites or not result.exists) and (others := self._other_users(folder)):
             self.questions.append(f"{path} is also used by {', '.join(others)}, which would keep running")
 
     def _other_users(self, folder: MountedFolder) -> list[str]:
@@ -242,8 +242,7 @@ def _run(session: Session, path: str, request: FolderRequest, action: str, on_pr
     try:
         return run_folder_task(account, replace(request, task=replace(request.task, action=action)), on_progress)
     except FormationError as exc:
-        fix = "restore what is intact with --salvage" if isinstance(exc, DecodeError) else exc.hint
-        hint = f"{fix}; or leave the folder as it is with --folders keep"
+        hint = f"{exc.hint}; or leave the folder as it is with --folders keep"
         raise error_from_code(exc.code, f"cannot restore {path}: {exc.message}", hint) from exc
 
 

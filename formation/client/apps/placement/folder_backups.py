@@ -12,7 +12,7 @@ from formation.backup.folders.choice import include_command, mounted_folders
 from formation.backup.folders.messages import FolderRequest, FolderResult, FolderTask
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.session import Session
-from formation.client.backups.folders import folder_choices, run_folder_task
+from formation.client.backups.folders import folder_choices, has_folder_target, run_folder_task
 from formation.client.intents import Account
 from formation.compose.definition import AppDefinition, HostFolder
 from formation.core.errors import FormationError
@@ -31,19 +31,23 @@ class FolderBackups:
 def plan_folder_backups(session: Session, app: AppDefinition, observed: Observed) -> FolderBackups:
     """Plan for an app whose services are tied to their nodes. Nothing is changed."""
     choices, added, notes = folder_choices(session.api, session.owner), [], []
-    known = {each.share for release in observed.releases for each in mounted_folders(release) if not each.is_read_only}
+    earlier = [each for release in observed.releases for each in mounted_folders(release)]
+    mounted, written = {each.share for each in earlier}, {each.share for each in earlier if not each.is_read_only}
     for node_id, folder in _each_once(app):
         path, share = str(folder.source), folder_share_name(folder.source)
         if share in choices:
             notes += [] if choices[share] else [f"{path} is left out of backups"]
             continue
+        if folder.is_read_only and share in mounted:
+            continue
         found = _measure(session, FolderTask(action="measure", node_id=node_id, account=session.owner, share=share, path=path))
         subject = f"{path} ({size_text(found)})"
-        if folder.is_read_only or share in known:
+        if folder.is_read_only or share in written:
             notes.append(f"{subject} is not backed up; to include it: {include_command(path)}")
             continue
         added.append(share)
-        notes.append(f"{subject} will be backed up to your backup targets; to leave it out: {include_command(path)} --off")
+        when = "to your targets" if has_folder_target(session.api, session.owner) else "once you add a backup target"
+        notes.append(f"{subject} will be backed up {when}; to leave it out: {include_command(path)} --off")
         if found is not None and not found.has_restic:
             notes.append(f"install restic on the machine of {path}, or its backups will fail")
     return FolderBackups(added=tuple(added), notes=tuple(notes))

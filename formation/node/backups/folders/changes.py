@@ -123,7 +123,7 @@ class Changes:
         if parent.database is not None:
             return [parent.database]
         owner = os.fsdecode(journal_owner(os.fsencode(path)) or path)
-        if owner in parent.journals or (owner != path and os.path.lexists(self._folder / owner)):
+        if owner in parent.journals or (owner != path and os.path.isfile(self._folder / owner)):
             return [path, owner, *parent.journals.get(owner, ())]
         return []
 
@@ -133,7 +133,7 @@ class Changes:
             database = path
         directory = _Directory(path, exists=True, database=database)
         for file in files:
-            if (owner := journal_owner(file)) is not None:
+            if (owner := journal_owner(file)) is not None and os.path.isfile(self._folder / os.fsdecode(file)):
                 directory.journals.setdefault(os.fsdecode(owner), []).append(os.fsdecode(file))
         return directory
 

@@ -54,7 +54,7 @@ async def save_folders(
                     reads, connection, target, app.owner, previous, partial(report, f"sending {folder.path} to")
                 )
             except FormationError as exc:
-                folder = replace(previous, error=exc.message, hint=exc.hint, is_target_full=isinstance(exc, TargetFullError))
+                folder = _failed(previous, exc)
             warnings += _warnings(previous, folder)
         saved.append(folder)
     return tuple(saved), tuple(warnings)
@@ -93,10 +93,10 @@ async def _save(
     )
     try:
         result = await run_task(reads, task, service.respond)
-    except TargetFullError:
+    except TargetFullError as exc:
         with suppress(DeletionDeniedError):
             await connection.run(repository.discard)
-        raise
+        return replace(_failed(previous, exc), sent_bytes=service.sent_bytes)
     if result.snapshot is None:
         raise DecodeError("its node has named no snapshot")
     await connection.run(repository.confirm, previous.share, result.snapshot.id)
@@ -109,6 +109,10 @@ async def _save(
         sent_bytes=service.sent_bytes,
     )
     return _incomplete(folder, result, previous.snapshots if known is previous.repository else ()) if result.failed else folder
+
+
+def _failed(previous: SavedFolder, error: FormationError) -> SavedFolder:
+    return replace(previous, error=error.message, hint=error.hint, is_target_full=isinstance(error, TargetFullError))
 
 
 def _incomplete(folder: SavedFolder, result: FolderResult, earlier: tuple[FolderSnapshot, ...]) -> SavedFolder:

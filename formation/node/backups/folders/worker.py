@@ -10,7 +10,7 @@ import msgspec
 
 from formation.backup.folders.messages import FolderResult
 from formation.backup.folders.restic import ROOT, Restic
-from formation.core.errors import DeniedError, FormationError, HostError, UnavailableError
+from formation.core.errors import DecodeError, DeniedError, FormationError, HostError, NotFoundError, UnavailableError
 from formation.node.backups.folders import sandbox, wire
 from formation.node.backups.folders.reading import measure, take_snapshot
 from formation.node.backups.folders.restoring import FolderRestore
@@ -76,7 +76,11 @@ def _work(job: wire.Job, node: _Node) -> FolderResult:
     restic = Restic(files=node, password=task.password, program=job.program, cache=sandbox.CACHE, is_sandboxed=True)
     if task.action == "save":
         return take_snapshot(restic, task, job.path, node.report)
-    return FolderRestore(restic, task, node.report).run()
+    try:
+        return FolderRestore(restic, task, node.report).run()
+    except DecodeError as exc:
+        hint = "choose another backup with --at TIME" if task.salvages else "restore what is intact with --salvage"
+        raise NotFoundError(exc.message, hint=hint) from exc
 
 
 if __name__ == "__main__":

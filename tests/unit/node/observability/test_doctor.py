@@ -180,7 +180,8 @@ def test_every_missing_program_is_named(host: Host, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(platform, "freedesktop_os_release", lambda: {"ID": "fedora"})
     monkeypatch.setattr(doctor, "check_sandbox", lambda _: None)
     monkeypatch.setattr(doctor, "_kernel_has_wireguard", lambda: False)
-    fixes = " ".join(find(name, host).fix for name in ("mke2fs", "builds", "mesh tools"))
+    fixes = " ".join(find(name, host).fix for name in ("mke2fs", "builds", "mesh tools", "backup tools"))
+    assert "restic" in fixes
     for package in ("dnf install e2fsprogs", "erofs-utils", "mmdebstrap", "gcc", "iproute", "nftables", "wireguard-go"):
         assert package in fixes
 

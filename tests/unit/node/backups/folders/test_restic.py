@@ -14,7 +14,7 @@ import trio
 from formation.backup.folders.browse import copy_from_folder, find_folder, list_folder
 from formation.backup.target.record import folder_password
 from formation.backup.target.storage import TargetFullError
-from formation.core.errors import DecodeError, DeniedError, NotFoundError
+from formation.core.errors import DeniedError, NotFoundError
 from formation.core.share import folder_share_name
 from formation.core.units import MIB
 from formation.node.backups.folders.upkeep import folder_failure
@@ -186,7 +186,7 @@ async def test_damage_is_found_salvaged_and_repaired_from_the_folder(home, tmp_p
     before = contents(home.usb)
     assert (await home.verify(first, second)).damaged == {second.snapshots[0].id}
     shutil.rmtree(home.photos / "2024")
-    with pytest.raises(DecodeError):
+    with pytest.raises(NotFoundError, match="damaged"):
         await home.restore(second, "stage")
     assert (await home.restore(second, salvages=True)).failed == ("2024/video",)
     assert (contents(home.photos), contents(home.usb)) == (FILES, before)
