@@ -19,8 +19,9 @@ class DamagedFile(TypedDict):
     """Something that a salvaged volume has lost."""
 
     volume: str
+    """Empty for a file of a host folder."""
     path: str
-    """Within the volume."""
+    """Within the volume, or on the host."""
     problem: str
 
 

@@ -6,11 +6,8 @@ import threading
 from collections.abc import Collection
 
 from formation.backup import objects
-from formation.backup.target.history import BackupName, parse_backup_name
 from formation.backup.target.packs import Packs
-from formation.backup.target.repository import RECORDS_FOLDER
 from formation.backup.target.spares import Spares
-from formation.backup.target.storage import Storage
 from formation.core.errors import NotFoundError
 
 
@@ -50,9 +47,3 @@ class PackReader(threading.local):
 def incomplete() -> NotFoundError:
     """Return the error for a backup that cannot be read whole."""
     return NotFoundError("a part of the backup is missing or damaged", hint="add --salvage to restore what is intact")
-
-
-def broken_records(storage: Storage) -> list[BackupName]:
-    """Return the records that `list_backups` omits for their size. Each is damaged, or else an interrupted upload."""
-    names = ((parse_backup_name(name), size_bytes) for name, size_bytes in storage.list(RECORDS_FOLDER).items())
-    return sorted(name for name, size_bytes in names if name and name.size_bytes != size_bytes)

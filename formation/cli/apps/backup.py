@@ -75,6 +75,9 @@ def restore_app(
         typer.Option("--volume", metavar="NAME", help="Restore only this volume, and keep the present release."),
     ] = None,
     salvage: Annotated[bool, typer.Option("--salvage", help="Restore what is intact, and name the damaged files.")] = False,
+    folders: Annotated[
+        str, typer.Option("--folders", metavar="MODE", help="For the files of host folders: missing, overwrite or keep.")
+    ] = "missing",
     only_list: Annotated[bool, typer.Option("--list", help="Only list the backups.")] = False,
     platform: Annotated[
         str, typer.Option("--platform", metavar="PLATFORM", help="Use its volumes with images for this platform.")
@@ -104,8 +107,11 @@ def restore_app(
         machine=machine,
         volumes=volumes or (),
         salvage=salvage,
+        folders=folders,
     )
     describe_backup(cli, plan.found)
+    for note in plan.folders.notes:
+        cli.out.remark(f"  {note}")
     for finding in (*plan.notes, *plan.questions):
         cli.out.warn(finding)
     refusal = UsageError("this restore needs a confirmation; nothing was changed", hint="confirm it with --yes")

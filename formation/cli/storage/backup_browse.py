@@ -28,6 +28,7 @@ from formation.core.errors import ConflictError, DeniedError, NotFoundError, Usa
 from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
+    from formation.client.apps.backups.folder_files import FolderPath
     from formation.client.backups.guest_files import GuestFile, GuestFiles
     from formation.core.crypto.keys import KeyPair
 
@@ -111,9 +112,7 @@ def list_files(
     source, path = _split(vm or "")
     options = _Options(at=at, is_volume=volume, key=key, from_=from_, machine=machine, credentials=credentials)
     with _open(cli, source, path, options) as files:
-        found = files.find(path)
-        listed = files.describe(files.children([found]) if found.is_directory else [found])
-        damaged = {str(one.path) for one in (*files.describe([found]), *listed) if files.is_damaged(one)}
+        listed, damaged = _entries(files, path)
     _warn_of_damage(cli, damaged)
     empty = "No entry can be read." if damaged else "The directory is empty."
     cli.out.rows([_row(one) for one in listed], _COLUMNS, name="path", empty=empty)
@@ -149,6 +148,7 @@ def copy_files(
     It is written to this machine, with its permissions and times. formation vm cp puts it back into a VM.
     """
     from formation.client.backups.file_copy import copy_out
+    from formation.client.backups.guest_files import GuestFiles
     from formation.core.files.safe_tar import is_unpacked_link
 
     if ":" not in location:
@@ -162,11 +162,15 @@ def copy_files(
         raise NotFoundError(f"the directory {place.parent} does not exist", hint="create it first")
     options = _Options(at=at, is_volume=volume, key=key, from_=from_, machine=machine, credentials=credentials)
     with _open(cli, source, path, options) as files:
-        found = files.find(path, follows_link=follow_link or target == "-")
         if target == "-":
-            _print_file(files, found)
+            writer = DataWriter()
+            for chunk in _content(files, path) if isinstance(files, GuestFiles) else files.content():
+                writer.write(chunk)
             return
-        copied = copy_out(files, found, place, replaces=force)
+        if isinstance(files, GuestFiles):
+            copied = copy_out(files, files.find(path, follows_link=follow_link), place, replaces=force)
+        else:
+            copied = files.copy(place, replaces=force)
     if copied.skipped_count:
         cli.out.warn(f"skipped {format_count(copied.skipped_count, 'special file')}: sockets, pipes or devices")
     row = {"path": _text(os.fsencode(place)), "file_count": copied.file_count, "size_bytes": copied.size_bytes}
@@ -183,20 +187,30 @@ def _warn_of_damage(cli: Cli, paths: Iterable[str]) -> None:
         cli.out.warn(f"damaged: {_text(os.fsencode(path))}")
 
 
-def _print_file(files: GuestFiles, file: GuestFile) -> None:
+def _entries(files: GuestFiles | FolderPath, path: str) -> tuple[list[GuestFile], set[str]]:
+    """Return what `ls` lists, and the paths that are known to be damaged."""
+    from formation.client.backups.guest_files import GuestFiles
+
+    if not isinstance(files, GuestFiles):
+        return list(files.entries()), set()
+    found = files.find(path)
+    listed = files.describe(files.children([found]) if found.is_directory else [found])
+    return listed, {str(one.path) for one in (*files.describe([found]), *listed) if files.is_damaged(one)}
+
+
+def _content(files: GuestFiles, path: str) -> Iterator[bytes]:
     from formation.client.backups.guest_files import damage_error
 
-    (file,) = files.describe([file])
+    (file,) = files.describe([files.find(path, follows_link=True)])
     if files.is_damaged(file):
         raise damage_error(file)
     if not stat.S_ISREG(file.entry.mode):
         raise UsageError(f"{file.path} is not a regular file", hint="give a name instead of -")
-    writer = DataWriter()
     for _, chunks in files.read([file]):
         for chunk in chunks:
             if files.is_damaged(file):
                 raise damage_error(file)
-            writer.write(chunk)
+            yield chunk
 
 
 def _split(location: str) -> tuple[str, str]:
@@ -213,13 +227,15 @@ def _is_file(source: str) -> bool:
 
 
 @contextmanager
-def _open(cli: Cli, source: str, path: str, options: _Options) -> Iterator[GuestFiles]:
+def _open(cli: Cli, source: str, path: str, options: _Options) -> Iterator[GuestFiles | FolderPath]:
+    from formation.client.backups.guest_files import GuestFiles
+
     if options.machine and options.from_ is None:
         raise UsageError("--machine chooses among the backups at one target", hint="add --from LOCATION")
     key = decryption_key(cli, options.key)
     with ExitStack() as stack:
         if options.from_ is not None:
-            files = _open_target(cli, stack, source, options, key)
+            files = _open_target(cli, stack, source, path, options, key)
         elif _is_file(source):
             files = _open_exported(cli, stack, source, options, key)
         else:
@@ -227,20 +243,20 @@ def _open(cli: Cli, source: str, path: str, options: _Options) -> Iterator[Guest
         try:
             yield files
         finally:
-            for warning in files.warnings:
+            for warning in files.warnings if isinstance(files, GuestFiles) else ():
                 cli.out.warn(warning)
 
 
-def _open_target(cli: Cli, stack: ExitStack, source: str, options: _Options, key: KeyPair) -> GuestFiles:
-    from formation.cli.storage.target_browse import announce, choose, open_place
-    from formation.client.apps.backups.browse import open_backup
+def _open_target(
+    cli: Cli, stack: ExitStack, source: str, path: str, options: _Options, key: KeyPair
+) -> GuestFiles | FolderPath:
+    from formation.cli.storage.target_browse import choose, open_choice, open_place
     from formation.client.apps.backups.selection import Wanted, parse_at
     from formation.client.intents import now_ms
 
     wanted = Wanted(until_ms=parse_at(options.at, now_ms()), machine=options.machine)
     place = stack.enter_context(open_place(cli, options.from_ or "", options.credentials))
-    announce(cli, choice := choose(place, source, wanted, key))
-    return stack.enter_context(open_backup(place.reader, choice.found, source, key, is_volume=options.is_volume))
+    return open_choice(cli, stack, place, choose(place, source, wanted, key), source, path, key, is_volume=options.is_volume)
 
 
 def _open_exported(cli: Cli, stack: ExitStack, source: str, options: _Options, key: KeyPair) -> GuestFiles:
@@ -258,10 +274,11 @@ def _open_exported(cli: Cli, stack: ExitStack, source: str, options: _Options, k
         return stack.enter_context(open_files(file, on_progress=on_progress))
 
 
-def _open_newest(cli: Cli, stack: ExitStack, source: str, path: str, options: _Options, key: KeyPair) -> GuestFiles:
+def _open_newest(
+    cli: Cli, stack: ExitStack, source: str, path: str, options: _Options, key: KeyPair
+) -> GuestFiles | FolderPath:
     """Open a point of the cluster, unless one of this node's targets has a newer backup of the path."""
-    from formation.cli.storage.target_browse import announce, newer_at_targets
-    from formation.client.apps.backups.browse import open_backup
+    from formation.cli.storage.target_browse import newer_at_targets, open_choice
     from formation.client.backups.guest_files import open_files
 
     try:
@@ -272,9 +289,7 @@ def _open_newest(cli: Cli, stack: ExitStack, source: str, path: str, options: _O
     else:
         newer = newer_at_targets(cli, source, path, options.at, key, than_ms=point["taken_ms"])
     if newer is not None:
-        place, choice = newer
-        announce(cli, choice)
-        return stack.enter_context(open_backup(place.reader, choice.found, source, key, is_volume=options.is_volume))
+        return open_choice(cli, stack, *newer, source, path, key, is_volume=options.is_volume)
     with shown_progress(cli, f"read {point_text(backups, point)}") as on_progress:
         file = backups_of(cli).read_point(backups, point, has_image=False, key=key, on_progress=on_progress)
         return stack.enter_context(open_files(file, volume=volume, on_progress=on_progress))

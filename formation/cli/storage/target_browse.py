@@ -4,28 +4,31 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from formation.backup.target.rclone import open_storage
 from formation.backup.target.record import WriterKey
+from formation.backup.target.storage import Storage, read_marker
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.storage.backup import backups_of
 from formation.cli.storage.backup_choice import BACKUP_COLUMNS, describe_backup
 from formation.cli.storage.backup_target import access_of
-from formation.client.apps.backups.browse import find_backup
+from formation.client.apps.backups.browse import find_backup, open_backup
 from formation.client.apps.backups.catalog import Catalog, Source
+from formation.client.apps.backups.folder_files import FolderPath, folder_at
 from formation.client.apps.backups.listing import target_rows
 from formation.client.apps.backups.readers import DirectReader, NodeReader, Reader
 from formation.client.apps.backups.selection import Choice, Wanted
 from formation.client.apps.records import list_apps
-from formation.client.backups.guest_files import mounts_of
+from formation.client.backups.guest_files import GuestFiles, locate, mounts_of
 from formation.client.backups.lookup import parse_time_ms
 from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError
+from formation.core.share import is_folder
 
 
 class Place(NamedTuple):
@@ -62,7 +65,37 @@ def choose(place: Place, name: str, wanted: Wanted, key: KeyPair) -> Choice:
     return find_backup(place.reader, place.source, name, wanted, key, lambda found: found.writer == place.own_writer)
 
 
-def announce(cli: Cli, choice: Choice) -> None:
+def open_choice(
+    cli: Cli, stack: ExitStack, place: Place, choice: Choice, name: str, path: str, key: KeyPair, *, is_volume: bool
+) -> GuestFiles | FolderPath:
+    """Open the volumes of a backup, or the host folder that has the path, until `stack` is closed."""
+    found = choice.found
+    assert found.keyring is not None
+    _announce(cli, choice)
+    if not is_volume and (inside := folder_at(found.backup, name, _normalized(path))):
+        return FolderPath(_storage(cli, stack, place), found.keyring, *inside)
+    return stack.enter_context(open_backup(place.reader, found, name, key, is_volume=is_volume))
+
+
+def _storage(cli: Cli, stack: ExitStack, place: Place) -> Storage:
+    """The client runs restic itself, so it needs its own access to a target of the node."""
+    if isinstance(place.reader, DirectReader):
+        return place.reader.storage
+    location = max(row["location"] for row in backups_of(cli).targets.list() if row["name"] == place.source)
+    try:
+        storage = stack.enter_context(closing(open_storage(access_of(cli, location, None))))
+        read_marker(storage)
+    except FormationError as exc:
+        hint = f"a host folder is read without the node: give --from {location} on a machine that can read it"
+        raise type(exc)(exc.message, hint=hint) from exc
+    return storage
+
+
+def _normalized(path: str) -> PurePosixPath:
+    return PurePosixPath(os.path.normpath("/" + path.lstrip("/")))
+
+
+def _announce(cli: Cli, choice: Choice) -> None:
     """Say which backup is read, and what is doubtful about it."""
     describe_backup(cli, choice.found)
     for finding in (*choice.found.backup.warnings, *choice.notes, *choice.questions):
@@ -75,7 +108,7 @@ def newer_at_targets(
     cli: Cli, name: str, path: str, at: str | None, key: KeyPair, *, than_ms: int
 ) -> tuple[Place, Choice] | None:
     """Return this node's newest backup of a path in an app's volume, if it is newer than a point of the cluster."""
-    app, is_in_point = _app_with(cli, name, PurePosixPath("/", path.lstrip("/")))
+    app, is_in_point = _app_with(cli, name, _normalized(path))
     wanted = Wanted(until_ms=None if at is None else parse_time_ms(at, now_ms()))
     names_point = at is not None and wanted.until_ms is None
     if names_point or not app:
@@ -103,9 +136,9 @@ def _app_with(cli: Cli, name: str, path: PurePosixPath) -> tuple[str, bool]:
         specs = [service.spec for release in reversed(app.releases) for service in release.services]
         volumes = {*app.volumes, *(volume for spec in specs for volume in spec.named_volumes)}
         if spec := next((each for each in specs if each.name == name), None):
-            above = [volume for mount, (volume, _) in sorted(mounts_of(spec, volumes).items()) if path.is_relative_to(mount)]
-            if above:
-                return app.name, above[-1] in spec.named_volumes
+            folders = [share.name for share in spec.shares if is_folder(share)]
+            if disk := locate(mounts_of(spec, [*volumes, *folders]), path)[0]:
+                return app.name, disk in spec.named_volumes
         if name in (app.name, *volumes):
             return app.name, True
     return "", True

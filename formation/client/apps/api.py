@@ -390,6 +390,7 @@ class Apps:
         machine: str = "",
         volumes: Sequence[str] = (),
         salvage: bool = False,
+        folders: str = "missing",
     ) -> RestorePlan:
         """Choose a backup, and plan its restore. Nothing is changed.
 
@@ -401,6 +402,7 @@ class Apps:
           machine: the name or the id of the machine whose backup to restore; by default this cluster's own.
           volumes: restore only these, and keep the present release.
           salvage: restore what is intact of a damaged backup. The result names the damaged files.
+          folders: in host folders, put back the `missing` files, also `overwrite` changed ones, or `keep` all as they are.
 
         Raises:
           ConflictError: the last backup may be the wrong one, so `at` or `machine` must name a backup.
@@ -416,6 +418,7 @@ class Apps:
             machine=machine,
             volumes=volumes,
             salvages=salvage,
+            folder_mode=folders,
         )
 
     def apply_restore(

@@ -36,9 +36,7 @@ def copy_out(files: GuestFiles, source: GuestFile, target: Path, *, replaces: bo
     Args:
       replaces: a file or link may replace a file or link.
     """
-    is_file = not source.is_directory and (target.is_symlink() or target.is_file())
-    if os.path.lexists(target) and not (replaces and is_file):
-        raise ConflictError(f"{target} already exists", hint="choose another name" + ", or use --force" * is_file)
+    check_target(target, is_directory=source.is_directory, replaces=replaces)
     if not source.entry.mode:
         raise damage_error(source)
     if stat.S_IFMT(source.entry.mode) not in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
@@ -49,6 +47,15 @@ def copy_out(files: GuestFiles, source: GuestFile, target: Path, *, replaces: bo
             raise damage_error(source)
         Path(work, "copy").replace(target)
     return copied
+
+
+def check_target(target: Path, *, is_directory: bool, replaces: bool) -> None:
+    """Raise `ConflictError` if something is in the way of a copy."""
+    is_file = not is_directory and (target.is_symlink() or target.is_file())
+    if os.path.lexists(target) and not (replaces and is_file):
+        raise ConflictError(
+            f"{target} already exists", hint="choose another name, or use --force" if is_file else "choose another name"
+        )
 
 
 def _copy_tree(files: GuestFiles, source: GuestFile, top: Path) -> Copied:

@@ -87,13 +87,22 @@ def scratch_folder() -> Iterator[Path]:
 
 
 def mounts_of(spec: VmSpec, disks: Collection[str]) -> Mounts:
-    """Return where a VM's service sees these disks."""
-    paths = {one.name: one.path for one in spec.volumes}
+    """Return where a VM's service sees these disks or shares."""
+    paths = {one.name: one.path for one in spec.shares} | {one.name: one.path for one in spec.volumes}
     paths |= {one.volume: one.path for one in (spec.guest.copied if spec.guest else ())}
     mounts = {_TOP / path: (name, _TOP) for name, path in paths.items() if name in disks}
     shared = spec.guest.shared if spec.guest else ()
     mounts |= {_TOP / one.path: (one.volume, _TOP / one.subpath) for one in shared if one.volume in disks}
     return _with_bound(mounts, spec.guest.bound or () if spec.guest else ())
+
+
+def locate(mounts: Mounts, path: PurePosixPath) -> tuple[str, PurePosixPath]:
+    """Return the disk that is mounted closest above a path, or an empty name, and the path within it."""
+    for point in (path, *path.parents):
+        if point in mounts:
+            disk, part = mounts[point]
+            return disk, part / path.relative_to(point)
+    return "", path
 
 
 def volume_root(mounts: Mounts, volume: str) -> tuple[PurePosixPath, PurePosixPath]:
@@ -172,7 +181,7 @@ class GuestFiles:
         elif ROOT_DISK in self._disks:
             hint = f"a point has the VM's volumes ({volumes}) and its changes to the image, but no shared volumes"
         else:
-            hint = f"a backup at a target has only volumes ({volumes})"
+            hint = f"a backup at a target has only volumes ({volumes}) and host folders"
         return NotFoundError(f"the point has no {parent.path / name}", hint=hint)
 
     def is_damaged(self, file: GuestFile) -> bool:

@@ -312,7 +312,7 @@ class Restorer:
         while True:
             if (keyring := await self._keys.local(source.set_id)) is not None:
                 with suppress(MissingKeyError):
-                    return keyring, *_parse(root, keyring)
+                    return keyring, *_parse(root, keyring, needs_root_disk=not job.volume)
             if job.has_fetched_keys:
                 break
             job.has_fetched_keys = True
@@ -373,7 +373,7 @@ async def _watched(job: _Job, work: Callable[[], Awaitable[T]], beside: Callable
     return await run_while(work, watch)
 
 
-def _parse(root: bytes, keyring: Keyring) -> tuple[PointManifest, Attachment]:
+def _parse(root: bytes, keyring: Keyring, *, needs_root_disk: bool) -> tuple[PointManifest, Attachment]:
     try:
         manifest = read_manifest(root, keyring)
         attachment = decode_attachment(manifest.attachment)
@@ -382,7 +382,8 @@ def _parse(root: bytes, keyring: Keyring) -> tuple[PointManifest, Attachment]:
     except DecodeError as exc:
         raise _DamagedPointError("it does not decrypt") from exc
     sizes = dict(manifest.disks)
-    if ROOT_DISK not in sizes or max(sizes.values()) > DISK_GIB_MAX * GIB:
+    # A point that came from a backup target may have only volumes.
+    if (needs_root_disk and ROOT_DISK not in sizes) or max(sizes.values(), default=0) > DISK_GIB_MAX * GIB:
         raise _DamagedPointError("its list of disks is invalid")
     return manifest, attachment
 

@@ -9,7 +9,7 @@ from functools import lru_cache
 from formation.backup.keyring import Keyring
 from formation.backup.target.history import BackupName
 from formation.backup.target.location import Access
-from formation.backup.target.record import AppBackup, Envelope, SavedVolume
+from formation.backup.target.record import AppBackup, Envelope, SavedFolder, SavedVolume
 from formation.client.backups.files import unseal
 from formation.client.backups.lookup import time_text
 from formation.core.crypto.keys import KeyPair
@@ -66,7 +66,17 @@ class Found:
     def contents(self) -> str:
         """What it holds, for its owner."""
         volumes = [f"{volume.name} ({_size_text(volume)})" for volume in self.backup.volumes]
-        return ", ".join([f"release {self.backup.release.number}", *(volumes or ["no volumes"])])
+        return ", ".join(
+            [f"release {self.backup.release.number}", *(volumes or ["no volumes"]), *map(_folder_text, self.backup.folders)]
+        )
+
+
+def _folder_text(folder: SavedFolder) -> str:
+    if not folder.snapshots:
+        return f"not {folder.path}"
+    newest = folder.snapshots[0]
+    age = f", of {time_text(newest.started_ms)}" if folder.error else ""
+    return f"{folder.path} ({format_size(newest.size_bytes)}{age})"
 
 
 def _size_text(volume: SavedVolume) -> str:

@@ -62,7 +62,10 @@ class Finder:
         selection = Selection(self._catalog, wanted, is_own=self._is_own, now_ms=now_ms())
         choice, doubts = selection.choose(), [*self._doubts, *selection.unreadable.values()]
         if point := self._better_point(wanted, choice, has_doubts=bool(doubts)):
-            return Choice(point, questions=[f"a newer backup may exist, but {doubt.message}" for doubt in doubts])
+            questions = [f"a newer backup may exist, but {doubt.message}" for doubt in doubts]
+            if choice and not wanted.volumes and any(each.snapshots for each in choice.found.backup.folders):
+                questions.append(f"the cluster's points have no host folders; --at {time_text(choice.found.until_ms)} has them")
+            return Choice(point, questions=questions)
         if choice is None:
             raise self._nothing_found(wanted, doubts)
         if choice.objections:
@@ -84,7 +87,7 @@ class Finder:
         until_ms = wanted.until_ms
         if self._cluster is None or wanted.machine or (until_ms is None and (choice or has_doubts)):
             return None
-        if choice and not choice.is_own and wanted.names(choice.found.until_ms):
+        if choice and (choice.found.backup.folders or not choice.is_own) and wanted.names(choice.found.until_ms):
             return None
         at_ms = self._cluster.last_requested_ms() if until_ms is None else until_ms
         backup = self._cluster.find(at_ms, wanted.full_names(self._session.name))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from formation.backup.target.record import SavedVolume
 from formation.client.apps.backups.catalog import Found, Source, source_text
 from formation.client.apps.backups.choice import Attempt, Finder, unfinished
+from formation.client.apps.backups.folders import FolderRestorePlan, plan_folder_restore
 from formation.client.apps.backups.partial import find_volume, partial_target, replaced_part
 from formation.client.apps.backups.platform import Conversion, check_nodes, converted, plan_conversion
 from formation.client.apps.backups.selection import Wanted, parse_at
@@ -25,6 +26,7 @@ from formation.client.apps.planning.steps import Problem, Target
 from formation.client.apps.planning.targets import event_of, target_of_release
 from formation.client.apps.session import Session
 from formation.client.backups.files import unseal
+from formation.client.backups.lookup import time_text
 from formation.client.backups.targets import Targets
 from formation.client.images.platforms import Needs, choose, labels_of
 from formation.client.images.source import source_salt
@@ -33,7 +35,15 @@ from formation.client.vm_request import nodes_older_than
 from formation.core.app import ServiceRelease
 from formation.core.crypto import sealed_box
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import ConflictError, DecodeError, UsageError
+from formation.core.errors import (
+    ConflictError,
+    DecodeError,
+    FormationError,
+    HostError,
+    NotFoundError,
+    UnavailableError,
+    UsageError,
+)
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.ids import digest_of
 from formation.core.model.copies import PointRef
@@ -42,6 +52,10 @@ from formation.core.model.secret import encode_secrets, parse_secrets
 from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share
 from formation.core.spec import Cordon
 from formation.core.spec.architectures import architecture_field, architecture_of, image_fields, suits
+
+TARGET_FAILURES = (NotFoundError, DecodeError, UnavailableError, HostError)
+"""What a damaged, absent or silent target causes."""
+_SALVAGE_VERSION = "0.4.0"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +81,8 @@ class RestorePlan:
     is_partial: bool = False
     """Whether only some volumes are restored, and the present release stays."""
     salvages: bool = False
+    folder_mode: str = "missing"
+    folders: FolderRestorePlan = field(default_factory=FolderRestorePlan)
     targets: tuple[str, ...] = ()
     """The targets that may provide an object which is damaged at `source`."""
     substitutes: tuple[Found, ...] = field(default=(), repr=False)
@@ -77,6 +93,14 @@ class RestorePlan:
     def volumes(self) -> list[SavedVolume]:
         """The volumes that are restored."""
         return [volume for volume in self.found.backup.volumes if volume.name in self.homes]
+
+    def at_next_target(self, error: FormationError) -> tuple[RestorePlan, str]:
+        """Return the plan with its first substitute in place of a backup that has failed, and a warning that says so."""
+        found = self.substitutes[0]
+        source, taken_ms = source_text(found.source), found.backup.taken_ms
+        plan = dataclasses.replace(self, found=found, source=source, taken_ms=taken_ms, substitutes=self.substitutes[1:])
+        warning = f"using the backup of {time_text(taken_ms)} at {source}, because {self.source} failed: {error.message}"
+        return plan, "; ".join([warning, *found.backup.warnings])
 
     def replaced(self, observed: Observed) -> Observed:
         """Return the app with the VMs that are deleted."""
@@ -111,10 +135,17 @@ def plan_restore(
     machine: str = "",
     volumes: Sequence[str] = (),
     salvages: bool = False,
+    folder_mode: str = "missing",
 ) -> RestorePlan:
     """Plan a restore, or raise the reason for which the app could not run afterwards."""
     if volumes and architecture:
         raise UsageError("the restore of a volume keeps the present images", hint="omit --platform or --volume")
+    if volumes and folder_mode == "overwrite":
+        raise UsageError("the restore of a volume leaves host folders alone", hint="omit --folders or --volume")
+    if salvages and nodes_older_than(_SALVAGE_VERSION, session.nodes()):
+        raise ConflictError(
+            f"--salvage needs version {_SALVAGE_VERSION} on all nodes", hint="formation node list shows their versions"
+        )
     wanted = Wanted(until_ms=parse_at(at, now_ms()), machine=machine, volumes=volumes)
     request = digest_of(repr((at, source_text(source), *filter(None, (machine, sorted(volumes))))).encode())
     if resumed := unfinished(session, request):
@@ -138,6 +169,7 @@ def plan_restore(
         observed=session.observe(),
         secrets={},
         salvages=salvages,
+        folder_mode=folder_mode,
         targets=tuple(finder.targets),
         substitutes=tuple(choice.substitutes),
         earlier=choice.earlier,
@@ -171,7 +203,15 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
     found, key, observed, questions = plan.found, plan.key, plan.observed, list(plan.questions)
     backup, secrets = found.backup, dict[str, bytes]()
     services = [_fitted(service, observed, here, questions) for service in backup.release.services]
-    conversion = Conversion()
+    try:
+        folders = plan_folder_restore(session, found, services, observed, mode=plan.folder_mode, salvages=plan.salvages)
+    except TARGET_FAILURES as exc:
+        if not plan.substitutes:
+            raise
+        plan, warning = plan.at_next_target(exc)
+        return _for_app(session, dataclasses.replace(plan, questions=(*plan.questions, warning)), here, architecture)
+    questions += folders.questions
+    observed, conversion = folders.as_offered(observed), Conversion()
     if architecture:
         choose(session.nodes(), here, Needs(allowed=(architecture,))).check(session.name)
         conversion = plan_conversion(services, architecture, {source_salt(key), source_salt(session.signer.key)})
@@ -200,7 +240,7 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
         succeeded=frozenset(backup.succeeded if volumes else ()),
         adopted=frozenset(sizes),
     )
-    _check(session, target, observed, observed)
+    _check(session, target, observed, observed, folders.pending)
     if replaced := sorted(volumes.keys() & observed.volumes.keys()):
         questions.append(f"the data in {', '.join(replaced)} would be replaced, and kept as retained disks")
     elif observed.members():
@@ -213,7 +253,7 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
     homes = _choose_nodes(session, target, observed, here, architecture)
     homes = {name: homes.get(name, here) for name in volumes}
     return dataclasses.replace(
-        plan, questions=tuple(questions), homes=homes, conversion=conversion, target=target, secrets=secrets
+        plan, questions=tuple(questions), homes=homes, conversion=conversion, target=target, secrets=secrets, folders=folders
     )
 
 
@@ -227,7 +267,7 @@ def _fitted(service: ServiceRelease, observed: Observed, here: str, questions: l
     require = {key: value for key, value in spec.require.items() if any(each.get(key) == value for each in labels.values())}
     if NODE_ID_LABEL in spec.require.keys() - require.keys():
         require[NODE_ID_LABEL] = here
-        questions.append(f"service {service.name} would use the host folders of this node, which are not in the backup")
+        questions.append(f"service {service.name} would use the host folders of this node")
     questions += [
         f"service {service.name} would no longer require the label {key}" for key in spec.require if key not in require
     ]
@@ -253,7 +293,7 @@ def _with_secrets(service: ServiceRelease, found: Found, key: KeyPair, owner: st
     )
 
 
-def _check(session: Session, target: Target, observed: Observed, replaced: Observed) -> None:
+def _check(session: Session, target: Target, observed: Observed, replaced: Observed, pending: Collection[str] = ()) -> None:
     if target.services:
         event_of(target, observed, origin="")
     members = replaced.members()
@@ -264,7 +304,7 @@ def _check(session: Session, target: Target, observed: Observed, replaced: Obser
     problems = list(plan.problems)
     if not members and not target.volumes.keys() & volumes.keys():
         # Otherwise the nodes would count what the restore replaces.
-        problems += plan_with_placement(session, target, after)[0].problems
+        problems += plan_with_placement(session, target, after, pending=pending)[0].problems
     hint = "remove it first, or make a volume outlive its VM with formation volume keep"
     problems += [Problem(f"it would delete {loss}", hint) for loss in (*plan_removal(replaced).losses, *plan.losses)]
     if nodes_older_than(VolumesRestored.since, session.nodes()):

@@ -12,9 +12,8 @@ from pathlib import Path
 from formation.api.restores import OPEN_APP_BACKUP, READ_APP_BACKUP, READ_BACKUP_OBJECTS
 from formation.backup.lazy_disk import ReadObjects
 from formation.backup.target.history import parse_backup_name
-from formation.backup.target.pack_reader import broken_records
 from formation.backup.target.packs import Packs
-from formation.backup.target.repository import list_backups, packs_folder, read_record
+from formation.backup.target.repository import broken_records, list_backups, packs_folder, read_record
 from formation.backup.target.storage import Storage
 from formation.client.apps.backups.catalog import Found, Source, Stored
 from formation.client.backups.jobs import await_line

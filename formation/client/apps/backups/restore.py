@@ -12,10 +12,10 @@ from contextlib import ExitStack, suppress
 
 from formation.api.restores import DamagedFile
 from formation.backup.target.location import Access
-from formation.client.apps.backups.catalog import source_text
 from formation.client.apps.backups.choice import remember
 from formation.client.apps.backups.fetch import Fetch
-from formation.client.apps.backups.plan import RestorePlan
+from formation.client.apps.backups.folders import place_folders, plan_folder_restore, stage_folders
+from formation.client.apps.backups.plan import TARGET_FAILURES, RestorePlan
 from formation.client.apps.backups.platform import converted, is_pulled, with_dependents
 from formation.client.apps.deployer import Deployer, SupersededError
 from formation.client.apps.planning.planner import plan_release, plan_removal
@@ -33,7 +33,7 @@ from formation.client.images.session import ImageSession
 from formation.client.images.source import source_salt
 from formation.client.intents import now_ms
 from formation.client.vms.private import send_secrets
-from formation.core.errors import ConflictError, DecodeError, FormationError, HostError, NotFoundError, UnavailableError
+from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.model.copies import PointRef
 
@@ -78,6 +78,8 @@ class Restore:
             self._delete_vms()
             if restored:
                 session.submit(VolumesRestored(volumes=tuple(restored)), session.owner)
+            for path in place_folders(session, self.plan.folders, self._report):
+                self._name_damage({"volume": "", "path": path, "problem": "it was not restored"})
             self._send_keys(restored)
         return self._deploy()
 
@@ -112,31 +114,50 @@ class Restore:
             command += f" --platform linux/{plan.conversion.architecture}"
         if isinstance(plan.found.source, Access):
             command += " --from LOCATION"
+        if plan.folder_mode != "missing":
+            command += f" --folders {plan.folder_mode}"
         return f"{command} --salvage" if plan.salvages else command
 
     def _fetch(self) -> list[RestoredVolume]:
         """Fetch the backup from the first target that can provide it."""
-        substitutes = list(self.plan.substitutes)
+        confirmed = self.plan.found
         while True:
             fetch = Fetch(self._session, self.plan, self._report)
             try:
+                if self.plan.found is not confirmed:
+                    self._plan_folders_again()
+                # Folders come first, because an image that nothing uses yet may be collected.
+                stage_folders(self._session, self.plan.folders, self._report)
                 restored = fetch.run()
                 break
-            except (NotFoundError, DecodeError, UnavailableError, HostError) as exc:
-                if not substitutes:
+            except TARGET_FAILURES as exc:
+                if not self.plan.substitutes:
                     raise self._with_alternatives(exc) from exc
-                found = substitutes.pop(0)
-                source, taken_ms = source_text(found.source), found.backup.taken_ms
-                self._report("warning", "", f"{self.plan.source} failed: {exc.message}")
-                self._report("warning", "", f"trying the backup of {time_text(taken_ms)} at {source}")
-                self.plan = dataclasses.replace(self.plan, found=found, source=source, taken_ms=taken_ms)
-        self.damaged_files = fetch.damaged_files
-        # A service may fail on these files, so they are named before it starts.
-        for file in self.damaged_files:
-            self._report("warning", "", f"damaged: {file['volume']}:{file['path']} ({file['problem']})")
+                self.plan, warning = self.plan.at_next_target(exc)
+                self._report("warning", "", warning)
+        for file in fetch.damaged_files:
+            self._name_damage(file)
         if fetch.damaged_images:
             self._do_without(fetch.damaged_images)
         return restored
+
+    def _plan_folders_again(self) -> None:
+        """Each target has its own snapshots."""
+        if not (plan := self.plan).folders.steps:
+            return
+        folders = plan_folder_restore(
+            self._session, plan.found, plan.target.services, plan.observed, mode=plan.folder_mode, salvages=plan.salvages
+        )
+        if unconfirmed := set(folders.questions).difference(plan.questions):
+            message = f"the backup at {plan.source} differs: {min(unconfirmed)}; nothing was changed"
+            raise ConflictError(message, hint=f"run the command again with --from {plan.source}")
+        self.plan = dataclasses.replace(plan, folders=folders)
+
+    def _name_damage(self, file: DamagedFile) -> None:
+        """A service may fail on the file, so it is named before that starts."""
+        self.damaged_files.append(file)
+        path = f"{file['volume']}:{file['path']}" if file["volume"] else file["path"]
+        self._report("warning", "", f"damaged: {path} ({file['problem']})")
 
     def _with_alternatives(self, error: FormationError) -> FormationError:
         hints, earlier = [error.hint], self.plan.earlier

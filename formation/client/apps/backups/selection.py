@@ -83,7 +83,9 @@ def mounted_volumes(backup: AppBackup) -> set[str]:
 
 
 def has_same_data(left: AppBackup, right: AppBackup) -> bool:
-    """Whether the volumes of two backups are identical."""
+    """Whether two backups are known to be identical, which the snapshots of host folders do not tell."""
+    if any(each.snapshots for each in left.folders):
+        return False
     return [(each.name, each.root) for each in left.volumes] == [(each.name, each.root) for each in right.volumes]
 
 
@@ -195,9 +197,9 @@ class Selection:
         """Find each volume that went missing or shrank between two backups, and has not come back since."""
         found, later, reported = choice.found, choice.found, set[str]()
         for earlier in self._before(found):
-            sudden = {loss.volume for loss in self._losses(earlier.backup, later.backup)} - reported
-            for loss in (each for each in self._losses(earlier.backup, found.backup) if each.volume in sudden):
-                reported.add(loss.volume)
+            sudden = {loss.subject for loss in self._losses(earlier.backup, later.backup)} - reported
+            for loss in (each for each in self._losses(earlier.backup, found.backup) if each.subject in sudden):
+                reported.add(loss.subject)
                 at, before = time_text(found.until_ms), time_text(earlier.until_ms)
                 text = f"the backup of {at} {loss.text} the one of {before}"
                 if found.until_ms - later.until_ms > SETTLED_AFTER_MS and not loss.is_empty:
@@ -214,12 +216,15 @@ class Selection:
         for old in (each for each in earlier.volumes if not only or each.name in only):
             if (new := volumes.get(old.name)) is None:
                 is_needed = old.name in (only or mounted_volumes(later))
-                yield _Loss(old.name, f"lacks volume {old.name}, which is in", is_certain=is_needed, is_empty=is_needed)
+                yield _Loss(
+                    f"volume {old.name}", f"lacks volume {old.name}, which is in", is_certain=is_needed, is_empty=is_needed
+                )
                 continue
-            old_bytes, new_bytes = _size_bytes(old), _size_bytes(new)
-            if old_bytes - new_bytes > max(LOST_BYTES_MIN, old_bytes * LOST_SHARE_MIN):
-                text = f"has a far smaller volume {old.name}: {format_size(new_bytes)}, against {format_size(old_bytes)} in"
-                yield _Loss(old.name, text, is_certain=old.data_bytes is not None)
+            yield from _shrinkage(
+                f"volume {old.name}", _size_bytes(old), _size_bytes(new), is_certain=old.data_bytes is not None
+            )
+        if not only:
+            yield from _folder_losses(earlier, later)
 
     def _find_substitutes(self, choice: Choice) -> None:
         found = choice.found
@@ -242,12 +247,29 @@ class Selection:
 class _Loss:
     """Data that a backup has less than an earlier one."""
 
-    volume: str
+    subject: str
     text: str
     """Stands between the names of the two backups."""
     is_certain: bool
-    """Otherwise no service uses the volume, or the size included the VM's other disks, as in version 0.3.0."""
+    """Otherwise it may have been left out on purpose, or the size included the VM's other disks, as in version 0.3.0."""
     is_empty: bool = False
+
+
+def _folder_losses(earlier: AppBackup, later: AppBackup) -> Iterator[_Loss]:
+    sizes = {(each.node_id, each.path): each.snapshots[0].size_bytes for each in earlier.folders if each.snapshots}
+    for folder in (each for each in later.folders if (each.node_id, each.path) in sizes):
+        subject = f"host folder {folder.path}"
+        if folder.snapshots:
+            new_bytes = max(each.size_bytes for each in folder.snapshots)
+            yield from _shrinkage(subject, sizes[folder.node_id, folder.path], new_bytes, is_certain=True)
+        else:
+            yield _Loss(subject, f"lacks {subject}, which is in", is_certain=False)
+
+
+def _shrinkage(subject: str, old_bytes: int, new_bytes: int, *, is_certain: bool) -> Iterator[_Loss]:
+    if old_bytes - new_bytes > max(LOST_BYTES_MIN, old_bytes * LOST_SHARE_MIN):
+        text = f"has a far smaller {subject}: {format_size(new_bytes)}, against {format_size(old_bytes)} in"
+        yield _Loss(subject, text, is_certain=is_certain)
 
 
 def _size_bytes(volume: SavedVolume) -> int:
@@ -265,5 +287,6 @@ def _outline(found: Found) -> object:
         backup.release.services,
         backup.succeeded,
         [(each.name, each.size_gib) for each in backup.volumes],
+        [each.path for each in backup.folders if each.snapshots],
         found.is_authentic,
     )

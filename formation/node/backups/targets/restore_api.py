@@ -11,8 +11,7 @@ from formation.api.backups import (
 )
 from formation.api.restores import FETCH_APP_BACKUP, READ_APP_BACKUP, FetchBackupLine, ReadBackupLine
 from formation.backup.target.location import Access
-from formation.backup.target.pack_reader import broken_records
-from formation.backup.target.repository import list_backups, read_record
+from formation.backup.target.repository import broken_records, list_backups, read_record
 from formation.backup.target.restore_messages import FetchBackup, ReadTarget, backup_name
 from formation.core.errors import FormationError
 from formation.core.units import MIB
