@@ -1,0 +1,179 @@
+"""The real rclone against the habits of S3 providers and of OpenSSH."""
+
+import hashlib
+import json
+import os
+import shutil
+import socketserver
+import subprocess
+import threading
+from base64 import b64encode
+from contextlib import closing, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import urlsplit
+
+import pytest
+
+from formation.backup.parallel import map_in_threads
+from formation.backup.target import history
+from formation.backup.target.location import Access
+from formation.backup.target.rclone import open_storage
+from formation.backup.target.storage import DeletionDeniedError, TargetFullError, check_writable, read_marker
+from formation.client.backups.credentials import find_access
+from formation.core.errors import NotFoundError
+from formation.core.units import MIB
+from tests.e2e.conftest import wait_for
+from tests.unit.backup.test_targets import Site
+from tests.unit.net.ingress.world import free_port
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("rclone"), reason="needs rclone")]
+SECRET = "only-for-this-test"
+
+
+@contextmanager
+def serving(server):
+    with server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield server.server_address[1]
+        finally:
+            server.shutdown()
+
+
+def bucket(port, name, user="owner"):
+    return closing(open_storage(Access(location=f"s3:http://127.0.0.1:{port}/{name}/formation", key_id=user, secret=SECRET)))
+
+
+class StrictS3(BaseHTTPRequestHandler):
+    """Like R2, it returns version ids and rejects them. Like AWS with object lock, it demands Content-MD5."""
+
+    protocol_version = "HTTP/1.1"
+
+    def respond(self):
+        body, files = self.rfile.read(int(self.headers["Content-Length"] or 0)), self.server.files
+        path, status = urlsplit(self.path).path, 200
+        if "versionId" in self.path:
+            status = 501
+        elif self.command == "PUT":
+            files[path] = body
+            status = 200 if self.headers["Content-MD5"] == b64encode(hashlib.md5(body).digest()).decode() else 400
+        elif path not in files:
+            status = 404
+        elif self.command == "DELETE":
+            del files[path]
+        content = files[path] if status == 200 and self.command in ("GET", "HEAD") else b""
+        self.send_response(status)
+        for name, value in {"x-amz-version-id": "7e", "ETag": f'"{"0" * 32}"', "Content-Length": len(content)}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(content if self.command == "GET" else b"")
+
+    do_GET = do_HEAD = do_PUT = do_DELETE = respond  # noqa: N815
+
+
+def test_uploads_have_a_checksum_and_no_request_names_a_version():
+    server, pack = ThreadingHTTPServer(("127.0.0.1", 0), StrictS3), 17 * [os.urandom(MIB)]
+    server.files = {}
+    with serving(server) as port, bucket(port, "home") as storage:
+        assert check_writable(storage)
+        storage.write("pack", pack)
+    assert server.files == {"/home/formation/pack": b"".join(pack)}
+
+
+@pytest.fixture(scope="module")
+def minio(tmp_path_factory):
+    """Yield the server's port, and a function that runs its client."""
+    if not (shutil.which("minio") and shutil.which("mc")):
+        pytest.skip("needs MinIO and its client")
+    folder, port = tmp_path_factory.mktemp("minio"), free_port()
+    env = os.environ | {
+        "MINIO_ROOT_USER": "owner",
+        "MINIO_ROOT_PASSWORD": SECRET,
+        "MINIO_UPDATE": "off",
+        "MINIO_BROWSER": "off",
+    }
+    env |= {"MC_CONFIG_DIR": str(folder / "mc"), "MC_HOST_s3": f"http://owner:{SECRET}@127.0.0.1:{port}"}
+
+    def mc(command, check=True):
+        return subprocess.run(["mc", *command.split()], env=env, check=check).returncode == 0
+
+    command = ["minio", "server", f"--address=127.0.0.1:{port}", "--certs-dir=certs", "objects"]
+    with subprocess.Popen(command, env=env, cwd=folder) as server:
+        try:
+            wait_for(lambda: mc("ls s3", check=False), what="MinIO responds")
+            yield port, mc
+        finally:
+            server.kill()
+
+
+@pytest.mark.deep("backups")
+def test_a_locked_bucket_is_pruned(minio, tmp_path, monkeypatch):
+    monkeypatch.setattr(history, "NEWEST_COUNT", 1)
+    port, mc = minio
+    mc("mb --with-lock s3/safe")
+    mc("retention set --default COMPLIANCE 1d s3/safe")
+    with bucket(port, "safe") as storage:
+        assert "lifecycle rule" in storage.prepare(may_create=False)[0]
+        site = Site(tmp_path, storage)
+        assert ([site.back_up(version)[1] for version in (1, 2)], site.restorable()) == ([[], []], [2])
+
+
+@pytest.mark.deep("backups")
+def test_a_bucket_is_created_only_on_request_and_its_quota_is_recognized(minio):
+    port, mc = minio
+    with bucket(port, "typo") as storage:
+        with pytest.raises(NotFoundError, match="no bucket 'typo'"):
+            storage.prepare(may_create=False)
+        assert not mc("ls s3/typo", check=False)
+        assert (storage.prepare(may_create=True), check_writable(storage)) == ((), True)
+        mc("quota set s3/typo --size 1MiB")
+        with pytest.raises(TargetFullError):
+            storage.write("pack", [bytes(16 * MIB)])
+
+
+@pytest.mark.deep("backups")
+def test_a_key_needs_only_to_list_read_and_write(minio, tmp_path, monkeypatch):
+    monkeypatch.setattr(history, "NEWEST_COUNT", 1)
+    port, mc = minio
+    rule = {"Effect": "Allow", "Action": ["s3:ListBucket", "s3:GetObject", "s3:PutObject"], "Resource": ["arn:aws:s3:::log*"]}
+    (tmp_path / "policy").write_text(json.dumps({"Version": "2012-10-17", "Statement": [rule]}))
+    mc("mb s3/log")
+    mc(f"admin user add s3 writer {SECRET}")
+    mc(f"admin policy create s3 append {tmp_path / 'policy'}")
+    mc("admin policy attach s3 append --user writer")
+    with bucket(port, "log", "writer") as storage:
+        assert (storage.prepare(may_create=False), check_writable(storage)) == ((), False)
+        (site := Site(tmp_path, storage)).back_up(1)
+        with pytest.raises(DeletionDeniedError):
+            site.back_up(2)
+        assert site.restorable() == [1, 2]
+
+
+@pytest.mark.deep("backups")
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("sshd"), reason="needs root and OpenSSH's server")
+@pytest.mark.parametrize("is_known", [True, False])
+def test_openssh_needs_few_logins_and_any_one_host_key_and_can_be_full(tmp_path, monkeypatch, is_known):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for name, kind in {"first": "ed25519", "second": "ecdsa", "user": "ed25519"}.items():
+        subprocess.run(["ssh-keygen", "-q", "-t", kind, "-N", "", "-f", tmp_path / name], check=True)
+    (tmp_path / "config").write_text(f"AuthorizedKeysFile {tmp_path}/user.pub\nStrictModes no\nSubsystem sftp internal-sftp\n")
+    logins = []
+
+    def log_in(client, *_):
+        """Each login has its own, small /run."""
+        logins.append(client)
+        script = f"mount -t tmpfs -o size=1M run /run; mkdir /run/sshd; {shutil.which('sshd')} -i -f config -h first -h second"
+        subprocess.run(["unshare", "-m", "sh", "-ec", script], stdin=client, stdout=client, cwd=tmp_path, check=False)
+
+    with serving(socketserver.ThreadingTCPServer(("127.0.0.1", 0), log_in)) as port:
+        if is_known:
+            (tmp_path / ".ssh").mkdir()
+            (tmp_path / ".ssh/known_hosts").write_text(f"[127.0.0.1]:{port} {(tmp_path / 'first.pub').read_text()}")
+        with closing(open_storage(find_access(f"sftp://root@127.0.0.1:{port}{tmp_path}/target", tmp_path / "user"))) as storage:
+            read_marker(storage, may_create=True)
+            with map_in_threads(lambda number: storage.write(f"packs/{number}/{number}", [b"x"]), range(16)) as results:
+                assert len(list(results)) == len(storage.list("packs")) == 16
+            assert len(logins) <= 3
+            (tmp_path / "target/small").symlink_to("/run")
+            with pytest.raises(TargetFullError):
+                storage.write("small/pack", [bytes(16 * MIB)])
