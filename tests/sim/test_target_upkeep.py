@@ -165,7 +165,7 @@ def test_a_full_target_gives_up_old_backups_but_never_the_last(usb):
         await usb.back_up(5)
         usb.capacity_bytes = usb.used_bytes()
         await usb.add(hourly=1)
-        assert "deleted early" in await usb.back_up() + " ".join(problems(world))
+        assert "deleted early" in await usb.back_up()
         saved = rows_of(world)
         await usb.back_up(6)
         assert 2 < len(usb.records()) <= 6
@@ -197,7 +197,7 @@ def test_the_history_survives_where_deleting_frees_nothing(usb, monkeypatch):
 
 
 @deep
-def test_failing_backups_leave_only_the_last_attempt(usb, monkeypatch):
+def test_failing_backups_leave_only_the_last_attempts(usb, monkeypatch):
     async def send_and_fail(self, connection, repository, send=Contents.send):
         await send(self, connection, repository)
         await connection.run(repository.packs.flush)
@@ -208,7 +208,7 @@ def test_failing_backups_leave_only_the_last_attempt(usb, monkeypatch):
         for _ in range(5):
             with pytest.raises(UnavailableError, match="image is missing"):
                 await usb.back_up()
-        assert len(usb.packs()) == 2
+        assert len(usb.packs()) == 4
         (row,) = await do(lambda cloud: cloud.backups.targets.prune("usb"))
         assert (len(usb.packs()), row["kept_count"], row["freed_bytes"] > 0) == (1, 1, True)
 

@@ -1,4 +1,4 @@
-"""The names of a target's backups, and which of them are kept or restored. Pure.
+"""The names of a target's backups, and which of them are kept. Pure.
 
 A node numbers its backups, and retention counts periods that have one. A wrong clock can thus neither reorder nor expire them.
 """
@@ -6,7 +6,7 @@ A node numbers its backups, and retention counts periods that have one. A wrong 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import groupby
 from typing import Annotated, NamedTuple
@@ -72,9 +72,9 @@ def essential(parts: Mapping[BackupName, Collection[str]], damaged: Collection[B
 def expendable(
     parts: Mapping[BackupName, Collection[str]], damaged: Collection[BackupName], schedule: Schedule
 ) -> list[BackupName]:
-    """Return the order in which a full target gives up backups: those that stand for no period, then the oldest."""
+    """Return the order in which a full target gives up backups: damaged ones, those that stand for no period, the oldest."""
     periodic = _periodic([name for name in sorted(parts) if name not in damaged], schedule)
-    return sorted(parts.keys() - essential(parts, damaged), key=lambda name: (name in periodic, name))
+    return sorted(parts.keys() - essential(parts, damaged), key=lambda name: (name not in damaged, name in periodic, name))
 
 
 def _periodic(backups: Sequence[BackupName], schedule: Schedule) -> set[BackupName]:
@@ -85,13 +85,3 @@ def _periodic(backups: Sequence[BackupName], schedule: Schedule) -> set[BackupNa
     daily = first_of(lambda at_ms: at_ms // _DAY_MS, schedule.daily)
     monthly = first_of(lambda at_ms: datetime.fromtimestamp(at_ms // 1000, UTC).timetuple()[:2], schedule.monthly)
     return {*hourly, *daily, *monthly}
-
-
-def candidates(backups: Iterable[BackupName], *, until_ms: int | None, now_ms: int) -> list[BackupName]:
-    """Return each writer's last backup, or its closest one up to a time. The best comes first."""
-    if until_ms is None:
-        ordered = sorted(backups)
-    else:
-        ordered = sorted((each for each in backups if each.taken_ms <= until_ms), key=lambda each: (each.taken_ms, each.number))
-    last = {each.writer: each for each in ordered}
-    return sorted(last.values(), key=lambda each: (each.taken_ms > now_ms + _DAY_MS, -each.taken_ms))

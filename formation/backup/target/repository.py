@@ -170,18 +170,19 @@ class Repository:
         """Return the trees that backups are known to need."""
         return {root for summary in map(self.ledger.summary, backups) if summary is not None for root in summary.roots}
 
-    def prune(self, schedule: Schedule, *, is_tight: bool = False, spared: Collection[str] = ()) -> None:
+    def prune(self, schedule: Schedule, *, is_tight: bool = False, holds: bool = True, spared: Collection[str] = ()) -> None:
         """Delete the backups that the retention does not keep, and the data that no other needs.
 
         Args:
           is_tight: rewrite packs even for a small gain.
+          holds: keep what the repair of a damaged backup might need.
           spared: packs that an unfinished backup needs.
 
         Raises:
           DeletionDeniedError: some of it remains.
         """
         staying, damaged = self.retained(schedule)
-        held, expired = self._held(damaged), sorted(set(self.backups()).difference(staying))
+        held, expired = self._held(damaged if holds else []), sorted(set(self.backups()).difference(staying))
         try:
             for name in expired:
                 self.ledger.remove(name)

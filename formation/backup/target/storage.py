@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -132,19 +132,20 @@ class Directory:
     def read(self, path: str, offset: int, size_bytes: int) -> bytes:
         """See `Storage`."""
         with storage_errors("read", self._path / path), (self._path / path).open("rb") as file:
-            data = _read_around_errors(file.fileno(), offset, size_bytes)
-            # The next verification must read the disk again.
-            start_writeback(file.fileno(), offset, size_bytes)
-            return data
+            return _read_around_errors(file.fileno(), offset, size_bytes)
 
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
         """See `Storage`."""
+        self.write_stream(path, pieces, sum(map(len, pieces)))
+
+    def write_stream(self, path: str, pieces: Iterable[bytes], size_bytes: int) -> None:
+        """Store a file whose pieces are still arriving."""
         try:
             self._write(path, pieces)
         except DiskFullError as exc:
-            raise TargetFullError(exc.message, sum(map(len, pieces))) from exc
+            raise TargetFullError(exc.message, size_bytes) from exc
 
-    def _write(self, path: str, pieces: Sequence[bytes]) -> None:
+    def _write(self, path: str, pieces: Iterable[bytes]) -> None:
         target, partial = self._path / path, self._path / (path + PARTIAL_SUFFIX)
         with storage_errors("write to", self._path):
             is_marker = _MARKER.fullmatch(target.name) is not None

@@ -79,7 +79,8 @@ class Watched:
         self._check_open()
         if tuple(_abandoned.values()).count(self.location) >= ABANDONED_COUNT_MAX:
             raise SilentTargetError(self.location)
-        call = probe = _start(work)
+        call = _start(work)
+        probe: Future[Any] = call
         try:
             patience_s = OVERDUE_S + size_bytes / RATE_MIN_BYTES_PER_S
             for _ in range(PROBE_COUNT_MAX):
@@ -112,8 +113,8 @@ class Watched:
             raise UnavailableError("the transfer was interrupted", hint="try again")
 
 
-def _start(work: Callable[[], Any]) -> Future[Any]:
-    future = Future[Any]()
+def _start(work: Callable[[], T]) -> Future[T]:
+    future = Future[T]()
 
     def run() -> None:
         try:

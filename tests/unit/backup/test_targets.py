@@ -17,7 +17,7 @@ from formation.backup.objects import BLOCK, encode_header, object_id
 from formation.backup.reader import restore_disk
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.target import history, packs
-from formation.backup.target.history import BackupName, Schedule, candidates, kept
+from formation.backup.target.history import BackupName, Schedule, kept
 from formation.backup.target.location import Access, Location, parse_location
 from formation.backup.target.pack_reader import PackReader
 from formation.backup.target.packs import Packs
@@ -289,8 +289,7 @@ def test_a_wrong_clock_neither_expires_nor_reorders_backups(step_h):
     assert 40 <= len(before) <= 44
     after = kept([*before, name(9000, 9000 + step_h), name(9001, 9001)], Schedule())
     assert len(set(before) - set(after)) <= 6
-    assert candidates(after, until_ms=None, now_ms=0) == [name(9001, 9001)]
-    assert candidates(after, until_ms=name(0, 8990).taken_ms, now_ms=0) == [name(8990, 8990)]
+    assert after[-1] == name(9001, 9001)
 
 
 @pytest.mark.parametrize(

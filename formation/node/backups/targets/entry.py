@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
@@ -33,6 +34,8 @@ class Entry:
     """Taken to delete from the target, and by a restore to prevent that."""
     lending: trio.Lock = field(default_factory=trio.Lock)
     """Taken to read for the repair of another target."""
+    attempts: dict[str, deque[frozenset[str]]] = field(default_factory=dict)
+    """By app, the packs that its latest failed backups needed."""
     is_scheduled: bool = False
     is_removed: bool = False
     _turn: trio.Lock = field(default_factory=trio.Lock)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 import structlog
 
+from formation.backup.target.pack import PACK_SIZE_BYTES
 from formation.backup.target.record import AppBackup, SavedFolder
 from formation.backup.target.storage import AbsentTargetError, TargetFullError
 from formation.backup.target.watch import SilentTargetError
@@ -34,8 +36,11 @@ ATTEMPT_COUNT_MAX = 32
 FULL_PAUSE_FACTOR = 10
 # The size of restic's packs.
 FOLDER_STEP_BYTES = 16 * MIB
-# Most large folders have photos and videos, which shrink far less.
-COMPRESSION_FACTOR = 2
+# History is not given up for a backup that can never fit. The part that is left may compress better than expected.
+ESTIMATE_MARGIN = 2
+SAMPLE_SHARE = 0.05
+# An attempt may fail before it has looked for all that the earlier ones have sent.
+SPARED_ATTEMPT_COUNT = 3
 
 
 @dataclass(slots=True, kw_only=True)
@@ -68,7 +73,7 @@ class Upload:
             failure = FormationError("an internal error occurred", hint="formation node logs")
         else:
             log.info("backup.done", target=visit.target.name, app=app.name, sent_bytes=self._sent_bytes)
-            warnings = (*backup.warnings, *self._findings(tried_ms))
+            warnings = (*backup.warnings, *self._findings())
             return Sent(taken_ms=backup.taken_ms, sent_bytes=self._sent_bytes, pause_ms=backup.pause_ms, warnings=warnings)
         pause_s = FULL_PAUSE_FACTOR * (reads.now_ms() - tried_ms) // 1000 if isinstance(failure, TargetFullError) else 0
         visit.entry.update_result(
@@ -93,6 +98,7 @@ class Upload:
             with suppress(FormationError):
                 await self._clean_up(is_full=isinstance(exc, TargetFullError))
             raise
+        visit.entry.attempts.pop(app.name, None)
         failure = folder_failure(backup)
         result = AppResult(
             done_ms=backup.taken_ms,
@@ -124,7 +130,7 @@ class Upload:
             try:
                 backup = await self._send()
             except TargetFullError as exc:
-                error, need = exc, Need(size_bytes=exc.size_bytes)
+                error, need = exc, Need(size_bytes=exc.size_bytes, rest_bytes=self._estimate_rest())
             else:
                 if not (full := [folder for folder in backup.folders if folder.is_target_full]):
                     return backup
@@ -163,12 +169,21 @@ class Upload:
         self._unsent_bytes[activity] = total_bytes - done_bytes
         self.visit.report(activity, done_bytes, total_bytes)
 
+    def _estimate_rest(self) -> int:
+        """Extrapolate what the interrupted transfer has yet to send, once it has sent enough to judge by."""
+        status = self.visit.entry.status
+        done_bytes, total_bytes = status["done_bytes"], status["total_bytes"]
+        sent_bytes = min(self._sent_bytes, done_bytes)
+        if sent_bytes < max(PACK_SIZE_BYTES, self.visit.target.size_bytes * SAMPLE_SHARE):
+            return 0
+        return (total_bytes - done_bytes) * sent_bytes // done_bytes // ESTIMATE_MARGIN
+
     def _need_of(self, folders: Sequence[SavedFolder]) -> Need:
         """Only of a folder's first backup is it known how much is left to send."""
         new_bytes = sum(self._unsent_bytes.get(f"sending {folder.path} to", 0) for folder in folders if not folder.snapshots)
         return Need(
             size_bytes=FOLDER_STEP_BYTES,
-            rest_bytes=new_bytes // COMPRESSION_FACTOR,
+            rest_bytes=new_bytes // ESTIMATE_MARGIN,
             discarded_bytes=sum(folder.sent_bytes for folder in folders),
         )
 
@@ -180,10 +195,13 @@ class Upload:
         if is_full:
             await prune_app(visit, self.app.name)
         elif self._has_stored:
-            await prune_app(visit, self.app.name, self._used)
+            attempts = visit.entry.attempts.setdefault(self.app.name, deque(maxlen=SPARED_ATTEMPT_COUNT))
+            attempts.append(self._used)
+            if len(attempts) == SPARED_ATTEMPT_COUNT:
+                await prune_app(visit, self.app.name, frozenset().union(*attempts))
 
-    def _findings(self, since_ms: int) -> list[str]:
-        """Return the problems of this app's backups, and what this run has done to those of others."""
-        target = self.visit.target
-        problems = ((app, each) for app in sorted(target.health) for each in stored_problems(target, app, since_ms=since_ms))
+    def _findings(self) -> list[str]:
+        """Return the problems of this app's backups, and what has lately happened to those of others."""
+        target, now_ms = self.visit.target, self.visit.reads.now_ms()
+        problems = ((app, each) for app in sorted(target.health) for each in stored_problems(target, app, now_ms))
         return [f"{each.text} ({each.hint})" for app, each in problems if app == self.app.name or each.is_event]

@@ -27,8 +27,8 @@ def backup_problems(targets: Sequence[Target], app: AppRecord, now_ms: int) -> I
             yield _problem(target, f"{app.name}/warnings", text, f"make a new one: formation app backup {app.name}")
 
 
-def stored_problems(target: Target, app: str, *, since_ms: int) -> Iterator[Problem]:
-    """Yield what is wrong with an app's stored backups, and what has happened to them since a time."""
+def stored_problems(target: Target, app: str, now_ms: int) -> Iterator[Problem]:
+    """Yield what is wrong with an app's stored backups, and what has happened to them lately."""
     health, name = target.health.get(app, Health()), target.name
     if health.damaged_ms:
         text = f"{name} has {format_count(len(health.damaged_ms), 'damaged backup')} of {app}"
@@ -37,11 +37,11 @@ def stored_problems(target: Target, app: str, *, since_ms: int) -> Iterator[Prob
     if health.error:
         text = f"the backups of {app} at {name} could not be {health.error}"
         yield _problem(target, f"{app}/upkeep", text, f"formation backup target check {name}")
-    if health.repaired_ms and health.repaired_ms >= since_ms:
+    if abs(now_ms - health.repaired_ms) < EVENT_MS:
         text = f"damaged backups of {app} at {name} were repaired"
         hint = f"its disk may be failing; read all of it: formation backup target check {name}"
         yield _problem(target, f"{app}/repaired", text, hint, is_event=True)
-    if health.given_up_ms and health.given_up_ms >= since_ms:
+    if abs(now_ms - health.given_up_ms) < EVENT_MS:
         text = f"{name} ran out of space, so older backups of {app} were deleted early"
         hint = f"give it more space, or {ADD_AGAIN} and lower --keep options"
         yield _problem(target, f"{app}/full", text, hint, is_event=True)
@@ -50,7 +50,7 @@ def stored_problems(target: Target, app: str, *, since_ms: int) -> Iterator[Prob
 def target_problems(target: Target, now_ms: int) -> Iterator[Problem]:
     """Yield the problems of all that a target stores. A limit that its owner has chosen is none."""
     for app in sorted(target.health):
-        yield from stored_problems(target, app, since_ms=now_ms - EVENT_MS)
+        yield from stored_problems(target, app, now_ms)
     if target.size_bytes and now_ms - target.seen_ms > max(MONTH_MS, 1000 * (target.away_s or 0)):
         text = f"the backups at {target.name} have not been verified for a month, because it could not be reached"
         yield _problem(target, "/unseen", text, f"formation backup target check {target.name}")

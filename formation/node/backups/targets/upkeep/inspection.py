@@ -88,7 +88,9 @@ async def assess(visit: Visit, repository: Repository, app: str) -> list[BackupN
         damaged_ms=tuple(name.taken_ms for name in damaged),
     )
     result = visit.target.apps.get(app, AppResult())
-    is_lost = retained[-1] in damaged if retained else result.tried_ms != 0
+    # After a change of disks, the last backup is on the other one, and a new one is already due.
+    is_missing = result.tried_ms != 0 and all(name.taken_ms != result.done_ms for name in repository.backups())
+    is_lost = is_missing or any(name in damaged for name in retained[-1:])
     if is_lost and result.done_ms and not result.error:
         hint = f"check its disk, and make a new one: formation app backup {app}"
         entry.update_result(app, tried_ms=0, error="it is damaged or lost at the target", hint=hint)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
+from formation.backup.target.repository import Repository
 from formation.backup.target.storage import AbsentTargetError, DeletionDeniedError
-from formation.backup.target.verification import CYCLE_MS, DAY_MS
+from formation.backup.target.verification import CYCLE_MS, DAY_MS, up_to
 from formation.backup.target.watch import SilentTargetError
 from formation.core.errors import FormationError
 from formation.node.backups.targets.settings import Health, Target
@@ -16,6 +17,7 @@ from formation.node.backups.targets.upkeep.inspection import (
     inspect_folders,
     verify_folder_share,
     verify_share,
+    verify_within_limit,
 )
 from formation.node.backups.targets.upkeep.repair import Repairs
 from formation.node.backups.targets.upkeep.space import keep_reserve, prune_snapshots
@@ -70,6 +72,7 @@ async def repair_app(visit: Visit, app: str, repairs: Repairs, *, is_requested: 
         async with visit.repository(app) as repository:
             damaged = await assess(visit, repository, app)
             if damaged and (is_requested or abs(now_ms - health.repair_tried_ms) >= REPAIR_RETRY_MS):
+                await _read_again(visit, repository)
                 await repairs.repair(visit, repository, damaged)
                 await assess(visit, repository, app)
                 visit.entry.update_health(app, repair_tried_ms=now_ms)
@@ -91,6 +94,15 @@ async def prune_app(visit: Visit, app: str, spared: frozenset[str] = frozenset()
         with _noting_denial(visit):
             await prune_snapshots(visit, is_urgent=False)
         await keep_reserve(visit)
+
+
+async def _read_again(visit: Visit, repository: Repository) -> None:
+    """What a loose cable has made unreadable needs no repair."""
+    names, files = (
+        await visit.run(repository.packs.index.damaged_packs),
+        await visit.run(repository.files, visit.reads.now_ms()),
+    )
+    await verify_within_limit(visit, repository, up_to(sorted(file for file in files if file.name in names), SLICE_SIZE_BYTES))
 
 
 @contextmanager

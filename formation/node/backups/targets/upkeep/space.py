@@ -131,7 +131,7 @@ class Shortage:
                     visit.entry.update_health(app, given_up_ms=visit.reads.now_ms())
                     self.has_given_up = True
                     counts[app] += 1
-                await visit.run(repository.prune, schedule, is_tight=True, spared=spared.get(app, ()))
+                await visit.run(repository.prune, schedule, is_tight=True, holds=False, spared=spared.get(app, ()))
                 await assess(visit, repository, app)
                 gains[app] = await visit.run(_gain_bytes, repository, schedule, self._goal_bytes)
             await prune_snapshots(visit, is_urgent=True)
