@@ -332,6 +332,7 @@ class BackupSetJson(TypedDict):
     head: NotRequired[tuple[str, int] | None]
     volumes_added: NotRequired[dict[str, int]]
     deleted_ms: NotRequired[int]
+    former_volumes: NotRequired[dict[str, int]]
 
 
 class BlobRefJson(TypedDict):

@@ -156,17 +156,14 @@ class Volumes:
           DeniedError: this account's key does not open the copy, or the volume is restricted to other nodes.
         """
         from formation.client.backup_keys import send_keys
-        from formation.client.backup_sets import get_set
+        from formation.client.backup_sets import set_of
+        from formation.client.backups.resolver import Resolver
         from formation.core.event.volumes import VolumeRecovered
 
         volume = self._named(name)
-        if (copy := volume.record["copy"]) is None:
-            raise NotFoundError(
-                f"volume {volume.name} has no copy",
-                hint=f"wait for its node, or give up its data: formation volume recover {volume.name} --empty",
-            )
+        backups, _ = Resolver(self._api, volume.owner).point_of_volume(volume.record)
         # The keys go first, so that the file is not given up for a copy that cannot be read.
-        send_keys(self._api, get_set(self._api, copy["set_id"]), node_id, self._find_signer().key)
+        send_keys(self._api, set_of(backups), node_id, self._find_signer().key)
         if volume.state == "attached":
             return volume
         return self._change(volume, VolumeRecovered(volume_id=volume.id, node_id=node_id), volume.owner)

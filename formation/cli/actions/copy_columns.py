@@ -85,6 +85,8 @@ def outliving_text(vm: ShownVm) -> str:
     if summary["named_count"] == summary["point_count"]:
         return f"The backups of {name} are named, and stay until you remove them: formation backup list"
     text = f"The backups of {name} " + (f"stay for {whole_duration(keep_s)}" if keep_s else "are deleted with it")
+    if vm["spec"].get("named_volumes"):
+        text += "; hourly and daily ones stay with its named volumes"
     if summary["named_count"]:
         text += "; named ones stay until you remove them"
     return text + (": formation backup list" if keep_s or summary["named_count"] else ".")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from formation.api.accounts import LIST_CLAIMS
 from formation.api.images import GET_IMAGE
@@ -15,10 +15,20 @@ from formation.client.vms.condition import running_digest
 from formation.core.errors import FormationError, NotFoundError, UsageError
 from formation.core.model.images.origin import origin_of
 
+if TYPE_CHECKING:
+    from formation.client.backups.resolver import Resolver
+
 
 def find_vm(cli: Cli, wanted: str) -> ShownVm:
     """Look up a VM by name, id or id prefix."""
     return lookup.find_vm(cli.client, wanted, lambda: own_account(cli).get("account"))
+
+
+def resolver_of(cli: Cli, *, needs_key: bool = False) -> Resolver:
+    """Return what resolves the user's names of backups and points."""
+    from formation.client.backups.resolver import Resolver
+
+    return Resolver(cli.client, own_id(cli) if needs_key else own_account(cli).get("account", ""))
 
 
 def find_guest(cli: Cli, wanted: str) -> ShownVm:

@@ -94,7 +94,12 @@ def complete_points(context: typer.Context, incomplete: str) -> list[str]:
     from formation.api.backups import LIST_BACKUPS
 
     sets = [each for each in _rows(LIST_BACKUPS) if context.params.get("vm") in (each["name"], each["set_id"])]
-    points = min(sets, key=lambda each: each["deleted_ms"])["points"] if sets else ()
+    points = [
+        point
+        for each in sets
+        if len(sets) == 1 or not each["deleted_ms"] or "former_volumes" in each
+        for point in each["points"]
+    ]
     return _matching((point["name"] or str(point["number"]) for point in points), incomplete)
 
 

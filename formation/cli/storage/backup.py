@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -10,13 +9,14 @@ import typer
 
 from formation.api.vms import LIST_VMS
 from formation.cli.actions.flags import Name
-from formation.cli.actions.lookup import find_vm, own_account
+from formation.cli.actions.lookup import find_vm, resolver_of
 from formation.cli.framework.command import Yes, command, root_group
 from formation.cli.framework.completion import complete_backups, complete_points
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column
 from formation.cli.storage.backup_output import POINT_COLUMNS, SET_COLUMNS, holders_text, point_text, set_text, shown_progress
-from formation.client.backups.lookup import describe_sets, pick_point, pick_set
+from formation.client.backups.lookup import describe_sets
 from formation.client.vms.condition import label_of, node_id_of
 from formation.core.errors import UsageError
 from formation.core.units import format_count, format_size
@@ -71,12 +71,22 @@ def list_backups(
     if vm is None:
         cli.out.rows(sets, SET_COLUMNS, name="set_id", empty="No backups. Take one: formation backup create VM")
         return
-    found = pick_set(vm, sets=sets, vms=cli.client.fetch(LIST_VMS), account=own_account(cli).get("account", ""))
-    points: list[PointOfSet] = [{"set_id": found["set_id"], **point} for point in found["points"]]
-    cli.out.rows(points, POINT_COLUMNS, name="number", empty=f"{found['name']} has no points.")
-    if found["state"] != "active":
-        cli.out.hint(f"These are the points of {set_text(found)}. Restore it: formation backup restore {found['set_id']}")
-    if others := [each for each in sets if each is not found and (each["name"], each["owner"]) == (vm, found["owner"])]:
+    resolver = resolver_of(cli)
+    history = resolver.history(vm)
+    found, set_ids = history.sets[-1], {each["set_id"] for each in history.sets}
+    points: list[PointOfSet] = [{"set_id": backups["set_id"], **point} for backups, point in history.points()]
+    id_column: Column[PointOfSet] = Column("VM ID", lambda row: row["set_id"], whole=True, wide=len(set_ids) == 1)
+    cli.out.rows(points, (*POINT_COLUMNS, id_column), name="number", empty=f"{found['name']} has no points.")
+    if app_command := resolver.app_command(found["name"]):
+        cli.out.hint(f"To restore its app, choose a time from: {app_command}")
+    elif found["state"] != "active":
+        vms = cli.client.fetch(LIST_VMS) if history.vm is None else ()
+        is_taken = any((each["spec"]["name"], each["owner"]) == (found["name"], found["owner"]) for each in vms)
+        restore = f"formation backup restore {history.name}" + (" --as NAME" if is_taken else "")
+        cli.out.hint(f"These are the points of {set_text(found)}. Restore it: {restore}")
+    if others := [
+        each for each in sets if each["set_id"] not in set_ids and (each["name"], each["owner"]) == (vm, found["owner"])
+    ]:
         cli.out.hint(f"Other backups of this name: {describe_sets(others)}")
 
 
@@ -130,13 +140,14 @@ def remove_backup(
 
     The VM and its disks are not affected.
     """
-    client = backups_of(cli)
-    backups = client.get_own(vm)
+    client, resolver = backups_of(cli), resolver_of(cli, needs_key=True)
+    history = resolver.history(vm)
     if point is None:
+        backups = client.get_own(vm)
         points, what = backups["points"], f"{format_count(len(backups['points']), 'point')} of {set_text(backups)}"
     else:
-        points = [pick_point(backups, point, now_ms=int(time.time() * 1000), is_exact=True)]
-        what = point_text(backups, points[0])
+        backups, found = resolver.point(history, point, is_exact=True)
+        points, what = [found], point_text(backups, found)
     refusal = UsageError(f"this would delete {what}; nothing was deleted", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"Delete {what} permanently?", refusal=refusal, declined="Nothing was deleted."):
         return 1
@@ -150,6 +161,8 @@ def remove_backup(
         cli.out.hint(f"{backups['name']} would start from it after a failure. To delete it now, remove all points.")
         return 0
     cli.out.line(f"Deleted {what}")
+    if point is None and (earlier := history.sets[:-1]):
+        cli.out.hint(f"The points of the VMs that it has replaced stay. Remove them by id: {describe_sets(earlier)}")
     if point is None and backups["state"] == "active" and backups["policy"]["count"]:
         cli.out.hint(f"New points are still taken. To stop that: formation vm update {backups['name']} --copies 0")
     return 0

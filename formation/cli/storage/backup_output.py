@@ -44,6 +44,10 @@ def _newest(backups: ShownBackups) -> ShownPoint | None:
 
 
 def _expiry_text(backups: ShownBackups) -> str:
+    from formation.core.model.copies import VOLUME_HISTORY
+
+    if any(VOLUME_HISTORY in point["kept_by"] for point in backups["points"]):
+        return "with its volume's history"
     if not backups["expiry_ms"]:
         return "" if backups["state"] == "active" else "never"
     left = f"in {format_duration(max(0.0, backups['expiry_ms'] / 1000 - time.time()))}"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from formation.cli.actions.flags import NoWait, Timeout
-from formation.cli.actions.lookup import find_node_id, find_vm
+from formation.cli.actions.lookup import find_node_id, find_vm, resolver_of
 from formation.cli.framework.command import Yes, command
 from formation.cli.framework.completion import complete_nodes, complete_points
 from formation.cli.framework.confirm import is_confirmed
@@ -17,7 +17,7 @@ from formation.cli.framework.output import printable
 from formation.cli.storage.backup import KeyFile, SetName, backups_of, decryption_key, group
 from formation.cli.storage.backup_output import point_text
 from formation.cli.vm.placement import OnlyOn, resolve_only_on_flag
-from formation.client.vms.condition import running_digest
+from formation.client.vms.condition import app_of, running_digest
 from formation.core.errors import UsageError
 from formation.core.units import MIB, format_size, parse_duration_s
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from formation.api.backups import ShownBackups, ShownPoint
+    from formation.api.vms import ShownVm
     from formation.client.backups.new_vm import NewVm
     from formation.core.crypto.keys import KeyPair
 
@@ -69,20 +70,26 @@ def restore_backup(
     timeout_s, client = parse_duration_s(timeout, what="--timeout"), backups_of(cli)
     if only_on and anywhere:
         raise UsageError("--only-on and --anywhere exclude each other", hint="use only one of them")
-    backups, found = client.point(vm, point)
+    resolver = resolver_of(cli, needs_key=True)
+    history = resolver.history(vm)
+    backups, found = resolver.point(history, point)
     node_id = find_node_id(cli, to)
     secret = decryption_key(cli, key)
-    if as_ is None and backups["state"] == "active":
+    if as_ is None and history.vm is not None:
         if only_on or anywhere:
             raise UsageError("--only-on and --anywhere are for a new VM", hint="add --as NAME, or use formation vm update")
-        return _restore_in_place(cli, backups, found, secret, to=node_id, yes=yes, no_wait=no_wait, timeout_s=timeout_s)
+        return _restore_in_place(
+            cli, history.vm, backups, found, secret, to=node_id, yes=yes, no_wait=no_wait, timeout_s=timeout_s
+        )
     restriction = resolve_only_on_flag(cli, only_on or []) if only_on or anywhere else None
     plan = client.plan(
-        backups, found, name=backups["name"] if as_ is None else as_, only_on=restriction, to=node_id, key=secret
+        backups, found, name=history.sets[-1]["name"] if as_ is None else as_, only_on=restriction, to=node_id, key=secret
     )
     cli.out.remark(f"A new VM starts from {point_text(backups, found)}:\n{_describe(plan, node_names(cli))}")
     for change in plan.changes:
         cli.out.warn(change)
+    if as_ is None and (app_command := resolver.app_command(backups["name"], found)):
+        cli.out.warn(f"this creates a VM outside its app; to bring back the app with that data instead: {app_command}")
     # Nothing is lost by creating a VM, so a script needs no --yes.
     if not yes and not is_confirmed(cli, "Create it?", refusal=None):
         return 1
@@ -92,6 +99,7 @@ def restore_backup(
 
 def _restore_in_place(
     cli: Cli,
+    vm: ShownVm,
     backups: ShownBackups,
     point: ShownPoint,
     key: KeyPair,
@@ -102,10 +110,9 @@ def _restore_in_place(
     timeout_s: float,
 ) -> int:
     from formation.cli.vm.recover import start_recovered
-    from formation.client.backup_sets import set_of
     from formation.client.vms.recovery import prepare_recovery
 
-    client, vm, name = backups_of(cli), find_vm(cli, backups["set_id"]), backups["name"]
+    client, name = backups_of(cli), vm["spec"]["name"]
     # This also proves, before the VM stops, that the key opens the point.
     disks = {disk.name for disk in client.contents(backups, point, key=key)[0].disks}
     for volume in vm["spec"]["volumes"]:
@@ -115,12 +122,14 @@ def _restore_in_place(
             cli.out.warn(f"volume {volume['name']} is not in the point, so it {effect}")
     if running_digest(vm["spec"]) != point["image"]:
         cli.out.warn(f"{name} keeps its image; it ran {point['image'][:19]} when the point was taken")
+    if app := app_of(vm):
+        cli.out.hint(f"This restores one service. For backups of the whole app: formation app restore {app} --list")
     effect = f"{name} would restart from {point_text(backups, point)}"
     refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it with --yes, or create a new VM with --as NAME")
     if not yes and not is_confirmed(cli, f"{effect}. Its current disks are retained. Continue?", refusal=refusal):
         return 1
     with client.keeping(backups, point):
-        event = prepare_recovery(cli.client, vm, set_of(backups), point["number"], key, to=to)
+        event = prepare_recovery(cli.client, vm, (backups, point), key, to=to)
         status = start_recovered(cli, vm, event, no_wait=no_wait, timeout_s=timeout_s)
     cli.out.hint(f"To undo this, find the previous disks in formation disk list, then: formation vm recover {name} --disk ID")
     return status

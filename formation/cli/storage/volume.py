@@ -8,7 +8,7 @@ import typer
 
 from formation.api.volumes import ShownVolume
 from formation.cli.actions.flags import Name, NoWait, Timeout, disk_size_gib
-from formation.cli.actions.lookup import find_vm, own_account
+from formation.cli.actions.lookup import find_vm, own_account, resolver_of
 from formation.cli.actions.named_volumes import volumes_of
 from formation.cli.actions.usage_columns import USED_COLUMN, print_warnings, size_cell, volume_use_cell
 from formation.cli.actions.vm_columns import since_text
@@ -245,7 +245,8 @@ def recover_volume(
         volume = volumes.recover_from_disk(name, disk)
         _report(cli, volume, f"volume {volume.name} continues on {volume.node} from {disk}")
         return 0
-    volume = volumes.get(name)
+    with resolver_of(cli).suggesting_apps(name):
+        volume = volumes.get(name)
     if volume.state == "attached" and not empty and not volume.record["is_node_up"]:
         vm = volume.record["vm"]
         raise ConflictError(f"volume {volume.name} is one of the disks of {vm}", hint=f"formation vm recover {vm}")

@@ -9,7 +9,7 @@ import typer
 
 from formation.api.vms import ShownVm
 from formation.cli.actions.flags import NoWait, Timeout
-from formation.cli.actions.lookup import find_node_id, find_vm
+from formation.cli.actions.lookup import find_node_id, find_vm, resolver_of
 from formation.cli.actions.vm_columns import print_vm
 from formation.cli.framework.command import Yes, command
 from formation.cli.framework.completion import complete_vms
@@ -25,8 +25,8 @@ from formation.core.units import format_duration, parse_duration_s
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from formation.api.backups import ShownBackups, ShownPoint
     from formation.core.event import Event
-    from formation.core.model.copies import BackupSet, Point
 
 
 @command(
@@ -54,7 +54,7 @@ def recover_vm(
     no_wait: NoWait = False,
     timeout: Timeout = "10m",
     point: Annotated[
-        str, typer.Option("--point", metavar="POINT", help="Number or name of the point to start from. Default: the newest.")
+        str, typer.Option("--point", metavar="POINT", help="The point's number, name or time. Default: the newest.")
     ] = "",
     empty: Annotated[bool, typer.Option("--empty", help="Start with empty disks even if there is a copy.")] = False,
     is_all: Annotated[bool, typer.Option("--all", help="Recover all your VMs and volumes on unreachable nodes.")] = False,
@@ -64,7 +64,8 @@ def recover_vm(
     Starts the VM from the newest copy of its disks that a reachable node holds, or with empty disks if it has no copies. Its
     current disks are retained. If its node is only cut off, the old instance keeps running until that node reconnects.
     """
-    from formation.client.vms.recovery import check_needs_recovery, find_point, fitting_nodes, prepare_recovery
+    from formation.client.backups.resolver import Resolver
+    from formation.client.vms.recovery import check_needs_recovery, fitting_nodes, prepare_recovery
     from formation.core.event import VmRecovered
 
     if is_all:
@@ -75,8 +76,10 @@ def recover_vm(
         return recover_all(cli, yes=yes, no_wait=no_wait, timeout_s=parse_duration_s(timeout, what="--timeout"))
     if not vm:
         raise UsageError("no VM was given", hint="formation vm recover VM, or formation vm recover --all")
-    timeout_s, found = parse_duration_s(timeout, what="--timeout"), find_vm(cli, vm)
-    label = label_of(found)
+    timeout_s = parse_duration_s(timeout, what="--timeout")
+    with resolver_of(cli).suggesting_apps(vm):
+        found = find_vm(cli, vm)
+    label, resolver = label_of(found), Resolver(cli.client, found["owner"])
     if disk and to:
         raise UsageError("--disk and --to exclude each other", hint="a VM starts on the node that has the retained disks")
     if bool(disk) + bool(point) + empty > 1:
@@ -84,10 +87,10 @@ def recover_vm(
     node_id, disk_id = _retained(cli, found, disk) if disk else (find_node_id(cli, to), "")
     if not (disk or to or point):
         check_needs_recovery(cli.client, found)
-    source = None if disk or empty else find_point(cli.client, found, point)
+    source = None if disk or empty else resolver.start_point(found, point)
     fitting_nodes(cli.client, found, to=node_id, disk_id=disk_id)
-    if source and source[0].newest_disks and source[1].number == source[0].last_number:
-        _warn_of_absent(cli, found, source[0].newest_disks, source=f"point {source[1].number}")
+    if source and source[0]["newest_disks"] and source[1]["number"] == source[0]["last_number"]:
+        _warn_of_absent(cli, found, source[0]["newest_disks"], source=f"point {source[1]['number']}")
     start = _from_point(*source) if source else f"from {disk_id}" if disk_id else "with empty disks"
     refusal = UsageError(f"{label} would start {start}; nothing was changed", hint="confirm it: --yes")
     question = f"{label} would start {start}. Its current disks are retained. Continue?"
@@ -96,13 +99,13 @@ def recover_vm(
     if source is None:
         return start_recovered(cli, found, VmRecovered(node_id=node_id, disk_id=disk_id), no_wait=no_wait, timeout_s=timeout_s)
     key = cli.signer().key
-    event = prepare_recovery(cli.client, found, source[0], source[1].number, key, to=node_id)
+    event = prepare_recovery(cli.client, found, source, key, to=node_id)
     if not point:
         # A guest that still runs may have produced a newer point, and the retention rule may drop this one.
         _stop(cli, found, timeout_s=timeout_s)
         found = find_vm(cli, found["vm_id"])
-        if (newest := find_point(cli.client, found)) is not None and newest[1].number != source[1].number:
-            source, event = newest, prepare_recovery(cli.client, found, newest[0], newest[1].number, key, to=event.node_id)
+        if (newest := resolver.start_point(found)) is not None and newest[1]["number"] != source[1]["number"]:
+            source, event = newest, prepare_recovery(cli.client, found, newest, key, to=event.node_id)
     cli.out.remark(f"{label} starts {_from_point(*source)}.")
     return start_recovered(cli, found, event, no_wait=no_wait, timeout_s=timeout_s)
 
@@ -133,10 +136,12 @@ def _stop(cli: Cli, vm: ShownVm, *, timeout_s: float) -> None:
         change_vm(cli, vm, "stopped", no_wait=False, timeout_s=timeout_s, is_silent=True)
 
 
-def _from_point(backup_set: BackupSet, point: Point) -> str:
-    age = format_duration(max(0, int(time.time()) - point.taken_ms // 1000))
-    newest = backup_set.points[-1].number
-    return f"from point {point.number}, which is {age} old" + (f" (the newest is {newest})" if newest != point.number else "")
+def _from_point(backups: ShownBackups, point: ShownPoint) -> str:
+    age = format_duration(max(0, int(time.time()) - point["taken_ms"] // 1000))
+    number, newest = point["number"], backups["points"][-1]["number"]
+    if backups["state"] != "active":
+        return f"from point {number} of the {backups['state']} VM {backups['name']}, which is {age} old"
+    return f"from point {number}, which is {age} old" + (f" (the newest is {newest})" if newest != number else "")
 
 
 def _retained(cli: Cli, vm: ShownVm, wanted: str) -> tuple[str, str]:

@@ -12,7 +12,7 @@ from formation.api.records import SnapshotJson
 from formation.api.vms import ShownVm
 from formation.cli.actions.copy_flags import choose_copies
 from formation.cli.actions.flags import Name, NoWait, Timeout
-from formation.cli.actions.lookup import find_vm
+from formation.cli.actions.lookup import find_vm, resolver_of
 from formation.cli.actions.vm_columns import print_vm, since_text
 from formation.cli.framework.command import Yes, command, new_group
 from formation.cli.framework.confirm import is_confirmed
@@ -97,9 +97,16 @@ def restore_vm(
 ) -> int:
     """Restore a VM from a snapshot.
 
-    The VM runs from the snapshot. Its current state is lost unless you take a snapshot first.
+    The VM runs from the snapshot. Its current state is lost unless you take a snapshot first. The name of a backup works as
+    with `formation backup restore`.
     """
-    found = find_vm(cli, vm)
+    from formation.cli.storage.backup_restore import restore_backup
+
+    resolver = resolver_of(cli)
+    with resolver.suggesting_apps(vm):
+        found = find_vm(cli, vm)
+    if resolver.names_point(found, name):
+        return restore_backup(cli, found["vm_id"], name, yes=yes, no_wait=no_wait, timeout=timeout)
     refusal = UsageError(f"this would discard the current state of {label_of(found)}", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"Restore {label_of(found)} to {name} and discard its state?", refusal=refusal):
         return 1

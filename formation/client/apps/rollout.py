@@ -147,6 +147,8 @@ class Rollout:
             f"The data of {vm} was not reverted. To get back what it had before: formation backup restore {vm} {point}"
             for vm, point in deployer.points.items()
         ]
+        if deployer.points:
+            lines.append(f"For backups of the whole app: formation app restore {session.name} --list")
         # Not the log, which may contain secrets.
         self._conclude(number, outcome, error.message.partition("\n")[0])
         return type(error)("\n".join([error.message, *lines]), hint=error.hint)

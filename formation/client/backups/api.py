@@ -24,6 +24,7 @@ from formation.api.node import LIST_NODES
 from formation.api.vms import GET_VM, LIST_VMS
 from formation.client.backups.jobs import await_line, checked_lines, start_job
 from formation.client.backups.lookup import check_point_name, pick_point, pick_set
+from formation.client.backups.resolver import Resolver
 from formation.client.backups.targets import Targets
 from formation.client.intents import network_id_of, sign_and_submit, sign_permit
 from formation.client.node import LINE_SIZE_MAX_BYTES, Client, segment
@@ -112,9 +113,9 @@ class Backups:
         return backups
 
     def point(self, vm: str, point: str | int | None = None) -> tuple[ShownBackups, ShownPoint]:
-        """Find a set of this account and one of its points, by default the newest."""
-        backups = self.get_own(vm)
-        return backups, pick_point(backups, point, now_ms=time.time_ns() // 1_000_000)
+        """Find a point of this account, by default the newest, and its set, which may be that of a VM that `vm` replaced."""
+        resolver = Resolver(self._api, self._find_signer().account_id)
+        return resolver.point(resolver.history(vm), point)
 
     def take_point(self, vm_id: str, *, on_progress: OnProgress | None = None) -> int:
         """Take a point of the VM with this id, to which the retention rule applies, and return its number."""
@@ -161,8 +162,11 @@ class Backups:
         """
         from formation.core.event.copies import BackupSetRemoved, PointNamed, PointRemoved
 
-        backups = self.get_own(vm)
-        set_id, found = backups["set_id"], None if point is None else pick_point(backups, point, now_ms=0, is_exact=True)
+        resolver = Resolver(self._api, self._find_signer().account_id)
+        backups, found = (
+            (self.get_own(vm), None) if point is None else resolver.point(resolver.history(vm), point, is_exact=True)
+        )
+        set_id = backups["set_id"]
         is_head = (
             found is not None and backups["state"] == "active" and tuple(backups["head"] or ()) == (set_id, found["number"])
         )
@@ -224,7 +228,6 @@ class Backups:
         Args:
           to: the id of its node. By default a holder of the point, if the VM fits there.
         """
-        from formation.client.backup_sets import set_of
         from formation.client.vms.recovery import prepare_recovery
         from formation.core.event import VmDeleted
 
@@ -233,7 +236,7 @@ class Backups:
         vm_id = self._submit(self._with_dependencies(plan))
         try:
             vm, key = self._api.fetch(GET_VM, vm_id), key or self._find_signer().key
-            event = prepare_recovery(self._api, vm, set_of(backups), source.number, key, to=to)
+            event = prepare_recovery(self._api, vm, (backups, pick_point(backups, source.number, now_ms=0)), key, to=to)
         except FormationError as exc:
             # It has never run, so it has no data.
             self._submit(VmDeleted(), vm_id)

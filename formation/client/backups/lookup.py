@@ -37,7 +37,8 @@ def pick_set(wanted: str, *, sets: Sequence[ShownBackups], vms: Sequence[ShownVm
         return by_id[existing[0]["vm_id"]]
     if existing:
         earlier = f"; for an earlier VM of this name, give its id: {describe_sets(named)}" if named else ""
-        raise NotFoundError(f"{wanted} has no backups yet", hint=f"formation backup create {wanted}{earlier}")
+        name = existing[0]["spec"]["name"]
+        raise NotFoundError(f"{name} has no backups yet", hint=f"formation backup create {name}{earlier}")
     if len(named) > 1:
         raise ConflictError(f"{len(named)} sets of backups are named {wanted}", hint=f"give the id: {describe_sets(named)}")
     if named:
@@ -105,6 +106,11 @@ def pick_point_of_any(
             with suppress(NotFoundError):
                 found.append((each, pick_point(each, wanted, now_ms=now_ms)))
     return max(found, key=lambda pair: pair[1]["taken_ms"], default=None)
+
+
+def is_reachable(point: ShownPoint) -> bool:
+    """Whether a reachable node holds a point."""
+    return len(point["holders"]) > len(point["unreachable"])
 
 
 def check_point_name(name: str) -> str:

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from formation.api.vms import GET_VM, ShownVm
+from formation.client.backups.resolver import Resolver
 from formation.client.facts import Finished, VmFacts, vm_fields
 from formation.client.images.api import Images
 from formation.client.images.lookup import ImageToRun, get_image, image_to_run, needs_of_vm
@@ -22,7 +23,7 @@ from formation.client.vms import updates
 from formation.client.vms.copy_policy import changed_copy_policy
 from formation.client.vms.jobs import RunOutput, await_job, await_start, job_status, run_request
 from formation.client.vms.private import change_secrets, named_secrets
-from formation.client.vms.recovery import check_needs_recovery, find_point, fitting_nodes, prepare_recovery
+from formation.client.vms.recovery import check_needs_recovery, fitting_nodes, prepare_recovery
 from formation.client.vms.restriction import resolve_only_on
 from formation.client.vms.sleep import SleepAction, request_sleep_action
 from formation.client.vms.waiting import await_phase
@@ -273,12 +274,12 @@ class Vm(VmFacts):
         node_id = resolve_only_on(api, (to,))[0] if to else ""
         if point is None and not to:
             check_needs_recovery(api, record)
-        source = None if empty else find_point(api, record, "" if point is None else str(point))
+        source = None if empty else Resolver(api, record["owner"]).start_point(record, "" if point is None else str(point))
         event: Event = VmRecovered(node_id=node_id, disk_id="")
         if source is None:
             fitting_nodes(api, record, to=node_id)
         else:
-            event = prepare_recovery(api, record, source[0], source[1].number, self._cloud.signer.key, to=node_id)
+            event = prepare_recovery(api, record, source, self._cloud.signer.key, to=node_id)
         self._cloud.submit(event, self.id)
         return self.refresh() if record["spec"]["desired"] == "running" else self.start()
 

@@ -1,4 +1,4 @@
-"""Prepares the recovery of a VM: chooses its point and its node, and gives that node the keys."""
+"""Prepares the recovery of a VM: chooses its node, and gives that node the keys."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from formation.api.node import LIST_NODES
 from formation.api.vms import EXPLAIN_PLACEMENT, ShownVm
 from formation.client.backup_keys import send_keys
-from formation.client.backup_sets import get_set
+from formation.client.backup_sets import set_of
+from formation.client.backups.resolver import Source
 from formation.client.node import Client
 from formation.client.vms.condition import app_of, node_id_of
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import ConflictError, DeniedError, NotFoundError
+from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import VmRecoveredFromPoint
-from formation.core.model.copies import BackupSet, Point, PointRef
-from formation.core.model.restore_choice import start_points
+from formation.core.model.copies import PointRef
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_unusable_disk
 
 
@@ -48,62 +48,19 @@ def check_has_image(vm: ShownVm) -> None:
         )
 
 
-def find_point(api: Client, vm: ShownVm, wanted: str = "") -> tuple[BackupSet, Point] | None:
-    """Return the point of a VM with this number or name, or by default its newest one that a reachable node holds.
-
-    Returns:
-      None if no point was named and the VM has none.
-
-    Raises:
-      NotFoundError: the VM has no such point.
-      ConflictError: no reachable node holds the point.
-    """
-    vm_id, name = vm["vm_id"], vm["spec"]["name"]
-    try:
-        source = get_set(api, vm_id)
-    except NotFoundError:
-        source = None
-    if wanted:
-        points = tuple(point for point in (source.points if source else ()) if wanted in (str(point.number), point.name))
-        if source is None or not points:
-            raise NotFoundError(f"{name} has no point {wanted[:64]!r}", hint=f"formation backup list {name}")
-    elif source is None or not (source.head or source.points):
-        return None
-    elif source.head is None:
-        # The disks of the last recovery have not been copied yet. Only `--empty` declines the points before it.
-        points = source.points[::-1]
-    else:
-        head = source.head
-        source = source if head.set_id == vm_id else get_set(api, head.set_id)
-        points = start_points(head, source, vm_id=vm_id)
-    live = _live_nodes(api)
-    for point in points:
-        if live.intersection(point.holders):
-            return source, point
-    names = {node["node_id"]: node["name"] for node in api.fetch(LIST_NODES)}
-    holders = sorted({names.get(one, one) for point in points for one in point.holders})
-    raise ConflictError(
-        f"cannot recover {name}: no reachable node has a copy of its disks; nothing was changed",
-        hint=(f"start {' or '.join(holders)}, or " if holders else "")
-        + "start the VM without its data: --empty; first look for earlier disks to use with --disk: formation disk list",
-    )
-
-
-def prepare_recovery(
-    api: Client, vm: ShownVm, backup_set: BackupSet, number: int, key: KeyPair, *, to: str = ""
-) -> VmRecoveredFromPoint:
+def prepare_recovery(api: Client, vm: ShownVm, source: Source, key: KeyPair, *, to: str = "") -> VmRecoveredFromPoint:
     """Choose a node, give it the keys, and return the event that starts the VM there from a point.
 
     Args:
       to: a node id. By default the VM's own node if it is reachable, then a holder of the point, then any node.
 
     Raises:
-      NotFoundError: the set has no such point.
       ConflictError: the VM fits on no such node, or no reachable node holds the point.
       DeniedError: `key` does not open the set's keys.
     """
-    if (point := backup_set.point(number)) is None:
-        raise NotFoundError(f"{backup_set.name} has no point {number}", hint=f"formation backup list {backup_set.name}")
+    backup_set, number = set_of(source[0]), source[1]["number"]
+    point = backup_set.point(number)
+    assert point is not None
     if not _live_nodes(api).intersection(point.holders):
         raise ConflictError(
             f"no reachable node holds point {number}; nothing was changed", hint=f"formation backup list {backup_set.name}"

@@ -13,17 +13,17 @@ from typing import Literal
 
 from formation.api.node import GET_STATUS, LIST_NODES
 from formation.api.vms import GET_VM, LIST_VMS, ShownVm
+from formation.client.backups.resolver import Resolver, Source
 from formation.client.intents import network_id_of, sign_and_submit
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.polling import poll
 from formation.client.vms.condition import ENDED_PHASES, app_of, copy_count, is_failing
-from formation.client.vms.recovery import check_has_image, find_point, fitting_nodes, prepare_recovery
+from formation.client.vms.recovery import check_has_image, fitting_nodes, prepare_recovery
 from formation.client.volumes import Volume, Volumes
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event import VmRecovered, VmRecoveredFromPoint
 from formation.core.failover import UNKNOWN_PLACEMENT
-from formation.core.model.copies import BackupSet, Point
 
 POLL_S = 0.5
 # `cluster recover` returns as soon as its node responds again, which may be just before that has a quorum.
@@ -119,10 +119,10 @@ class StrandedRecovery:
     def _disks_of(self, vm_id: str) -> list[Volume]:
         return [volume for volume in self._own_volumes() if volume.vm_id == vm_id and volume.state == "attached"]
 
-    def _point_of(self, vm: ShownVm) -> tuple[BackupSet, Point] | None:
+    def _point_of(self, vm: ShownVm) -> Source | None:
         """A move leaves a point even of a VM without data, which must not then depend on that point."""
         try:
-            return find_point(self._api, vm)
+            return Resolver(self._api, vm["owner"]).start_point(vm)
         except ConflictError:
             if vm["spec"]["volumes"] or _keeps_root_disk(vm):
                 raise
@@ -136,7 +136,7 @@ class StrandedRecovery:
         else:
             vm, volumes = self._api.fetch(GET_VM, item.id), self._disks_of(item.id)
             if source := self._point_of(vm):
-                point_times_ms = [source[1].taken_ms]
+                point_times_ms = [source[1]["taken_ms"]]
                 volumes = [volume for volume in volumes if _set_of(volume) != item.id]
             else:
                 has_uncopied_data = _keeps_root_disk(vm) or _has_untracked_volumes(vm)
@@ -166,7 +166,7 @@ class StrandedRecovery:
         inherited = [volume for volume in self._disks_of(vm["vm_id"]) if _set_of(volume) not in ("", vm["vm_id"])]
         event: VmRecovered | VmRecoveredFromPoint
         if source := self._point_of(vm):
-            event = prepare_recovery(self._api, vm, source[0], source[1].number, self._signer.key)
+            event = prepare_recovery(self._api, vm, source, self._signer.key)
         else:
             fitting = fitting_nodes(self._api, vm)
             event = VmRecovered(node_id=fitting[0] if inherited else "")

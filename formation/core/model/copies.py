@@ -25,6 +25,8 @@ DAILY_COUNT_MAX = 90
 KEEP_DELETED_S_MAX = 366 * 86_400
 KEEP_DELETED_S_DEFAULT = 7 * 86_400
 IMPORTED_POINT_NAME = "imported"
+VOLUME_HISTORY = "volume history"
+"""The reason to keep a point of a deleted VM whose named volume lives on."""
 
 ObjectId = Annotated[bytes, msgspec.Meta(min_length=OBJECT_ID_SIZE_BYTES, max_length=OBJECT_ID_SIZE_BYTES)]
 """The SHA-256 of an object's stored bytes."""
@@ -64,7 +66,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """A completed point: at least one holder has signed that all of its objects are on its disk."""
 
     number: int
-    """Assigned in the final order, from 1, and never reused within the set."""
+    """Assigned in the final order, and never reused within the set. It continues those of a VM that this one has replaced."""
     fence: tuple[int, int]
     """The fence of the placement under which it was taken."""
     root: ObjectId
@@ -130,6 +132,8 @@ class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """For each of the VM's volumes, the spec revision that added it, or 0. An older point's volume of that name is another."""
     deleted_ms: int = 0
     """When the VM was deleted, in consensus time; 0: it exists. For an import, when it was imported."""
+    former_volumes: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
+    """The id of each named volume that has left the VM, and `last_number` at that time. From feature level 0.4.0."""
 
     @property
     def expires_ms(self) -> int:

@@ -10,10 +10,11 @@ import msgspec
 from formation.api.backups import GET_BACKUPS, LIST_BACKUPS, ShownBackups, ShownPoint
 from formation.api.records import PointJson
 from formation.core.ids import NodeId
-from formation.core.model.copies import BackupSet, Point, PointRef
+from formation.core.model.copies import VOLUME_HISTORY, BackupSet, Point, PointRef
 from formation.node.backups.access import find_set
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.node import Handlers
+from formation.state.machine.copies.history import inherited_points
 from formation.state.machine.copies.retention import kept_reasons
 
 
@@ -41,13 +42,15 @@ class BackupRecords(Handlers):
         return self._shown(find_set(self._reads, request.path["id"]), self._used())
 
     def _used(self) -> Mapping[PointRef, list[str]]:
-        """Return the names of the VMs that would start from each point."""
-        used = defaultdict(list)
-        for backups in self._reads.state.view.backup_sets():
+        """Return the reasons to keep each point that lie outside its own set."""
+        used, view = defaultdict(list), self._reads.state.view
+        for ref in inherited_points(view.backup_sets(), view.volumes(), now_ms=self._reads.now_ms()):
+            used[ref].append(VOLUME_HISTORY)
+        for backups in view.backup_sets():
             # That a VM would start from its own newest point goes without saying.
             if backups.head not in (None, PointRef(backups.set_id, backups.last_number)) and not backups.deleted_ms:
                 assert backups.head is not None
-                used[backups.head].append(backups.name)
+                used[backups.head].append(f"start of {backups.name}")
         return used
 
     def _shown(self, backups: BackupSet, used: Mapping[PointRef, list[str]]) -> ShownBackups:
@@ -55,22 +58,25 @@ class BackupRecords(Handlers):
         reasons = kept_reasons(backups.points, backups.policy, now_ms=reads.now_ms())
 
         def shown(point: Point) -> ShownPoint:
-            users = used.get(PointRef(backups.set_id, point.number), ())
+            uses = used.get(PointRef(backups.set_id, point.number), ())
             away = (one for one in point.holders if one != reads.node_id and not reads.liveness.is_live(NodeId(one)))
             record: PointJson = msgspec.to_builtins(point)
             return {
                 **record,
                 "holder_names": [reads.node_name(holder) for holder in point.holders],
                 "unreachable": [reads.node_name(holder) for holder in away],
-                "kept_by": [*reasons.get(point.number, ()), *(f"start of {name}" for name in users)],
+                "kept_by": [*reasons.get(point.number, ()), *uses],
             }
 
         is_imported = bool(backups.points) and not backups.points[0].runner
         record: ShownBackups = msgspec.to_builtins(msgspec.structs.replace(backups, points=()))
+        points = [shown(point) for point in backups.points]
         return {
             **record,
-            "points": [shown(point) for point in backups.points],
+            "points": points,
             "state": "active" if not backups.deleted_ms else "imported" if is_imported else "deleted",
-            "expiry_ms": 0 if all(point.name for point in backups.points) else backups.expires_ms,
+            "expiry_ms": 0
+            if all(point["name"] or VOLUME_HISTORY in point["kept_by"] for point in points)
+            else backups.expires_ms,
             "owner_handle": reads.handle_of(backups.owner),
         }

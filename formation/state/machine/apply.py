@@ -198,8 +198,8 @@ class State:
             self.objects, writers, committee, self.accounts, network_id=self._network_id, verify=verify
         )
         self.approvals = Approvals(committee, writers)
-        self.backups = BackupSets(self.quotas)
         self.volumes = Volumes()
+        self.backups = BackupSets(self.quotas, self.volumes)
         self.apps = Apps(self.quotas, self.volumes)
         self._sections = (
             self.accounts,
@@ -218,7 +218,14 @@ class State:
             self.apps,
         )
         self._copies = CopyRules(
-            self.backups, self.objects, self.claims, self.accounts, writers, time_ms=lambda: self.time_ms, verify=verify
+            self.backups,
+            self.objects,
+            self.claims,
+            self.accounts,
+            writers,
+            time_ms=lambda: self.time_ms,
+            verify=verify,
+            has_level=self.features.has,
         )
         self._vms = VmRules(
             self.objects,
@@ -240,6 +247,7 @@ class State:
             time_ms=lambda: self.time_ms,
             find_set=self.backups.get,
             change_vm=self._vms.change,
+            on_detach=self._copies.follow_detachment,
         )
         self._members = MemberRules(
             committee=committee,

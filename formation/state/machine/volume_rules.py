@@ -80,6 +80,8 @@ class VolumeRules:
     """Returns a backup set by id."""
     change_vm: Callable[[ValidatedOp, VolumeAdded | VolumeRemoved], str]
     """Applies a change to the VM of an operation, and returns the void reason."""
+    on_detach: Callable[[str, str], None]
+    """Called with the ids of a VM and of a volume that was one of its disks."""
 
     def point_of(self, volume: VolumeRecord) -> Point | None:
         """Return a volume's newest point, unless the owner has removed it or given its VM away."""
@@ -460,6 +462,8 @@ class VolumeRules:
 
     def _detach(self, op: ValidatedOp, volume: VolumeRecord, cell: ObjectState, spec: VmSpec) -> None:
         detached = replace(volume, vm_id="", taken_ms=0)
+        if volume.taken_ms:
+            self.on_detach(op.object_id, volume.volume_id)
         if not volume.taken_ms or (cell.placed is None and spec.recovery is None):
             self.volumes.put(detached)
             return

@@ -13,6 +13,8 @@ from formation.client.apps.planning.observed import Observed
 from formation.client.apps.session import Session
 from formation.client.backup_sets import set_of
 from formation.client.backups.api import Backups
+from formation.client.backups.lookup import is_reachable
+from formation.client.backups.resolver import Resolver
 from formation.client.intents import now_ms
 from formation.core.app import release_in_use, succeeded_jobs
 from formation.core.crypto.keys import KeyPair
@@ -51,7 +53,7 @@ class ClusterPoints:
 
     def __init__(self, session: Session, observed: Observed, key: KeyPair) -> None:
         self._observed, self._key, self._backups = observed, key, Backups(session.api, lambda: session.signer)
-        self._sets = [each for each in self._backups.list() if each["owner"] == session.owner]
+        self._catalog = Resolver(session.api, session.owner).catalog()
         self._unused = {row["name"] for row in session.volumes() if row["state"] in ("new", "attaching") and not row["node_id"]}
 
     def times_ms(self) -> list[int]:
@@ -68,7 +70,12 @@ class ClusterPoints:
         Args:
           only: the volumes that need a point. Empty: all.
         """
-        if not (releases := [each for each in self._observed.releases if until_ms is None or each.created_ms <= until_ms]):
+        kept = self._observed.releases
+        releases = [each for each in kept if until_ms is None or each.created_ms <= until_ms]
+        if not releases and kept and any(time_ms <= (until_ms or 0) for time_ms in self.times_ms()):
+            # Points outlive the records of their releases. The oldest one that is left comes closest.
+            releases = [kept[0]]
+        if not releases:
             return None
         release, volumes = release_in_use(releases), []
         for name in sorted({name for service in release.services for name in service.spec.named_volumes}):
@@ -108,6 +115,6 @@ class ClusterPoints:
         """Yield the reachable points that may have a volume."""
         specs = (service.spec for release in self._observed.releases for service in release.services)
         users = {spec.name for spec in specs if volume in spec.named_volumes}
-        for backups in self._sets:
-            if backups["name"] in users or volume in backups["newest_disks"]:
-                yield from ((backups, each) for each in backups["points"] if len(each["holders"]) > len(each["unreachable"]))
+        users |= {each["name"] for each in self._catalog.sets if volume in each["newest_disks"]}
+        if history := self._catalog.of_volume(volume, users=users):
+            yield from ((backups, point) for backups, point in history.points() if is_reachable(point))

@@ -42,7 +42,7 @@ def kept_reasons(points: Sequence[Point], policy: CopyPolicy, *, now_ms: int) ->
         "newest": points[-1:],
         "daily": daily,
         "hourly": hourly,
-        "idle": list(_before_idle_time(points, {point.number for point in (*hourly, *daily)})),
+        "idle": list(before_idle_time(points, {point.number for point in (*hourly, *daily)})),
         "recent": [*points[-NEWEST_COUNT:-1], *_first_of_periods(points, policy.every_s * 1000, INTERVAL_COUNT)],
         "verified": [point for point in points if point.is_verified and point.holders][-1:],
         "copy": [point for point in points if point.copy_holders][-1:],
@@ -65,7 +65,7 @@ def _first_of_periods(points: Sequence[Point], period_ms: int, count: int) -> li
     return list(first.values())[-count:] if count else []
 
 
-def _before_idle_time(points: Sequence[Point], history: Collection[int]) -> Iterator[Point]:
+def before_idle_time(points: Sequence[Point], history: Collection[int]) -> Iterator[Point]:
     """Yield the points that stayed the newest for hours. They are the backups of the time in which the VM was idle."""
     for point, after in pairwise(points):
         if after.number in history and after.number == point.number + 1 and after.recorded_ms - point.recorded_ms > HOUR_MS:

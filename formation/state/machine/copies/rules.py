@@ -47,6 +47,9 @@ POINT_HOLDER_COUNT_MAX = 16
 # A node's share lasts for about 25 rotations of the keyring. The total keeps a set well below the size limit of an item.
 NODE_BOXES_SIZE_MAX_BYTES = 32 * 1024
 BOXES_SIZE_MAX_BYTES = 160 * 1024
+# Four times the volumes that a VM can have at once. Those that left it last are remembered.
+FORMER_VOLUME_COUNT_MAX = 32
+HISTORY_SINCE = "0.4.0"
 NOT_THE_RUNNER = "not the holder of the placement under this fence"
 NOT_A_HOLDER = "not a holder of this backup set"
 KEYS_FULL = "the backup set has no space for more sealed keys until its owner seals them again"
@@ -63,6 +66,7 @@ class CopyRules:
     writers: Writers
     time_ms: Callable[[], int]
     verify: Verify
+    has_level: Callable[[str], bool]
 
     def __post_init__(self) -> None:
         self.on_point: Callable[[PointRef, PointRecorded], None] = lambda _point, _event: None
@@ -126,6 +130,13 @@ class CopyRules:
             added = backups.volumes_added if head == backups.head else dict.fromkeys(backups.volumes_added, 0)
             self.sets.force(replace(backups, head=head, volumes_added=added))
 
+    def follow_detachment(self, vm_id: str, volume_id: str) -> None:
+        """Record that the points which a VM has so far belong to the history of a named volume."""
+        if (backups := self.sets.get(vm_id)) is not None and self.has_level(HISTORY_SINCE):
+            former = (backups.former_volumes or {}) | {volume_id: backups.last_number}
+            newest = sorted(former.items(), key=lambda item: (item[1], item[0]))[-FORMER_VOLUME_COUNT_MAX:]
+            self.sets.force(replace(backups, former_volumes=dict(newest)))
+
     def outlive(self, vm_id: str) -> None:
         """Start the time for which a set outlives its deleted VM."""
         if (backups := self.sets.get(vm_id)) is not None:
@@ -141,7 +152,12 @@ class CopyRules:
         spec: VmSpec = read_spec(cell.fields[""])
         known = self.sets.get(vm_id)
         added = {v.name: 0 if known is None else known.volumes_added.get(v.name, spec.revision) for v in spec.volumes}
-        backups = known or BackupSet(set_id=vm_id, owner=cell.owner, name=spec.name)
+        backups = known or BackupSet(
+            set_id=vm_id,
+            owner=cell.owner,
+            name=spec.name,
+            last_number=self.sets.last_number_before(vm_id, owner=cell.owner, name=spec.name),
+        )
         policy = spec.copies or NO_COPIES
         return replace(backups, owner=cell.owner, name=spec.name, only_on=spec.only_on, policy=policy, volumes_added=added)
 

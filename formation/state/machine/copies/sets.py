@@ -11,13 +11,16 @@ from msgspec.structs import replace
 from formation.core.codec import NATIVE
 from formation.core.model.copies import BackupSet, PointRef, SealedKeys
 from formation.core.model.restriction import NODE_ID_LENGTH, is_within
+from formation.state.machine.copies.history import inherited_points
 from formation.state.machine.copies.retention import DAY_MS, retained
 from formation.state.machine.quota import Quotas
+from formation.state.machine.volumes import Volumes
 
 # Upper bounds of the encoded sizes, without node lists and boxes.
 _SET_CHARGE_BYTES = 1024
 _POINT_CHARGE_BYTES = 384
 _BOX_CHARGE_BYTES = 96
+_VOLUME_CHARGE_BYTES = 48
 # Deleted sets that are remembered, for holders that were offline. One that returns even later keeps the objects.
 REMOVED_COUNT_MAX = 8192
 # A wrong clock opens periods that would displace the oldest ones. For a week after a step, each set keeps this many more.
@@ -30,14 +33,14 @@ class BackupSets:
 
     name = "backup"
 
-    def __init__(self, quotas: Quotas) -> None:
+    def __init__(self, quotas: Quotas, volumes: Volumes) -> None:
         self.dirty: set[str] = set()
         """Ids changed since the caller last cleared this set."""
         self.pins: list[Callable[[str], Iterable[int]]] = []
         """Other sections that refer to points. Each returns the numbers that it needs of the set with the given id."""
         self.stepped_ms = 0
         """Spine time after its last step; 0 if there was none. `State` stores it in the item `step`."""
-        self._quotas = quotas
+        self._quotas, self._volumes = quotas, volumes
         self._sets: dict[str, BackupSet] = {}
         self._borrowers: dict[str, set[str]] = {}
         """Set → the other sets whose head is one of its points."""
@@ -122,15 +125,36 @@ class BackupSets:
         self._store(set_id, None)
         self._removed[set_id] = now_ms
 
+    def last_number_before(self, vm_id: str, *, owner: str, name: str) -> int:
+        """Return the highest point number of the VMs that a new one replaces, so that a number means one point in a history."""
+        volume_ids = {volume.volume_id for volume in self._volumes.of_vm(vm_id)}
+        numbers = (
+            each.last_number
+            for each in self._sets.values()
+            if each.former_volumes and each.owner == owner and (each.name == name or volume_ids & each.former_volumes.keys())
+        )
+        return max(numbers, default=0)
+
     def expire(self, set_id: str, now_ms: int) -> None:
-        """If a deleted VM's time is up, keep only its named and borrowed points. Delete its set once that is empty."""
+        """If a deleted VM's time is up, keep only its named, borrowed and inherited points. Delete its set once it is empty."""
+        self._expire(set_id, now_ms, self._inherited(now_ms) if self._sets[set_id].former_volumes else set())
+
+    def _inherited(self, now_ms: int) -> set[PointRef]:
+        spare_count = SPARE_PERIOD_COUNT if self.doubts(now_ms) else 0
+        return inherited_points(self.all(), self._volumes.records.values(), now_ms=now_ms, spare_count=spare_count)
+
+    def _expire(self, set_id: str, now_ms: int, inherited: set[PointRef]) -> None:
         backups = self._sets[set_id]
         if not backups.deleted_ms:
             return
         points = backups.points
         if now_ms >= backups.expires_ms:
             borrowed = self.borrowed(backups)
-            points = tuple(point for point in points if point.name or point.number in borrowed)
+            points = tuple(
+                point
+                for point in points
+                if point.name or point.number in borrowed or PointRef(set_id, point.number) in inherited
+            )
         if not points:
             self._remove(set_id, now_ms)
         elif len(points) < len(backups.points):
@@ -138,8 +162,9 @@ class BackupSets:
 
     def sweep(self, now_ms: int) -> None:
         """Expire all sets. Every replica calls this at the same heights."""
+        inherited = self._inherited(now_ms)
         for backups in self.all():
-            self.expire(backups.set_id, now_ms)
+            self._expire(backups.set_id, now_ms, inherited)
         if len(self._removed) > REMOVED_COUNT_MAX:
             for set_id in sorted(self._removed, key=lambda each: (self._removed[each], each))[:-REMOVED_COUNT_MAX]:
                 del self._removed[set_id]
@@ -191,6 +216,7 @@ def charge_of(backups: BackupSet | None) -> int:
         + _POINT_CHARGE_BYTES * len(backups.points)
         + (NODE_ID_LENGTH + 2) * node_count
         + sum(len(name.encode()) for name in backups.newest_disks)
+        + _VOLUME_CHARGE_BYTES * len(backups.former_volumes or ())
         + sum(map(box_charge_of, backups.sealed_keys))
     )
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from formation.client.backups.lookup import check_point_name, pick_point, pick_point_of_any, pick_set, time_text
+from formation.client.backups.history import Catalog
+from formation.client.backups.lookup import check_point_name, pick_point, pick_set, time_text
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError
 
 HOUR_MS = 3_600_000
@@ -10,7 +11,7 @@ NOW_MS = 1_800_000_000_000
 
 
 def backups(set_id, *, owner="me", state="deleted", points=()):
-    return {"set_id": set_id, "name": "db", "owner": owner, "state": state, "points": list(points)}
+    return {"set_id": set_id, "name": "db", "owner": owner, "state": state, "points": list(points), "deleted_ms": 1}
 
 
 def point(number, hours_ago, *, name="", holders=("n1",)):
@@ -32,18 +33,32 @@ def test_a_reused_name_never_means_the_deleted_vm():
 
 
 def test_a_time_reaches_back_into_the_earlier_vms_of_a_name():
-    old, older = backups("vm-old", points=[point(7, 5)]), backups("vm-older", points=[point(9, 30)])
+    old, older = backups("vm-old", points=[point(7, 5)]) | {"deleted_ms": 2}, backups("vm-older", points=[point(9, 30)])
     sets = [older, old, backups("vm-new", state="active", points=[point(1, 1)])]
     sets += [
         backups("vm-theirs", owner="them", points=[point(1, 3)]),
         backups("vm-web", points=[point(1, 3)]) | {"name": "web"},
     ]
+    history = Catalog(sets=sets, vms=[], volumes=[], account="me").of_name("db")
+    assert [history.pick(wanted, now_ms=NOW_MS)[0] for wanted in ("2h", "1d")] == [old, older]
+    for wanted in ("2d", "7"):
+        with pytest.raises(NotFoundError):
+            history.pick(wanted, now_ms=NOW_MS)
 
-    def found(wanted):
-        return pick_point_of_any("db", wanted, sets=sets, account="me", now_ms=NOW_MS)
 
-    assert (found("2h"), found("1d")) == ((old, old["points"][0]), (older, older["points"][0]))
-    assert (found("2d"), found("7")) == (None, None)
+def test_a_history_has_the_vms_that_had_the_volume_and_no_others():
+    renamed = backups("vm-1") | {"name": "database", "former_volumes": {"vol-a": 1}}
+    from_older_level = backups("vm-2") | {"volumes_added": {"data": 0}}
+    others = [
+        backups("vm-3"),
+        from_older_level | {"set_id": "vm-4", "name": "web"},
+        renamed | {"set_id": "vm-5", "owner": "them"},
+    ]
+    vm = {"vm_id": "vm-6", "owner": "me", "spec": {"name": "db", "named_volumes": ["data"]}}
+    volume = {"volume_id": "vol-a", "vm_id": "vm-6"}
+    catalog = Catalog(sets=[renamed, from_older_level, *others], vms=[vm], volumes=[volume], account="me")
+    assert catalog.of_vm("db").sets == [renamed, from_older_level]
+    assert (catalog.of_vm("vm-2").vm, catalog.of_vm("vm-3").vm) == (vm, None)
 
 
 def test_a_name_never_means_another_accounts_set():

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from formation.client.vms.recovery import find_point
+from formation.client.backups.resolver import Resolver
 from formation.core.errors import HostError
 from formation.core.event import VmDeleted, VmReady, VmRecovered, VolumeAdded, VolumeRemoved
 from formation.core.event.volumes import VolumeRecovered
@@ -65,9 +65,10 @@ async def test_a_plain_recovery_of_a_vm_without_a_head_uses_its_newest_point(tmp
         await nodes.submit(VmRecovered(node_id=node_id, disk_id="disk-aaaaaaaaaa"), vm_id)
         await eventually(lambda: backups(nodes, vm_id).head is None)
         shown = (await nodes.client(0).get(f"/v1/backups/{vm_id}")).json()
-        responses = {"/v1/backups/{id}": shown, "/v1/nodes": [{"node_id": node_id, "live": True}]}
-        api = SimpleNamespace(fetch=lambda operation, *_: responses[operation.path])
-        assert find_point(api, {"vm_id": vm_id, "spec": {"name": "first"}})[1].number == point.number
+        api = SimpleNamespace(fetch=lambda *_: shown)
+        assert (
+            Resolver(api, shown["owner"]).start_point({"vm_id": vm_id, "spec": {"name": "first"}})[1]["number"] == point.number
+        )
 
 
 @pytest.mark.parametrize("is_named", [False, True])
