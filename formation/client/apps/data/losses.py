@@ -7,14 +7,14 @@ the mapping of the files has made of it.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from formation.client.apps.data.history import has_run, path_volumes
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.steps import Target
 from formation.compose.names import is_data_volume
-from formation.core.app import AppRecord, MountKind, ServiceRelease
+from formation.core.app import MountKind, ServiceRelease
 from formation.core.model.guest_path import is_at_or_below
 from formation.core.model.workload.copied import TREE_DIRECTORY, hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
@@ -64,20 +64,6 @@ def data_questions(target: Target, observed: Observed, *, moved: Collection[str]
         for old, path, files in lost:
             if files.store not in moved and _may_have_data(files, observed):
                 yield _question(new.name, old, path, files, observed, is_hidden=path not in _view(old.spec))
-
-
-def renaming_questions(observed: Observed, apps: Sequence[AppRecord], *, origins: Collection[str]) -> Iterator[str]:
-    """Yield a question if a new app may be one with data that has merely got another name.
-
-    Args:
-      origins: those of the project's directory, under its present name and its possible former ones.
-    """
-    for other in apps if observed.app is None else ():
-        if other.releases[-1].origin in origins and any(name in observed.volumes for name in other.volumes):
-            yield (
-                f"this directory was deployed as the app {other.name}, and {observed.name} would start without its data "
-                f"(to keep using it, name the app {other.name} again)"
-            )
 
 
 def _view(spec: VmSpec) -> _View:

@@ -7,6 +7,7 @@ from formation.core.event import CopiesPlanned, VmDeleted
 from formation.core.event.volumes import VolumeDeleted, VolumeDetached
 from formation.core.model.copies import CopyPolicy
 from formation.state.machine.copies.retention import DAY_MS
+from formation.state.machine.time_steps import GAP_MS_MAX
 from tests.unit.state.machine.copied_vm import CLAIM, DAY_S, HOLDER, box
 from tests.unit.state.machine.test_volumes import OWNER, Vms
 from tests.unit.state.replicas import node_id
@@ -17,17 +18,18 @@ POLICY = CopyPolicy(hourly=2, daily=10, keep_deleted_s=DAY_S)
 
 class Service(Vms):
     def __init__(self, level="0.4.0", policy=POLICY):
-        super().__init__(name="db", copies=policy, failover_s=0)
+        super().__init__(name="db", copies=policy)
         self.state.features.record(level)
 
     def rest(self, day_count):
-        for _ in range(4 * day_count):
-            self.wait(DAY_S // 4)
+        """A longer gap between two heights would count as a step of the clock."""
+        for _ in range(day_count * DAY_MS // GAP_MS_MAX):
+            self.write(CLAIM, after_ms=GAP_MS_MAX)
+        self.state.note_checkpoint()
 
     def work(self, day_count):
         for _ in range(day_count):
             self.rest(1)
-            self.write(CLAIM)
             assert not self.record(disks=("root", "data"))
 
     def down(self):
@@ -35,7 +37,7 @@ class Service(Vms):
         assert not self.release()
 
     def up(self, name="db", policy=POLICY):
-        assert not self.request(name=name, copies=policy)
+        assert not self.request(name=name, copies=policy, failover_s=DAY_S)
         assert not self.write(CLAIM)
         assert not self.take()
         assert not self.write(CopiesPlanned(fence=self.fence, holders=(node_id(HOLDER),), sealed_keys=(box(),)))
@@ -57,8 +59,9 @@ def test_earlier_points_last_as_long_as_in_one_vm(name):
         service.down()
         service.up(name)
     service.rest(2)
-    assert service.ages == list(range(2, 12))
-    assert sorted(point.number for point in service.points) == list(range(12, 22))
+    # Ten daily points, and the one that was the newest during the idle day before them.
+    assert service.ages == list(range(2, 13))
+    assert sorted(point.number for point in service.points) == list(range(11, 22))
     service.work(11)
     assert len(service.state.backups.all()) == 1
 
@@ -92,7 +95,7 @@ def test_they_stay_while_the_app_is_down_and_go_with_the_volume():
     assert not service.state.backups.all()
 
 
-@pytest.mark.parametrize(("name", "count"), [("db", 3), ("inspector", 8)])
+@pytest.mark.parametrize(("name", "count"), [("db", 4), ("inspector", 8)])
 def test_only_the_service_itself_shortens_its_history(name, count):
     service = Service()
     service.work(6)

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from formation.client.apps.data.files_only import with_files_only
 from formation.client.apps.data.history import as_deployed, path_volumes
-from formation.client.apps.data.losses import renaming_questions
 from formation.client.apps.planning import steps
 from formation.client.apps.planning.planner import plan_release
 from formation.client.apps.planning.targets import needs_release
@@ -135,14 +134,6 @@ def test_the_hint_of_a_question_brings_the_data_back(tmp_path):
     project.settings["renamed"] = {"x-formation": {"mounts": {"/data": {"volume": volume}}}}
     assert project.up() == []
     assert project.sees("renamed", "/data/note")
-
-
-def test_a_new_name_in_the_same_directory_is_a_question(tmp_path):
-    project = Project(tmp_path, web=["v:/data"])
-    project.up()
-    observed = dataclasses.replace(project.world.observed, name="store", app=None)
-    assert "deployed as the app shop" in next(renaming_questions(observed, [project.world.app], origins={"here"}))
-    assert not list(renaming_questions(observed, [project.world.app], origins={"elsewhere"}))
 
 
 def test_a_callers_changes_to_a_loaded_app_are_kept(upgraded):
