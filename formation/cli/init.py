@@ -90,6 +90,8 @@ def init(
     path, directory = cli.path("node.manifest"), data_dir.absolute() if data_dir else cli.path("node.data_dir")
     existing, joined = _manifests(path, manifest)
     saved = None if account_key is None else read_key_copy(account_key)
+    if saved is not None and saved.warning:
+        cli.out.warn(saved.warning)
     if saved is not None and existing is None and joined is None:
         # A new cluster knows of no rotation, so a key can sign there only for the account that derives from it.
         saved = replace(saved, account_id=account_id_of(saved.public_key))

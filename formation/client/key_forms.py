@@ -1,10 +1,11 @@
-"""Two more encodings of a key's seed: encrypted with a passphrase, and as a recovery phrase. See docs/reference/keys.md.
+"""A key's seed encrypted with a passphrase, and a saved key in any encoding. See docs/reference/keys.md.
 
-Only the Ed25519 key (RFC 8032) is derived from a seed, so any key can be converted to either encoding at any time.
+Only the Ed25519 key (RFC 8032) is derived from a seed, so any key can be converted to each encoding at any time.
 """
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from dataclasses import dataclass, field
 
@@ -16,7 +17,7 @@ from formation.core.errors import UsageError
 from formation.core.ids import public_key_of_account
 
 SALT_SIZE_BYTES = 16
-WORD_COUNT = 24
+_KEY_FILE = re.compile(r"(did:\S*\s+)?formation-\S*-v[0-9]")
 # RFC 9106 section 4, second option, with libsodium's single lane. Not in the file, so a forged one cannot exhaust memory.
 _PASS_COUNT = 3
 _MEMORY_BYTES = 64 * 1024 * 1024
@@ -77,11 +78,18 @@ class KeyCopy:
     public_key: bytes
     account_id: str
     """Empty if the copy does not name its account."""
+    warning: str = ""
+    """Why the key may not be that account's."""
 
     @classmethod
     def parse(cls, data: bytes, *, where: str) -> KeyCopy:
         """Parse a recovery phrase or a key file, either of which may follow an account id. Raises UsageError."""
         text, account_id = decode_key_text(data), ""
+        if not _KEY_FILE.match(text):
+            from formation.client.key_words import parse_words
+
+            key, account_id, warning = parse_words(text)
+            return cls(text=key_text(key), public_key=key.public_key, account_id=account_id, warning=warning)
         if text.startswith("did:"):
             account_id = text.split()[0]
             public_key_of_account(account_id)
@@ -89,44 +97,8 @@ class KeyCopy:
         if text.startswith(ENCRYPTED_HEADER):
             encrypted = EncryptedKey.parse(text, where=where)
             return cls(text=encrypted.text, public_key=encrypted.public_key, account_id=account_id)
-        if text.startswith("formation-"):
-            key = parse_key_text(text, path=where)
-        else:
-            key = key_of_words([word for word in text.split() if not word.rstrip(".").isdigit()])
+        key = parse_key_text(text, path=where)
         return cls(text=key_text(key), public_key=key.public_key, account_id=account_id)
-
-
-def words_of(key: KeyPair) -> list[str]:
-    """Encode the seed as an English BIP 39 recovery phrase."""
-    from mnemonic import Mnemonic
-
-    return Mnemonic("english").to_mnemonic(key.seed).split()
-
-
-def key_of_words(words: list[str]) -> KeyPair:
-    """Decode a recovery phrase.
-
-    Raises:
-      UsageError: the phrase is invalid. The message gives positions, never the secret words.
-    """
-    from mnemonic import Mnemonic
-
-    english, words = Mnemonic("english"), [word.lower() for word in words]
-    if len(words) != WORD_COUNT:
-        raise UsageError(
-            f"a recovery phrase has {WORD_COUNT} words, but this one has {len(words)}",
-            hint="use the complete phrase written by: formation key backup FILE",
-        )
-    for number, word in enumerate(words, 1):
-        if word not in english.wordlist:
-            raise UsageError(
-                f"word {number} of the recovery phrase is not in the BIP 39 word list",
-                hint="compare its spelling with your backup",
-            )
-    try:
-        return KeyPair(bytes(english.to_entropy(words)))
-    except ValueError as exc:
-        raise UsageError("the recovery phrase fails its checksum", hint="check for a wrong word, or two swapped words") from exc
 
 
 def _stretched(passphrase: str, salt: bytes) -> bytes:

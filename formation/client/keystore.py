@@ -266,10 +266,18 @@ class Keystore:
             self.next_path.replace(self.path)
             sync_directory(self.path.parent)
 
+    def saved_key(self) -> KeyPair:
+        """Like `key`, for a file that the user has named, which may have anything that `read_key_copy` accepts."""
+        if str(self.path) != "-" and not os.path.exists(self.path):
+            raise NotFoundError(f"key file {self.path} does not exist", hint="give a key file, or a file with the key's words")
+        return self._decode(read_key_copy(self.path).text, self.where)
+
     def _open(self, path: Path) -> KeyPair:
+        return self._decode(self._text(path), self.where if path == self.path else str(path))
+
+    def _decode(self, text: str, where: str) -> KeyPair:
         from formation.core.crypto.keys import parse_key_text
 
-        text, where = self._text(path), self.where if path == self.path else str(path)
         if (encrypted := _encrypted(text, where)) is None:
             return parse_key_text(text, path=where)
         key = self._opened.get(encrypted) or next(filter(None, map(encrypted.decrypt, self._passphrases())), None)

@@ -11,7 +11,8 @@ from urllib.parse import parse_qsl
 from google.protobuf.message import DecodeError as ProtobufError
 from libp2p.pubsub.pb import rpc_pb2
 
-from formation.client.key_forms import KeyCopy, words_of
+from formation.client.key_forms import KeyCopy
+from formation.client.key_words import words_of, words_text
 from formation.client.transport import channels
 from formation.client.transport.ssh_address import parse_ssh_address
 from formation.core.codec import decode, encode
@@ -208,7 +209,7 @@ WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "join token's content": (lambda data: decode(data, JoinToken), (encode(_TOKEN),)),
     "saved key": (
         refusing(lambda data: KeyCopy.parse(data, where="file"), UsageError),
-        (key_text(KEY).encode(), " ".join((KEY.account_id, *words_of(KEY))).encode()),
+        (key_text(KEY).encode(), " ".join((KEY.account_id, *words_of(KEY))).encode(), words_text(KEY, KEY.account_id).encode()),
     ),
     "SSH address": (refusing(lambda data: parse_ssh_address(_text(data)), UsageError), (b"ssh://a@[::1]:22/run/a%20b",)),
     "SSH channel frames": (

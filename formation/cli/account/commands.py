@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -100,9 +101,9 @@ def rotate(
         raise UsageError(f"cannot rotate {store.where} from another machine", hint="run the command on the key's machine")
     account_id = account or store.account_id()
     before = _record_while_rotating(cli, account_id)
-    former = store if recovery_key is None else cli.keystore_at(recovery_key)
+    former_key = store.key if recovery_key is None else cache(cli.keystore_at(recovery_key).saved_key)
     if not store.next_path.exists() or before["key"] != store.next_key().public_key.hex():
-        signing = former.key()
+        signing = former_key()
         _check_signs(before, signing.public_key.hex(), is_recovery=recovery_key is not None)
         store.remember_id(account_id)
         # A user who needs the recovery key may have lost the passphrase.
@@ -115,7 +116,7 @@ def rotate(
     # This comes before the key files change, so that a repeated command still has the old key, unless that was lost.
     old_keys = []
     with suppress(NotFoundError, DeniedError, UsageError):
-        old_keys.append(former.key())
+        old_keys.append(former_key())
     _, unopened = reseal_backups(cli, Signer(account_id, store.next_key()), old_keys)
     store.finish_rotation()
     _print_account(cli, account_id, f"The account has a new key: {store.path}")
@@ -145,7 +146,7 @@ def reseal_keys(
     """
     from formation.cli.account.reseal import reseal_backups
 
-    opened_count, unopened = reseal_backups(cli, cli.signer(), [cli.keystore_at(path).key() for path in with_ or ()])
+    opened_count, unopened = reseal_backups(cli, cli.signer(), [cli.keystore_at(path).saved_key() for path in with_ or ()])
     cli.out.remark(f"Backup sets that are sealed to the account's current keys: {opened_count}")
     if unopened:
         raise DeniedError(
@@ -201,7 +202,7 @@ def set_recovery(
     if file is not None and not file.exists():
         write_key_file(file, KeyPair.generate())
     key = b"" if file is None else cli.keystore_at(file).public_key()
-    signer = store.signer() if with_ is None else Signer(account_id, cli.keystore_at(with_).key())
+    signer = store.signer() if with_ is None else Signer(account_id, cli.keystore_at(with_).saved_key())
     intents.Account(cli.own_client, lambda: signer).submit(AccountRecoverySet(recovery_key=key), account_id)
     _await_account(cli, account_id, "recovery_key", key.hex())
     _print_account(cli, account_id, "The recovery key is removed." if file is None else f"The recovery key is {file}.")

@@ -118,15 +118,14 @@ def back_up_key(
 
     Writes the account id and 24 words (BIP 39) to a file that only you can read.
     """
-    from formation.client.key_forms import words_of
+    from formation.client.key_words import words_text
     from formation.core.crypto.keys import write_key_text
 
     if str(file) == "-":
         raise UsageError("a private key is never written to stdout", hint="formation key backup words.txt")
     store = _store_of(cli, name)
     signer = store.signer()
-    lines = [f"{number:2} {word}\n" for number, word in enumerate(words_of(signer.key), 1)]
-    write_key_text(file, "".join([f"{signer.account_id}\n", *lines]))
+    write_key_text(file, words_text(signer.key, signer.account_id))
     store.note_saved()
     cli.out.remark(f"Copy {file} to paper, then delete it: anyone who has these words controls the account.")
 
@@ -139,10 +138,12 @@ def restore_key(
 ) -> None:
     """Restore a key from a backup.
 
-    An existing key is never overwritten. The account id before the words is needed only if the key was ever rotated.
+    An existing key is never overwritten. Type the account id too: it reveals a wrong word, and a rotated key needs it.
     """
     copy, store = read_key_copy(file), Keystore(key_path(cli, name))
     store.install(copy)
+    if copy.warning:
+        cli.out.warn(copy.warning)
     store.note_saved()
     show_key(cli, name)
 

@@ -35,7 +35,7 @@ _SET_HELP = "VM name, or the id that formation backup list shows."
 SetName = Annotated[str, typer.Argument(metavar="VM", help=_SET_HELP, autocompletion=complete_backups)]
 KeyFile = Annotated[
     Path | None,
-    typer.Option("--key", metavar="FILE", help="Decrypt with this key: a recovery key, a former key or another account's."),
+    typer.Option("--key", metavar="FILE", help="Decrypt with these saved words or this key file, such as a recovery key."),
 ]
 
 
@@ -48,7 +48,7 @@ def backups_of(cli: Cli) -> Backups:
 
 def decryption_key(cli: Cli, file: Path | None) -> KeyPair:
     """Return the key in the file of `--key`, or else the account's."""
-    return (cli.keystore if file is None else cli.keystore_at(file)).key()
+    return cli.keystore.key() if file is None else cli.keystore_at(file).saved_key()
 
 
 @command(

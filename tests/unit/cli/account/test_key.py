@@ -99,6 +99,16 @@ def test_a_rotated_key_signs_for_its_own_account_in_a_new_cluster(run: Run, node
     assert Keystore(KEY).account_id() == key.account_id
 
 
+def test_a_recovery_key_works_from_its_words(run: Run, node: FakeNode) -> None:
+    run("key", "new", "spare")
+    run("key", "backup", "words", "spare")
+    assert run("account", "recovery", KEY.parent / "keys/spare.key").status == 0
+    Path("typed").write_text(", ".join(Path("words").read_text().split()[2::2]))
+    before = Keystore(KEY).public_key()
+    assert run("account", "rotate", "--recovery-key", "typed").status == 0
+    assert Keystore(KEY).public_key() != before
+
+
 def test_init_keeps_another_key_and_its_hint_works(run: Run) -> None:
     original, wanted = KEY.read_text(), run("key", "new", "work", "-q").out
     run("key", "backup", "words", "work")
