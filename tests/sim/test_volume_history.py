@@ -64,7 +64,12 @@ def test_the_history_is_listed_and_the_hints_lead_back_to_it(formation):
         point, later = await replaced(world, user, do)
         for line in ("backup restore shop", "vm restore shop good", "vm recover shop", "volume recover shop"):
             assert "formation app restore shop --list" in await do(formation(line, status=5))
-        for line in ("backup restore shop-db good", "backup restore {set_id} good", "vm restore shop-db good", "vm recover shop-db --point {number}"):
+        for line in (
+            "backup restore shop-db good",
+            "backup restore {set_id} good",
+            "vm restore shop-db good",
+            "vm recover shop-db --point {number}",
+        ):
             refusal = await do(formation(line.format(**point), status=2))
             assert f"start from point {point['number']} of the deleted VM shop-db" in refusal
         await do(lambda cloud: cloud.apps.down(APP))
