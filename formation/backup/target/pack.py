@@ -19,8 +19,7 @@ PACK_SIZE_BYTES = 16 * MIB
 PACK_SIZE_MAX_BYTES = 2 * PACK_SIZE_BYTES
 OBJECT_COUNT_MAX = 4096
 
-_ENTRY = struct.Struct(">32sII")
-ENTRY_SIZE_BYTES = _ENTRY.size
+ENTRY = struct.Struct(">32sII")
 _NAME = re.compile(r"[0-9a-f]{24}-([1-9][0-9]{0,3})-([1-9][0-9]{0,8})-([1-9][0-9]{0,8})")
 
 
@@ -48,16 +47,16 @@ def parse_pack_name(name: str) -> Pack | None:
     if (found := _NAME.fullmatch(name)) is None:
         return None
     pack = Pack(name, int(found[1]), int(found[2]), int(found[3]))
-    return pack if pack.object_count * _ENTRY.size <= pack.head_bytes <= pack.size_bytes <= PACK_SIZE_MAX_BYTES else None
+    return pack if pack.object_count * ENTRY.size <= pack.head_bytes <= pack.size_bytes <= PACK_SIZE_MAX_BYTES else None
 
 
 def encode_pack(objects: Mapping[bytes, bytes], nonce: bytes) -> tuple[Pack, list[bytes]]:
     """Return a pack's name and content. The first piece is its head."""
     pages = {key: data for key, data in objects.items() if not is_block(data)}
     blocks = {key: data for key, data in objects.items() if key not in pages}
-    table, offset = [], len(objects) * _ENTRY.size
+    table, offset = [], len(objects) * ENTRY.size
     for key, data in (pages | blocks).items():
-        table.append(_ENTRY.pack(key, offset, len(data)))
+        table.append(ENTRY.pack(key, offset, len(data)))
         offset += len(data)
     head = b"".join((*table, *pages.values()))
     name = f"{nonce.hex()}-{len(objects)}-{len(head)}-{offset}"
@@ -66,8 +65,8 @@ def encode_pack(objects: Mapping[bytes, bytes], nonce: bytes) -> tuple[Pack, lis
 
 def decode_pack(pack: Pack, data: bytes, stored_bytes: int) -> Iterator[Packed]:
     """Yield the entries within a file of this size, of which `data` is the start. Omit objects in `data` that are damaged."""
-    count = min(pack.object_count, len(data) // _ENTRY.size)
-    for key, offset, size_bytes in _ENTRY.iter_unpack(data[: count * _ENTRY.size]):
+    count = min(pack.object_count, len(data) // ENTRY.size)
+    for key, offset, size_bytes in ENTRY.iter_unpack(data[: count * ENTRY.size]):
         if not 0 < size_bytes <= min(OBJECT_SIZE_MAX_BYTES, min(stored_bytes, pack.size_bytes) - offset):
             continue
         content = data[offset : offset + size_bytes]

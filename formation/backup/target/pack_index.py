@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from formation.backup.objects import object_id
-from formation.backup.target.pack import ENTRY_SIZE_BYTES, Packed
+from formation.backup.target.pack import ENTRY, Packed
 from formation.backup.target.verification import StoredFile
 from formation.core.errors import HostError, NotFoundError
 
@@ -169,7 +169,7 @@ class PackIndex:
     def marked_bytes(self) -> dict[str, int]:
         """Return the space that the marked objects take in each pack that has any."""
         query = "SELECT name, sum(size + ?) FROM packs JOIN objects USING (pack) WHERE id IN marks GROUP BY pack"
-        return dict(self._query(query, ENTRY_SIZE_BYTES))
+        return dict(self._query(query, ENTRY.size))
 
     def marked_in(self, name: str) -> dict[bytes, int]:
         """Return the sizes of a pack's marked objects, by id."""

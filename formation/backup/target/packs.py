@@ -217,7 +217,7 @@ class Packs:
         for run in runs:
             self._check()
             start, end = run[0].offset, max(place.offset + place.size_bytes for place in run)
-            data = memoryview(self._storage.read(self._path(run[0].pack), start, end - start))
+            data = memoryview(read_or_nothing(self._storage, self._path(run[0].pack), end - start, offset=start))
             yield from ((place.object_id, data[place.offset - start :][: place.size_bytes]) for place in run)
 
     def live_bytes(self, roots: Iterable[bytes]) -> dict[str, int]:

@@ -88,11 +88,11 @@ def read_marker(storage: Storage, *, may_create: bool = False) -> str:
     return markers[0]
 
 
-def read_or_nothing(storage: Storage, path: str, size_bytes: int) -> bytes:
-    """Return the start of a file, or nothing if the target serves other files but not this one."""
+def read_or_nothing(storage: Storage, path: str, size_bytes: int, *, offset: int = 0) -> bytes:
+    """Return a range of a file, or nothing if the target serves other files but not this one."""
     for _ in range(_READ_ATTEMPT_COUNT):
         try:
-            return storage.read(path, 0, size_bytes) if size_bytes > 0 else b""
+            return storage.read(path, offset, size_bytes) if size_bytes > 0 else b""
         except (HostError, UnavailableError):
             storage.read(f"{MARKER_FOLDER}/{read_marker(storage)}", 0, 1)
     return b""
