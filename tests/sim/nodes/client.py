@@ -13,8 +13,8 @@ import trio
 
 import formation.client
 from formation.client import node
-from formation.client.apps import copied, logs, operations, sources
-from formation.client.apps.data import guest_trees
+from formation.client.apps import copied, logs, sources
+from formation.client.apps.data import guest_trees, renaming
 from formation.client.cloud import Cloud
 from formation.client.facts import Finished
 from formation.client.keystore import Signer
@@ -81,7 +81,7 @@ class Terminal:
         patch.setattr(node, "NodeTransport", lambda _, **__: self)
         patch.setattr(sources, "pull_image", lambda session, *_, **__: _describe(IMAGES[session.choice().architectures[0]]))
         patch.setattr(sources, "describe_image", lambda _, digest: _describe(digest))
-        patch.setattr(operations, "origin_of", lambda _: "0" * 32)
+        patch.setattr(renaming, "origin_of", lambda _: "0" * 32)
         patch.setattr(logs, "threading", SimpleNamespace(Thread=_inline_thread))
         patch.setattr(copied, "run_program", self._run_program)
         patch.setattr(guest_trees, "run_program", self._run_program)
