@@ -6,7 +6,7 @@ Processes, disks and logs live in a `FakeHost`, so they survive a node restart a
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
@@ -395,6 +395,10 @@ class FakeHypervisor:
             pause_ms=self.pause_ms if vm_id in self.world.processes else 0,
             token=make_token(disk.mark for disk in disks),
         )
+
+    def precopy(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
+        """See `Hypervisor`."""
+        return self.capture(vm_id, since=since)
 
     def snapshots(self, vm_id: str) -> tuple[Snapshot, ...]:
         """See `Hypervisor`."""

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from formation.backup.source import DiskSource
 from formation.core.errors import HostError
+
+COPIES_READER = "point"
+# Enough for six backup targets. Beyond that, the target that was served longest ago reads the disks in full.
+OTHER_MARK_COUNT_MAX = 24
+_READER_MARK = "reader:"
 
 
 class CaptureInterruptedError(HostError):
@@ -52,6 +58,30 @@ class UnchangedDisk:
 def make_token(marks: Iterable[str]) -> str:
     """Combine marks into a token. A mark is a word that identifies the state of one or more disks."""
     return " ".join(sorted(set(marks)))
+
+
+def for_reader(token: str, reader: str) -> str:
+    """Return a `since` for a reader other than the copies. One reader's captures do not expire the tokens of another."""
+    marks = [mark for mark in marks_of(token) if not mark.startswith(_READER_MARK)]
+    return make_token([*marks, _READER_MARK + hashlib.sha256(reader.encode()).hexdigest()[:16]])
+
+
+def reader_of(since: frozenset[str]) -> str:
+    """Return a word without hyphens that identifies the reader of a capture."""
+    return next((mark for mark in since if mark.startswith(_READER_MARK)), COPIES_READER)
+
+
+def expired_marks(marks: Sequence[str], since: frozenset[str], *, spare_count: int) -> list[str]:
+    """Return the marks whose changes a driver stops tracking at a capture.
+
+    Args:
+      marks: oldest first. Each starts with its reader and a hyphen.
+      spare_count: how many of this reader's marks stay besides those in `since`.
+    """
+    prefix = f"{reader_of(since)}-"
+    own = [mark for mark in reversed(marks) if mark.startswith(prefix) and mark not in since]
+    others = [mark for mark in reversed(marks) if mark.startswith(_READER_MARK) and not mark.startswith(prefix)]
+    return [mark for mark in (*own[spare_count:], *others[OTHER_MARK_COUNT_MAX:]) if mark not in since]
 
 
 def marks_of(token: str) -> frozenset[str]:

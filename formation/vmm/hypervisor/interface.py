@@ -415,6 +415,13 @@ class Hypervisor(Protocol):
           HostError: the hypervisor or the node's disk failed; also raised by reads.
         """
 
+    def precopy(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
+        """Like `capture`, but a read returns what the block holds by then, so the disks show no single moment.
+
+        A capture since its token yields every block that differs from what was read. However long the reads take, they need
+        no scratch space, and no other capture waits for them.
+        """
+
     def snapshots(self, vm_id: str) -> tuple[Snapshot, ...]:
         """Return the VM's snapshots on this node, sorted by name. Blocks."""
 

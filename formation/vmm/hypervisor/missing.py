@@ -61,6 +61,10 @@ class MissingHypervisor:
         """Repair nothing."""
         return False
 
+    def precopy(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
+        """Raise `NotFoundError`."""
+        return self.capture(vm_id, since=since)
+
     def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """Raise `NotFoundError`."""
         raise NotFoundError(f"{vm_id} has no disks on this node", hint="find its node with: formation vm list --all")

@@ -158,6 +158,10 @@ class MixedHypervisor:
         """See `Hypervisor`."""
         return self._drivers[self._kind_in_control(vm_id)].capture(vm_id, since=since)
 
+    def precopy(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
+        """See `Hypervisor`."""
+        return self._drivers[self._kind_in_control(vm_id)].precopy(vm_id, since=since)
+
     async def bring_disks(self, vm_id: str, name: str, *, of: str) -> None:
         """Replace a VM's disks. A VM that starts from another one's snapshot is new, although it then has disks."""
         folder = VmDirectory(self._root, vm_id)

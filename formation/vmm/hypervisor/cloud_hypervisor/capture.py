@@ -21,10 +21,12 @@ import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
 from formation.core.clock import NS_PER_MS, Clock
-from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token
+from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, expired_marks, make_token, reader_of
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from formation.vmm.hypervisor.process.disk_files import (
     DiskFile,
+    LiveDisk,
+    block_digest,
     blocks_in_use,
     check_scratch_space,
     clone_file,
@@ -93,7 +95,7 @@ class StagedDisk:
 
 
 class Capturer:
-    """Captures one VM's disks. It remembers the digests of the last capture and of the one that it was based on.
+    """Captures one VM's disks. For each reader, it remembers the digests of the last capture and of that capture's base.
 
     Args:
       paused: a context in which the guest is paused.
@@ -125,14 +127,53 @@ class Capturer:
             changed = [file for file in files if file not in quiet or file.mark not in since]
             sources = await trio.to_thread.run_sync(copies.finish, changed, quiet)
         pause_ms = round((trio.current_time() - began_s) * 1000)
-        mark = f"digests-{secrets.token_hex(12)}"
         digests = {file.name: base[file.name] for file in files if file.name in base and file not in changed}
         digests |= {name: source.digests for name, source in sources.items() if isinstance(source, StagedDisk)}
         # A partial point has some of these changes and keeps the earlier token, so a block that changes back differs from it.
-        base = {name: _without_changes(old, sources.get(name)) for name, old in base.items()}
-        self._digests = {**({earlier: base} if earlier else {}), mark: digests}
+        if earlier:
+            self._digests[earlier] = {name: _without_changes(old, sources.get(name)) for name, old in base.items()}
+        mark = self._remember(digests, since)
         disks = [sources.get(file.name) or file.changes(since) for file in files]
         return Capture(disks=disks, taken_ms=taken_ms, pause_ms=pause_ms, token=make_token([mark, *(f.mark for f in quiet)]))
+
+    async def begin_precopy(self, since: frozenset[str], stack: ExitStack) -> Capture:
+        """Implement `Hypervisor.precopy` until `stack` closes. The digests of its token are those of what the caller reads."""
+        names, taken_ms = (ROOT_DISK, *self._folder.volume_names()), self._clock.now_ns() // NS_PER_MS
+        files = await trio.to_thread.run_sync(open_disks, self._folder.path, names, stack)
+        await trio.to_thread.run_sync(settle, files, since, abandon_on_cancel=True)  # type: ignore[call-arg]
+        digests = dict(next((known for mark, known in self._digests.items() if mark in since), {}))
+        disks: list[DiskSource] = []
+        for file in files:
+            if file.mark in since and file.name in digests:
+                disks.append(file.changes(since))
+            else:
+                disks.append(hashed := await trio.to_thread.run_sync(_HashedDisk, file))
+                digests[file.name] = hashed.digests
+        token = make_token([self._remember(digests, since), *(file.mark for file in files)])
+        return Capture(disks=disks, taken_ms=taken_ms, pause_ms=0, token=token)
+
+    def _remember(self, digests: dict[str, Digests], since: frozenset[str]) -> str:
+        """Store the digests of a capture, and return their mark."""
+        for expired in expired_marks(list(self._digests), since, spare_count=0):
+            del self._digests[expired]
+        mark = f"{reader_of(since)}-{secrets.token_hex(12)}"
+        self._digests[mark] = digests
+        return mark
+
+
+class _HashedDisk(LiveDisk):
+    """All data of a live disk. It notes the digest of each block that is read."""
+
+    def __init__(self, file: DiskFile) -> None:
+        with read_errors(file.name):
+            super().__init__(file, blocks_in_use(file.fd, file.size_bytes), is_incremental=False)
+        self.digests: Digests = {}
+
+    def read(self, block: int) -> bytes:
+        data = super().read(block)
+        if (digest := block_digest(data)) is not None:
+            self.digests[block] = digest
+        return data
 
 
 def _without_changes(digests: Digests, source: DiskSource | None) -> Digests:

@@ -194,6 +194,12 @@ class CloudHypervisorVm(MutableVm):
         return await self._capturer.begin(since, stack)
 
     @contextlib.asynccontextmanager
+    async def precopy(self, since: frozenset[str]) -> AsyncIterator[Capture]:
+        """See `VmProcess`."""
+        with contextlib.ExitStack() as stack:
+            yield await self._capturer.begin_precopy(since, stack)
+
+    @contextlib.asynccontextmanager
     async def _paused_for_capture(self) -> AsyncIterator[None]:
         if self.is_paused or self.stall_reason:
             yield

@@ -15,6 +15,7 @@ import fcntl
 import os
 import stat
 import time
+from array import array
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -191,10 +192,14 @@ class DiskFile:
 
     def read(self, block: int) -> bytes:
         """See `DiskSource`."""
-        with self._reading():
-            data = os.pread(self.fd, BLOCK_SIZE_BYTES, block * BLOCK_SIZE_BYTES)
+        data = self.read_unchecked(block)
         self.check_unchanged()
         return data
+
+    def read_unchecked(self, block: int) -> bytes:
+        """Return a block's present content."""
+        with self._reading():
+            return os.pread(self.fd, BLOCK_SIZE_BYTES, block * BLOCK_SIZE_BYTES)
 
     @contextmanager
     def _reading(self) -> Iterator[None]:
@@ -211,6 +216,31 @@ class DiskFile:
     def changes(self, since: frozenset[str]) -> DiskSource:
         """Return this disk, or an empty source if these marks show that it has not changed."""
         return UnchangedDisk(name=self.name, size_bytes=self.size_bytes) if self.mark in since else self
+
+
+class LiveDisk:
+    """A `DiskSource` of some blocks of a file that a guest may be writing to; see `Hypervisor.precopy`."""
+
+    def __init__(self, file: DiskFile, blocks: Iterable[int], *, is_incremental: bool) -> None:
+        self.name, self.size_bytes, self.is_incremental = file.name, file.size_bytes, is_incremental
+        self._file = file
+        self._blocks = array("I", blocks)
+
+    def blocks(self) -> Iterator[int]:
+        """See `DiskSource`."""
+        return iter(self._blocks)
+
+    def read(self, block: int) -> bytes:
+        """See `DiskSource`."""
+        return self._file.read_unchecked(block)
+
+
+def open_live_disks(folder: Path, captured: Sequence[DiskSource], stack: ExitStack) -> list[LiveDisk]:
+    """Open the blocks that a capture lists in the disks' own files, until `stack` closes. Raises `HostError`."""
+    files = open_disks(folder, [disk.name for disk in captured], stack)
+    return [
+        LiveDisk(file, disk.blocks(), is_incremental=disk.is_incremental) for file, disk in zip(files, captured, strict=True)
+    ]
 
 
 def open_disks(folder: Path, names: Iterable[str], stack: ExitStack) -> list[DiskFile]:

@@ -298,12 +298,21 @@ class ProcessHypervisor(Generic[V]):
 
     def capture(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """See `Hypervisor`."""
-        folder, vm = VmDirectory(self._root, vm_id), self._vms.get(vm_id)
-        if vm_id in self._starting or folder.is_marked(ARRIVING_FILE):
-            raise CaptureInterruptedError(f"{vm_id} is starting")
-        if vm is not None and not vm.has_ended:
+        if (vm := self._process_to_capture(vm_id)) is not None:
             return vm.capture(marks_of(since))
-        return self._capture_stopped(folder, marks_of(since))
+        return self._capture_stopped(VmDirectory(self._root, vm_id), marks_of(since))
+
+    def precopy(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
+        """See `Hypervisor`."""
+        if (vm := self._process_to_capture(vm_id)) is not None:
+            return vm.precopy(marks_of(since))
+        return self.capture(vm_id, since=since)
+
+    def _process_to_capture(self, vm_id: str) -> VmProcess | None:
+        if vm_id in self._starting or VmDirectory(self._root, vm_id).is_marked(ARRIVING_FILE):
+            raise CaptureInterruptedError(f"{vm_id} is starting")
+        vm = self._vms.get(vm_id)
+        return None if vm is None or vm.has_ended else vm
 
     @asynccontextmanager
     async def _capture_stopped(self, folder: VmDirectory, since: frozenset[str]) -> AsyncIterator[Capture]:

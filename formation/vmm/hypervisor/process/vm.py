@@ -105,6 +105,10 @@ class VmProcess:
         """See `Hypervisor.capture`; `since` holds the marks of the earlier token."""
         raise NotImplementedError
 
+    def precopy(self, since: frozenset[str]) -> AbstractAsyncContextManager[Capture]:
+        """See `Hypervisor.precopy`."""
+        raise NotImplementedError
+
     async def _connect(self, readers: trio.Nursery, helpers: trio.Nursery, folder_fd: int) -> None:
         """Open the connections, set `_serial` and `_agent`, and start their tasks.
 

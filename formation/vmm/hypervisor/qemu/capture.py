@@ -15,7 +15,7 @@ while it flushes the host's cache, also to detach them, so the node flushes most
 
 Each capture starts a dirty bitmap just before its moment, and copies the earlier capture's bitmap just after it. So a write
 near the moment may be reported twice, but is never missed. A bitmap's name is its mark in the token. Bitmaps keep recording
-until a later capture removes them, so an abandoned capture loses nothing.
+until a later capture of the same reader removes them, so an abandoned capture loses nothing.
 
 All state is in QEMU, so `end_capture` also cleans up after a node that was killed.
 """
@@ -34,7 +34,14 @@ import trio
 from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import HostError
-from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, UnchangedDisk, make_token
+from formation.vmm.hypervisor.capture import (
+    Capture,
+    CaptureInterruptedError,
+    UnchangedDisk,
+    expired_marks,
+    make_token,
+    reader_of,
+)
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from formation.vmm.hypervisor.process.disk_files import (
     DiskFile,
@@ -59,7 +66,6 @@ _VIEW = "capture-view-"
 _FILTER = "capture-filter-"
 _SHIM = "capture-shim-"
 _SCRATCH = "capture-scratch-"
-_POINT_BITMAP = "point-"
 _CHANGES_BITMAP = "capture-changes"
 # Kept besides the new bitmap and the one that is in use, in case a capture for another purpose came between two points.
 _SPARE_BITMAP_COUNT = 2
@@ -98,10 +104,10 @@ async def begin_capture(
         marks = list(earlier.values())
         sources |= {name: UnchangedDisk(name=name, size_bytes=disk.size_bytes) for name, disk in disks.items()}
     else:
-        marks = [f"{_POINT_BITMAP}{taken_ms:012x}{secrets.token_hex(8)}"]
+        marks = [f"{reader_of(since)}-{taken_ms:012x}{secrets.token_hex(8)}"]
         files = await trio.to_thread.run_sync(open_disks, folder.path, disks, stack)
         await _check_capturable(qmp, folder)
-        await _start_bitmaps(qmp, disks, marks[0], earlier)
+        await _start_bitmaps(qmp, disks, marks[0], since)
         taken_ms, pause_ms = await _attach_filters(qmp, folder, files, marks[0], clock)
         await _export(qmp, files, earlier)
         for index, file in enumerate(files):
@@ -151,10 +157,10 @@ async def _check_capturable(qmp: QmpConnection, folder: VmDirectory) -> None:
     check_scratch_space(folder.path)
 
 
-async def _start_bitmaps(qmp: QmpConnection, disks: Mapping[str, Disk], new: str, earlier: Mapping[str, str]) -> None:
+async def _start_bitmaps(qmp: QmpConnection, disks: Mapping[str, Disk], new: str, since: frozenset[str]) -> None:
     for name, disk in disks.items():
-        unused = sorted(bitmap for bitmap in disk.bitmaps if bitmap.startswith(_POINT_BITMAP) and bitmap != earlier[name])
-        for bitmap in unused[:-_SPARE_BITMAP_COUNT]:
+        by_age = sorted(disk.bitmaps, key=lambda bitmap: bitmap.partition("-")[2])
+        for bitmap in expired_marks(by_age, since, spare_count=_SPARE_BITMAP_COUNT):
             await _change_bitmap(qmp, "remove", name, name=bitmap)
         await _change_bitmap(qmp, "add", name, name=new, granularity=BLOCK_SIZE_BYTES)
 

@@ -19,7 +19,7 @@ import trio
 from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
 from formation.core.errors import HostError, NotFoundError
 from formation.core.units import GIB, MIB
-from formation.vmm.hypervisor.capture import CaptureInterruptedError, marks_of
+from formation.vmm.hypervisor.capture import CaptureInterruptedError, for_reader, marks_of
 from formation.vmm.hypervisor.cloud_hypervisor.api import VmmApi
 from formation.vmm.hypervisor.cloud_hypervisor.capture import Capturer
 from formation.vmm.hypervisor.cloud_hypervisor.config import API_SOCKET
@@ -141,6 +141,31 @@ async def test_idle_vm_yields_nothing_whether_running_paused_or_stopped(bench: B
         for _ in range(2):
             await copy.update(guest.hypervisor)
         assert (copy.read, copy.incremental) == ({"root": [], "data": []}, {"root", "data"})
+
+
+@processes_only
+async def test_a_capture_completes_a_precopy_however_many_copies_came_between(bench: Bench) -> None:
+    async with booted(bench) as guest:
+        copy, backup = Copy(), Copy()
+        for block in (A, B, D):
+            await guest.write("data", block, 1)
+        async with guest.hypervisor.precopy(VM, since=for_reader("", "usb")) as precopy:
+            await guest.write("data", A, 2)
+            await copy.update(guest.hypervisor)
+            await backup.apply(precopy)
+            assert not list(guest.folder.glob("capture-*"))
+        # This block is as it was when the precopy began, but not as it was read.
+        await guest.write("data", A, 1)
+        await guest.discard("data", B)
+        for value in range(1, 6):
+            await guest.write("data", C, value)
+            await copy.update(guest.hypervisor)
+        backup.token = for_reader(backup.token, "usb")
+        await backup.update(guest.hypervisor)
+        assert backup.read["data"] == [A, B, C]
+        assert not backup.differences(guest.disks())
+        await copy.update(guest.hypervisor)
+        assert not set(copy.read["data"]) - {C}
 
 
 @processes_only
