@@ -1,21 +1,22 @@
 """Writes a point: compares the disks with the index of the base point, and stores the blocks and pages that differ.
 
-Threads process one leaf page each. Their results arrive in order, and the pages above are completed from left to right, so only
-one path of the tree is in memory.
+Threads process one leaf page each. The pages above are then completed from left to right, so memory holds one entry for each
+leaf that was read, and one path of the tree.
 """
 
 from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing
 from typing import NamedTuple
 
 from formation.backup.cipher import Cipher
 from formation.backup.index import Disk, Entry, Root, decrypt_root, encrypt_page, encrypt_root, read_page
 from formation.backup.keyring import Keyring
 from formation.backup.objects import BLOCK, LEAF_LEVEL, SLOT_BITS, SLOT_COUNT, TOP, TOP_LEVEL, Position
-from formation.backup.parallel import map_in_threads
+from formation.backup.parallel import AHEAD_COUNT, map_in_threads
 from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource
 from formation.backup.tree import ObjectSink
 from formation.core.errors import ConflictError, HostError
@@ -62,30 +63,62 @@ def write_point(
       ConflictError: an incremental disk does not continue a disk of the base. The remedy is the same.
       HostError: a disk cannot be read, or the store cannot be written (`DiskFullError`).
     """
-    cipher = Cipher(keyring)
-    # Reject invalid names and sizes before hours of reading.
-    encrypt_root(cipher, Root(tuple(Disk(disk.name, disk.size_bytes, None) for disk in disks), attachment))
-    base_data = b"" if base is None else store.get(base)
-    old = decrypt_root(cipher, base_data) if base_data else Root((), b"")
-    writers = [_DiskWriter(store, cipher, disk, old.disk(disk.name), repair=repair) for disk in disks]
-    total_bytes = sum(disk.size_bytes for disk in disks)
-    start_bytes = 0
+    writer = PointWriter(store, keyring, disks, base=base, attachment=attachment, repair=repair)
+    with closing(writer.read_disks()) as positions:
+        for done_bytes in positions:
+            if progress is not None:
+                progress(done_bytes, writer.total_bytes)
+    return writer.finish()
 
-    def report(offset: int) -> None:
-        if progress is not None:
-            progress(start_bytes + offset, total_bytes)
 
-    written = []
-    for writer in writers:
-        written.append(writer.write(report))
-        start_bytes += written[-1].size_bytes
-    report(0)
-    new = Root(tuple(sorted(written, key=lambda disk: disk.name)), attachment)
-    data = base_data if base_data and new == old else encrypt_root(cipher, new)
-    root = store.put(data)
-    store.sync()
-    size_bytes = len(data) + sum(disk.top.size_bytes for disk in new.disks if disk.top)
-    return WrittenPoint(root, size_bytes, 0 if root == base else len(data) + sum(writer.new_bytes for writer in writers))
+class PointWriter:
+    """Does the work of `write_point` in steps, for a caller that passes the objects on at its own pace."""
+
+    def __init__(
+        self,
+        store: ObjectSink,
+        keyring: Keyring,
+        disks: Sequence[DiskSource],
+        *,
+        base: bytes | None,
+        attachment: bytes,
+        repair: bool,
+    ) -> None:
+        self.total_bytes = sum(disk.size_bytes for disk in disks)
+        self.disks: list[Disk] = []
+        """The disks that have been written so far."""
+        self._store, self._cipher, self._attachment = store, Cipher(keyring), attachment
+        # Reject invalid names and sizes before hours of reading.
+        encrypt_root(self._cipher, Root(tuple(Disk(disk.name, disk.size_bytes, None) for disk in disks), attachment))
+        self._base_data = b"" if base is None else store.get(base)
+        self._old = decrypt_root(self._cipher, self._base_data) if self._base_data else Root((), b"")
+        self._writers = [_DiskWriter(store, self._cipher, disk, self._old.disk(disk.name), repair=repair) for disk in disks]
+
+    def read_disks(self, ahead_count: int = AHEAD_COUNT) -> Generator[int, None, None]:
+        """Store all but the root, and yield the position within the disks after each leaf page. The caller must close it.
+
+        Args:
+          ahead_count: the most leaf pages that are stored between two positions.
+        """
+        start_bytes = 0
+        for writer in self._writers:
+            yield start_bytes
+            disk = yield from writer.write(start_bytes, ahead_count)
+            self.disks.append(disk)
+            start_bytes += disk.size_bytes
+        yield start_bytes
+
+    def finish(self) -> WrittenPoint:
+        """Store the root."""
+        assert len(self.disks) == len(self._writers)
+        new = Root(tuple(sorted(self.disks, key=lambda disk: disk.name)), self._attachment)
+        is_unchanged = bool(self._base_data) and new == self._old
+        data = self._base_data if is_unchanged else encrypt_root(self._cipher, new)
+        root = self._store.put(data)
+        self._store.sync()
+        size_bytes = len(data) + sum(disk.top.size_bytes for disk in new.disks if disk.top)
+        new_bytes = 0 if is_unchanged else len(data) + sum(writer.new_bytes for writer in self._writers)
+        return WrittenPoint(root, size_bytes, new_bytes)
 
 
 class _BaseIndex:
@@ -117,15 +150,13 @@ class _DiskWriter:
         self._lock = threading.Lock()
         self.new_bytes = 0
 
-    def write(self, report: Callable[[int], None]) -> Disk:
-        def reported(leaves: Iterator[_Leaf]) -> Iterator[_Leaf]:
-            for leaf in leaves:
-                report(min((leaf.number + 1) * SLOT_COUNT * BLOCK_SIZE_BYTES, self._source.size_bytes))
-                yield leaf
-
-        report(0)
-        with map_in_threads(self._write_leaf, self._leaves_to_read()) as leaves:
-            top = self._write_page(TOP, reported(leaves), _BaseIndex(self._store, self._cipher, self._base_top))
+    def write(self, start_bytes: int, ahead_count: int) -> Generator[int, None, Disk]:
+        leaves = []
+        with map_in_threads(self._write_leaf, self._leaves_to_read(), ahead_count=ahead_count) as results:
+            for leaf in results:
+                leaves.append(leaf)
+                yield start_bytes + min((leaf.number + 1) * SLOT_COUNT * BLOCK_SIZE_BYTES, self._source.size_bytes)
+        top = self._write_page(TOP, iter(leaves), _BaseIndex(self._store, self._cipher, self._base_top))
         return Disk(self._source.name, self._source.size_bytes, top)
 
     def _leaves_to_read(self) -> Iterator[tuple[Position, Entry | None, list[int]]]:
