@@ -139,8 +139,8 @@ class VolumeRun(ABC):
             for block in blocks:
                 os.pwrite(file.fileno(), blake3(self._rng.randbytes(16)).digest(BLOCK_SIZE_BYTES), block * BLOCK_SIZE_BYTES)
 
-    def _formation(self, *arguments: str) -> None:
-        _run(sys.executable, "-m", "formation", *arguments, env=self._cluster.env)
+    def _formation(self, *arguments: str) -> str:
+        return _run(sys.executable, "-m", "formation", *arguments, env=self._cluster.env)
 
     def _restic(self, *arguments: str | Path) -> None:
         folder = self._cluster.folder / RESTIC

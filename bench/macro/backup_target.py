@@ -8,7 +8,6 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from bench.macro import backup
@@ -58,7 +57,7 @@ class _Run(VolumeRun):
     def run(self, kind: str, location: str) -> None:
         self._repository = f"{location}/restic"
         self._restic("init")
-        systems = {OURS: partial(self._formation, "app", "backup", "shop"), RESTIC: partial(self._back_up_with_restic)}
+        systems = {OURS: self._back_up, RESTIC: self._back_up_with_restic}
         self._forget_peaks()
 
         def add_and_back_up() -> None:
@@ -73,9 +72,9 @@ class _Run(VolumeRun):
             self._change_in_guest()
             for name in reversed(systems) if number % 2 else systems:
                 self._add(f"incremental backup, {kind}", self._time(systems[name]), "s", system=name)
+            self._add(f"wait of the guest's writes, {kind}", self._pause_ms, "ms")
         expected = self._digest(self._disk)
         self._formation("backup", "target", "remove", "bench")
-        self._formation("backup", "remove", self.vm, "--yes")
         _evict(self._cluster.folder / "target")
         self._time_rate(f"{RESTORE}, {kind}", RESTIC, self._restore_with_restic)
         shutil.rmtree(self._cluster.folder / "restored")
@@ -86,6 +85,12 @@ class _Run(VolumeRun):
         if self._digest(self._files()[0]) != expected:
             raise CannotMeasureError("the restored volume differs from the original")
         self._add(f"{MEMORY}, {kind}", self._peak_mib(self._runner), "MiB")
+
+    def _back_up(self) -> None:
+        (row,) = json.loads(self._formation("app", "backup", "shop", "-o", "json"))
+        if row["warnings"]:
+            raise CannotMeasureError(row["warnings"][0])
+        self._pause_ms: int = row["pause_ms"]
 
     def _restore(self, kind: str, location: str) -> None:
         with ThreadPoolExecutor() as pool:

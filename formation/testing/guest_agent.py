@@ -11,6 +11,7 @@ from formation.core.model.guest_exec import PAYLOAD_SIZE_MAX_BYTES, Frame, Frame
 from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
 from formation.vmm.guest.agent import READ_SIZE_BYTES, Port
 from formation.vmm.guest.agent_wire import NONCE_SIZE_BYTES, OUTPUT_WINDOW_BYTES
+from formation.vmm.guest.freeze import FREEZE_PROGRAM, FROZEN
 
 _NOT_FOUND = 127
 
@@ -82,8 +83,11 @@ async def _manage_volumes(_run: FakeProgram) -> int:
 
 
 async def _busybox(run: FakeProgram) -> int:
-    """Fake the runtime's busybox, which has only the shell that configures IPv4."""
-    return 0 if run.program.arguments[1] == "sh" else 127
+    """Fake the runtime's busybox, which has only `sync` and the node's own scripts."""
+    if run.program.arguments == FREEZE_PROGRAM:
+        await run.write(FROZEN)
+        await run.read()
+    return 0 if run.program.arguments[1] in ("sh", "sync") else _NOT_FOUND
 
 
 class FakeGuestAgent:

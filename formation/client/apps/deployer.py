@@ -7,7 +7,6 @@ release has been recorded meanwhile.
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
@@ -16,8 +15,8 @@ from dataclasses import KW_ONLY, dataclass
 import msgspec
 from msgspec import UNSET
 
-from formation.api.backups import GET_BACKUPS
 from formation.client.apps.data.guest_trees import DataSteps
+from formation.client.apps.data.release_backups import ReleaseBackups
 from formation.client.apps.planning import steps
 from formation.client.apps.planning.observed import ObservedVm, service_of
 from formation.client.apps.planning.release import request_for
@@ -26,14 +25,13 @@ from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_app
 from formation.client.apps.session import Session
 from formation.client.apps.waiting import LateError, ServiceError, Wait, Waiter
-from formation.client.backups.api import Backups
 from formation.client.polling import POLL_INTERVAL_S, poll
 from formation.client.vm_request import desire_of
 from formation.client.vms.updates import redefine
 from formation.client.volumes import RELEASE_TIMEOUT_S
 from formation.core.app import Outcome
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError
-from formation.core.event import ClaimMade, ClaimReleased, PointNamed, VmDeleted, VmDesired
+from formation.core.event import ClaimMade, ClaimReleased, VmDeleted, VmDesired
 from formation.core.event.jobs import JobSkipped
 from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeKept
 from formation.core.model.ingress import publication_note
@@ -42,8 +40,6 @@ from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.trial import TRIAL_TIMEOUT_S_MAX
 from formation.core.spec import Desired, VmPhase, definition_of
 
-POINT_PREFIX = "before-release-"
-_POINT_NAME = re.compile(f"{POINT_PREFIX}([0-9]+)")
 # A point can fail because its guest is just ending or restarting.
 POINT_ATTEMPT_COUNT = 3
 POINT_PAUSE_S = 2.0
@@ -78,6 +74,7 @@ class Deployer:
     def __post_init__(self) -> None:
         self._waiter = Waiter(self.session, self.report, self.timeout_s)
         self.data = DataSteps(self.session, self._waiter, self.report, self.beat)
+        self._backups = ReleaseBackups(self.session, self.report, self.number, self.beat)
         self.skipped: list[str] = []
         """The services of a first release that were neither changed nor left to their nodes."""
         self.backed_up: set[str] = set()
@@ -308,7 +305,9 @@ class Deployer:
         is_required = step.is_required and self.needs_backups
         for attempts_left in reversed(range(POINT_ATTEMPT_COUNT if is_required else 1)):
             try:
-                self._back_up(vm, is_kept=step.is_kept)
+                if name := self._backups.take_point(vm, is_kept=step.is_kept):
+                    self.points[step.name] = name
+                self.backed_up.add(step.name)
                 return
             except FormationError as exc:
                 message = f"the backup of {step.name} failed: {exc.message}"
@@ -317,46 +316,8 @@ class Deployer:
                 elif attempts_left:
                     time.sleep(POINT_PAUSE_S)
                     self._poll(is_checked=True)
-                else:
+                elif not self._backups.send_to_targets(vm):
                     raise FormationError(message, hint=f"{exc.hint}; {_BACKUP_HINT}".removeprefix("; ")) from exc
-
-    def _back_up(self, vm: ObservedVm, *, is_kept: bool) -> None:
-        vm_id, backups = vm.record.vm_id, Backups(self.session.api, lambda: self.session.signer)
-        name, done, started_s = f"{POINT_PREFIX}{self.number}", f"backed up {vm.spec.name}", time.monotonic()
-
-        def tick(*_: object) -> None:
-            self.beat()
-            self.report("waiting", "", f"the backup of {vm.spec.name}", since_s=started_s)
-
-        # A repair has the number of the release that it restores, whose point must stay.
-        if is_kept and self.number not in (own := self._named_points(vm_id)):
-            self._expire_old_points(vm_id, own)
-            backups.create(vm_id, name=name, on_progress=tick)
-            self.points[vm.spec.name], done = name, f"{done} as {name}"
-        else:
-            backups.take_point(vm_id, on_progress=tick)
-        self.backed_up.add(vm.spec.name)
-        self.report("done", service_of(vm.spec), done, since_s=started_s)
-
-    def _named_points(self, vm_id: str) -> dict[int, int]:
-        """Return the numbers of the points that releases have taken, by release."""
-        try:
-            points = self.session.api.fetch(GET_BACKUPS, vm_id)["points"]
-        except NotFoundError:
-            return {}
-        return {int(found[1]): point["number"] for point in points if (found := _POINT_NAME.fullmatch(point["name"]))}
-
-    def _expire_old_points(self, vm_id: str, own: dict[int, int]) -> None:
-        """Leave earlier points to the retention rule, because a VM has few named ones.
-
-        Three stay: the last applied release's, the newest, and the first one after that release, from before any failure.
-        """
-        app = get_app(self.session.api, self.session.owner, self.session.name)
-        applied = max((each.number for each in app.releases if each.outcome is Outcome.APPLIED), default=0) if app else 0
-        with suppress(NotFoundError):
-            kept = {applied, min((number for number in own if number > applied), default=0), max(own, default=0)}
-            for number in own.keys() - kept:
-                self.session.submit(PointNamed(number=own[number], name=""), vm_id)
 
     def _delete(self, name: str) -> None:
         if name not in self._waiter.vms:

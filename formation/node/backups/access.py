@@ -5,6 +5,7 @@ The replicated records of a set are as public as those of a VM. Its objects are 
 
 from __future__ import annotations
 
+from formation.backup.target.entries import KEY_PREFIX, split_target_key
 from formation.core.errors import DeniedError, FormationError, NotFoundError
 from formation.core.intent import SignedIntent
 from formation.core.model.copies import BackupSet, Point
@@ -37,6 +38,17 @@ def check_permit(reads: NodeQueries, raw: bytes, *, verb: str, object_id: str, c
     if caller not in ("", permit.account_id):
         raise DeniedError("the permit was signed by another account", hint="sign the request with the same account")
     return permit
+
+
+def target_nodes(reads: NodeQueries, account: str) -> list[tuple[str, str]]:
+    """Return the node id and the name of each of an account's targets."""
+    values = reads.state.view.values(account)
+    return [split_target_key(each.key) for each in values if each.key.startswith(KEY_PREFIX) and each.value is not None]
+
+
+def has_target(reads: NodeQueries, node_id: str, account: str) -> bool:
+    """Whether a node has one of an account's targets, and so may read that account's encrypted data."""
+    return reads.state.view.may_write(node_id) and node_id in dict(target_nodes(reads, account))
 
 
 def is_read_permitted(reads: NodeQueries, _peer: str, set_id: str, proof: bytes) -> bool:

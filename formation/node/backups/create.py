@@ -1,21 +1,37 @@
-"""Takes a point of a VM on request, through any node.
+"""Takes points of a VM or of an app on request, through any node.
 
-The job on `/formation/backup/1` takes the owner's permit, and returns the point's `PointRef`.
+Nodes before 0.4.0 use the job on `/formation/backup/1`, which takes the owner's permit and returns the point's `PointRef`.
 """
 
 from __future__ import annotations
 
 from functools import partial
 
-from formation.api.backups import TAKE_POINT, TakenPointLine
+import msgspec
+
+from formation.api.backups import TAKE_POINT, TakenPoint, TakenPointLine
+from formation.api.points import TAKE_APP_POINTS, TakenPoints, TakenPointsLine
+from formation.backup.target.entries import APP_VERB
 from formation.core.codec import decode, encode
-from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError
+from formation.core.errors import DeniedError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.spec import VmRecord
 from formation.node.backups.access import CREATE_VERB, check_permit
+from formation.node.backups.capture.coordinator import (
+    Assignment,
+    flush_writers,
+    node_of,
+    older_node_result,
+    run_together,
+    takes_tasks,
+    warnings_of,
+    with_retries,
+)
+from formation.node.backups.capture.messages import Result, Task
+from formation.node.backups.capture.worker import serve_tasks
 from formation.node.backups.peer_jobs import request_job, serve_jobs, with_heartbeat
-from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route
+from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route, parse_body
 from formation.node.proxy.permit import parse_permit
 from formation.node.queries.node import Handlers
 from formation.p2p.wire.rpc import ERROR_SIZE_MAX_BYTES
@@ -24,16 +40,23 @@ PROTOCOL = "/formation/backup/1"
 RESPONSE_SIZE_MAX_BYTES = ERROR_SIZE_MAX_BYTES + 16
 
 
+class PointsWanted(msgspec.Struct, frozen=True):
+    """The VMs of an app of which to take points."""
+
+    vm_ids: tuple[str, ...]
+
+
 class PointRequests(Handlers):
     """Serves requests for a point from the HTTP API and from other nodes."""
 
     def serve(self) -> None:
-        """Register the peer protocol."""
+        """Register the peer protocols."""
+        serve_tasks(self._reads)
         serve_jobs(self._reads, PROTOCOL, self._serve)
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
-        return (job_route(TAKE_POINT, self.post_point),)
+        return (job_route(TAKE_POINT, self.post_point), job_route(TAKE_APP_POINTS, self.post_app_points, body=PointsWanted))
 
     async def post_point(self, request: RouteRequest) -> Job[TakenPointLine]:
         """Take a point of the VM with this id. The last line's `result` identifies it. Requires a `backup.create` permit.
@@ -44,22 +67,53 @@ class PointRequests(Handlers):
           ConflictError: the VM has no disks.
         """
         vm = self._authorize(request.permit, request.path["id"], caller=request.account_id)
-        claim = self._reads.state.view.claim(vm.vm_id)
-        if claim is None:
-            raise ConflictError(
-                f"cannot back up {vm.spec.name}: it is not placed on a node, so it has no disks",
-                hint=f"formation vm show {vm.spec.name}",
-            )
+        node_id = node_of(self._reads, vm.vm_id)
+
+        async def take() -> Result:
+            if not takes_tasks(self._reads, node_id):
+                point = await self._request(NodeId(node_id), vm, request.permit)
+                return older_node_result(self._reads, node_id, point.number)
+            task = Task(kind="single point", owner=vm.owner, subject=vm.vm_id, permit=request.permit)
+            return (await run_together(self._reads, [Assignment(node_id, task)]))[vm.vm_id]
 
         async def job(send: SendLine[TakenPointLine]) -> None:
-            if claim.node_id == self._reads.node_id:
-                work = partial(self._reads.vmm.copies.copier.copy_now, vm.vm_id)
-            else:
-                work = partial(self._request, NodeId(claim.node_id), vm, request.permit)
-            point = await with_heartbeat(work, lambda: send(self._progress(vm.vm_id)))
+            result = await with_heartbeat(take, lambda: send(self._progress(vm.vm_id)))
             # The caller names the point next, through this node.
             await self._reads.state.catch_up()
-            await send({"result": {"set_id": point.set_id, "number": point.number}})
+            taken = TakenPoint(set_id=vm.vm_id, number=result.point_number)
+            if result.warning:
+                taken["warnings"] = list(warnings_of(self._reads, {vm.vm_id: result}))
+            await send({"result": taken})
+
+        return Job(job)
+
+    async def post_app_points(self, request: RouteRequest) -> Job[TakenPointsLine]:
+        """Take points of some of an app's VMs, all at one moment. Requires a `backup.app` permit.
+
+        Raises:
+          DeniedError: the permit is missing.
+          NotFoundError: one of the VMs is not the account's.
+          UsageError: the body is invalid.
+        """
+        reads, app, permit = self._reads, request.path["name"], request.permit
+        owner = check_permit(reads, permit, verb=APP_VERB, object_id=app, caller=request.account_id).account_id
+        vm_ids = sorted(set(parse_body(request.body, PointsWanted).vm_ids))
+        if any(reads.state.view.vm(vm_id) is None or reads.state.view.owner(vm_id) != owner for vm_id in vm_ids):
+            raise NotFoundError("one of the VMs does not exist, or belongs to another account", hint="formation vm list")
+
+        async def take() -> TakenPoints:
+            warnings = await flush_writers(reads, owner, app, permit)
+            tasks = [
+                Task(kind="point" if len(vm_ids) > 1 else "single point", owner=owner, subject=vm_id, permit=permit)
+                for vm_id in vm_ids
+            ]
+            results = await run_together(reads, [Assignment(node_of(reads, task.subject), task) for task in tasks])
+            await reads.state.catch_up()
+            numbers = {vm_id: result.point_number for vm_id, result in results.items()}
+            return {"numbers": numbers, "warnings": [*warnings, *warnings_of(reads, results)]}
+
+        async def job(send: SendLine[TakenPointsLine]) -> None:
+            await send({"result": await with_heartbeat(partial(with_retries, take), lambda: send({"activity": "copying"}))})
 
         return Job(job)
 

@@ -206,7 +206,7 @@ class Holder:
                 return
 
     async def _pull(self, holding: Holding, runner: NodeId, record: VmRecord, request: HoldRequest, progress: Progress) -> None:
-        size_max_bytes = POINT_SIZE_FACTOR_MAX * GIB * _disk_gib(record)
+        size_max_bytes = point_size_max_bytes(record)
         start_bytes = holding.size_bytes
 
         def check_growth(growth_bytes: int) -> None:
@@ -257,8 +257,10 @@ class Holder:
         return True
 
 
-def _disk_gib(record: VmRecord) -> int:
-    return max(1, record.spec.resources.disk_gib, 0 if record.status.has is None else record.status.has.disk_gib)
+def point_size_max_bytes(record: VmRecord) -> int:
+    """Return a size that no honest point of a VM exceeds."""
+    disk_gib = max(1, record.spec.resources.disk_gib, 0 if record.status.has is None else record.status.has.disk_gib)
+    return POINT_SIZE_FACTOR_MAX * GIB * disk_gib
 
 
 async def _send(stream: ByteStream, message: bytes) -> None:

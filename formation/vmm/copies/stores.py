@@ -51,25 +51,12 @@ SCAN_COUNT_MAX = 4
 # Repaired damage is still a sign of a failing disk. It is shown until the next daily scrub has had its turn.
 DAMAGE_SHOWN_S = 86_400.0
 
-OnPut = Callable[[bytes, bytes], None]
-"""Takes an object's id and content, in the writer's thread. It must neither wait nor fail."""
-
 
 class WatchedStore(ObjectStore):
-    """Reports new objects. Notes failed reads, so that the points are checked whichever reader has met the damage."""
+    """Notes failed reads, so that the points are checked whichever reader has met the damage."""
 
     has_failed_read = False
     _traversal = threading.local()
-
-    def __init__(self, folder: Path, on_put: OnPut) -> None:
-        super().__init__(folder)
-        self._on_put = on_put
-
-    def put(self, data: bytes, *, expected_id: bytes | None = None) -> bytes:
-        """See `ObjectStore`."""
-        object_id = super().put(data, expected_id=expected_id)
-        self._on_put(object_id, data)
-        return object_id
 
     def get(self, object_id: bytes) -> bytes:
         """See `ObjectStore`."""
@@ -157,7 +144,6 @@ class Stores:
     def __init__(self, context: CopyContext) -> None:
         self._context = context
         self._holdings: dict[str, Holding] = {}
-        self._followers: list[tuple[str, OnPut]] = []
         self._scans = trio.CapacityLimiter(SCAN_COUNT_MAX)
 
     def set_ids(self) -> list[str]:
@@ -186,7 +172,7 @@ class Stores:
             log.warning("copy.store_vanished", set_id=set_id)
             holding.doubt()
             holding.saved, holding.collected, holding.size_bytes = None, None, 0
-            holding.store = self._new_store(set_id)
+            holding.store = WatchedStore(self._folder(set_id))
         elif holding.store.has_failed_read:
             holding.store.has_failed_read = False
             holding.doubt()
@@ -205,15 +191,6 @@ class Stores:
             holding.pins -= Counter([root])
             if root is None:
                 holding.collected = None
-
-    @contextmanager
-    def following(self, set_id: str, on_put: OnPut) -> Iterator[None]:
-        """Pass on the objects that a set gains meanwhile. A call in progress may outlast the block."""
-        self._followers.append((set_id, on_put))
-        try:
-            yield
-        finally:
-            self._followers.remove((set_id, on_put))
 
     async def is_whole(self, set_id: str, root: bytes) -> bool:
         """Whether all objects of a synced tree are present. The answer is remembered until `Holding.doubt`."""
@@ -391,15 +368,7 @@ class Stores:
             saved = None
         is_lost = os.path.exists(folder)
         catalog = saved or Catalog(created_ms=now_ms, scrubbed_ms=now_ms, was_recorded=is_lost, is_rebuilt=is_lost)
-        return Holding(store=self._new_store(set_id), catalog=catalog, saved=saved)
-
-    def _new_store(self, set_id: str) -> WatchedStore:
-        def on_put(object_id: bytes, data: bytes) -> None:
-            for followed_id, follower in tuple(self._followers):
-                if followed_id == set_id:
-                    follower(object_id, data)
-
-        return WatchedStore(self._folder(set_id), on_put)
+        return Holding(store=WatchedStore(folder), catalog=catalog, saved=saved)
 
     def _folder(self, set_id: str) -> Path:
         if not is_vm_id(set_id):

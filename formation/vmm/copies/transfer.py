@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 
 import trio
 
@@ -57,6 +57,10 @@ class Transfer:
     def allow_readers(self, check: ReaderCheck) -> None:
         """Also serve the members that `check` accepts. It must treat the proof as hostile."""
         self._server.checks.append(check)
+
+    def lending(self, node_id: NodeId, set_id: str, objects: Mapping[bytes, bytes]) -> AbstractContextManager[None]:
+        """Let a node `read` objects of a set that are in no store."""
+        return self._server.lending(node_id, set_id, objects)
 
     async def fetch(
         self,

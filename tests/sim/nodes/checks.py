@@ -8,13 +8,15 @@ from dataclasses import dataclass, field
 
 import trio
 
+from formation.backup.target.repository import FILE_DISK
+from formation.backup.writer import PointWriter
 from formation.core.event.pins import Pin
 from formation.core.failover import policy_of
 from formation.core.model.copies import is_automatic
 from formation.core.spec import Desired, WhenCutOff
 from formation.testing.hypervisor import REPAIRABLE, UNREPAIRABLE
-from formation.vmm.copies.runner import staging
 from formation.vmm.devices.boot_request import boot_digest
+from formation.vmm.hypervisor.process.disk_files import DiskFile
 
 # The default failover, and the longest restart delay of each of two services.
 RETURN_S_MAX = 900.0
@@ -76,14 +78,21 @@ class Checks:
     # --- what happens ---
 
     def watch_points(self, patch):
-        def write_point(*arguments, write=staging.write_point, **options):
-            written = write(*arguments, **options)
-            self._points[written.root] = CAPTURED_ROWS.get()
-            if DAMAGE & CAPTURED_ROWS.get():
-                self.fail("empty", "a damaged volume was copied")
+        def finish(writer, finish=PointWriter.finish):
+            written = finish(writer)
+            if [disk.name for disk in writer.disks] != [FILE_DISK]:
+                self._points[written.root] = rows = CAPTURED_ROWS.get()
+                if DAMAGE & rows:
+                    self.fail("empty", "a damaged volume was copied")
             return written
 
-        patch.setattr(staging, "write_point", write_point)
+        def changes(file, since, changes=DiskFile.changes):
+            """Only a detached volume is read from a file."""
+            CAPTURED_ROWS.set(frozenset(json.loads(file.read(0))[2]))
+            return changes(file, since)
+
+        patch.setattr(PointWriter, "finish", finish)
+        patch.setattr(DiskFile, "changes", changes)
 
     def allow_restore(self, service, vm_id, root):
         self._recovered.add(vm_id)

@@ -1,4 +1,4 @@
-"""Gets what a backup needs from whichever nodes have it: new points, their objects, and secrets.
+"""Gets what a backup needs from whichever nodes have it: secrets, the objects of points, and the points of older nodes.
 
 A node that has one of an account's targets may request these on `/formation/backup-source/1`. It gets only what is encrypted
 for the owner.
@@ -16,19 +16,18 @@ import trio
 from formation.backup.objects import object_id
 from formation.backup.parallel import map_in_threads
 from formation.backup.store import ObjectStore
-from formation.backup.target.entries import KEY_PREFIX, split_target_key
-from formation.backup.target.record import SavedVolume
-from formation.core.app import AppRecord, AppRelease, ServiceRelease
+from formation.core.app import ServiceRelease
 from formation.core.codec import decode, encode
 from formation.core.crypto.sealed_box import seal_deterministically
-from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UnavailableError
+from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
-from formation.core.model.volume import VolumeRecord
+from formation.node.backups.access import has_target, target_nodes
 from formation.node.backups.peer_jobs import request_job, serve_jobs
 from formation.node.queries.node import NodeQueries
-from formation.vmm.copies.stores import OnPut
+
+__all__ = ["Sources", "target_nodes"]
 
 PROTOCOL = "/formation/backup-source/1"
 # A box for each of the owner's two keys.
@@ -38,8 +37,6 @@ QUERIED_COUNT_MAX = 32
 # Enough for the first copy of a large volume. After that, the account's other apps get their turn.
 POINT_TIMEOUT_S = 6 * 3600.0
 SECRETS_TIMEOUT_S = 60.0
-# A file's time and a point's come from clocks that may differ slightly.
-STALE_AFTER_MS = 5000
 
 
 class SourceRequest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -50,12 +47,6 @@ class SourceRequest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown
     subject: str
 
 
-def target_nodes(reads: NodeQueries, account: str) -> list[tuple[str, str]]:
-    """Return the node id and the name of each of an account's targets."""
-    values = reads.state.view.values(account)
-    return [split_target_key(each.key) for each in values if each.key.startswith(KEY_PREFIX) and each.value is not None]
-
-
 class Sources:
     """Both sides of the protocol."""
 
@@ -64,40 +55,11 @@ class Sources:
         serve_jobs(reads, PROTOCOL, self._serve)
         reads.vmm.copies.transfer.allow_readers(self._may_read)
 
-    async def volumes(self, app: AppRecord, release: AppRelease, on_put: OnPut) -> tuple[SavedVolume, ...]:
-        """Take points of an app's volumes. One that was never used, or that is unused and has no point, is left out.
-
-        `on_put` gets the objects that this node stores for them meanwhile, which saves reading and verifying those again.
-        """
-        state, used = self._reads.state, {name for service in release.services for name in service.spec.named_volumes}
-        volumes = [each for name in sorted({*used, *app.volumes}) if (each := state.view.volume(app.owner, name))]
-        taken = {}
-        for vm_id in sorted({volume.vm_id for volume in volumes if volume.taken_ms}):
-            if (claim := state.view.claim(vm_id)) is None:
-                raise ConflictError("one of its VMs is not placed on a node", hint=f"formation vm show {vm_id}")
-            with self._reads.vmm.copies.stores.following(vm_id, on_put):
-                response = await self._request(claim.node_id, SourceRequest("point", app.owner, vm_id), POINT_TIMEOUT_S)
-            taken[vm_id] = PointRef(vm_id, decode(response, PointRef).number)
-            if claim.node_id != self._reads.node_id:
-                await state.catch_up()
-        saved = []
-        for volume in volumes:
-            backups = state.view.backup_set(volume.vm_id) if volume.taken_ms else None
-            is_new = backups is not None and volume.name in backups.newest_disks
-            found = self._saved(volume, taken[volume.vm_id] if is_new else volume.point)
-            is_stale = found is None or (not is_new and volume.written_ms > found.taken_ms + STALE_AFTER_MS)
-            if is_stale and volume.name in used and (volume.disk_id or volume.taken_ms):
-                raise ConflictError(
-                    f"no point has the last writes to volume {volume.name}", hint="start the app, then try again"
-                )
-            saved += [found] if found else []
-        return tuple(saved)
-
-    def _saved(self, volume: VolumeRecord, ref: PointRef | None) -> SavedVolume | None:
-        backups = None if ref is None else self._reads.state.view.backup_set(ref.set_id)
-        if ref is None or backups is None or backups.owner != volume.owner or (point := backups.point(ref.number)) is None:
-            return None
-        return SavedVolume.of(volume, backups, point)
+    async def point(self, node_id: str, owner: str, vm_id: str) -> int:
+        """Have a node that takes no tasks record a point of a VM, and return the point's number."""
+        response = await self._request(node_id, SourceRequest("point", owner, vm_id), POINT_TIMEOUT_S)
+        await self._reads.state.catch_up()
+        return decode(response, PointRef).number
 
     async def secrets(self, owner: str, service: ServiceRelease) -> tuple[bytes, ...]:
         """Return a service's secrets, sealed to each of the owner's keys."""
@@ -113,7 +75,7 @@ class Sources:
     async def objects(self, set_id: str, ids: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return verified objects of a set, or raise `NotFoundError`. The caller has pinned their tree."""
         copies, backups, cause = self._reads.vmm.copies, self._reads.state.view.backup_set(set_id), "it is damaged or pruned"
-        found = await trio.to_thread.run_sync(_read, copies.stores.open(set_id), ids)
+        found = {} if backups is None else await trio.to_thread.run_sync(_read, copies.stores.open(set_id), ids)
 
         async def receive(wanted: bytes, data: bytes) -> None:
             if object_id(data) == wanted:
@@ -147,7 +109,7 @@ class Sources:
         request = decode(raw, SourceRequest)
 
         def authorize() -> None:
-            if not self._has_target(caller, request.owner):
+            if not has_target(self._reads, caller, request.owner):
                 raise DeniedError("the cluster does not know this target", hint="run formation backup target add again")
 
         await self._reads.state.checked(authorize)
@@ -164,10 +126,7 @@ class Sources:
 
     def _may_read(self, node_id: NodeId, set_id: str, _proof: bytes) -> bool:
         backups = self._reads.state.view.backup_set(set_id)
-        return backups is not None and self._has_target(node_id, backups.owner)
-
-    def _has_target(self, node_id: str, owner: str) -> bool:
-        return self._reads.state.view.may_write(node_id) and node_id in dict(target_nodes(self._reads, owner))
+        return backups is not None and has_target(self._reads, node_id, backups.owner)
 
 
 def _read(store: ObjectStore, ids: Sequence[bytes]) -> dict[bytes, bytes]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import islice
 
@@ -50,6 +50,7 @@ class ObjectServer:
         self._slots = Slots(count_max=STREAM_COUNT_MAX, per_peer_max=STREAM_PER_PEER_MAX)
         self._limit = RateLimit(context.rate_bytes_per_s)
         self._invited: Counter[tuple[str, str, bool]] = Counter()
+        self._lent: list[tuple[NodeId, str, Mapping[bytes, bytes]]] = []
         self.checks: list[ReaderCheck] = []
         self.served_bytes = 0
 
@@ -62,6 +63,15 @@ class ObjectServer:
             yield
         finally:
             self._invited -= Counter([key])
+
+    @contextmanager
+    def lending(self, node_id: NodeId, set_id: str, objects: Mapping[bytes, bytes]) -> Iterator[None]:
+        """Let a node read objects of a set that are in no store."""
+        self._lent.append((node_id, set_id, objects))
+        try:
+            yield
+        finally:
+            self._lent.remove((node_id, set_id, objects))
 
     async def serve(self, node_id: NodeId, stream: ByteStream) -> None:
         """Serve one stream."""
@@ -83,6 +93,8 @@ class ObjectServer:
     async def _admit(self, node_id: NodeId, request: Open) -> bool:
         """Return whether the stream is exempt from the bandwidth limit. Raises `DeniedError` or `NotFoundError`."""
         deadline_s, set_id = trio.current_time() + CATCH_UP_S, request.set_id
+        if any((borrower, lent_set) == (node_id, set_id) for borrower, lent_set, _ in self._lent):
+            return False
         while True:
             is_user = self._is_user(node_id, request)
             if is_user or self._is_holder(node_id, set_id):
@@ -123,16 +135,24 @@ class ObjectServer:
         decoder = FrameDecoder(size_max_bytes=IDS_SIZE_MAX_BYTES)
         while data := await stream.receive_some(IDS_SIZE_MAX_BYTES):
             wanted = deque(object_id for frame in decoder.feed(data) for object_id in split_ids(frame))
-            while wanted and self._stores.has(set_id):
-                holding = self._stores.holding(set_id)
-                objects = await trio.to_thread.run_sync(_read, holding.store, list(islice(wanted, BATCH_COUNT_MAX)))
-                if not all(objects):
-                    holding.doubt()
+            while wanted:
+                objects = await self._read_batch(set_id, list(islice(wanted, BATCH_COUNT_MAX)))
                 for _ in objects:
                     wanted.popleft()
                 await batches.send(b"".join(map(encode_frame, objects)))
-            if wanted:
-                raise NotFoundError("the set was removed")
+
+    async def _read_batch(self, set_id: str, ids: list[bytes]) -> list[bytes]:
+        """Return at least the first of these objects."""
+        for _, lent_set, lent in self._lent:
+            if lent_set == set_id and ids[0] in lent:
+                return [lent[ids[0]]]
+        if not self._stores.has(set_id):
+            raise NotFoundError("the set was removed")
+        holding = self._stores.holding(set_id)
+        objects = await trio.to_thread.run_sync(_read, holding.store, ids)
+        if not all(objects):
+            holding.doubt()
+        return objects
 
     async def _send_batches(self, stream: ByteStream, batches: trio.MemoryReceiveChannel[bytes], limit: RateLimit) -> None:
         while True:

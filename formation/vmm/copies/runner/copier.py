@@ -22,6 +22,7 @@ from formation.core.spec import VmRecord
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.runner.bases import BASES_FOLDER, Bases, Origin
+from formation.vmm.copies.runner.captures import Captures, Participant
 from formation.vmm.copies.runner.job import CopierStatistics, CopyJob, Parts
 from formation.vmm.copies.runner.progress import CopyReporter
 from formation.vmm.copies.runner.staging import Base, Stager
@@ -60,12 +61,14 @@ class Copier:
 
     def __post_init__(self) -> None:
         self.statistics = CopierStatistics()
+        self.captures = Captures(self.context)
         self._parts = Parts(
             context=self.context,
             stores=self.stores,
             transfer=self.transfer,
             keys=self.keys,
             suspects=self.suspects,
+            captures=self.captures,
             stager=Stager(self.context, self.stores.spare_bytes),
             bases=Bases(self.context.ledger.folder / BASES_FOLDER),
             statistics=self.statistics,
@@ -91,20 +94,22 @@ class Copier:
         finally:
             self._nursery = None
 
-    async def copy_now(self, vm_id: str, *, also_to: NodeId | None = None) -> PointRef:
+    async def copy_now(self, vm_id: str, *, also_to: NodeId | None = None, participant: Participant | None = None) -> PointRef:
         """Return a final point with the present content of a local VM's disks; the head, if nothing has changed.
 
         The VM may be stopped or suspended, and needs no policy. The caller sets the timeout.
 
         Args:
           also_to: a node that must have the point too.
+          participant: receives any warning, and ties the point to those of other VMs.
 
         Raises:
           ConflictError: the VM's current disks are not on this node.
+          CaptureInterruptedError: the point cannot share its moment with the other VMs.
           QuorumError: the cluster has no quorum.
           FormationError: the disks cannot be read, or no holder takes the point.
         """
-        return await self._entry(self._local(vm_id)).job.take_point(also_to)
+        return await self._entry(self.local_record(vm_id)).job.take_point(also_to, participant or Participant())
 
     @contextmanager
     def suspended(self, vm_id: str) -> Iterator[None]:
@@ -135,7 +140,7 @@ class Copier:
         if entry is None and (record is None or record.spec.copies is None):
             return
         try:
-            record = self._local(vm_id)
+            record = self.local_record(vm_id)
         except ConflictError:
             if entry is not None:
                 self._entries.pop(vm_id).job.scope.cancel()
@@ -153,11 +158,9 @@ class Copier:
 
     def _entry(self, record: VmRecord) -> _Entry:
         """Return the job for a VM's present disks, starting it if needed."""
-        vm_id, held = record.vm_id, self.context.ledger.get(record.vm_id)
-        assert held is not None
+        vm_id, origin = record.vm_id, self.origin_of(record.vm_id)
         if self._nursery is None:
             raise ConflictError("the node is starting or stopping", hint="try again in a moment")
-        origin = Origin(fence=held.fence, restored=held.restored)
         if (entry := self._entries.get(vm_id)) is not None:
             if entry.job.origin == origin:
                 return entry
@@ -197,13 +200,19 @@ class Copier:
 
     def _current(self, vm_id: str, origin: Origin) -> VmRecord:
         """Return a VM's record. Raises `ConflictError` unless its current disks are here, and have this origin."""
-        record, held = self._local(vm_id), self.context.ledger.get(vm_id)
-        assert held is not None
-        if origin != Origin(fence=held.fence, restored=held.restored):
+        record = self.local_record(vm_id)
+        if origin != self.origin_of(vm_id):
             raise ConflictError(f"the disks of {record.spec.name} were replaced", hint="try again in a moment")
         return record
 
-    def _local(self, vm_id: str) -> VmRecord:
+    def origin_of(self, vm_id: str) -> Origin:
+        """Identify the disks of a VM that `local_record` has just accepted."""
+        held = self.context.ledger.get(vm_id)
+        assert held is not None
+        return Origin(fence=held.fence, restored=held.restored)
+
+    def local_record(self, vm_id: str) -> VmRecord:
+        """Return a VM's record. Raises `ConflictError` unless its current disks are on this node."""
         context = self.context
         record, held = context.state.view.vm(vm_id), context.ledger.get(vm_id)
         if record is None or record.placement is None or record.placement.node_id != context.node_id:

@@ -8,8 +8,8 @@ If every request fails, the next point is staged on top of it, so the holders ke
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 
@@ -17,6 +17,7 @@ import structlog
 import trio
 
 from formation.backup.keyring import Keyring
+from formation.backup.store import DiskFullError
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event.copies import CopiesPlanned, PointRecorded, Receipt
 from formation.core.ids import NodeId
@@ -28,8 +29,10 @@ from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.runner.bases import Bases, Origin
 from formation.vmm.copies.runner.cadence import Cadence
 from formation.vmm.copies.runner.candidates import Candidates
+from formation.vmm.copies.runner.captures import Captures, Participant
 from formation.vmm.copies.runner.delivery import Delivery, Sending
-from formation.vmm.copies.runner.staging import Base, Staged, Stager
+from formation.vmm.copies.runner.own_space import OwnSpace
+from formation.vmm.copies.runner.staging import PASS_SHARE, Base, Staged, Stager, no_space_error
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
@@ -71,6 +74,7 @@ class Parts:
     transfer: Transfer
     keys: Keys
     suspects: Callable[[str], Mapping[str, str]]
+    captures: Captures
     stager: Stager
     bases: Bases
     statistics: CopierStatistics
@@ -81,6 +85,9 @@ class Request:
     """A caller's wait for a point with the disks' present content."""
 
     also_to: NodeId | None
+    participant: Participant
+    has_captured: bool = False
+    """A capture was begun for this request."""
     is_staged: bool = False
     outcome: PointRef | FormationError | None = None
     done: trio.Event = field(default_factory=trio.Event)
@@ -136,6 +143,7 @@ class CopyJob:
         self._extras: set[NodeId] = set()
         """The planned holders that are there only for a caller."""
         self._own_due_s = -math.inf
+        self._own_space = OwnSpace()
 
     @property
     def base(self) -> Base | None:
@@ -147,7 +155,7 @@ class CopyJob:
         """The requests in progress, by node id."""
         return {} if self._delivery is None else self._delivery.sending
 
-    async def take_point(self, also_to: NodeId | None) -> PointRef:
+    async def take_point(self, also_to: NodeId | None, participant: Participant) -> PointRef:
         """See `Copier.copy_now`."""
         # Holders that failed earlier get another chance.
         self.candidates.retry_now()
@@ -155,7 +163,7 @@ class CopyJob:
             self._delivery.errors.clear()
         if also_to is not None:
             await self._send_bulk(also_to)
-        request = Request(also_to=also_to)
+        request = Request(also_to=also_to, participant=participant)
         self.requests.append(request)
         self.wake()
         if self.scope.cancel_called:
@@ -165,6 +173,9 @@ class CopyJob:
         finally:
             with suppress(ValueError):
                 self.requests.remove(request)
+            if request.has_captured and request.outcome is None:
+                # The round may be waiting, with frozen volumes, for VMs that will never come.
+                self._round_scope.cancel()
         if isinstance(request.outcome, FormationError):
             raise request.outcome
         assert request.outcome is not None
@@ -262,10 +273,7 @@ class CopyJob:
                 delivery.keep_only(())
                 await self._abandon()
             return
-        if not self._context.state.status().has_quorum:
-            raise QuorumError("the cluster has no quorum", hint="formation status shows which voters are missing")
-        if record.placement is None or not record.placement.expires_ms:
-            raise QuorumError("its node's lease on the VM has expired", hint="try again once the node has renewed it")
+        check_lease(self._context, record)
         keyring = await self.parts.keys.for_runner(record)
         holders = await self._plan(record, keyring, delivery)
         delivery.keep_only(holders)
@@ -274,12 +282,19 @@ class CopyJob:
             if error := self._dead_end(request, targets, delivery):
                 request.finish(error)
                 self.requests.remove(request)
+        own_id = self._context.node_id
+        is_alone = own_id in targets and all(one == own_id or one in delivery.errors for one in targets)
+        if is_alone and self._pending is not None and own_id in delivery.errors and not delivery.sending:
+            # Its capacity or the owner's limit is too small, which another read of all disks would not change soon.
+            self._own_due_s = trio.current_time() + OWN_INTERVAL_S
+            await self._give_back()
+            return
         if self._is_due(record, targets, delivery):
-            await self._stage(keyring, delivery, nursery)
+            await (self._stage_alone if is_alone else self._stage)(keyring, delivery, nursery)
         if self._pending is not None:
             await self._deliver(self._pending, targets, delivery)
         elif (head := self._head()) is not None and any(map(self._is_source, head.holders)):
-            lacking = [one for one in targets if one not in head.holders and one != self._context.node_id]
+            lacking = [one for one in targets if one not in head.holders and one != own_id]
             await delivery.offer(head.root, head.size_bytes, lacking, is_whole=False)
 
     # --- holders ---
@@ -359,7 +374,30 @@ class CopyJob:
         is_planned = backup_set is not None and node_id in backup_set.holders
         return self.candidates.is_live(node_id) if is_planned else self.candidates.is_source(node_id)
 
-    async def _stage(self, keyring: Keyring, delivery: Delivery, nursery: trio.Nursery) -> None:
+    async def _stage_alone(self, keyring: Keyring, delivery: Delivery, nursery: trio.Nursery) -> None:
+        """Stage a point that no other node takes. Further passes would gain no space, so it fits at once or not at all."""
+        share = 1.0 if self.requests else PASS_SHARE
+        budget_bytes = share * self.parts.stores.spare_bytes()
+        if not self._own_space.may_fit(budget_bytes, trio.current_time()):
+            raise no_space_error()
+        try:
+            await self._stage(keyring, delivery, nursery, share)
+            if self._pending is not None and self._pending.is_partial:
+                raise no_space_error()
+        except DiskFullError:
+            self._own_space.note_failure(budget_bytes, trio.current_time())
+            await self._give_back()
+            raise
+
+    async def _give_back(self) -> None:
+        """Free the space of a point that no node will hold."""
+        self.cadence.hurry()
+        for request in self.requests:
+            request.is_staged = False
+        await self._abandon()
+        await self.parts.stores.collect(self.vm_id)
+
+    async def _stage(self, keyring: Keyring, delivery: Delivery, nursery: trio.Nursery, share: float = PASS_SHARE) -> None:
         requests = list(self.requests)
         self.cadence.note_start(trio.current_time())
         reading = self.reading = Sending(root=b"", started_s=trio.current_time())
@@ -371,13 +409,16 @@ class CopyJob:
         try:
             async with stores.pin(self.vm_id, None):
                 base = await self._find_base(delivery)
-                runtime = self._context.runtimes.get(self.vm_id)
-                vm = None if runtime is None or runtime.is_asleep else runtime.vm
-                if vm is not None and not (vm.has_ended or vm.is_paused):
-                    await stager.sync_guest(vm, nursery)
                 # Blocks that another node is about to take need space only briefly.
                 is_brief = self._pending is None and (head := self._head()) is not None and bool(head.copy_holders)
-                stage = partial(stager.stage, progress=progress, on_captured=self._note_capture, may_borrow=is_brief)
+                stage = partial(
+                    stager.stage,
+                    capture_since=partial(self._capture, requests, nursery),
+                    progress=progress,
+                    on_captured=self._note_capture,
+                    may_borrow=is_brief,
+                    spare_share=share,
+                )
                 try:
                     staged = await stage(self.current(), stores.open(self.vm_id), keyring, base)
                 except (ConflictError, DecodeError, NotFoundError) as exc:
@@ -398,6 +439,19 @@ class CopyJob:
         for request in requests:
             request.is_staged = True
         log.debug("copy.staged", vm_id=self.vm_id, new_bytes=staged.new_bytes, pause_ms=staged.pause_ms)
+
+    @asynccontextmanager
+    async def _capture(self, requests: list[Request], nursery: trio.Nursery, since: str) -> AsyncIterator[Capture]:
+        """Capture the disks as these requests need them."""
+        if not requests:
+            async with self.parts.captures.for_copy(self.vm_id, nursery, since) as capture:
+                yield capture
+            return
+        leader = _choose_leader(requests)
+        async with self.parts.captures.for_backup(self.vm_id, leader, since) as capture:
+            for request in requests:
+                request.participant.warning = leader.warning
+            yield capture
 
     def _note_capture(self, capture: Capture) -> None:
         self.cadence.note_pause(capture.pause_ms / 1000)
@@ -494,7 +548,7 @@ class CopyJob:
             self.copied_ms, self.copied_s = staged.taken_ms, staged.taken_s
         else:
             self._own_due_s = trio.current_time() + OWN_INTERVAL_S
-        self._partial_holders = ()
+        self._partial_holders, self._own_space = (), OwnSpace()
         await self.parts.bases.save(self.vm_id, staged.base, origin=self.origin)
         await self._release(staged)
         for request in [request for request in self.requests if request.is_staged]:
@@ -516,6 +570,30 @@ class CopyJob:
 
     def _head(self) -> Point | None:
         return own_head(self._set())
+
+
+def _choose_leader(requests: list[Request]) -> Participant:
+    """Return the participant whose moment the next capture shows.
+
+    A moment that is shared with other VMs cannot be repeated, and a point has only one. The other such requests start again.
+    """
+    leader = Participant()
+    for request in requests:
+        if request.participant.await_others is None:
+            continue
+        if request.has_captured or leader.await_others is not None:
+            request.finish(CaptureInterruptedError("the VM's disks had to be captured again"))
+        else:
+            leader, request.has_captured = request.participant, True
+    return leader
+
+
+def check_lease(context: CopyContext, record: VmRecord) -> None:
+    """Raise `QuorumError` if the VM may have newer disks on another node."""
+    if not context.state.status().has_quorum:
+        raise QuorumError("the cluster has no quorum", hint="formation status shows which voters are missing")
+    if record.placement is None or not record.placement.expires_ms:
+        raise QuorumError("its node's lease on the VM has expired", hint="try again once the node has renewed it")
 
 
 def own_head(backup_set: BackupSet | None) -> Point | None:

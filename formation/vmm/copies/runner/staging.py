@@ -10,43 +10,36 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from itertools import takewhile
 
 import msgspec
-import structlog
 import trio
 
 from formation.backup.attachment import Attachment, encode_attachment
 from formation.backup.keyring import Keyring
 from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
-from formation.backup.store import ObjectStore
+from formation.backup.store import DiskFullError, ObjectStore
 from formation.backup.writer import WrittenPoint, write_point
-from formation.core.errors import FormationError, HostError
 from formation.core.files.space import headroom_bytes
 from formation.core.model.secret import encode_secrets
 from formation.core.spec import Desired, VmRecord, VmSpec, without_history
 from formation.core.spec.architectures import running_architecture, running_image, spec_on
 from formation.core.units import MIB
-from formation.pack.guest import SYNC_PROGRAM
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.hypervisor.capture import Capture
-from formation.vmm.hypervisor.interface import BootedVm
 
-log = structlog.get_logger(__name__)
-
-# VMs that are captured, and VMs that are read, at once. More would only compete with the guests for the disk.
+# VMs that are read at once. More would only compete with the guests for the disk.
 CONCURRENCY_MAX = 2
 # A read then lets waiting ones take a turn, so that a large first copy does not starve them.
 TURN_S = 1.0
 # Threads of reads that have started, most of them waiting for a turn.
 THREAD_COUNT_MAX = 32
-# A point is crash-consistent without the guest's sync, so it does not wait longer for it.
-SYNC_WAIT_S = 1.0
-# Only one sync runs at a time, because each takes one of the guest agent's few slots.
-SYNC_TIMEOUT_S = 600.0
 # The free space is checked after this many blocks, or 4 MiB.
 SPACE_CHECK_BLOCK_COUNT = 16
+# A pass leaves the rest of the spare space to the guests and to other passes.
+PASS_SHARE = 0.5
 # A pass uses half of this, which is enough for the changes of a usual interval.
 BORROW_MAX_BYTES = 256 * MIB
 
@@ -94,28 +87,8 @@ class Stager:
     def __init__(self, context: CopyContext, spare_bytes: Callable[[], int]) -> None:
         self._context = context
         self._spare_bytes = spare_bytes
-        self._capturing = trio.CapacityLimiter(CONCURRENCY_MAX)
         self._reading = trio.CapacityLimiter(CONCURRENCY_MAX)
         self._threads = trio.CapacityLimiter(THREAD_COUNT_MAX)
-        self._syncs: dict[str, trio.Event] = {}
-
-    async def sync_guest(self, vm: BootedVm, nursery: trio.Nursery) -> None:
-        """Ask a guest to flush its file systems, and wait briefly. A slow sync continues in `nursery`."""
-        if vm.vm_id in self._syncs:
-            return
-        done = self._syncs[vm.vm_id] = trio.Event()
-        nursery.start_soon(self._sync, vm, done)
-        with trio.move_on_after(SYNC_WAIT_S):
-            await done.wait()
-
-    async def _sync(self, vm: BootedVm, done: trio.Event) -> None:
-        try:
-            await vm.agent.run(SYNC_PROGRAM, timeout_s=SYNC_TIMEOUT_S)
-        except (FormationError, trio.TooSlowError) as exc:
-            log.debug("copy.guest_not_synced", vm_id=vm.vm_id, reason=str(exc))
-        finally:
-            del self._syncs[vm.vm_id]
-            done.set()
 
     async def stage(
         self,
@@ -124,9 +97,11 @@ class Stager:
         keyring: Keyring,
         base: Base | None,
         *,
+        capture_since: Callable[[str], AbstractAsyncContextManager[Capture]],
         progress: Callable[[int, int], None],
         on_captured: Callable[[Capture], None],
         may_borrow: bool = False,
+        spare_share: float = PASS_SHARE,
     ) -> Staged:
         """Capture the disks and write a point. `progress` is called in a thread.
 
@@ -138,14 +113,13 @@ class Stager:
           HostError: the node has no space, or a disk fails.
         """
         await self._context.check_disks(record)
-        secrets = await self._context.secrets.find(record)
-        attachment = Attachment(spec=_at_rest(record.spec), secrets=b"" if secrets is None else encode_secrets(secrets))
+        attachment = await attachment_of(self._context, record)
         since, root, is_lost = ("", None, False) if base is None else (base.token, base.root, base.is_lost)
         loan_bytes = 0
         if may_borrow:
             wanted_bytes = int(min(BORROW_MAX_BYTES, headroom_bytes(self._context.ledger.folder)))
             loan_bytes = max(0, wanted_bytes - self._spare_bytes())
-        budget = _Budget(lambda: self._spare_bytes() + loan_bytes)
+        budget = _Budget(lambda: self._spare_bytes() + loan_bytes, spare_share)
         loop_thread = threading.get_ident()
         turn_ends_s = 0.0
 
@@ -164,33 +138,22 @@ class Stager:
             nonlocal turn_ends_s
             turn_ends_s = time.monotonic() + TURN_S
             limited = [_LimitedDisk(disk, budget) for disk in disks]
-            return write_point(
-                store,
-                keyring,
-                limited,
-                base=root,
-                attachment=encode_attachment(attachment),
-                progress=on_progress,
-                repair=is_lost,
-            )
+            return write_point(store, keyring, limited, base=root, attachment=attachment, progress=on_progress, repair=is_lost)
 
         try:
-            await self._capturing.acquire()
-            async with self._context.hypervisor.capture(record.vm_id, since=since) as capture:
-                self._capturing.release()
+            async with capture_since(since) as capture:
                 taken_s = trio.current_time()
                 on_captured(capture)
                 async with self._threads:
                     await self._reading.acquire()
                     written = await trio.to_thread.run_sync(write, capture.disks, limiter=trio.CapacityLimiter(1))
         finally:
-            for limiter in (self._capturing, self._reading):
-                if trio.lowlevel.current_task() in limiter.statistics().borrowers:
-                    limiter.release()
+            if trio.lowlevel.current_task() in self._reading.statistics().borrowers:
+                self._reading.release()
         # A disk may have failed while the capture waited for its turn.
         await self._context.check_disks(record)
         if budget.is_spent and (written.root == root or not budget.block_count):
-            raise HostError("its node has no space to prepare a point", hint="free some disk space on that node")
+            raise no_space_error()
         return Staged(
             # A partial point differs from the disks only in blocks that changed since the old token.
             base=Base(root=written.root, token=since if budget.is_spent else capture.token),
@@ -210,10 +173,11 @@ class Stager:
 
 
 class _Budget:
-    """Lets one pass use half of the spare space, which leaves the other half to the guests and other passes."""
+    """Lets one pass use a share of the spare space."""
 
-    def __init__(self, spare_bytes: Callable[[], int]) -> None:
+    def __init__(self, spare_bytes: Callable[[], int], share: float) -> None:
         self.is_spent = False
+        self._share = share
         self._spare_bytes = spare_bytes
         self._floor_bytes: int | None = None
         self.block_count = 0
@@ -224,7 +188,7 @@ class _Budget:
             if not self.is_spent and self.block_count % SPACE_CHECK_BLOCK_COUNT == 0:
                 spare_bytes = self._spare_bytes()
                 if self._floor_bytes is None:
-                    self._floor_bytes = spare_bytes // 2
+                    self._floor_bytes = int(spare_bytes * (1 - self._share))
                 self.is_spent = spare_bytes < max(self._floor_bytes, SPACE_CHECK_BLOCK_COUNT * BLOCK_SIZE_BYTES)
             self.block_count += not self.is_spent
             return not self.is_spent
@@ -245,6 +209,20 @@ class _LimitedDisk:
             return self._disk.read(block)
         # The writer lists blocks long before it reads them. Zeros take no space, and the next pass replaces them.
         return bytes(min(BLOCK_SIZE_BYTES, self.size_bytes - block * BLOCK_SIZE_BYTES))
+
+
+def no_space_error() -> DiskFullError:
+    """Return the error for a point that does not fit on its runner."""
+    hint = "free some disk space on that node, or back up to a target, which needs none: formation backup target add"
+    return DiskFullError("its node has no space to prepare a point", hint=hint)
+
+
+async def attachment_of(context: CopyContext, record: VmRecord) -> bytes:
+    """Return the VM's definition and secrets, as a point stores them."""
+    secrets = await context.secrets.find(record)
+    return encode_attachment(
+        Attachment(spec=_at_rest(record.spec), secrets=b"" if secrets is None else encode_secrets(secrets))
+    )
 
 
 def _at_rest(spec: VmSpec) -> VmSpec:

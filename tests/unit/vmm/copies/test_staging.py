@@ -29,22 +29,26 @@ async def test_endless_reads_take_turns_with_a_small_one_and_can_be_cancelled(tm
     monkeypatch.setattr(staging, "TURN_S", 0.01)
 
     @asynccontextmanager
-    async def capture(vm_id, *, since):
+    async def capture(vm_id, since):
         disk = FakeDisk("root", b"data") if vm_id == "small" else EndlessDisk()
         yield Capture(disks=[disk], taken_ms=1, pause_ms=0, token="t")
 
     async def find_nothing(_record):
         return None
 
-    context = SimpleNamespace(
-        hypervisor=SimpleNamespace(capture=capture), secrets=SimpleNamespace(find=find_nothing), check_disks=find_nothing
-    )
+    context = SimpleNamespace(secrets=SimpleNamespace(find=find_nothing), check_disks=find_nothing)
     stager, reading = staging.Stager(context, lambda: 1 << 40), set()
 
     async def stage(vm_id):
         store = ObjectStore(tmp_path / vm_id)
         return await stager.stage(
-            record(vm_id), store, Keyring.generate(), None, progress=lambda *_: reading.add(vm_id), on_captured=lambda _: None
+            record(vm_id),
+            store,
+            Keyring.generate(),
+            None,
+            capture_since=lambda since: capture(vm_id, since),
+            progress=lambda *_: reading.add(vm_id),
+            on_captured=lambda _: None,
         )
 
     with trio.fail_after(120):

@@ -1,0 +1,36 @@
+"""Backs up an app that has no target, within the cluster."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from formation.api.backups import GET_BACKUPS, SentBackup
+from formation.client.apps.data.points import take_points
+from formation.client.apps.session import Session
+from formation.client.intents import now_ms
+from formation.core.errors import ConflictError
+from formation.core.event import PointNamed
+
+if TYPE_CHECKING:
+    from formation.client.backups.files import OnProgress
+
+# A VM has 16 names, which releases and its owner also use.
+NAMED_COUNT_MAX = 5
+POINT_NAME = re.compile(r"app-backup-([0-9]{1,14})")
+
+
+def back_up_in_cluster(session: Session, on_progress: OnProgress | None) -> SentBackup:
+    """Take and name a point of each of an app's VMs that has volumes."""
+    if not (members := {vm.record.vm_id for vm in session.observe().members()}):
+        raise ConflictError(
+            f"{session.name} is down, and there is no backup target", hint="formation backup target add NAME LOCATION"
+        )
+    vm_ids = sorted({row["vm_id"] for row in session.volumes() if row["state"] == "attached"} & members)
+    taken, taken_ms = take_points(session, vm_ids, on_progress), now_ms()
+    for vm_id, number in taken["numbers"].items():
+        session.submit(PointNamed(number=number, name=f"app-backup-{taken_ms}"), vm_id)
+        named = [each for each in session.api.fetch(GET_BACKUPS, vm_id)["points"] if POINT_NAME.fullmatch(each["name"])]
+        for point in named[:-NAMED_COUNT_MAX]:
+            session.submit(PointNamed(number=point["number"], name=""), vm_id)
+    return {"target": "", "node": "", "taken_ms": taken_ms, "sent_bytes": 0, "warnings": taken["warnings"]}

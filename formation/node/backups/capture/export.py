@@ -1,0 +1,149 @@
+"""Sends volumes from their disks to a target's node, without storing them in between.
+
+A precopy reads the live disks at the target's pace. The export then captures only what has changed since, and spools that, so
+that neither the guest nor its copies wait for the target.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from itertools import chain, islice
+
+import trio
+from msgspec.structs import replace
+
+from formation.backup.cipher import Cipher
+from formation.backup.index import decrypt_root
+from formation.backup.objects import LEAF_LEVEL, decode_header, object_id
+from formation.backup.writer import PointWriter
+from formation.core.errors import DecodeError, NotFoundError
+from formation.core.ids import is_vm_id
+from formation.node.backups.capture.buffers import Outbox, Spool
+from formation.node.backups.capture.messages import ID_COUNT_MAX, Base, Coordinator, Task, Tree
+from formation.node.backups.capture.subjects import Subject
+from formation.vmm.copies.service import Copies
+from formation.vmm.hypervisor.capture import Capture, for_reader
+
+# Changes of up to 64 MiB are left to the export, because blocks that keep changing would otherwise be sent twice.
+SPOOLED_BLOCK_COUNT_MAX = 256
+# Each leaf page that is read ahead of the target takes up to 16 MiB of memory.
+LEAF_COUNT_MAX = 3
+
+Deliver = Callable[[Mapping[bytes, bytes], int, int], Awaitable[None]]
+"""Takes what `Coordinator.take` does."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Export:
+    """One task of the kind `precopy` or `export`."""
+
+    copies: Copies
+    task: Task
+    subject: Subject
+    coordinator: Coordinator
+    reader: str
+    """Identifies the target among those of all nodes."""
+
+    async def precopy(self) -> Tree | None:
+        """Send the changes, unless they are few. The tree shows no single moment, and is only a base for the next task."""
+        with closing(self._new_spool()) as index:
+            base = await self._open_base(index)
+            async with self.subject.precopy(self._since(base)) as capture:
+                if await trio.to_thread.run_sync(_is_small, capture):
+                    return None
+                return await self._write(capture, base, index, self.coordinator.take)
+
+    async def export(self) -> Tree:
+        """Send the volumes as they are at the backup's moment."""
+        with closing(self._new_spool()) as index, closing(self._new_spool()) as changes:
+
+            async def spool(objects: Mapping[bytes, bytes], _done_bytes: int, _total_bytes: int) -> None:
+                await trio.to_thread.run_sync(changes.add, objects)
+
+            base = await self._open_base(index)
+            async with self.subject.capture(self._since(base)) as capture:
+                tree = await self._write(capture, base, index, spool)
+            ids, done_bytes = changes.ids(), 0
+            for start in range(0, len(ids), ID_COUNT_MAX):
+                objects = await trio.to_thread.run_sync(changes.get_all, ids[start : start + ID_COUNT_MAX])
+                done_bytes += sum(map(len, objects.values()))
+                await self.coordinator.take(objects, done_bytes, changes.size_bytes)
+        return tree
+
+    async def _write(self, capture: Capture, base: Base | None, index: Spool, deliver: Deliver) -> Tree:
+        subject, outbox = self.subject, Outbox(index)
+        writer = PointWriter(
+            outbox,
+            subject.keyring,
+            capture.disks,
+            base=None if base is None else base.root,
+            attachment=subject.attachment,
+            repair=base is not None and base.is_damaged,
+        )
+        positions = writer.read_disks(LEAF_COUNT_MAX)
+        try:
+            while (done_bytes := await trio.to_thread.run_sync(lambda: next(positions, None))) is not None:
+                await deliver(outbox.take(), done_bytes, writer.total_bytes)
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(positions.close)
+        written = writer.finish()
+        await deliver(outbox.take(), writer.total_bytes, writer.total_bytes)
+        return Tree(
+            root=written.root,
+            token=capture.token,
+            taken_ms=capture.taken_ms,
+            size_bytes=written.size_bytes,
+            disks={disk.name: disk.top.size_bytes if disk.top else 0 for disk in writer.disks},
+            image=subject.image,
+            sealed_keys=self.copies.keys.sealed_for(self.task.owner, subject.keyring),
+        )
+
+    async def _open_base(self, index: Spool) -> Base | None:
+        """Fetch the base's index. Return None if that is incomplete, or has other keys."""
+        if (base := self.task.base) is None:
+            return None
+        try:
+            wanted = await self._fetch_pages([base.root], index)
+            # This also proves that the coordinator has not made the tree up.
+            root = decrypt_root(Cipher(self.subject.keyring), index.get(base.root))
+            while wanted:
+                wanted = wanted[ID_COUNT_MAX:] + await self._fetch_pages(wanted[:ID_COUNT_MAX], index)
+        except (DecodeError, NotFoundError):
+            return None
+        has_all_disks = self.subject.names <= {disk.name for disk in root.disks}
+        return base if has_all_disks and not base.is_damaged else replace(base, token="")
+
+    async def _fetch_pages(self, ids: Sequence[bytes], index: Spool) -> list[bytes]:
+        """Add pages to the index, and return the ids of the pages below them."""
+        pages = await self._local_pages(ids)
+        if rest := [each for each in ids if each not in pages]:
+            pages |= {object_id(page): page for page in await self.coordinator.pages(rest)}
+        if pages.keys() != set(ids):
+            raise NotFoundError("the target has lost a part of the base's index")
+        await trio.to_thread.run_sync(index.add, pages)
+        headers = map(decode_header, pages.values())
+        return [child for header in headers if header.position.level > LEAF_LEVEL for child in header.children.values()]
+
+    async def _local_pages(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the pages that a whole base shares with the VM's own points, so that they need not cross the network."""
+        stores, set_id, base = self.copies.stores, self.task.subject, self.task.base
+        if base is None or base.is_damaged or not is_vm_id(set_id) or not stores.has(set_id):
+            return {}
+        store = stores.open(set_id)
+        with suppress(NotFoundError):
+            return await trio.to_thread.run_sync(lambda: {each: store.get(each) for each in ids if store.has(each)})
+        return {}
+
+    def _since(self, base: Base | None) -> str:
+        return for_reader("" if base is None else base.token, self.reader)
+
+    def _new_spool(self) -> Spool:
+        return Spool(self.copies.context.ledger.folder)
+
+
+def _is_small(capture: Capture) -> bool:
+    blocks = chain.from_iterable(disk.blocks() for disk in capture.disks)
+    return next(islice(blocks, SPOOLED_BLOCK_COUNT_MAX, None), None) is None

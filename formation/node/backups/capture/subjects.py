@@ -1,0 +1,103 @@
+"""The disks that a task reads on this node: those of a VM, or a named volume that no VM has."""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
+from dataclasses import dataclass, field, replace
+
+import trio
+
+from formation.backup.attachment import Attachment, encode_attachment
+from formation.backup.keyring import Keyring
+from formation.core.codec import encode
+from formation.core.errors import ConflictError
+from formation.core.model.volume import VolumeRecord
+from formation.core.spec import ROOT_DISK, VmSpec
+from formation.core.spec.architectures import running_image
+from formation.node.queries.node import NodeQueries
+from formation.vmm.copies.runner.captures import Participant
+from formation.vmm.copies.runner.job import check_lease
+from formation.vmm.copies.runner.staging import attachment_of
+from formation.vmm.copies.service import Copies
+from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, marks_of
+from formation.vmm.hypervisor.process.disk_files import open_idle_disks
+
+CaptureSince = Callable[[str], AbstractAsyncContextManager[Capture]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Subject:
+    """Some disks, and all else that their tree needs."""
+
+    names: frozenset[str]
+    keyring: Keyring
+    attachment: bytes = field(repr=False)
+    image: str
+    precopy: CaptureSince
+    capture: CaptureSince
+
+
+async def disks_of_vm(copies: Copies, vm_id: str, participant: Participant) -> Subject:
+    """Describe a local VM's disks. They have the keys of its points, so that both share their objects at a target."""
+    context, record = copies.context, copies.copier.local_record(vm_id)
+    check_lease(context, record)
+    names, origin = _disk_names(record.spec), copies.copier.origin_of(vm_id)
+
+    @asynccontextmanager
+    async def checked(capturing: AbstractAsyncContextManager[Capture]) -> AsyncIterator[Capture]:
+        async with capturing as capture:
+            yield replace(capture, disks=[disk for disk in capture.disks if disk.name in names])
+        current = copies.copier.local_record(vm_id)
+        await context.check_disks(current)
+        if (copies.copier.origin_of(vm_id), _disk_names(current.spec)) != (origin, names):
+            raise CaptureInterruptedError(f"the disks of {record.spec.name} were replaced during the backup")
+
+    await context.check_disks(record)
+    return Subject(
+        names=names,
+        keyring=await copies.keys.for_runner(record),
+        attachment=await attachment_of(context, record),
+        image=running_image(record.spec),
+        precopy=lambda since: checked(context.hypervisor.precopy(vm_id, since=since)),
+        capture=lambda since: checked(copies.copier.captures.for_backup(vm_id, participant, since)),
+    )
+
+
+def _disk_names(spec: VmSpec) -> frozenset[str]:
+    return frozenset([ROOT_DISK, *(volume.name for volume in spec.volumes)])
+
+
+def detached_volume(reads: NodeQueries, volume: VolumeRecord) -> Subject:
+    """Describe a volume whose file is retained on this node."""
+    if volume.taken_ms or volume.release is not None:
+        raise CaptureInterruptedError(f"volume {volume.name} is being attached or detached")
+    if volume.node_id != reads.node_id or (spec := last_user(reads, volume)) is None:
+        raise ConflictError(f"volume {volume.name} is not an app's volume on this node", hint="formation volume list")
+
+    @asynccontextmanager
+    async def capture(since: str) -> AsyncIterator[Capture]:
+        folder, marks = reads.vmm.disks.find(volume.disk_id).folder, marks_of(since)
+        with ExitStack() as stack:
+            (file,) = await trio.to_thread.run_sync(open_idle_disks, folder, [volume.name], marks, stack)
+            yield Capture(disks=[file.changes(marks)], taken_ms=reads.now_ms(), pause_ms=0, token=file.mark)
+
+    # The keys of its last VM went with that VM. A derived key lets an interrupted backup continue.
+    purpose = encode(["formation detached volume 1", volume.owner, volume.disk_id])
+    return Subject(
+        names=frozenset([volume.name]),
+        keyring=Keyring(((1, hmac.digest(reads.vmm.copies.context.key.seed, purpose, "sha256")),)),
+        attachment=encode_attachment(Attachment(spec=spec, secrets=b"")),
+        image=spec.image,
+        precopy=capture,
+        capture=capture,
+    )
+
+
+def last_user(reads: NodeQueries, volume: VolumeRecord) -> VmSpec | None:
+    """Return the spec of the last service that mounted a volume, if a release still has it."""
+    releases = [release for app in reads.state.view.apps() if app.owner == volume.owner for release in app.releases]
+    releases.sort(key=lambda release: release.created_ms, reverse=True)
+    specs = (service.spec for release in releases for service in release.services)
+    return next((spec for spec in specs if volume.name in spec.named_volumes), None)
