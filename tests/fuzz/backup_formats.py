@@ -73,7 +73,10 @@ BACKUP_FORMATS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "debugfs listing": (files.parse_listing, (b"/2/040755/0/0/.//\n/12/100644/-2/0/a\nb/1/\n\n",)),
     "debugfs status": (
         lambda text: files.parse_status(files.Entry(name=b"a", inode=12, mode=0o120777, size_bytes=1), text),
-        (b' mtime: 0x6b34469c:00000001\nFast link dest: "b"\n',),
+        (
+            b' mtime: 0x6b34469c:00000001\nFast link dest: "b"\n',
+            b"Inode: 12   Type: regular\nFile ACL: 9\n mtime: 0x6b34469c\nEXTENTS:\n(ETB0):7, (0-1):10-11, (2[u]):12\n",
+        ),
     ),
     "backup location": (
         refusing(lambda data: parse_location(data.decode(errors="replace")), UsageError),
