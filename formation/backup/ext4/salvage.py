@@ -23,7 +23,7 @@ _BATCH_COUNT = 10_000
 DATA_LOST = "parts of it are replaced by zeros"
 FILE_LOST = "it is lost; if it was a directory, its files are in /lost+found"
 NAMES_LOST = "some of its files are lost, or have moved to /lost+found"
-JOURNAL_LOST = "the journal is damaged, so the last changes to any file may be missing"
+JOURNAL_LOST = "its journal or superblock is damaged, so the last changes to any file may be missing"
 UNKNOWN = "further files may be damaged"
 
 
@@ -39,6 +39,8 @@ def salvage(fd: int, lost: LostRanges, poll: Poll = keep_running) -> list[tuple[
         problems = problems or {("/", NAMES_LOST)}
     if read_superblock(fd) is None or find_damage(fd, poll):
         raise DecodeError("too much of its file system is lost")
+    if problems and not any(stat.S_ISREG(entry.mode) for _, entry in _walk(files)):
+        raise DecodeError("none of its files is left")
     # The repair has reconnected files that the first walk could not reach.
     problems.update(islice(_damaged(files, is_repaired=True), NAMED_COUNT_MAX))
     if len(problems) >= NAMED_COUNT_MAX:

@@ -255,7 +255,9 @@ class GuestFiles:
             if not files.replay():
                 if not image.lost:
                     raise DecodeError(f"the journal of disk {disk} cannot be replayed")
-                self.warnings.append(f"the journal of {disk} is damaged, so the last changes to any file may be missing")
+                self.warnings.append(
+                    f"the journal or superblock of {disk} is damaged, so the last changes to any file may be missing"
+                )
             self._opened[disk] = files
         return self._opened[disk]
 

@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from formation.backup.ext4.paging import accept_listener
-from formation.backup.target.storage import Directory
+from formation.backup.target.watch import Watched
 from formation.core.crypto.keys import write_key_file
 from formation.core.units import MIB
 from tests.unit.backup.archives import OWNER
@@ -32,8 +32,8 @@ def files_in(folder):
 
 
 def test_a_file_is_read_without_fetching_the_others(backup, target, monkeypatch):
-    sizes, read = [], Directory.read
-    monkeypatch.setattr(Directory, "read", lambda *arguments: sizes.append(arguments[-1]) or read(*arguments))
+    sizes, read = [], Watched.read
+    monkeypatch.setattr(Watched, "read", lambda *arguments: sizes.append(arguments[-1]) or read(*arguments))
     before = sorted(target.path.rglob("*"))
     result = backup("cp", "shop-db:/data/rows", "-")
     assert result.out == "new"
