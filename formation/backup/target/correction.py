@@ -11,8 +11,7 @@ import threading
 from collections.abc import Collection, Iterator, Sequence
 
 from formation.backup.objects import object_id
-from formation.backup.target.pack import _ENTRY as ENTRY
-from formation.backup.target.pack import parse_pack_name
+from formation.backup.target.pack import ENTRY, parse_pack_name
 from formation.backup.target.pack_index import Place
 from formation.backup.target.packs import Packs
 from formation.core.units import KIB

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, TypedDict
 import typer
 
 from formation.api.backups import ShownBackups, ShownPoint
+from formation.cli.actions.lookup import resolver_of
 from formation.cli.actions.named_volumes import volumes_of
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_backups
@@ -297,36 +298,17 @@ def _open_newest(
 
 def _find_point(cli: Cli, name: str, at: str | None, *, is_volume: bool) -> tuple[ShownBackups, ShownPoint, str]:
     """Return a set and its point, and the volume's name if `name` is that of a named volume and not of a VM with backups."""
-    client = backups_of(cli)
+    resolver = resolver_of(cli, needs_key=True)
     try:
         volume = volumes_of(cli).get(name)
     except NotFoundError:
         if is_volume:
             raise
-        return *_point_of_vm(cli, name, at), ""
+        return *resolver.point_to_read(name, at), ""
     if not is_volume:
         with suppress(DeniedError, NotFoundError):
-            if client.get_own(name)["name"] == name:
-                return *_point_of_vm(cli, name, at), ""
-    if (newest := volume.record["copy"]) is None:
-        raise NotFoundError(f"volume {volume.name} has no backups", hint="back up its VM: formation backup create VM")
-    return *client.point(newest["set_id"], at or newest["number"]), volume.name
-
-
-def _point_of_vm(cli: Cli, name: str, at: str | None) -> tuple[ShownBackups, ShownPoint]:
-    """Reading changes nothing, so a name also means the earlier VMs that had it."""
-    from formation.client.backups.lookup import pick_point_of_any
-    from formation.client.intents import now_ms
-
-    client = backups_of(cli)
-    try:
-        return client.point(name, at)
-    except (NotFoundError, ConflictError):
-        found = pick_point_of_any(name, at, sets=client.list(), account=cli.signer().account_id, now_ms=now_ms())
-        if found is None:
-            raise
-    cli.out.remark(f"Reading {point_text(*found)}.")
-    return found
+            return *resolver.point_to_read(name, at), ""
+    return *resolver.point_of_volume(volume.record, at), volume.name
 
 
 def _row(file: GuestFile) -> _FileRow:

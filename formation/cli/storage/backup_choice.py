@@ -23,7 +23,7 @@ BACKUP_COLUMNS: tuple[Column[ListedBackup], ...] = (
     Column("AGE", lambda row: since_text(row["taken_ms"])),
     Column("SOURCE", lambda row: row["source"]),
     Column("MACHINE", lambda row: row["machine"], whole=True),
-    Column("CONTENTS", lambda row: "; ".join([row["contents"], *row["warnings"]])),
+    Column("CONTENTS", lambda row: "; ".join([row["contents"], *row["warnings"]]), whole=True),
 )
 
 

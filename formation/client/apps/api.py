@@ -357,9 +357,9 @@ class Apps:
         from formation.client.backups.targets import Targets
 
         if not (rows := Targets(self._api, self._find_signer).back_up(name, on_progress=on_progress)):
-            from formation.client.apps.backups.points import take_points
+            from formation.client.apps.backups.taking import back_up_in_cluster
 
-            return ({"target": "", "node": "", "taken_ms": take_points(self._session(name), on_progress), "sent_bytes": 0},)
+            return (back_up_in_cluster(self._session(name), on_progress),)
         if failed := [row for row in rows if "failure" in row]:
             lines = [f"the backup of {name} to {row['target']} failed: {row['failure']['message']}" for row in failed]
             lines += [f"{row['target']} has the backup" for row in rows if row not in failed]

@@ -7,7 +7,7 @@ import pytest
 
 from formation.backup.ext4.paging import accept_listener
 from formation.backup.target.watch import Watched
-from formation.core.crypto.keys import write_key_file
+from formation.client.key_forms import words_of
 from formation.core.units import MIB
 from tests.unit.backup.archives import OWNER
 from tests.unit.backup.real_target import RealTarget
@@ -23,7 +23,7 @@ def target(tmp_path_factory):
 
 @pytest.fixture
 def backup(run, target, tmp_path):
-    write_key_file(words := tmp_path / "words", OWNER)
+    (words := tmp_path / "words").write_text(" ".join(words_of(OWNER)))
     return lambda *more: run("backup", *map(str, more), "--from", str(target.path), "--key", str(words))
 
 
