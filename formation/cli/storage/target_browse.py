@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from formation.api.node import LIST_NODES
 from formation.backup.target.rclone import open_storage
 from formation.backup.target.record import WriterKey
 from formation.backup.target.storage import Storage, read_marker
@@ -26,9 +27,13 @@ from formation.client.apps.records import list_apps
 from formation.client.backups.guest_files import GuestFiles, locate, mounts_of
 from formation.client.backups.lookup import parse_time_ms
 from formation.client.intents import now_ms
+from formation.client.vm_request import nodes_older_than
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.share import is_folder
+
+# An earlier node cannot serve single objects. Its backups are also points of the cluster.
+_NODE_VERSION_MIN = "0.4.0"
 
 
 class Place(NamedTuple):
@@ -113,8 +118,11 @@ def newer_at_targets(
     names_point = at is not None and wanted.until_ms is None
     if names_point or not app:
         return None
+    targets = backups_of(cli).targets
+    if nodes_older_than(_NODE_VERSION_MIN, [row for row in cli.client.fetch(LIST_NODES) if row["node_id"] == targets.node_id]):
+        return None
     best, best_ms = None, than_ms if is_in_point else 0
-    last_ms = {row["name"]: row["apps"][app]["done_ms"] for row in backups_of(cli).targets.list() if app in row["apps"]}
+    last_ms = {row["name"]: row["apps"][app]["done_ms"] for row in targets.list() if app in row["apps"]}
     for target in sorted(last_ms, key=last_ms.__getitem__, reverse=True):
         if last_ms[target] <= best_ms:
             break

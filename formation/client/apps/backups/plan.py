@@ -188,6 +188,8 @@ def _for_volumes(session: Session, plan: RestorePlan, here: str, given: Sequence
     _check(session, target, observed, replaced_part(observed, target))
     if replaced := [name for name in names if name in observed.volumes]:
         questions.append(f"the data in {', '.join(replaced)} would be replaced, and kept as retained disks")
+    if observed.app is None:
+        questions.append(f"{plan.name} is not deployed here, so only a Compose file with external: true could use the data")
     if users := tuple(each for each in target.services if each.name not in target.untouched):
         questions.append(f"{', '.join(each.name for each in users)} would restart")
     live = {row["node_id"] for row in session.nodes() if row["live"]}
