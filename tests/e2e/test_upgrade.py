@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.ma
 # Having to advance this commit means that upgrades are broken, which the changelog must state.
 OLDEST = os.environ.get("FORMATION_UPGRADE_FROM", "0ea8f6d524a771f121f59e8290a8b644a9f7f4d9")
 OLD_VERSION = "0.0.1"
-RELEASES_WITH_APPS = {"0.2.0": "62a2bfb1994a62ac75cd6a1c78978dcddbe54ce6"}
+RELEASES_WITH_APPS = {"0.2.0": "62a2bfb1994a62ac75cd6a1c78978dcddbe54ce6", "0.3.0": "dc91bea9f7afbedd7aee06a5199bfa97c530e447"}
 RELEASES = {"0.1.0": "49c90edb34e13e76d6af75eb3369e399895235bc", **RELEASES_WITH_APPS}
 # The database's node is upgraded after one holder of its copies, and before the others.
 COMPOSE = """\
@@ -85,8 +85,9 @@ def unpack(commit: str, directory: Path) -> dict[str, str]:
 
 
 @pytest.mark.deep("clusters")
-def test_a_machine_joins_an_older_cluster_but_not_a_newer_one(tmp_path: Path) -> None:
-    older = patch.dict(os.environ, unpack(RELEASES_WITH_APPS["0.2.0"], tmp_path))
+@pytest.mark.parametrize("version", RELEASES_WITH_APPS)
+def test_a_machine_joins_an_older_cluster_but_not_a_newer_one(tmp_path: Path, version: str) -> None:
+    older = patch.dict(os.environ, unpack(RELEASES_WITH_APPS[version], tmp_path))
     with TemporaryDirectory() as directory, ExitStack() as stack:
         first, second, third = (Machine(Path(directory), name) for name in "abc")
         stack.callback(first.stop)
@@ -111,10 +112,10 @@ def test_a_machine_joins_an_older_cluster_but_not_a_newer_one(tmp_path: Path) ->
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the mesh may need root")
-@pytest.mark.parametrize(("version", "commit"), RELEASES_WITH_APPS.items(), ids=RELEASES_WITH_APPS.keys())
-def test_an_app_and_its_copies_continue_through_an_upgrade(new: Commands, tmp_path: Path, version: str, commit: str) -> None:
+@pytest.mark.parametrize("version", [pytest.param("0.2.0", marks=pytest.mark.deep("releases")), "0.3.0"])
+def test_an_app_and_its_copies_continue_through_an_upgrade(new: Commands, tmp_path: Path, version: str) -> None:
     """No guest restarts, every mix of versions makes copies, and the points of both versions can be restored."""
-    network, nodes, old = new.network, new.network.nodes, checked_out(commit, new.network, tmp_path)
+    network, nodes, old = new.network, new.network.nodes, checked_out(RELEASES[version], new.network, tmp_path)
     for node in nodes:
         old.network.start(node)
     network.wait_until_meshed(timeout_s=PATIENCE_S)

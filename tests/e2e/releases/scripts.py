@@ -96,6 +96,22 @@ CHANGES = {
         node unlist --others
         cluster invite --address /ip4/127.0.0.1/tcp/4700
     """,
+    "0.3.0": """
+        compose -f v1/compose.yaml ps => front
+        compose -f v1/compose.yaml logs => serving
+        compose -f v1/compose.yaml exec -T front cat /www/data/starts => v2
+        compose ls => shop
+        volume grow store auto
+        backup ls web:/files --at first => note.txt
+        backup cp web:/files/note.txt saved.txt --at first
+        backup target add usb {usb}
+        app backup shop
+        backup target check usb
+        exec shop-front -- rm /www/data/starts
+        app restore shop --yes
+        exec shop-front -- cat /www/data/starts => v2
+        vm recover --all --yes
+    """,
 }
 
 # Commands that take `-o`.
@@ -165,6 +181,14 @@ READS = {
         cluster show
         cluster invitations
     """,
+    "0.3.0": """
+        app backup shop
+        app restore shop --list
+        backup target list
+        backup target check usb
+        backup ls web
+        notify list
+    """,
 }
 
 # Read-only commands that need a second node or cell. They must fail with an error for people.
@@ -179,6 +203,9 @@ ALONE = """
 """
 
 REMOVALS = {
+    "0.3.0": """
+        backup target remove usb
+    """,
     "0.2.0": """
         down -p shop --volumes --yes
         rm once --yes
@@ -219,12 +246,12 @@ NEWER = {
         compose -f v1/compose.yaml logs
         compose ls
         app outdated shop
-        app backup shop
-        backup target list
-        backup ls web
-        notify list
         volume grow store auto
         volume export store store.tar
         vm recover --all --yes
+    """,
+    "0.4.0": """
+        backup target prune usb
+        app restore shop --volume data --yes
     """,
 }

@@ -51,7 +51,11 @@ class Session:
 
     def __init__(self, release, old, new):
         self.release, self.old, self.new, self.faults = release, old, new, []
-        self.values = {"hello": ROOT / "examples" / "hello", "manifest": new.network.folder / "network.toml"}
+        self.values = {
+            "hello": ROOT / "examples" / "hello",
+            "manifest": new.network.folder / "network.toml",
+            "usb": Path("usb").absolute(),
+        }
 
     def lines(self, script, *, is_newer=False):
         """The lines of the session's release and of earlier ones, or else those of later releases."""

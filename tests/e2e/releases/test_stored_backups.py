@@ -1,0 +1,85 @@
+"""Today's version uses the backups and the key words that release 0.3.0 has written."""
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from formation.backup.target.history import NEWEST_COUNT
+from formation.cli.demo.local_network import LocalCluster
+from formation.core.manifest import Draft
+from formation.state.machine.members.features import NEWEST_LEVEL
+from tests.e2e.conftest import ROOT, Commands, wait_for
+from tests.e2e.releases.test_releases import start_node
+from tests.e2e.test_upgrade import PATIENCE_S, RELEASES, checked_out, feature_level
+
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
+
+DRAFT = Draft(name="home", voters=(("n1", ("/ip4/127.0.0.1/tcp/0",)),))
+COMPOSE = """\
+name: shop
+x-formation: {memory: 192MiB, volume_size: 1GiB}
+services:
+  db: {image: hello, volumes: [data:/data], stop_grace_period: 1s}
+volumes: {data: {}}
+"""
+
+
+def shell(formation, script):
+    return formation("vm", "exec", "shop-db", "--", "sh", "-c", script).stdout
+
+
+def write(formation, name):
+    shell(formation, f"head -c 2000000 /dev/urandom >/data/{name}; sync")
+    return digests(formation)
+
+
+def digests(formation):
+    return shell(formation, "md5sum /data/*")
+
+
+def test_a_target_is_checked_continued_restored_and_pruned(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("compose.yaml").write_text(COMPOSE)
+    usb, source = tmp_path / "usb", tmp_path / "source"
+    source.mkdir()
+    with closing(LocalCluster.found(DRAFT)) as network:
+        old, new = checked_out(RELEASES["0.3.0"], network, source), Commands(network)
+        start_node(old)
+        old("account", "rotate")
+        old("key", "backup", "words")
+        old("image", "build", str(ROOT / "examples" / "hello"))
+        old("up")
+        write(old, "constant")
+        first = write(old, "changing")
+        old("backup", "create", "shop-db", "--name", "first")
+        old("backup", "target", "add", "usb", str(usb), "--keep-hourly=0", "--keep-daily=0", "--keep-monthly=0")
+        second = write(old, "changing")
+        old("app", "backup", "shop")
+        at = old.json("app", "restore", "shop", "--list", "--from", "usb")[-1]["at"]
+        records, packs = set(usb.glob("backups/*")), set(usb.glob("packs/*/*/*"))
+
+        network.stop(network.nodes)
+        start_node(new)
+        wait_for(lambda: feature_level(network.nodes[0]) == NEWEST_LEVEL, what="the level is recorded", timeout_s=PATIENCE_S)
+        assert new("key", "restore", "words", "copy", "-q").stdout == old("key", "show", "-q").stdout
+        new("backup", "target", "check", "usb")
+        write(new, "changing")
+        (sent,) = new.json("app", "backup", "shop")
+        assert sent["sent_bytes"] < 3_500_000, "the constant file was sent again"
+        new("app", "restore", "shop", "--from", "usb", "--at", at, "--key", "words", "--yes")
+        assert digests(new) == second
+        # That restore has replaced the VM.
+        new("backup", "restore", "shop-db", "first", "--yes")
+        assert digests(new) == first
+
+        for count in range(NEWEST_COUNT):
+            last = shell(new, f"echo {count} >/data/changing; md5sum /data/*")
+            new("app", "backup", "shop")
+        new("backup", "target", "prune", "usb")
+        assert records.isdisjoint(usb.glob("backups/*"))
+        assert packs - set(usb.glob("packs/*/*/*"))
+        new("backup", "target", "check", "usb")
+        shell(new, "rm /data/*")
+        new("app", "restore", "shop", "--from", "usb", "--yes")
+        assert digests(new) == last
