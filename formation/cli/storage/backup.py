@@ -109,8 +109,11 @@ def create_backup(
     """
     found = find_vm(cli, vm)
     label = label_of(found)
+    warnings: list[str] = []
     with shown_progress(cli, f"backed up {label}") as on_progress:
-        point = backups_of(cli).create(found["vm_id"], name=name, on_progress=on_progress)
+        point = backups_of(cli).create(found["vm_id"], name=name, on_progress=on_progress, warn=warnings.append)
+    for warning in warnings:
+        cli.out.warn(warning)
     size = format_size(point["size_bytes"])
     text = f"Point {point['number']} of {label} is saved as {point['name']}: {size} on {holders_text(point)}"
     cli.out.result(text, point, POINT_COLUMNS, name="number")

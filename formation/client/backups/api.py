@@ -117,16 +117,28 @@ class Backups:
         resolver = Resolver(self._api, self._find_signer().account_id)
         return resolver.point(resolver.history(vm), point)
 
-    def take_point(self, vm_id: str, *, on_progress: OnProgress | None = None) -> int:
+    def take_point(
+        self, vm_id: str, *, on_progress: OnProgress | None = None, warn: Callable[[str], object] = lambda _: None
+    ) -> int:
         """Take a point of the VM with this id, to which the retention rule applies, and return its number."""
         lines = start_job(self._api, TAKE_POINT, vm_id, permit=self._permit("backup.create", vm_id))
-        return await_line(lines, "result", on_progress)["result"]["number"]
+        taken = await_line(lines, "result", on_progress)["result"]
+        for warning in taken.get("warnings", ()):
+            warn(warning)
+        return taken["number"]
 
-    def create(self, vm_id: str, *, name: str | None = None, on_progress: OnProgress | None = None) -> PointOfSet:
+    def create(
+        self,
+        vm_id: str,
+        *,
+        name: str | None = None,
+        on_progress: OnProgress | None = None,
+        warn: Callable[[str], object] = lambda _: None,
+    ) -> PointOfSet:
         """Take a point of the VM with this id, and keep it until it is removed. The name defaults to the time in UTC.
 
         If nothing has changed since the newest point, that point gets the name. If it has one, a point that shares all of
-        its data is added.
+        its data is added. `warn` gets each guarantee that the point does not give, as when the guest could not flush.
 
         Raises:
           ConflictError: the name is taken, or the VM has no disks.
@@ -143,7 +155,7 @@ class Backups:
                     f"{backups['name']} already has a point named {name}",
                     hint=f"choose another name, or run formation backup remove {backups['name']} {name}",
                 )
-        backups, point = self.point(vm_id, self.take_point(vm_id, on_progress=on_progress))
+        backups, point = self.point(vm_id, self.take_point(vm_id, on_progress=on_progress, warn=warn))
         if name is None:
             name = time.strftime("at-%Y%m%d-%H%M%S", time.gmtime())
             if any(each["name"] == name for each in backups["points"]):

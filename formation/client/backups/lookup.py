@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import UTC, datetime
 
 from formation.api.backups import ShownBackups, ShownPoint
@@ -89,23 +88,6 @@ def pick_point(backups: ShownBackups, wanted: str | int | None, *, now_ms: int, 
     # Dates from before a clock was set back would outrank all later points.
     newest_ms = max(points, key=lambda point: point["number"])["recorded_ms"]
     return max(held, key=lambda point: (point["taken_ms"] <= newest_ms, point["taken_ms"], point["number"]))
-
-
-def pick_point_of_any(
-    name: str, wanted: str | None, *, sets: Sequence[ShownBackups], account: str, now_ms: int
-) -> tuple[ShownBackups, ShownPoint] | None:
-    """Return the newest point, at or before a time or at all, of all VMs of an account that have had a name.
-
-    A restore, or `down` and `up`, replaces a service's VM. Numbers and names of points belong to one set, and give None.
-    """
-    if wanted is not None and parse_time_ms(wanted, now_ms) is None:
-        return None
-    found = []
-    for each in sets:
-        if (each["name"], each["owner"]) == (name, account):
-            with suppress(NotFoundError):
-                found.append((each, pick_point(each, wanted, now_ms=now_ms)))
-    return max(found, key=lambda pair: pair[1]["taken_ms"], default=None)
 
 
 def is_reachable(point: ShownPoint) -> bool:

@@ -11,7 +11,7 @@ from formation.core.manifest import Draft
 from formation.state.machine.members.features import NEWEST_LEVEL
 from tests.e2e.conftest import ROOT, Commands, wait_for
 from tests.e2e.releases.test_releases import start_node
-from tests.e2e.test_upgrade import PATIENCE_S, RELEASES, checked_out, feature_level
+from tests.e2e.test_upgrade import PATIENCE_S, RELEASES, checked_out, feature_level, make_checkpoint
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
 
@@ -23,10 +23,18 @@ services:
   db: {image: hello, volumes: [data:/data], stop_grace_period: 1s}
 volumes: {data: {}}
 """
+ON_TWO_NODES = """\
+name: shop
+x-formation: {memory: 192MiB, volume_size: 1GiB}
+services:
+  db: {image: hello, volumes: [data:/data], stop_grace_period: 1s, x-formation: {require: {node: n1}}}
+  web: {image: hello, volumes: [files:/data], stop_grace_period: 1s, x-formation: {require: {node: n2}}}
+volumes: {data: {}, files: {}}
+"""
 
 
-def shell(formation, script):
-    return formation("vm", "exec", "shop-db", "--", "sh", "-c", script).stdout
+def shell(formation, script, vm="shop-db"):
+    return formation("vm", "exec", vm, "--", "sh", "-c", script).stdout
 
 
 def write(formation, name):
@@ -67,6 +75,7 @@ def test_a_target_is_checked_continued_restored_and_pruned(tmp_path, monkeypatch
         write(new, "changing")
         (sent,) = new.json("app", "backup", "shop")
         assert sent["sent_bytes"] < 3_500_000, "the constant file was sent again"
+        assert not sent.get("warnings")
         new("app", "restore", "shop", "--from", "usb", "--at", at, "--key", "words", "--yes")
         assert digests(new) == second
         # That restore has replaced the VM.
@@ -83,3 +92,32 @@ def test_a_target_is_checked_continued_restored_and_pruned(tmp_path, monkeypatch
         shell(new, "rm /data/*")
         new("app", "restore", "shop", "--from", "usb", "--yes")
         assert digests(new) == last
+
+
+def test_nodes_of_both_versions_back_up_each_others_volumes(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("compose.yaml").write_text(ON_TWO_NODES)
+    (source := tmp_path / "source").mkdir()
+    draft = Draft(name="home", voters=tuple((name, ("/ip4/127.0.0.1/tcp/0",)) for name in ("n1", "n2")))
+    with closing(LocalCluster.found(draft)) as network:
+        old, new, vms = checked_out(RELEASES["0.3.0"], network, source), Commands(network), ("shop-db", "shop-web")
+        sides = list(zip((new, old), network.nodes, strict=True))
+        for commands, node in sides:
+            commands.network.start(node)
+        network.wait_until_meshed(timeout_s=PATIENCE_S)
+        new("image", "build", str(ROOT / "examples" / "hello"))
+        new("up")
+        for commands, node in sides:
+            commands("backup", "target", "add", node.name, str(tmp_path / node.name), node=node)
+        for vm in vms:
+            shell(new, f"echo {vm} >/data/name; sync", vm)
+        assert len(old.json("app", "backup", "shop", node=network.nodes[1])) == 2
+        rows = {row["target"]: row for row in new.json("app", "backup", "shop")}
+        assert any("n2" in warning for warning in rows["n1"]["warnings"])
+        for node in network.nodes:
+            for vm in vms:
+                shell(new, "rm /data/name", vm)
+            new("app", "restore", "shop", "--from", node.name, "--yes", node=node)
+            assert tuple(shell(new, "cat /data/name", vm).strip() for vm in vms) == vms
+        assert feature_level(network.nodes[0]) == "0.3.0"
+        make_checkpoint(new)

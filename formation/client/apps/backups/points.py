@@ -3,49 +3,19 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING
 
 from formation.api.backups import ShownBackups, ShownPoint
 from formation.backup.target.record import AppBackup, SavedVolume
+from formation.client.apps.backups.taking import POINT_NAME
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.session import Session
 from formation.client.backup_sets import set_of
 from formation.client.backups.api import Backups
 from formation.client.backups.lookup import is_reachable
 from formation.client.backups.resolver import Resolver
-from formation.client.intents import now_ms
 from formation.core.app import release_in_use, succeeded_jobs
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import ConflictError
-from formation.core.event import PointNamed
-
-if TYPE_CHECKING:
-    from formation.client.backups.files import OnProgress
-
-# A VM has 16 names, which releases and its owner also use.
-NAMED_COUNT_MAX = 5
-_POINT_NAME = re.compile(r"app-backup-([0-9]{1,14})")
-
-
-def take_points(session: Session, on_progress: OnProgress | None) -> int:
-    """Take and name a point of each of an app's VMs that has volumes, and return the time of that backup."""
-    backups, members = Backups(session.api, lambda: session.signer), {vm.record.vm_id for vm in session.observe().members()}
-    if not members:
-        raise ConflictError(
-            f"{session.name} is down, and there is no backup target", hint="formation backup target add NAME LOCATION"
-        )
-    vm_ids = sorted({row["vm_id"] for row in session.volumes() if row["state"] == "attached"} & members)
-    for vm_id in vm_ids:
-        # The first pass may take hours. The second one brings the points close together.
-        backups.take_point(vm_id, on_progress=on_progress)
-    numbers, taken_ms = [backups.take_point(vm_id, on_progress=on_progress) for vm_id in vm_ids], now_ms()
-    for vm_id, number in zip(vm_ids, numbers, strict=True):
-        session.submit(PointNamed(number=number, name=f"app-backup-{taken_ms}"), vm_id)
-        for point in [each for each in backups.get(vm_id)["points"] if _POINT_NAME.fullmatch(each["name"])][:-NAMED_COUNT_MAX]:
-            session.submit(PointNamed(number=point["number"], name=""), vm_id)
-    return taken_ms
 
 
 class ClusterPoints:
@@ -61,8 +31,8 @@ class ClusterPoints:
         return sorted({point["taken_ms"] for point in self._all_points()})
 
     def last_requested_ms(self) -> int | None:
-        """Return the time of the last `take_points`."""
-        return max((int(m[1]) for point in self._all_points() if (m := _POINT_NAME.fullmatch(point["name"]))), default=None)
+        """Return the time of the last `back_up_in_cluster`."""
+        return max((int(m[1]) for point in self._all_points() if (m := POINT_NAME.fullmatch(point["name"]))), default=None)
 
     def find(self, until_ms: int | None, only: Collection[str] = ()) -> AppBackup | None:
         """Return the app as it was at a time, or as in the newest points; None if one of its volumes has no such point.
