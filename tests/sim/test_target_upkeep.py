@@ -61,6 +61,15 @@ class Disk:
             rows = await self.do(lambda cloud: cloud.apps.backup(APP))
         return " ".join(warning for row in rows for warning in row["warnings"])
 
+    async def damage_new_backup(self):
+        """Stop the app's writes, back it up, and damage a block that only this backup has."""
+        await more_rows(self.world)
+        self.world.quiet.add("db")
+        await trio.sleep(15)
+        before = self.packs()
+        await self.do(lambda cloud: cloud.apps.backup(APP))
+        flip(*self.packs() - before)
+
     async def check(self, **options):
         """Return the numbers of whole and of damaged backups."""
         rows = await self.do(lambda cloud: cloud.backups.targets.check("usb", **options))
@@ -92,13 +101,20 @@ def refuse(error):
     return call
 
 
-def test_the_next_run_finds_and_repairs_a_bad_byte(usb):
-    async def story(world, _):
-        flip(*usb.packs())
-        assert "were repaired" in await usb.back_up()
-        assert len(problems(world)) == 1
-        assert (await usb.check(), problems(world), list(usb.path.rglob("*.damaged"))) == ((2, 0), [], [])
+@pytest.mark.parametrize("source", ["live data", "point"])
+def test_the_next_run_finds_and_repairs_a_bad_byte(usb, request, source):
+    async def story(world, do):
+        await usb.damage_new_backup()
+        if source == "point":
+            await do(lambda cloud: cloud.backups.create(f"{APP}-db"))
+            world.quiet.clear()
+            await more_rows(world)
+        (row,) = await do(lambda cloud: cloud.apps.backup(APP))
+        assert ("were repaired" in row["warnings"][0], len(problems(world))) == (True, 1)
+        assert (await usb.check(), problems(world), list(usb.path.rglob("*.damaged"))) == ((3, 0), [], [])
 
+    if source == "live data":
+        request.getfixturevalue("without_points")
     usb.play(story)
 
 
@@ -135,12 +151,7 @@ def test_lasting_damage_fails_no_new_backup_and_expires(usb, monkeypatch, withou
 def test_an_old_backup_is_repaired_from_another_target(usb, tmp_path, without_points, donor):
     async def story(world, do):
         await do(lambda cloud: cloud.backups.targets.add("nas", str(tmp_path / "nas")), 0 if donor == "here" else 1)
-        await more_rows(world)
-        world.quiet.add("db")
-        await trio.sleep(15)
-        before = usb.packs()
-        await do(lambda cloud: cloud.apps.backup(APP))
-        flip(*usb.packs() - before)
+        await usb.damage_new_backup()
         world.quiet.clear()
         assert "were repaired" in await usb.back_up()
         assert await usb.check() == (3, 0)

@@ -28,8 +28,8 @@ class TargetSettings(msgspec.Struct, frozen=True, kw_only=True):
 class AddTarget(TargetSettings, frozen=True, kw_only=True):
     """A request to add or change a target. A setting that is null stays as it is."""
 
-    creates: bool = False
-    """Create a missing bucket, or start on another, empty disk."""
+    creates: bool | None = None
+    """Create a missing bucket, or start on another, empty disk. Null, as from version 0.3.0: only the former."""
 
 
 class CheckTarget(msgspec.Struct, frozen=True, kw_only=True):

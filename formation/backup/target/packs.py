@@ -25,8 +25,6 @@ from formation.core.units import MIB
 DAMAGED_SUFFIX = ".damaged"
 """Marks a pack whose table cannot be trusted, also for a reader without this node's index."""
 UPLOAD_COUNT_MAX = 2
-# Enough for another thread to update the index.
-OFFER_WAIT_S = 0.05
 # Reading this much in vain takes about as long as another request.
 GAP_MAX_BYTES = MIB
 # A pack is rewritten once most of it is garbage, so packs take at most twice the size of their data.
@@ -52,7 +50,6 @@ class Packs:
         """The packs that were written, or in which an object was found. Another attempt at a failed backup needs them."""
         self._storage, self._folder, self._check = storage, folder, check
         self._lock = threading.Lock()
-        self._is_closed = False
         self._pending: dict[bytes, bytes] = {}
         self._by_thread: defaultdict[int, list[bytes]] = defaultdict(list)
         """The pending ids. A thread writes one leaf page at a time, and a restore reads that page's blocks together."""
@@ -65,8 +62,6 @@ class Packs:
 
     def close(self) -> None:
         """Wait for the uploads in progress."""
-        with self._lock:
-            self._is_closed = True
         self._pool.shutdown(cancel_futures=True)
         self.index.close()
 
@@ -145,33 +140,12 @@ class Packs:
         """Store an object that the caller has verified."""
         self._check()
         with self._lock:
-            self._add(object_id, data)
-
-    def offer(self, object_id: bytes, data: bytes) -> None:
-        """Store a verified object if that needs no wait for the target. It never fails: `add` or `flush` meets any error."""
-        if not self._lock.acquire(timeout=OFFER_WAIT_S):
-            return
-        try:
-            with suppress(HostError):
-                if not (self._is_closed or (self._is_full() and self._is_busy()) or self.has(object_id)):
-                    self._add(object_id, data)
-        finally:
-            self._lock.release()
-
-    def _add(self, object_id: bytes, data: bytes) -> None:
-        if self._is_full():
-            self._start_upload()
-        self._pending[object_id] = data
-        self._by_thread[threading.get_ident()].append(object_id)
-        self._pending_bytes += len(data)
-        self.sent_bytes += len(data)
-
-    def _is_full(self) -> bool:
-        return self._pending_bytes >= PACK_SIZE_BYTES or len(self._pending) >= OBJECT_COUNT_MAX
-
-    def _is_busy(self) -> bool:
-        """Whether another upload would wait, or meet the failure of an earlier one."""
-        return len(self._uploads) >= UPLOAD_COUNT_MAX and not (self._uploads[0].done() and self._uploads[0].exception() is None)
+            if self._pending_bytes >= PACK_SIZE_BYTES or len(self._pending) >= OBJECT_COUNT_MAX:
+                self._start_upload()
+            self._pending[object_id] = data
+            self._by_thread[threading.get_ident()].append(object_id)
+            self._pending_bytes += len(data)
+            self.sent_bytes += len(data)
 
     def sync(self) -> None:
         """Do nothing, so that small trees share a pack. Only `flush` makes objects durable."""

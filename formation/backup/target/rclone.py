@@ -143,6 +143,7 @@ class Rclone:
                 raise NotFoundError(f"there is no bucket {bucket!r}", hint="check its name; to create it, add --create")
             if self._run("mkdir", f"target,no_check_bucket=false:{bucket}"):
                 raise self._failure(self._cause)
+            notes.append(f"the bucket {bucket!r} did not exist, and was created")
         with open(memfd_create("output"), "rb") as output:
             self._run("backend", "versioning", f"target:{bucket}", stdout=output.fileno())
             is_versioned = b"Enabled" in os.pread(output.fileno(), _LOG_LINE_SIZE_MAX_BYTES, 0)

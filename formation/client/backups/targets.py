@@ -56,7 +56,7 @@ class Targets:
         name: str,
         location: str | Access,
         *,
-        create: bool = False,
+        create: bool | None = None,
         verify_limit_bytes: int | None = None,
         away_s: int | None = None,
         **schedule: int,
@@ -66,6 +66,7 @@ class Targets:
         Args:
           location: its credentials come from the environment.
           create: create a missing bucket, or start on another, empty disk at the location of an existing target.
+            By default, only a new target's bucket is created, which its `notes` then say.
           verify_limit_bytes: how much scheduled verification may download in a month; -1: any amount.
           away_s: for how long its disk may be unplugged before that is a problem.
           schedule: `every_s`, and the numbers of `hourly`, `daily` and `monthly` backups to keep. The others stay as they are.

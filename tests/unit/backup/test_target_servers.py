@@ -125,7 +125,8 @@ def test_a_bucket_is_created_only_on_request_and_its_quota_is_recognized(minio):
         with pytest.raises(NotFoundError, match="no bucket 'typo'"):
             storage.prepare(may_create=False)
         assert not mc("ls s3/typo", check=False)
-        assert (storage.prepare(may_create=True), check_writable(storage)) == ((), True)
+        assert "was created" in storage.prepare(may_create=True)[0]
+        assert check_writable(storage)
         mc("quota set s3/typo --size 1MiB")
         with pytest.raises(TargetFullError):
             storage.write("pack", [bytes(16 * MIB)])

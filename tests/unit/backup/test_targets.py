@@ -3,8 +3,6 @@
 import errno
 import os
 import shutil
-import threading
-from concurrent.futures import wait
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from random import Random
@@ -13,7 +11,6 @@ import pytest
 from msgspec.structs import replace
 
 from formation.backup.keyring import open_keyring
-from formation.backup.objects import BLOCK, encode_header, object_id
 from formation.backup.reader import restore_disk
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.target import history, packs
@@ -136,42 +133,6 @@ def test_a_backup_takes_few_requests(tmp_path):
     site.back_up(1)
     site.restorable()
     assert site.storage.requests == 2 * ["write"] + 4 * ["read"]
-
-
-def offer_blocks(sink, numbers):
-    """Offer blocks, of which two fill a pack, and return them by id."""
-    blocks = [encode_header(BLOCK, {}) + Random(number).randbytes(6000) for number in numbers]
-    for data in blocks:
-        sink.offer(object_id(data), data)
-    return {object_id(data): data for data in blocks}
-
-
-def test_a_stalled_target_neither_holds_up_a_point_nor_fills_the_memory(site, monkeypatch):
-    resumed, write = threading.Event(), site.storage.write
-    monkeypatch.setattr(site.storage, "write", lambda *arguments: resumed.wait(10) and write(*arguments))
-    with site.opened() as repository:
-        blocks = offer_blocks(repository.packs, [0, *range(300)])
-        rest = repository.packs.absent(blocks)
-        assert len(rest) == 296
-        resumed.set()
-        for key in rest:
-            repository.packs.add(key, blocks[key])
-        repository.packs.flush()
-        assert repository.packs.sent_bytes == sum(map(len, blocks.values()))
-    with site.opened("new") as repository:
-        assert repository.packs.read(blocks) == blocks
-
-
-def test_a_failed_upload_of_offered_objects_fails_the_backup_and_not_the_point(site):
-    site.storage.changes_left = 0
-    with site.opened() as repository:
-        offer_blocks(repository.packs, range(3))
-        wait(repository.packs._uploads)
-        offer_blocks(repository.packs, range(3, 9))
-        with pytest.raises(KilledError):
-            repository.packs.flush()
-    offer_blocks(repository.packs, range(9, 15))
-    assert site.storage.changes_left == -1
 
 
 def test_a_restore_downloads_the_blocks_of_concurrent_writers_once(tmp_path, monkeypatch):

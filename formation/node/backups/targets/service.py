@@ -25,12 +25,12 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.files.atomic_write import replace_durably, sync_directory
 from formation.core.files.formats import encode_file, read_file
 from formation.core.ids import NodeId
-from formation.node.backups.access import check_permit
+from formation.node.backups.access import check_permit, target_nodes
 from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.entry import Entry
 from formation.node.backups.targets.remote import AwayError, Sent, request_backup, serve_backups
 from formation.node.backups.targets.settings import Target, is_due, target_id
-from formation.node.backups.targets.sources import Sources, target_nodes
+from formation.node.backups.targets.sources import Sources
 from formation.node.backups.targets.upkeep.findings import ADD_AGAIN, backup_problems, target_notes, target_problems
 from formation.node.backups.targets.upkeep.inspection import check_target
 from formation.node.backups.targets.upkeep.repair import Repairs
@@ -296,12 +296,12 @@ class BackupTargets:
                 )
 
 
-def _set_up(storage: Storage, *, is_new: bool, creates: bool) -> tuple[str, tuple[str, ...]]:
+def _set_up(storage: Storage, *, is_new: bool, creates: bool | None) -> tuple[str, tuple[str, ...]]:
     """Return a location's marker, and what its owner should know."""
-    notes = storage.prepare(may_create=creates)
+    notes = storage.prepare(may_create=is_new if creates is None else creates)
     try:
         # An existing target without its marker may be an unmounted disk.
-        return read_marker(storage, may_create=is_new or creates), notes
+        return read_marker(storage, may_create=is_new or bool(creates)), notes
     except AbsentTargetError as exc:
         exc.hint += "; to start on another, empty disk, add --create"
         raise

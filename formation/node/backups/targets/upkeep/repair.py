@@ -22,10 +22,11 @@ from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId, check_label
 from formation.core.model.copies import ObjectId
+from formation.node.backups.access import target_nodes
 from formation.node.backups.peer_jobs import request_job, serve_jobs
 from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.entry import Entry
-from formation.node.backups.targets.sources import Sources, target_nodes
+from formation.node.backups.targets.sources import Sources
 from formation.node.backups.targets.upkeep.visit import Visit
 from formation.node.queries.node import NodeQueries
 
