@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from formation.backup.target import history
+from formation.backup.target.pack import ENTRY, parse_pack_name
 from formation.backup.target.storage import DeletionDeniedError, Directory, TargetFullError
 from formation.core.errors import FormationError, HostError, UnavailableError
 from formation.node.backups.targets.contents import Contents
@@ -106,7 +107,7 @@ def test_the_next_run_finds_and_repairs_a_bad_byte(usb, request, source):
     async def story(world, do):
         await usb.damage_new_backup()
         if source == "point":
-            await do(lambda cloud: cloud.backups.create(f"{APP}-db"))
+            await do(lambda cloud: cloud.backups.create(world.vms_of("db")[0].vm_id))
             world.quiet.clear()
             await more_rows(world)
         (row,) = await do(lambda cloud: cloud.apps.backup(APP))
@@ -157,6 +158,18 @@ def test_an_old_backup_is_repaired_from_another_target(usb, tmp_path, without_po
         assert await usb.check() == (3, 0)
 
     usb.play(story, node_count=1 if donor == "here" else 2)
+
+
+@deep
+def test_a_damaged_index_page_is_repaired_from_the_nodes_own_copy(usb, without_points):
+    async def story(*_):
+        (path,) = usb.packs()
+        pack, data = parse_pack_name(path.name), path.read_bytes()
+        path.write_bytes(data[: pack.object_count * ENTRY.size].ljust(pack.head_bytes) + data[pack.head_bytes :])
+        assert "were repaired" in await usb.back_up()
+        assert await usb.check() == (2, 0)
+
+    usb.play(story)
 
 
 @deep

@@ -32,6 +32,7 @@ CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
 CREATE TABLE IF NOT EXISTS damaged (pack INTEGER PRIMARY KEY REFERENCES packs ON DELETE CASCADE);
 CREATE TABLE IF NOT EXISTS records (name TEXT PRIMARY KEY, state TEXT, summary BLOB, copy BLOB);
 CREATE TABLE IF NOT EXISTS verified (name TEXT PRIMARY KEY, at_ms INTEGER, is_read INTEGER);
+CREATE TABLE IF NOT EXISTS rescued (id BLOB PRIMARY KEY, page BLOB);
 CREATE TEMP TABLE marks (id BLOB PRIMARY KEY) WITHOUT ROWID;
 """
 
@@ -96,6 +97,23 @@ class PackIndex:
     def damaged_packs(self) -> set[str]:
         """Return the packs that lack some of their objects."""
         return {name for (name,) in self._query("SELECT name FROM packs JOIN damaged USING (pack)")}
+
+    def rescue_pages(self, name: str) -> None:
+        """Keep the index pages of a lost or damaged pack for its repair. Another target has the blocks, but rarely those."""
+        self._change(
+            "INSERT OR IGNORE INTO rescued "
+            "SELECT id, page FROM objects JOIN packs USING (pack) WHERE name = ? AND page NOT NULL",
+            name,
+        )
+
+    def rescued_pages(self, ids: Collection[bytes]) -> list[bytes]:
+        """Return those of the objects that `rescue_pages` has kept."""
+        rows = self._query_rows("SELECT page FROM rescued WHERE id IN (VALUES {})", [(key,) for key in ids])
+        return [page for (page,) in rows]
+
+    def clear_rescued(self) -> None:
+        """Forget the rescued pages."""
+        self._change("DELETE FROM rescued")
 
     def drop_pack(self, name: str) -> None:
         """Forget a pack."""

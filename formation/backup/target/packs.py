@@ -72,6 +72,7 @@ class Packs:
         self._other_files = {name for name in others if parse_pack_name(name.partition(".")[0])}
         for name in known.keys() - listed.keys():
             self._whole.clear()
+            self.index.rescue_pages(name)
             self.index.drop_pack(name)
 
         def read(pack: Pack) -> None:
@@ -94,7 +95,9 @@ class Packs:
         self._whole.clear()
         data = read_or_nothing(self._storage, self._path(pack.name), wanted_bytes := min(stored_bytes, size_bytes))
         entries = list(decode_pack(pack, data, stored_bytes if len(data) == wanted_bytes else len(data)))
-        self.index.put_pack(pack.name, stored_bytes, entries, is_damaged=len(entries) < pack.object_count)
+        if is_damaged := len(entries) < pack.object_count:
+            self.index.rescue_pages(pack.name)
+        self.index.put_pack(pack.name, stored_bytes, entries, is_damaged=is_damaged)
 
     def mark_damaged(self) -> None:
         """Tell other readers which packs are damaged, if the target takes a write."""

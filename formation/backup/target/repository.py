@@ -182,6 +182,8 @@ class Repository:
           DeletionDeniedError: some of it remains.
         """
         staying, damaged = self.retained(schedule)
+        if not damaged:
+            self.packs.index.clear_rescued()
         held, expired = self._held(damaged if holds else []), sorted(set(self.backups()).difference(staying))
         try:
             for name in expired:

@@ -176,7 +176,10 @@ class Upload:
         sent_bytes = min(self._sent_bytes, done_bytes)
         if sent_bytes < max(PACK_SIZE_BYTES, self.visit.target.size_bytes * SAMPLE_SHARE):
             return 0
-        return (total_bytes - done_bytes) * sent_bytes // done_bytes // ESTIMATE_MARGIN
+        # The total includes the volumes' free space.
+        volumes = (self.visit.reads.state.view.volume(self.app.owner, name) for name in self.app.volumes)
+        used_bytes = sum(volume.used_mib * MIB for volume in volumes if volume is not None)
+        return min(total_bytes - done_bytes, used_bytes) * sent_bytes // done_bytes // ESTIMATE_MARGIN
 
     def _need_of(self, folders: Sequence[SavedFolder]) -> Need:
         """Only of a folder's first backup is it known how much is left to send."""

@@ -66,12 +66,16 @@ class Repairs:
             if (node_id, name) != (self._reads.node_id, target.name)
         ]
         search = _Search(visit, packs)
+
+        async def from_index(ids: Sequence[bytes]) -> Sequence[bytes]:
+            return await visit.run(packs.index.rescued_pages, ids)
+
         for name in reversed(damaged):
             if (summary := await visit.run(ledger.summary, name)) is None:
                 continue
             for root in sorted(summary.roots):
                 sets = [set_id for set_id, roots in summary.sets.items() if root in roots]
-                await search.complete(root, [*(partial(self._from_cluster, set_id) for set_id in sets), *others])
+                await search.complete(root, [from_index, *(partial(self._from_cluster, set_id) for set_id in sets), *others])
         await visit.run(packs.flush)
         for name in damaged:
             await visit.run(repository.restore_record, name)
