@@ -13,6 +13,7 @@ COPIES_READER = "point"
 # Enough for six backup targets. Beyond that, the target that was served longest ago reads the disks in full.
 OTHER_MARK_COUNT_MAX = 24
 _READER_MARK = "reader:"
+_OTHER_READER = "backup"
 
 
 class CaptureInterruptedError(HostError):
@@ -63,12 +64,12 @@ def make_token(marks: Iterable[str]) -> str:
 def for_reader(token: str, reader: str) -> str:
     """Return a `since` for a reader other than the copies. One reader's captures do not expire the tokens of another."""
     marks = [mark for mark in marks_of(token) if not mark.startswith(_READER_MARK)]
-    return make_token([*marks, _READER_MARK + hashlib.sha256(reader.encode()).hexdigest()[:16]])
+    return make_token([*marks, _READER_MARK + _OTHER_READER + hashlib.sha256(reader.encode()).hexdigest()[:16]])
 
 
 def reader_of(since: frozenset[str]) -> str:
     """Return a word without hyphens that identifies the reader of a capture."""
-    return next((mark for mark in since if mark.startswith(_READER_MARK)), COPIES_READER)
+    return next((mark.removeprefix(_READER_MARK) for mark in since if mark.startswith(_READER_MARK)), COPIES_READER)
 
 
 def expired_marks(marks: Sequence[str], since: frozenset[str], *, spare_count: int) -> list[str]:
@@ -80,7 +81,7 @@ def expired_marks(marks: Sequence[str], since: frozenset[str], *, spare_count: i
     """
     prefix = f"{reader_of(since)}-"
     own = [mark for mark in reversed(marks) if mark.startswith(prefix) and mark not in since]
-    others = [mark for mark in reversed(marks) if mark.startswith(_READER_MARK) and not mark.startswith(prefix)]
+    others = [mark for mark in reversed(marks) if mark.startswith(_OTHER_READER) and not mark.startswith(prefix)]
     return [mark for mark in (*own[spare_count:], *others[OTHER_MARK_COUNT_MAX:]) if mark not in since]
 
 

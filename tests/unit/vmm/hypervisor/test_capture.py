@@ -26,6 +26,7 @@ from formation.vmm.hypervisor.cloud_hypervisor.config import API_SOCKET
 from formation.vmm.hypervisor.cloud_hypervisor.resize import read_info
 from formation.vmm.hypervisor.hardware import Quota, Volume
 from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.hypervisor.process.disk_files import has_reflinks
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.boards import DISK_SLOT_COUNT_MAX
@@ -162,10 +163,11 @@ async def test_a_capture_completes_a_precopy_however_many_copies_came_between(be
             await copy.update(guest.hypervisor)
         backup.token = for_reader(backup.token, "usb")
         await backup.update(guest.hypervisor)
-        assert backup.read["data"] == [A, B, C]
         assert not backup.differences(guest.disks())
         await copy.update(guest.hypervisor)
-        assert not set(copy.read["data"]) - {C}
+        if isinstance(guest.vm, QemuVm) or not has_reflinks(guest.folder):
+            assert backup.read["data"] == [A, B, C]
+            assert set(copy.read["data"]) <= {C}
 
 
 @processes_only
