@@ -124,6 +124,9 @@ class State(Protocol):
     def status(self) -> StateStatus:
         """The committee and the quorum, as this node sees them."""
 
+    async def catch_up(self) -> object:
+        """Wait briefly until this node has what the cluster had finalized before the call."""
+
     async def append_event(self, event: Event, object_id: str, *, level: Level = Level.OBSERVED) -> Any:
         """Append an event, and wait until it is durable here or has reached `level`. The caller sets the timeout.
 

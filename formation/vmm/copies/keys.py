@@ -360,8 +360,10 @@ class Keys:
 
     async def _accept(self, set_id: str, bundle: bytes, *, sender: str) -> None:
         """Store received keyrings. Unless this node is the runner already, it then creates a key before it writes."""
-        backup_set = self._context.state.view.backup_set(set_id)
-        if backup_set is None:
+        if self._context.state.view.backup_set(set_id) is None:
+            # A restore sends the keys right after it has imported the set through another node.
+            await self._context.state.catch_up()
+        if (backup_set := self._context.state.view.backup_set(set_id)) is None:
             raise NotFoundError("the node does not know these backups", hint="try again in a moment")
         if not permits(backup_set.only_on, self._node_id):
             raise DeniedError(f"{backup_set.name} is restricted to other nodes", hint="choose one of those nodes")
