@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from formation.api.backups import GET_BACKUPS, SentBackup
+from formation.api.backups import SentBackup
 from formation.client.apps.data.points import take_points
 from formation.client.apps.session import Session
+from formation.client.backups.resolver import Resolver
 from formation.client.intents import now_ms
 from formation.core.errors import ConflictError
 from formation.core.event import PointNamed
@@ -30,7 +31,9 @@ def back_up_in_cluster(session: Session, on_progress: OnProgress | None) -> Sent
     taken, taken_ms = take_points(session, vm_ids, on_progress), now_ms()
     for vm_id, number in taken["numbers"].items():
         session.submit(PointNamed(number=number, name=f"app-backup-{taken_ms}"), vm_id)
-        named = [each for each in session.api.fetch(GET_BACKUPS, vm_id)["points"] if POINT_NAME.fullmatch(each["name"])]
-        for point in named[:-NAMED_COUNT_MAX]:
-            session.submit(PointNamed(number=point["number"], name=""), vm_id)
+        # The points of the VMs that this one has replaced count too.
+        points = Resolver(session.api, session.owner).catalog().of_vm(vm_id).points()
+        named = [(backups["set_id"], point) for backups, point in points if POINT_NAME.fullmatch(point["name"])]
+        for set_id, point in named[:-NAMED_COUNT_MAX]:
+            session.submit(PointNamed(number=point["number"], name=""), set_id)
     return {"target": "", "node": "", "taken_ms": taken_ms, "sent_bytes": 0, "warnings": taken["warnings"]}

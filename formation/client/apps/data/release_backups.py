@@ -16,6 +16,7 @@ from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_app
 from formation.client.apps.session import Session
 from formation.client.backups.lookup import time_text
+from formation.client.backups.resolver import Resolver
 from formation.client.backups.targets import Targets
 from formation.core.app import Outcome
 from formation.core.errors import FormationError, NotFoundError
@@ -120,5 +121,6 @@ class ReleaseBackups:
         applied = max((each.number for each in app.releases if each.outcome is Outcome.APPLIED), default=0) if app else 0
         with suppress(NotFoundError):
             kept = {applied, min((number for number in own if number > applied), default=0), max(own, default=0)}
-            for number in own.keys() - kept:
-                self.session.submit(PointNamed(number=own[number], name=""), vm_id)
+            for backups, point in Resolver(self.session.api, self.session.owner).catalog().of_vm(vm_id).points():
+                if (found := _POINT_NAME.fullmatch(point["name"])) and int(found[1]) not in kept:
+                    self.session.submit(PointNamed(number=point["number"], name=""), backups["set_id"])
