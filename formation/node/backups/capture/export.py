@@ -6,10 +6,9 @@ that neither the guest nor its copies wait for the target.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from itertools import chain, islice
 
 import trio
 from msgspec.structs import replace
@@ -17,17 +16,19 @@ from msgspec.structs import replace
 from formation.backup.cipher import Cipher
 from formation.backup.index import decrypt_root
 from formation.backup.objects import LEAF_LEVEL, decode_header, object_id
+from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
 from formation.backup.writer import PointWriter
 from formation.core.errors import DecodeError, NotFoundError
 from formation.core.ids import is_vm_id
+from formation.core.units import MIB
 from formation.node.backups.capture.buffers import Outbox, Spool
 from formation.node.backups.capture.messages import ID_COUNT_MAX, Base, Coordinator, Task, Tree
 from formation.node.backups.capture.subjects import Subject
 from formation.vmm.copies.service import Copies
 from formation.vmm.hypervisor.capture import Capture, for_reader
 
-# Changes of up to 64 MiB are left to the export, because blocks that keep changing would otherwise be sent twice.
-SPOOLED_BLOCK_COUNT_MAX = 256
+# Changes up to this size are left to the export, because blocks that keep changing would otherwise be sent twice.
+SPOOLED_SIZE_MAX_BYTES = 64 * MIB
 # Each leaf page that is read ahead of the target takes up to 16 MiB of memory.
 LEAF_COUNT_MAX = 3
 
@@ -51,7 +52,7 @@ class Export:
         with closing(self._new_spool()) as index:
             base = await self._open_base(index)
             async with self.subject.precopy(self._since(base)) as capture:
-                if await trio.to_thread.run_sync(_is_small, capture):
+                if await trio.to_thread.run_sync(_listed_bytes, capture) <= SPOOLED_SIZE_MAX_BYTES:
                     return None
                 return await self._write(capture, base, index, self.coordinator.take)
 
@@ -74,23 +75,25 @@ class Export:
 
     async def _write(self, capture: Capture, base: Base | None, index: Spool, deliver: Deliver) -> Tree:
         subject, outbox = self.subject, Outbox(index)
+        disks = [_MeteredDisk(disk) for disk in capture.disks]
+        total_bytes = await trio.to_thread.run_sync(_listed_bytes, capture)
         writer = PointWriter(
             outbox,
             subject.keyring,
-            capture.disks,
+            disks,
             base=None if base is None else base.root,
             attachment=subject.attachment,
             repair=base is not None and base.is_damaged,
         )
         positions = writer.read_disks(LEAF_COUNT_MAX)
         try:
-            while (done_bytes := await trio.to_thread.run_sync(lambda: next(positions, None))) is not None:
-                await deliver(outbox.take(), done_bytes, writer.total_bytes)
+            while await trio.to_thread.run_sync(lambda: next(positions, None)) is not None:
+                await deliver(outbox.take(), sum(disk.read_bytes for disk in disks), total_bytes)
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(positions.close)
         written = writer.finish()
-        await deliver(outbox.take(), writer.total_bytes, writer.total_bytes)
+        await deliver(outbox.take(), total_bytes, total_bytes)
         return Tree(
             root=written.root,
             token=capture.token,
@@ -144,6 +147,21 @@ class Export:
         return Spool(self.copies.context.ledger.folder)
 
 
-def _is_small(capture: Capture) -> bool:
-    blocks = chain.from_iterable(disk.blocks() for disk in capture.disks)
-    return next(islice(blocks, SPOOLED_BLOCK_COUNT_MAX, None), None) is None
+class _MeteredDisk:
+    """A `DiskSource` that counts its reads, because the position within a sparse disk says little about the progress."""
+
+    def __init__(self, disk: DiskSource) -> None:
+        self.name, self.size_bytes, self.is_incremental = disk.name, disk.size_bytes, disk.is_incremental
+        self.read_bytes = 0
+        self._disk = disk
+
+    def blocks(self) -> Iterator[int]:
+        return self._disk.blocks()
+
+    def read(self, block: int) -> bytes:
+        self.read_bytes += BLOCK_SIZE_BYTES
+        return self._disk.read(block)
+
+
+def _listed_bytes(capture: Capture) -> int:
+    return sum(BLOCK_SIZE_BYTES for disk in capture.disks for _ in disk.blocks())

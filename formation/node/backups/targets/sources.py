@@ -23,11 +23,9 @@ from formation.core.errors import DeniedError, FormationError, NotFoundError, Un
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
-from formation.node.backups.access import has_target, target_nodes
+from formation.node.backups.access import has_target
 from formation.node.backups.peer_jobs import request_job, serve_jobs
 from formation.node.queries.node import NodeQueries
-
-__all__ = ["Sources", "target_nodes"]
 
 PROTOCOL = "/formation/backup-source/1"
 # A box for each of the owner's two keys.

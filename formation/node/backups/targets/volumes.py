@@ -32,6 +32,7 @@ from formation.node.backups.capture.coordinator import (
     takes_tasks,
     warnings_of,
 )
+from formation.node.backups.capture.link import FIRST_VERSION
 from formation.node.backups.capture.messages import Base, Result, Task, Tree
 from formation.node.backups.capture.subjects import last_user
 from formation.node.backups.targets.connection import Connection
@@ -174,9 +175,12 @@ class Volumes:
 
     def _has_readable_file(self, volume: VolumeRecord) -> bool:
         reads, node_id = self.reads, NodeId(volume.node_id)
+        # An older node cannot restore a tree without a root disk.
+        if not reads.state.view.has_level(FIRST_VERSION):
+            return False
         if not volume.disk_id or not node_id or last_user(reads, volume) is None:
             return False
-        return node_id == reads.node_id or (takes_tasks(reads, node_id) and reads.vmm.copies.context.is_live(node_id))
+        return node_id == reads.node_id or reads.vmm.copies.context.is_live(node_id)
 
     async def _send_last_point(self, volume: VolumeRecord, *, is_required: bool) -> SavedVolume | None:
         """Send the point of a volume that no VM has. Return None if there is none, or if the volume's file is better."""
