@@ -11,26 +11,29 @@ from tests.sim.nodes.plan import draw_plan
 from tests.sim.nodes.run import run
 
 
-def main():
-    parser = argparse.ArgumentParser(prog="python -m tests.sim.nodes", description=__doc__)
+def main(module, run_seed, mutations):
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        # The order of sets is part of a run.
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    parser = argparse.ArgumentParser(prog=f"python -m {module}", description=__doc__)
     parser.add_argument("--seed", type=int, help="replay this seed, and print its trace")
     parser.add_argument("--logs", action="store_true", help="add the nodes' logs to traces")
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=10, help="number of seeds")
     parser.add_argument("--keep-going", action="store_true", help="print one line for each failure, and continue")
-    parser.add_argument("--mutation", choices=list(MUTATIONS), help="break this rule of the product")
+    parser.add_argument("--mutation", choices=list(mutations), help="break this rule of the product")
     options = parser.parse_args()
     seeds = range(options.first_seed, options.first_seed + options.seeds) if options.seed is None else [options.seed]
     began_s, failed_count = time.process_time(), 0
     for seed in seeds:
         try:
-            result = run(draw_plan(seed), options.mutation and MUTATIONS[options.mutation].apply)
+            result = run_seed(seed, mutations.get(options.mutation))
         except Exception:  # noqa: BLE001 - reported with its seed
             failure = traceback.format_exc()
         else:
             failure = result.check and f"{result.check}: {result.message}"
             if options.seed is not None or (failure and not options.keep_going):
-                print(result.describe(has_logs=options.logs))
+                print(result.describe(has_logs=options.logs, module=module))
         if failure:
             failed_count += 1
             print(f"seed {seed}: {failure}", flush=True)
@@ -41,7 +44,5 @@ def main():
 
 
 if __name__ == "__main__":
-    if os.environ.get("PYTHONHASHSEED") != "0":
-        # The order of sets is part of a run.
-        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
-    sys.exit(main())
+    mutations = {name: mutation.apply for name, mutation in MUTATIONS.items()}
+    sys.exit(main("tests.sim.nodes", lambda seed, mutation: run(draw_plan(seed), mutation), mutations))

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import trio
 
+from formation.node.backups import imports
 from formation.node.backups.imports import PointImports
 from formation.node.backups.targets import contents
 from formation.pack.oci.layout import BundleFile
@@ -26,6 +27,8 @@ def fake_images(patch):
         assert (layout / "index.json").read_text() == digest
 
     patch.setattr(contents, "bundle_image", bundle_image)
+    # The simulated client gets a job's lines only at its end, so this wait for the client always runs out.
+    patch.setattr(imports, "RECORD_WAIT_S", 1.0)
     patch.setattr(PointImports, "add_image", add_image)
 
 

@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 
 import trio
 
+from formation.net.routed import service as routed
 from formation.state.sync import service as sync
 from tests.runner.virtual_time import virtual_time
 from tests.sim.nodes.app_backups import back_up_and_restore, fake_images
@@ -58,11 +59,11 @@ class Result:
     def trace_hash(self):
         return hashlib.sha256(repr([line for line in self.lines if not line[1]]).encode()).hexdigest()[:16]
 
-    def describe(self, *, has_logs=False):
+    def describe(self, *, has_logs=False, module="tests.sim.nodes"):
         plan = self.plan
         lines = [f"{plan.node_count} nodes, of which {plan.voter_count} vote", *(f"{k}: {v}" for k, v in plan.services.items())]
         lines += [f"{at_s:8.3f} {text}" for at_s, is_log, text in self.lines if has_logs or not is_log]
-        return "\n".join([*lines, f"trace {self.trace_hash}; replay: python -m tests.sim.nodes --seed {plan.seed} --logs"])
+        return "\n".join([*lines, f"trace {self.trace_hash}; replay: python -m {module} --seed {plan.seed} --logs"])
 
 
 def run(plan, mutation=None, *, play=None):
@@ -87,6 +88,7 @@ async def _run(plan, mutation, directory, play):
 
     with simulated_system(on_log) as patch:
         patch.setattr(sync, "INTERVAL_S", sync.INTERVAL_S * plan.sync_slowdown)
+        patch.setattr(routed, "bound_ports", lambda *_, **__: set())
         fake_images(patch)
         if mutation is not None:
             mutation(patch)

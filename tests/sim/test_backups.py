@@ -1,0 +1,23 @@
+"""Every backup that was reported as good restores to a state that the app had, or is reported as damaged. See README.md."""
+
+import pytest
+
+from tests.runner.tiers import sweep
+from tests.sim.backups.mutations import MUTATIONS
+from tests.sim.backups.run import run
+
+pytestmark = pytest.mark.slow
+SCHEDULE_COUNT_MAX = 12
+
+
+@pytest.mark.parametrize("seed", sweep(range(60), full=(0, 1, 2)))
+def test_the_checks_hold(seed):
+    result = run(seed)
+    if result.check:
+        pytest.fail(result.describe(module="tests.sim.backups"), pytrace=False)
+
+
+@pytest.mark.parametrize("name", sweep(MUTATIONS, full=("no_barrier",)))
+def test_a_check_notices_the_mutation(name):
+    check, actions, apply = MUTATIONS[name]
+    assert check in (run(seed, apply, actions).check for seed in range(SCHEDULE_COUNT_MAX))
