@@ -43,7 +43,8 @@ def blocking_0_2(cloud):
     assert cloud.vms.get("once").runs()
     assert b"worked" in b"".join(cloud.vms.get("once").run_output())
     assert [app.name for app in cloud.apps.list()] == [cloud.apps.get("shop").name] == ["shop"]
-    assert len(cloud.apps.history("shop")) == 3
+    # From 0.3.0 on, the script has also restored the app.
+    assert len(cloud.apps.history("shop")) == (3 if sys.argv[1] == "0.2.0" else 4)
     assert cloud.apps.status("shop")["services"]
     assert list(cloud.apps.logs("shop"))
     assert cloud.apps.plan("v2/compose.yaml").as_dict()

@@ -30,6 +30,10 @@ class ClusterPoints:
         """Return the times of the points of the app's volumes, oldest first."""
         return sorted({point["taken_ms"] for point in self._all_points()})
 
+    def sizes_bytes(self, volume: str) -> dict[int, int]:
+        """Return the sizes of the points that may have a volume, by their times."""
+        return {point["taken_ms"]: point["size_bytes"] for _, point in self._points(volume)}
+
     def last_requested_ms(self) -> int | None:
         """Return the time of the last `back_up_in_cluster`."""
         return max((int(m[1]) for point in self._all_points() if (m := POINT_NAME.fullmatch(point["name"]))), default=None)
