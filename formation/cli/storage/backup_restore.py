@@ -89,7 +89,7 @@ def restore_backup(
     for change in plan.changes:
         cli.out.warn(change)
     if as_ is None and (app_command := resolver.app_command(backups["name"], found)):
-        cli.out.warn(f"this creates a VM outside its app; to bring back the app with that data instead: {app_command}")
+        cli.out.warn(f"this VM will be outside its app; to bring back the app, decline or delete it, and run: {app_command}")
     # Nothing is lost by creating a VM, so a script needs no --yes.
     if not yes and not is_confirmed(cli, "Create it?", refusal=None):
         return 1
@@ -122,6 +122,8 @@ def _restore_in_place(
             cli.out.warn(f"volume {volume['name']} is not in the point, so it {effect}")
     if running_digest(vm["spec"]) != point["image"]:
         cli.out.warn(f"{name} keeps its image; it ran {point['image'][:19]} when the point was taken")
+        if app_of(vm) and backups["set_id"] != vm["vm_id"]:
+            cli.out.hint("It also gets that root disk. For a fresh one, run afterwards: formation up --force-recreate")
     if app := app_of(vm):
         cli.out.hint(f"This restores one service. For backups of the whole app: formation app restore {app} --list")
     effect = f"{name} would restart from {point_text(backups, point)}"

@@ -44,6 +44,9 @@ def find_renaming(app: AppDefinition, target: Target, observed: Observed, apps: 
     """Compare an app that has neither VMs nor data with the account's other apps."""
     if app.directory is None or observed.own_volumes or observed.members():
         return Renaming()
+    if observed.app is not None and not target.volumes:
+        # It has run without data before.
+        return Renaming()
     questions, cautions = [], []
     unused = observed.volumes.keys() - {*target.volumes, *target.external_volumes}
     for other in (each for each in apps if unused.intersection(each.volumes)):

@@ -66,6 +66,14 @@ async def test_an_edited_name_needs_a_confirmation_and_a_selected_one_does_not(s
         assert await reaction(me, project(renamed, named="store")) == "asks"
 
 
+async def test_an_app_without_data_is_confirmed_only_once(start):
+    async with start() as me:
+        await me.call(me.apps.up, project(me.directory, name="database"))
+        await me.up(services := {"web": {"image": "web:1"}}, yes=True)
+        await me.call(me.apps.down, "shop")
+        assert await reaction(me, me.write(services)) == "goes on"
+
+
 async def test_a_script_can_deploy_its_second_copy_first(start):
     async with start() as me:
         await me.call(me.apps.up, project(me.directory, name="staging"))
