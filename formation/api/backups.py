@@ -112,6 +112,8 @@ class ShownTarget(BackupProgress):
     """All of its packs and records have been written or read since then; 0: not known."""
     verify_limit_bytes: NotRequired[int | None]
     """How much scheduled verification may download in a month; null: any amount."""
+    folders_size_bytes: NotRequired[int]
+    """The space that the host folders of all apps took when it was last verified or pruned."""
     away_s: NotRequired[int]
     is_away: NotRequired[bool]
     """Its disk is unplugged, and has not been for longer than `away_s`."""

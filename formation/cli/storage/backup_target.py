@@ -212,6 +212,7 @@ def check_targets(
     check = partial(backups_of(cli).targets.check, quick=quick, remove_damaged=remove_damaged)
     rows, status = _for_targets(cli, name, check, verb="check", done="read")
     cli.out.rows(rows, CHECK_COLUMNS, name="app", empty="There are no backups of this node to check.")
+    _remark_on_folders(cli, {row["target"] for row in rows})
     for row in rows:
         if row["unchecked_count"]:
             what = f"{format_count(row['unchecked_count'], 'backup')} of {row['app']} at {row['target']}"
@@ -231,7 +232,15 @@ def prune_targets(cli: Cli, name: Names = None) -> int:
     """
     rows, status = _for_targets(cli, name, backups_of(cli).targets.prune, verb="prune", done="pruned")
     cli.out.rows(rows, PRUNE_COLUMNS, name="app", empty="There are no backups of this node to prune.")
+    _remark_on_folders(cli, {row["target"] for row in rows})
     return status
+
+
+def _remark_on_folders(cli: Cli, names: set[str]) -> None:
+    """Apps share the storage of their host folders, so no row has its size."""
+    for row in backups_of(cli).targets.list():
+        if row["name"] in names and (size_bytes := row.get("folders_size_bytes")):
+            cli.out.remark(f"Host folders take another {format_size(size_bytes)} at {row['name']}.")
 
 
 def _for_targets(

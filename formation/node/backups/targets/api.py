@@ -89,6 +89,7 @@ class TargetApi:
             "damaged_ms": {app: list(health.damaged_ms) for app, health in target.health.items() if health.damaged_ms},
             "verified_ms": min((health.verified_ms for health in target.health.values() if health.size_bytes), default=0),
             "verify_limit_bytes": target.limit_bytes,
+            "folders_size_bytes": target.folders_size_bytes,
             "away_s": target.away_s or 0,
             "is_away": bool(apps) and all(target.is_away(app, now_ms) for app in apps),
             "notes": target_notes(target, now_ms),

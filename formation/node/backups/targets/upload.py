@@ -130,7 +130,7 @@ class Upload:
             try:
                 backup = await self._send()
             except TargetFullError as exc:
-                error, need = exc, Need(size_bytes=exc.size_bytes, rest_bytes=self._estimate_rest())
+                error, need = exc, Need(size_bytes=exc.size_bytes, rest_bytes=await self._estimate_rest())
             else:
                 if not (full := [folder for folder in backup.folders if folder.is_target_full]):
                     return backup
@@ -169,16 +169,18 @@ class Upload:
         self._unsent_bytes[activity] = total_bytes - done_bytes
         self.visit.report(activity, done_bytes, total_bytes)
 
-    def _estimate_rest(self) -> int:
+    async def _estimate_rest(self) -> int:
         """Extrapolate what the interrupted transfer has yet to send, once it has sent enough to judge by."""
         status = self.visit.entry.status
         done_bytes, total_bytes = status["done_bytes"], status["total_bytes"]
         sent_bytes = min(self._sent_bytes, done_bytes)
         if sent_bytes < max(PACK_SIZE_BYTES, self.visit.target.size_bytes * SAMPLE_SHARE):
             return 0
-        # The total includes the volumes' free space.
-        volumes = (self.visit.reads.state.view.volume(self.app.owner, name) for name in self.app.volumes)
-        used_bytes = sum(volume.used_mib * MIB for volume in volumes if volume is not None)
+        # The total includes the volumes' free space. The disks on other nodes count as empty.
+        reads = self.visit.reads
+        volumes = (reads.state.view.volume(self.app.owner, name) for name in self.app.volumes)
+        vm_ids = sorted({volume.vm_id for volume in volumes if volume is not None and volume.taken_ms})
+        used_bytes = sum([await reads.vmm.disks.used_bytes(vm_id) for vm_id in vm_ids])
         return min(total_bytes - done_bytes, used_bytes) * sent_bytes // done_bytes // ESTIMATE_MARGIN
 
     def _need_of(self, folders: Sequence[SavedFolder]) -> Need:

@@ -31,6 +31,7 @@ async def prune_target(visit: Visit) -> list[PrunedBackups]:
     async with visit.entry.deleting:
         await _release_reserve(visit)
         rows = await _prune_apps(visit, {})
+        await inspect_folders(visit, (await visit.saved_folders())[0], 0.0)
         await keep_reserve(visit)
     return rows
 
