@@ -22,9 +22,9 @@ from tests.unit.node.nodes import USER, eventually
 pytestmark = pytest.mark.slow
 
 
-def play(story, targets=("usb",), **options):
+def play(story, targets=("usb",), *, copy_count=1, **options):
     async def whole(owner):
-        owner.copy_count = 1
+        owner.copy_count = copy_count
         await owner.set_up(targets)
         await trio.sleep(3)
         await story(owner)
@@ -102,6 +102,14 @@ def test_writes_resume_at_once_when_the_coordinator_dies():
         assert not other.is_frozen
 
     play(story, node_count=2)
+
+
+def test_a_volume_without_a_vm_or_a_point_is_read_from_its_file_on_any_node():
+    async def story(owner):
+        await owner.back_up_while_down()
+        await owner.restore_each()
+
+    play(story, copy_count=0, node_count=2)
 
 
 def test_a_member_without_a_target_or_permit_gets_no_task_done():

@@ -221,7 +221,7 @@ class _Run:
             objects[wanted] = data
 
         if wanted := [each for each in ids if each in absent]:
-            await self._reads.vmm.copies.transfer.read(self._node_id, self._task.subject, wanted, receive)
+            await self._reads.vmm.copies.transfer.read(self._node_id, self._task.set_id, wanted, receive)
         return objects
 
     def _destination(self) -> Destination:

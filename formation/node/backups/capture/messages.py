@@ -52,6 +52,11 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     permit: bytes = b""
     """The owner's permit. A node that has one of the owner's targets needs none."""
 
+    @property
+    def set_id(self) -> str:
+        """The name of its objects on `/formation/objects/1`, which must have the form of a VM's id."""
+        return "vm-" + self.subject.partition("-")[2]
+
 
 class Tree(msgspec.Struct, frozen=True, kw_only=True):
     """The disks that a task has sent."""

@@ -84,7 +84,7 @@ async def _respond(reads: NodeQueries, caller: NodeId, link: Link) -> None:
     try:
         task = decode(raw, Task)
         await reads.state.checked(lambda: _authorize(reads, caller, task))
-        outcome = await perform(reads, caller, task, _RemoteCoordinator(link, reads.vmm.copies.transfer, caller, task.subject))
+        outcome = await perform(reads, caller, task, _RemoteCoordinator(link, reads.vmm.copies.transfer, caller, task.set_id))
     except FormationError as exc:
         is_interruption = isinstance(exc, CaptureInterruptedError)
         outcome = Failure(
@@ -124,7 +124,7 @@ class _RemoteCoordinator:
     link: Link
     transfer: Transfer
     node_id: NodeId
-    subject: str
+    set_id: str
 
     async def await_others(self, step: Step) -> None:
         await self._call(Reached(step))
@@ -134,7 +134,7 @@ class _RemoteCoordinator:
 
     async def take(self, objects: Mapping[bytes, bytes], done_bytes: int, total_bytes: int) -> None:
         ids = tuple(objects)
-        with self.transfer.lending(self.node_id, self.subject, objects):
+        with self.transfer.lending(self.node_id, self.set_id, objects):
             for start in range(0, len(ids), ID_COUNT_MAX):
                 await self._call(Offered(ids[start : start + ID_COUNT_MAX], done_bytes, total_bytes))
 

@@ -17,6 +17,7 @@ import trio
 
 from formation.core.errors import FormationError
 from formation.core.spec import Desired
+from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.pack.guest import SYNC_PROGRAM
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.guest.freeze import Freezer
@@ -126,7 +127,10 @@ class Captures:
             freezer.failure = "could not flush its writes while it was paused"
         elif guest.is_paused:
             raise CaptureInterruptedError(f"{guest.vm_id} is being saved or moved")
-        await freezer.flush()
+        try:
+            await run_while(freezer.flush, guest.wait_exit)
+        except CallerGoneError:
+            raise CaptureInterruptedError(f"{guest.vm_id} stopped during the backup") from None
         return freezer
 
     async def _sync(self, guest: BootedVm, synced: trio.Event) -> None:
