@@ -6,24 +6,23 @@ import threading
 from collections.abc import Collection
 
 from formation.backup import objects
-from formation.backup.lazy_disk import ReadObjects
 from formation.backup.target.packs import Packs
+from formation.backup.target.spares import Spares
 from formation.core.errors import NotFoundError
 
 
 class PackReader(threading.local):
     """Implements `tree.ObjectSource`. A thread that reads a leaf page gets that page's blocks in few requests."""
 
-    def __init__(self, packs: Packs, *fallbacks: ReadObjects) -> None:
-        self._packs, self._fallbacks = packs, fallbacks
+    def __init__(self, packs: Packs, spares: Spares | None = None) -> None:
+        self._packs, self._spares = packs, spares
         self._blocks: dict[bytes, memoryview] = {}
 
     def read(self, ids: Collection[bytes]) -> dict[bytes, bytes]:
-        """Return those of the objects that the packs, or else the fallbacks, have intact."""
+        """Return those of the objects that any target has intact."""
         found = self._packs.read(ids)
-        for read in self._fallbacks:
-            if rest := set(ids) - found.keys():
-                found |= read(rest)
+        if self._spares is not None and (rest := set(ids) - found.keys()):
+            found |= self._spares.read(rest)
         return found
 
     def get(self, object_id: bytes) -> bytes:

@@ -83,8 +83,8 @@ class RealTarget:
         return int(re.search(r"at block (\d+)", debugfs(self.image, f"imap {name}"))[1]) * BLOCK_SIZE
 
     @contextmanager
-    def damaged(self, offset, *, level=0, loses_pack=False, mask=b"\1\1"):
-        """Flip bits in the block at an offset of the volume, or in the index page of that level above it."""
+    def damaged(self, offset, *, level=0, loses_pack=False):
+        """Flip a bit in the block at an offset of the volume, or in the index page of that level above it."""
         with self.packs() as packs:
             wanted = decode_header(packs.get(self.root)).children[0]
             for below in reversed(range(level, TOP_LEVEL)):
@@ -92,7 +92,7 @@ class RealTarget:
             (place,) = packs.index.places(wanted)
         (pack,), at = self.path.rglob(place.pack), place.offset + place.size_bytes // 2
         whole = pack.read_bytes()
-        overwrite(pack, at, bytes(whole[at + index] ^ bits for index, bits in enumerate(mask)))
+        overwrite(pack, at, bytes([whole[at] ^ 1]))
         if loses_pack:
             pack.unlink()
         try:

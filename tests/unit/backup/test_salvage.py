@@ -11,7 +11,6 @@ from formation.backup.ext4.check import find_damage
 from formation.backup.ext4.lost import LostRanges
 from formation.backup.ext4.salvage import DATA_LOST, JOURNAL_LOST, NAMES_LOST, salvage
 from formation.backup.reader import restore_disk
-from formation.backup.target.correction import Corrector
 from formation.backup.target.location import Access
 from formation.backup.target.pack_reader import PackReader
 from formation.backup.target.repository import packs_folder
@@ -87,16 +86,9 @@ def test_another_target_replaces_a_missing_pack(target, tmp_path):
     others = [Access(location=str(tmp_path / "absent")), Access(location=str(shutil.copytree(target.path, tmp_path / "nas")))]
     spares = Spares(others, packs_folder("shop", WRITER.writer), tmp_path)
     with target.damaged(target.offset_of("video", 17 * MIB), loses_pack=True), target.packs() as packs, closing(spares):
-        restore_disk(PackReader(packs, spares.read), KEYRING, target.root, VOLUME, tmp_path / "disk")
+        restore_disk(PackReader(packs, spares), KEYRING, target.root, VOLUME, tmp_path / "disk")
     debugfs(tmp_path / "disk", f"dump video {tmp_path}/video")
     assert (tmp_path / "video").read_bytes() == target.files["video"]
-
-
-@pytest.mark.parametrize(("level", "mask"), [(0, b"\x10"), (1, b"\xff"), (5, b"\x55")])
-def test_one_wrong_byte_in_the_inodes_or_the_index_is_corrected(target, tmp_path, level, mask):
-    with target.damaged(target.inode_offset_of("/"), level=level, mask=mask), target.packs() as packs:
-        restore_disk(PackReader(packs, Corrector(packs).read), KEYRING, target.root, VOLUME, tmp_path / "disk")
-    assert debugfs(tmp_path / "disk", "ls -p") == debugfs(target.image, "ls -p")
 
 
 RANGES = st.builds(lambda start, size: range(start, start + size), st.integers(0, 40), st.integers(1, 8))

@@ -13,7 +13,7 @@ from formation.client.apps.backups.catalog import Catalog, Found, Source, Stored
 from formation.client.apps.backups.listing import ListedBackup, cluster_row, target_rows
 from formation.client.apps.backups.points import ClusterPoints
 from formation.client.apps.backups.readers import NodeReader
-from formation.client.apps.backups.selection import Choice, Selection, Wanted
+from formation.client.apps.backups.selection import Choice, Selection, Wanted, point_questions
 from formation.client.apps.session import Session
 from formation.client.backups.credentials import find_access
 from formation.client.backups.lookup import time_text
@@ -65,6 +65,9 @@ class Finder:
             questions = [f"a newer backup may exist, but {doubt.message}" for doubt in doubts]
             if choice and not wanted.volumes and any(each.snapshots for each in choice.found.backup.folders):
                 questions.append(f"the cluster's points have no host folders; --at {time_text(choice.found.until_ms)} has them")
+            for volume in point.backup.volumes:
+                if self._cluster and (not wanted.volumes or volume.name in wanted.full_names(self._session.name)):
+                    questions += point_questions(volume, self._cluster.sizes_bytes(volume.name))
             return Choice(point, questions=questions)
         if choice is None:
             raise self._nothing_found(wanted, doubts)

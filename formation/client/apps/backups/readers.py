@@ -11,9 +11,7 @@ from pathlib import Path
 
 from formation.api.restores import OPEN_APP_BACKUP, READ_APP_BACKUP, READ_BACKUP_OBJECTS
 from formation.backup.lazy_disk import ReadObjects
-from formation.backup.target.correction import Corrector
 from formation.backup.target.history import parse_backup_name
-from formation.backup.target.pack_reader import PackReader
 from formation.backup.target.packs import Packs
 from formation.backup.target.repository import broken_records, list_backups, packs_folder, read_record
 from formation.backup.target.storage import Storage
@@ -94,7 +92,7 @@ class DirectReader:
             Packs(self.storage, packs_folder(found.backup.app, found.writer), cache / "packs.db", lambda: None)
         ) as packs:
             packs.refresh()
-            yield PackReader(packs, Corrector(packs).read).read
+            yield packs.read
 
 
 Reader = NodeReader | DirectReader

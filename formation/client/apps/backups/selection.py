@@ -7,7 +7,7 @@ means that either of two backups may be the right one, so the owner must name on
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from formation.backup.target.record import AppBackup, SavedVolume
@@ -89,6 +89,14 @@ def has_same_data(left: AppBackup, right: AppBackup) -> bool:
     return [(each.name, each.root) for each in left.volumes] == [(each.name, each.root) for each in right.volumes]
 
 
+def point_questions(volume: SavedVolume, sizes_bytes: Mapping[int, int]) -> Iterator[str]:
+    """Compare a point of the cluster with the volume's recent ones, whose sizes are given by their times."""
+    for taken_ms in sorted((each for each in sizes_bytes if 0 < volume.taken_ms - each < SETTLED_AFTER_MS), reverse=True):
+        if loss := next(_shrinkage(f"point of {volume.name}", sizes_bytes[taken_ms], volume.size_bytes), None):
+            yield f"this backup {loss.text} an earlier one; --at {time_text(taken_ms)} chooses that one"
+            return
+
+
 class Selection:
     """One decision. `is_own` tells whether this cluster has made a backup."""
 
@@ -168,9 +176,9 @@ class Selection:
             if other.writer in rivals and other.until_ms >= first_ms:
                 message = f"machines {found.machine} and {other.machine} both make backups of {found.backup.app}"
                 choice.objections.append(ConflictError(message, hint=hint))
-            elif is_successor and (loss := next(self._losses(other.backup, found.backup), None)) and loss.is_certain:
+            elif is_successor and (loss := next(self._losses(other.backup, found.backup), None)):
                 message = f"the last backup by machine {found.machine} {loss.text} the one by machine {other.machine}"
-                choice.objections.append(ConflictError(message, hint=hint))
+                choice.questions.append(f"{message}; --machine {_short_id(other)} chooses that one")
             else:
                 needs_answer = other.writer in rivals or (other.until_ms > found.until_ms and not is_named)
                 findings = choice.questions if needs_answer else choice.notes
@@ -204,8 +212,8 @@ class Selection:
                 text = f"the backup of {at} {loss.text} the one of {before}"
                 if found.until_ms - later.until_ms > SETTLED_AFTER_MS and not loss.is_empty:
                     choice.notes.append(text)
-                elif self._wanted.names(found.until_ms) or not loss.is_certain:
-                    choice.questions.append(text)
+                elif self._wanted.names(found.until_ms) or not loss.is_empty:
+                    choice.questions.append(f"{text}; --at {before} chooses that one")
                 else:
                     hint = f"add --at {before} to get that data back, or --at {at} to restore the later backup anyway"
                     choice.objections.append(ConflictError(text, hint=hint))
@@ -216,13 +224,11 @@ class Selection:
         for old in (each for each in earlier.volumes if not only or each.name in only):
             if (new := volumes.get(old.name)) is None:
                 is_needed = old.name in (only or mounted_volumes(later))
-                yield _Loss(
-                    f"volume {old.name}", f"lacks volume {old.name}, which is in", is_certain=is_needed, is_empty=is_needed
-                )
-                continue
-            yield from _shrinkage(
-                f"volume {old.name}", _size_bytes(old), _size_bytes(new), is_certain=old.data_bytes is not None
-            )
+                yield _Loss(f"volume {old.name}", f"lacks volume {old.name}, which is in", is_empty=is_needed)
+            elif old.data_bytes is None or new.data_bytes is None:
+                yield from _shrinkage(f"volume {old.name}", old.size_bytes, new.size_bytes)
+            else:
+                yield from _shrinkage(f"volume {old.name}", old.data_bytes, new.data_bytes)
         if not only:
             yield from _folder_losses(earlier, later)
 
@@ -250,9 +256,8 @@ class _Loss:
     subject: str
     text: str
     """Stands between the names of the two backups."""
-    is_certain: bool
-    """Otherwise it may have been left out on purpose, or the size included the VM's other disks, as in version 0.3.0."""
     is_empty: bool = False
+    """Whether a service would start without any of it."""
 
 
 def _folder_losses(earlier: AppBackup, later: AppBackup) -> Iterator[_Loss]:
@@ -261,15 +266,15 @@ def _folder_losses(earlier: AppBackup, later: AppBackup) -> Iterator[_Loss]:
         subject = f"host folder {folder.path}"
         if folder.snapshots:
             new_bytes = max(each.size_bytes for each in folder.snapshots)
-            yield from _shrinkage(subject, sizes[folder.node_id, folder.path], new_bytes, is_certain=True)
+            yield from _shrinkage(subject, sizes[folder.node_id, folder.path], new_bytes)
         else:
-            yield _Loss(subject, f"lacks {subject}, which is in", is_certain=False)
+            yield _Loss(subject, f"lacks {subject}, which is in")
 
 
-def _shrinkage(subject: str, old_bytes: int, new_bytes: int, *, is_certain: bool) -> Iterator[_Loss]:
+def _shrinkage(subject: str, old_bytes: int, new_bytes: int) -> Iterator[_Loss]:
     if old_bytes - new_bytes > max(LOST_BYTES_MIN, old_bytes * LOST_SHARE_MIN):
         text = f"has a far smaller {subject}: {format_size(new_bytes)}, against {format_size(old_bytes)} in"
-        yield _Loss(subject, text, is_certain=is_certain)
+        yield _Loss(subject, text)
 
 
 def _size_bytes(volume: SavedVolume) -> int:

@@ -9,8 +9,7 @@ from contextlib import closing
 import trio
 
 from formation.api.restores import OPEN_APP_BACKUP, READ_BACKUP_OBJECTS, BackupObjectsLine
-from formation.backup.target.correction import Corrector
-from formation.backup.target.pack_reader import PackReader
+from formation.backup.target.packs import Packs
 from formation.backup.target.restore_messages import OpenBackup, ReadObjects, backup_name
 from formation.core.errors import UnavailableError
 from formation.node.backups.targets.connection import Connection
@@ -29,7 +28,7 @@ class BrowseApi:
 
     def __init__(self, reads: NodeQueries, targets: BackupTargets) -> None:
         self._reads, self._targets, self._slots = reads, targets, trio.Semaphore(OPEN_COUNT_MAX)
-        self._open: dict[tuple[str, str], tuple[Connection, PackReader]] = {}
+        self._open: dict[tuple[str, str], tuple[Connection, Packs]] = {}
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -53,7 +52,7 @@ class BrowseApi:
             async with self._slots, scratch_directory(self._reads.settings.data_dir) as cache:
                 with closing(Connection(access)) as connection:
                     async with connection.packs(name.app, name.writer, cache) as packs:
-                        self._open[account, handle] = connection, PackReader(packs, Corrector(packs).read)
+                        self._open[account, handle] = connection, packs
                         try:
                             await send({"handle": handle})
                             await trio.sleep_forever()
@@ -73,10 +72,10 @@ class BrowseApi:
         account, body = permitted_account(self._reads, request), parse_body(request.body, ReadObjects)
         if (account, body.handle) not in self._open:
             raise UnavailableError("the node has closed the backup", hint="try again")
-        connection, reader = self._open[account, body.handle]
+        connection, packs = self._open[account, body.handle]
 
         async def read(send: SendLine[BackupObjectsLine]) -> BackupObjectsLine:
-            for object_id, data in (await connection.run(reader.read, body.ids)).items():
+            for object_id, data in (await connection.run(packs.read, body.ids)).items():
                 for piece in pieces(data):
                     await send({"id": b64encode(object_id).decode(), "piece": piece})
             return {"result": None}

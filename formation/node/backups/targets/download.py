@@ -19,7 +19,6 @@ from formation.backup.keyring import Keyring
 from formation.backup.lazy_disk import ReadObjects
 from formation.backup.reader import read_manifest, restore_disk
 from formation.backup.store import ObjectStore, storage_errors
-from formation.backup.target.correction import Corrector
 from formation.backup.target.history import BackupName
 from formation.backup.target.location import Access
 from formation.backup.target.pack_reader import PackReader, incomplete
@@ -65,9 +64,8 @@ class Download:
                 connection.packs(name.app, name.writer, cache) as packs,
             ):
                 spares = Spares(others, packs_folder(name.app, name.writer), cache)
-                fallbacks = [spares.read, Corrector(packs).read] if request.salvages else [spares.read]
                 try:
-                    await self._fetch(connection, PackReader(packs, *fallbacks), request)
+                    await self._fetch(connection, PackReader(packs, spares), request)
                 finally:
                     with trio.CancelScope(shield=True):
                         await trio.to_thread.run_sync(spares.close)

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from formation.client.apps.backups.catalog import Catalog, Stored
 from formation.client.apps.backups.partial import find_volume
-from formation.client.apps.backups.selection import Selection, Wanted
+from formation.client.apps.backups.selection import Selection, Wanted, point_questions
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import NotFoundError
 from formation.core.units import MIB
@@ -55,14 +55,15 @@ def test_a_new_machine_must_choose_only_between_concurrent_writers():
 
 
 def test_the_empty_app_of_a_new_machine_does_not_hide_the_old_data():
-    assert outcome(backup(1), backup(2, 0, machine="shed"), here="shed") == (2, "objections")
+    assert "far smaller" in choose(backup(1), backup(2, 0, machine="shed"), here="shed").questions[0]
 
 
 @pytest.mark.parametrize("mib", [None, 1])
 def test_a_loss_is_found_behind_later_backups_and_at_other_targets(mib):
     backups = backup(1), backup(2, at="nas"), *(backup(hour, mib) for hour in range(3, 9))
-    (objection,) = choose(*backups).objections
-    assert "--at 1970-01-01T02:00:00Z to get" in objection.hint
+    choice = choose(*backups)
+    assert len(choice.objections + choice.questions) == 1
+    assert "--at 1970-01-01T02:00:00Z" in (choice.objections[0].hint if mib is None else choice.questions[0])
     assert outcome(*backups, until_ms=8 * HOUR_MS + 999) == (8, "questions")
     assert outcome(*backups, until_ms=2 * HOUR_MS + 999) == (2, "")
     assert outcome(*backups, backup(9)) == (9, "")
@@ -71,6 +72,8 @@ def test_a_loss_is_found_behind_later_backups_and_at_other_targets(mib):
 
 
 def test_an_uncertain_loss_is_only_a_question():
+    (question,) = point_questions(saved_volume(taken_ms=4000), {1000: MIB, 2000: MIB, 3000: 1, 5000: MIB})
+    assert "--at 1970-01-01T00:00:02Z" in question
     assert outcome(backup(1, is_old=True), backup(2, 1, is_old=True)) == (2, "questions")
     assert outcome(backup(1), backup(2, None, release=replace(RELEASE, services=()))) == (2, "questions")
 
