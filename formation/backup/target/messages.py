@@ -21,7 +21,7 @@ class TargetSettings(msgspec.Struct, frozen=True, kw_only=True):
     key: WriterKey
     verify_limit_bytes: Annotated[int, msgspec.Meta(ge=NO_LIMIT, le=1 << 60)] | None = None
     """How much scheduled verification may download in a month; -1: any amount."""
-    away_s: Annotated[int, msgspec.Meta(ge=0, le=366 * 86_400)] | None = None
+    away_s: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] | None = None
     """For how long its disk may be unplugged before that is a problem."""
 
 
