@@ -204,7 +204,7 @@ def _failed_files(outcome: Outcome, root: Path) -> list[str] | None:
         path = root / found[1]
         # The name may go on after the colon.
         names = os.listdir(path.parent) if path.parent.is_dir() else ()
-        if any(name.startswith(f"{path.name}: ") for name in names) or path.is_dir():
+        if any(name.startswith(f"{path.name}: ") for name in names):
             return None
         if not (is_damage(line) or found[1] in failed):
             return None

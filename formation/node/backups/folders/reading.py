@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -15,13 +16,16 @@ from formation.backup.folders.restic import ERROR_LINE_COUNT_MAX, ROOT, Outcome,
 from formation.backup.folders.snapshot import UNKNOWN_BYTE, as_listed
 from formation.backup.target.record import FolderSnapshot
 from formation.core.errors import HostError
-from formation.core.units import format_count
+from formation.core.linux.syscalls import OwnedFd
+from formation.core.units import MIB, format_count
 from formation.node.backups.folders.changes import NOT_DATA, is_empty
 from formation.node.backups.folders.wire import NAMED_COUNT_MAX
 from formation.vmm.devices.folders.paths import read_mounts
 
 # A plan waits for the size.
 MEASURE_S_MAX = 3.0
+# Files that come and go, such as journals, are small.
+REREAD_SIZE_MAX_BYTES = 32 * MIB
 _INCOMPLETE_STATUS = 3
 _ID = "[0-9a-f]" * 16
 # A target inside the folder would otherwise store itself again with each backup.
@@ -96,7 +100,7 @@ def _check_same_folder(previous: FolderSnapshot, mount_points: Sequence[str], pa
 
 
 def _back_up(restic: Restic, share: str, path: str, report: Callable[[int, int], None]) -> tuple[_Line, list[str]]:
-    summary, status = _Line(), _Line()
+    summary, status, started_ns = _Line(), _Line(), time.time_ns()
 
     def on_line(data: bytes) -> None:
         nonlocal summary, status
@@ -113,22 +117,36 @@ def _back_up(restic: Restic, share: str, path: str, report: Callable[[int, int],
     if outcome.status != _INCOMPLETE_STATUS:
         outcome.check()
         return summary, []
-    return summary, sorted({item[len(ROOT) + 1 :] for item in _unread(outcome)})
+    return summary, sorted({item[len(ROOT) + 1 :] for item in _unread(outcome, started_ns)})
 
 
-def _unread(outcome: Outcome) -> Iterator[str]:
+def _unread(outcome: Outcome, started_ns: int) -> Iterator[str]:
     """Yield the paths that restic could not read. A file that was deleted meanwhile is no loss."""
     lines = (_parse(os.fsencode(line)) for line in outcome.errors)
     items = [line.item for line in lines if line.message_type == "error" and line.during != "scan"]
     if not items or len(outcome.errors) == ERROR_LINE_COUNT_MAX:
         yield ROOT
-    for item in items:
-        try:
-            os.lstat(item)
-        except OSError as exc:
-            if isinstance(exc, FileNotFoundError) and item.startswith(ROOT) and UNKNOWN_BYTE not in item:
-                continue
-        yield item
+    yield from (item for item in items if not _was_deleted(item, since_ns=started_ns))
+
+
+def _was_deleted(item: str, *, since_ns: int) -> bool:
+    """Whether a path is gone, or has a new and readable file. Version 0.14 does not say why it has failed to read one."""
+    if not item.startswith(f"{ROOT}/") or UNKNOWN_BYTE in item:
+        return False
+    try:
+        found = os.lstat(item)
+        if found.st_ctime_ns < since_ns or found.st_size > REREAD_SIZE_MAX_BYTES:
+            return False
+        if stat.S_ISDIR(found.st_mode):
+            return all(entry.stat(follow_symlinks=False).st_ctime_ns >= since_ns for entry in list(os.scandir(item)))
+        if stat.S_ISREG(found.st_mode):
+            with OwnedFd(os.open(item, os.O_RDONLY | os.O_NONBLOCK)) as fd:
+                os.read(fd, found.st_size)
+                # A read stops before a bad sector, and only the next one fails.
+                os.read(fd, 1)
+    except OSError as exc:
+        return isinstance(exc, FileNotFoundError)
+    return True
 
 
 def _parse(data: bytes) -> _Line:

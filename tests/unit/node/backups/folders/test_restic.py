@@ -1,5 +1,6 @@
 """Backups and restores of a folder, with real restic."""
 
+import itertools
 import os
 import shutil
 import stat
@@ -263,3 +264,39 @@ async def test_files_are_listed_and_copied_without_a_node(home, tmp_path):
     assert (tmp_path / "copy").read_bytes() == b"a.jpg"
     with pytest.raises(NotFoundError):
         copy_from_folder(*source, "absent", tmp_path / "other")
+
+
+@deep
+async def test_files_that_come_and_go_do_not_fail_a_backup(home):
+    async def churn():
+        for number in itertools.count():
+            write(home.photos, {f"cache/{number}/a": b"1", f"cache/{number}.tmp": b"1", f"cache/{number % 100}-journal": b"1"})
+            shutil.rmtree(home.photos / f"cache/{number - 50}", ignore_errors=True)
+            for name in (f"{number - 50}.tmp", f"{(number - 50) % 100}-journal"):
+                (home.photos / "cache" / name).unlink(missing_ok=True)
+            await trio.sleep(0)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(churn)
+        errors = [(await home.back_up()).error for _ in range(4)]
+        nursery.cancel_scope.cancel()
+    assert errors == [""] * 4
+
+
+@deep
+async def test_a_lost_directory_listing_costs_only_its_directory(home, tmp_path):
+    write(home.photos, {"2024/video": os.urandom(MIB)})
+    await home.back_up()
+    listings = home.stored("data")[-1]
+    write(home.photos, {"new": b"new"})
+    saved = await home.back_up()
+    listings.unlink()
+    for path in (home.photos, tmp_path / "data/folder-backups"):
+        shutil.rmtree(path)
+    result = await home.restore(saved, operator=os.geteuid(), salvages=True)
+    assert result.failed == ("2024", "\ufffd")
+    assert contents(home.photos) == {name: data for name, data in FILES.items() if "/" not in name} | {"new": b"new"}
+    flip(home.stored("snapshots")[0].with_name(saved.snapshots[0].id))
+    shutil.rmtree(tmp_path / "data/folder-backups")
+    with pytest.raises(NotFoundError, match="damaged"):
+        await home.restore(saved)
