@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import Protocol
 
 from formation.backup.target.record import FolderRepository
-from formation.backup.target.storage import PARTIAL_SUFFIX, Storage, read_marker, read_or_nothing
+from formation.backup.target.storage import PARTIAL_SUFFIX, DeletionDeniedError, Storage, read_marker, read_or_nothing
 from formation.core.errors import DecodeError
 from formation.core.units import MIB
 
@@ -20,6 +20,7 @@ FOLDER = "folders"
 CONFIG = "config"
 # A pack has about 16 MiB, but the listing of one huge directory is never split.
 FILE_SIZE_MAX_BYTES = 256 * MIB
+_OBSOLETE = ".obsolete"
 _PATH = re.compile(r"config|(data|index|keys|snapshots)/[0-9a-f]{64}")
 
 
@@ -59,6 +60,8 @@ class StoredFiles:
             paths |= {file: f"{kind}/{file}" for file in storage.list(f"{self._folder}/{kind}")}
         listed = {paths.get(file, f"data/{file}"): size for file, size in storage.list(self._folder).items()}
         self.sizes = {path: size for path, size in listed.items() if _PATH.fullmatch(path)}
+        self.obsolete = {f"index/{file.removesuffix(_OBSOLETE)}" for file in paths if file.endswith(_OBSOLETE)}
+        """Replaced index files that the target would not delete."""
         self.partial = [path for path in listed.keys() - self.sizes if _PATH.fullmatch(path.removesuffix(PARTIAL_SUFFIX))]
         """What interrupted uploads have left."""
 
@@ -82,6 +85,14 @@ class StoredFiles:
         """See `Files`."""
         self._storage.delete(self._stored(path))
         self.sizes.pop(path, None)
+
+    def retire(self, path: str) -> None:
+        """Delete an index file, or else mark it, so that no reader follows it to a damaged pack."""
+        try:
+            self.delete(path)
+        except DeletionDeniedError:
+            self._storage.write(self._stored(path) + _OBSOLETE, [b"This index is replaced.\n"])
+            self.obsolete.add(path)
 
     def _stored(self, path: str) -> str:
         kind, _, name = path.partition("/")
@@ -138,4 +149,5 @@ class UsableFiles:
 
 def recorded_files(storage: Storage, repository: FolderRepository) -> Files:
     """Open the repository that a backup's record names."""
-    return UsableFiles(StoredFiles(storage, repository.name), repository.essentials, frozenset(repository.damaged))
+    stored = StoredFiles(storage, repository.name)
+    return UsableFiles(stored, repository.essentials, {*repository.damaged, *stored.obsolete})

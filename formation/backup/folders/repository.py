@@ -25,7 +25,7 @@ from formation.backup.folders.files import (
 from formation.backup.folders.restic import Restic
 from formation.backup.store import storage_errors
 from formation.backup.target.record import FolderRepository, WriterKey, folder_password
-from formation.backup.target.storage import DeletionDeniedError, Storage, TargetFullError
+from formation.backup.target.storage import Storage, TargetFullError
 from formation.core.errors import DecodeError, UnavailableError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file
@@ -44,8 +44,6 @@ class _Ledger(msgspec.Struct, kw_only=True):
     essentials: dict[str, bytes] = {}
     sizes: dict[str, int] = {}
     damaged: set[str] = set()
-    obsolete: set[str] = set()
-    """Replaced index files that the target would not delete."""
     is_suspect: bool = False
     is_whole: dict[str, bool] = {}
     """By snapshot, as far as that is known."""
@@ -92,11 +90,11 @@ class ResticRepository:
 
     def files(self) -> UsableFiles:
         """Return what restic should see."""
-        return UsableFiles(self._stored, self._ledger.essentials, self._ledger.damaged | self._ledger.obsolete)
+        return UsableFiles(self._stored, self._ledger.essentials, self._ledger.damaged | self._stored.obsolete)
 
     def recorded(self) -> FolderRepository:
         """Describe it for a backup's record."""
-        hidden = (*sorted(self._ledger.obsolete), *sorted(self._ledger.damaged))
+        hidden = tuple(sorted(self._ledger.damaged))
         return FolderRepository(name=self.name, essentials=self._ledger.essentials, damaged=hidden[:RECORDED_DAMAGE_COUNT_MAX])
 
     def prepare(self) -> None:
@@ -191,17 +189,14 @@ class ResticRepository:
             # There is no space to rewrite the packs that are partly in use.
             self.discard()
             self._suspect()
-        for path in sorted((ledger.damaged | ledger.obsolete) & self._stored.sizes.keys()):
+        for path in sorted((ledger.damaged | self._stored.obsolete) & self._stored.sizes.keys()):
             self._stored.delete(path)
 
     def _replace_index(self, draft: Draft) -> None:
         for path in sorted(_of_kind(draft.sizes, "index") - self._stored.sizes.keys()):
             self._stored.write(path, draft.read(path, 0, draft.sizes[path]))
-        for path in sorted(_of_kind(self._stored.sizes, "index") - draft.sizes.keys() - self._ledger.obsolete):
-            try:
-                self._stored.delete(path)
-            except DeletionDeniedError:
-                self._ledger.obsolete.add(path)
+        for path in sorted(_of_kind(self._stored.sizes, "index") - draft.sizes.keys() - self._stored.obsolete):
+            self._stored.retire(path)
 
     def _compare(self) -> None:
         known, listed = self._ledger.sizes, self._stored.sizes
@@ -236,7 +231,6 @@ class ResticRepository:
         ledger = self._ledger
         ledger.sizes = dict(self._stored.sizes)
         ledger.damaged.intersection_update(ledger.sizes)
-        ledger.obsolete.intersection_update(ledger.sizes)
         with storage_errors("write to", self._cache):
             replace_durably(self._path, encode_file(ledger), mode=0o600)
 

@@ -100,8 +100,8 @@ class FolderSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     file_count: int
     unread_count: int = 0
     """How many files and directories could not be read."""
-    inode: int = 0
-    """That of the folder itself, which tells an emptied folder from another directory in its place."""
+    identity: str = ""
+    """The folder's inode and its generation, which tell an emptied folder from another directory in its place."""
     mount_points: tuple[str, ...] = ()
     """Those inside the folder, relative to it."""
 

@@ -109,7 +109,8 @@ def place_folders(session: Session, plan: FolderRestorePlan, report: Reporter) -
     for step in plan.steps:
         started_s = time.monotonic()
         result = _run(session, step.path, step.request, "place", _progress(report, step.path))
-        report("done", "", f"restored {format_count(result.missing_count, 'missing file')} in {step.path}", since_s=started_s)
+        count = result.missing_count + (result.changed_count if step.request.task.overwrites else 0)
+        report("done", "", f"restored {format_count(count, 'file')} in {step.path}", since_s=started_s)
         if result.replaced_into:
             report("note", "", f"the replaced files take space until you delete {step.path}/{result.replaced_into}")
         elif result.changed_count and not step.request.task.overwrites:

@@ -14,11 +14,14 @@ from pathlib import Path
 
 from formation.backup.folders.snapshot import Entry
 from formation.client.trees.databases import database_directories, journal_owner
+from formation.core.units import MIB
 
 STAGING = ".formation-restore"
 REPLACED = ".formation-replaced"
 NOT_DATA = (STAGING, REPLACED, "lost+found")
 """These entries at the top of a folder are neither backed up nor replaced."""
+# A listing does not show hard links. Files of this size or more count once if they have the same size and time.
+LARGE_SIZE_BYTES = 4 * MIB
 _TYPES = {stat.S_IFREG: "file", stat.S_IFDIR: "dir", stat.S_IFLNK: "symlink", stat.S_IFIFO: "fifo"}
 
 
@@ -82,6 +85,7 @@ class Changes:
         """The paths that become as in the backup, each with all below it. Some may be absent from the backup."""
         self.missing_count = self.changed_count = self.size_bytes = 0
         self._parents: list[_Directory] = []
+        self._large: set[tuple[int, int]] = set()
 
     def add(self, entry: Entry) -> None:
         """Compare the next entry. The folder's own entry starts the comparison again."""
@@ -115,8 +119,10 @@ class Changes:
             self.missing_count += 1
         else:
             self.changed_count += 1
-        if is_missing or self._overwrites:
+        if (is_missing or self._overwrites) and (entry.size, entry.mtime_ms) not in self._large:
             self.size_bytes += entry.size
+            if entry.size >= LARGE_SIZE_BYTES:
+                self._large.add((entry.size, entry.mtime_ms))
 
     def _database_of(self, path: str, parent: _Directory) -> list[str]:
         """Return the paths of the folder's database to which a file belongs; none if there is no such database."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import stat
 import time
@@ -27,6 +28,7 @@ MEASURE_S_MAX = 3.0
 # Files that come and go, such as journals, are small.
 REREAD_SIZE_MAX_BYTES = 32 * MIB
 _INCOMPLETE_STATUS = 3
+_FS_IOC_GETVERSION = 0x8008_7601
 _ID = "[0-9a-f]" * 16
 # A target inside the folder would otherwise store itself again with each backup.
 _TARGET_FILES = (f"formation-target/*-{_ID}{_ID}", f"backups/*.{_ID}.*.*.*", f"packs/*.{_ID}", f"folders/{_ID}.{_ID}")
@@ -82,14 +84,22 @@ def take_snapshot(restic: Restic, task: FolderTask, path: str, report: Callable[
         size_bytes=summary.total_bytes_processed,
         file_count=summary.total_files_processed,
         unread_count=len(unread),
-        inode=os.stat(ROOT).st_ino,
+        identity=_identity(),
         mount_points=tuple(mount_points[:NAMED_COUNT_MAX]),
     )
     return FolderResult(snapshot=snapshot, failed=tuple(unread[:NAMED_COUNT_MAX]), failed_count=len(unread))
 
 
+def _identity() -> str:
+    """A new directory often gets the inode of a deleted one, but with another generation. Not all file systems tell that."""
+    generation = bytes(8)
+    with suppress(OSError), OwnedFd(os.open(ROOT, os.O_RDONLY)) as fd:
+        generation = fcntl.ioctl(fd, _FS_IOC_GETVERSION, generation)
+    return f"{os.stat(ROOT).st_ino}.{generation.hex()}"
+
+
 def _check_same_folder(previous: FolderSnapshot, mount_points: Sequence[str], path: str) -> None:
-    if previous.file_count and os.stat(ROOT).st_ino != previous.inode and is_empty(Path(ROOT)):
+    if previous.file_count and _identity() != previous.identity and is_empty(Path(ROOT)):
         raise HostError(
             f"an empty directory has taken the place of its {format_count(previous.file_count, 'file')}",
             hint="mount its disk, or restore the app; to start again without those files, put any file into it",

@@ -32,6 +32,8 @@ def enter(share: Share, *, program: str, cache: str) -> None:
     groups = " ".join(map(str, owners.groups))
     server = Server(":".join((share.name, f"{share.is_read_only:d}", str(owners.user), groups, *maps, str(share.path))))
     syscalls.die_with_parent()
+    # If memory runs out, a backup should end before a guest does.
+    Path("/proc/self/oom_score_adj").write_text("1000")
     _go_on_in(server.fork(NAMESPACES, has_own_users=not server.is_root))
     set_up("lo")
     read = [path for path in (program, *_LIBRARIES) if os.path.exists(path)]

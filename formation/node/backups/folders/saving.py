@@ -20,7 +20,7 @@ from formation.backup.target.record import Envelope, FolderRepository, FolderSna
 from formation.backup.target.repository import list_backups, read_record
 from formation.backup.target.storage import DeletionDeniedError, Storage, TargetFullError
 from formation.core.app import AppRecord, AppRelease
-from formation.core.errors import DecodeError, FormationError
+from formation.core.errors import DecodeError, FormationError, NotFoundError
 from formation.core.units import format_count
 from formation.node.backups.folders.peers import is_included, run_task
 from formation.node.backups.folders.serving import FileService, TargetConnection
@@ -112,7 +112,10 @@ async def _save(
 
 
 def _failed(previous: SavedFolder, error: FormationError) -> SavedFolder:
-    return replace(previous, error=error.message, hint=error.hint, is_target_full=isinstance(error, TargetFullError))
+    hint = error.hint
+    if isinstance(error, NotFoundError) and previous.snapshots:
+        hint = "mount its disk, or bring it back with formation app restore"
+    return replace(previous, error=error.message, hint=hint, is_target_full=isinstance(error, TargetFullError))
 
 
 def _incomplete(folder: SavedFolder, result: FolderResult, earlier: tuple[FolderSnapshot, ...]) -> SavedFolder:

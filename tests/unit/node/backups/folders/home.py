@@ -48,6 +48,7 @@ class Home:
         for path in (self.photos, self.usb, root / "data"):
             path.mkdir(exist_ok=True)
         self.storage, self.offers, self._count = Directory(str(self.usb)), FolderOffers(root / "data"), 0
+        self.access = Access(location=str(self.usb))
         read_marker(self.storage, may_create=True)
         self.target = SimpleNamespace(id="usb", key=WriterKey.derive(USER, "attic"))
         self.reads = SimpleNamespace(
@@ -80,7 +81,7 @@ class Home:
         )
         release = AppRelease(number=1, created_ms=1, services=(ServiceRelease(name="web", spec=spec),))
         record = AppRecord(owner=self.account, name=app, releases=(release,))
-        with self._connect() as connection:
+        with self.connect() as connection:
             folders, warnings = await save_folders(self.reads, connection, self.target, record, release, lambda *_: None)
         self.last = AppBackup(app=app, taken_ms=1, release=release, volumes=(), folders=folders, warnings=warnings)
         data, self._count = encode_record(self.last, self.target.key, [USER.public_key]), self._count + 1
@@ -91,18 +92,18 @@ class Home:
         password = folder_password(self.target.key.keyring, saved.repository.name)
         fields = {"account": self.account, "share": saved.share, "path": saved.path, "snapshots": saved.snapshots} | options
         task = FolderTask(action=action, node_id="attic", password=password, **fields)
-        with self._connect() as connection:
+        with self.connect() as connection:
             files = recorded_files(self.storage, saved.repository)
             service = FileService(connection=connection, files=files, may_write=False, report=lambda *_: None)
             return await run_task(self.reads, task, service.respond, operator=operator)
 
     async def verify(self, *saved, share=1.0):
-        with self._connect() as connection:
+        with self.connect() as connection:
             return await verify_folders(self.reads, connection, self.target, saved, share=share)
 
     async def prune(self, *saved, is_urgent=False):
-        with self._connect() as connection:
+        with self.connect() as connection:
             await prune_folders(self.reads, connection, self.target, saved, is_urgent=is_urgent)
 
-    def _connect(self):
-        return closing(Connection(Access(location=str(self.usb))))
+    def connect(self):
+        return closing(Connection(self.access))

@@ -39,3 +39,12 @@ def test_only_overwriting_replaces_files_and_no_database_is_mixed(tmp_path, save
         for entry in entries_below(backup):
             changes.add(entry)
         assert changes.wanted == expected
+
+
+def test_the_hard_links_of_a_film_need_its_space_once(tmp_path):
+    backup, changes = tree(tmp_path / "backup", "download"), Changes(tree(tmp_path / "folder", ""), overwrites=False)
+    os.truncate(backup / "download", 1 << 30)
+    (backup / "film").hardlink_to(backup / "download")
+    for entry in entries_below(backup):
+        changes.add(entry)
+    assert (changes.missing_count, changes.size_bytes) == (2, 1 << 30)

@@ -6,15 +6,19 @@ import shutil
 import stat
 import subprocess
 import tempfile
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
 
+from bench.macro.s3_server import CREDENTIALS, SECRET, s3_server
 from formation.backup.folders.browse import copy_from_folder, find_folder, list_folder
+from formation.backup.target.location import Access
+from formation.backup.target.rclone import open_storage
 from formation.backup.target.record import folder_password
-from formation.backup.target.storage import TargetFullError
+from formation.backup.target.storage import DeletionDeniedError, Directory, TargetFullError, read_marker
 from formation.core.errors import DeniedError, NotFoundError
 from formation.core.share import folder_share_name
 from formation.core.units import MIB
@@ -105,16 +109,18 @@ async def test_a_restore_stays_within_the_folder_and_its_offer(home, tmp_path):
 
 
 @deep
-async def test_a_missing_folder_is_an_error_and_keeps_its_last_snapshot(home, tmp_path):
+async def test_a_missing_folder_is_an_error_and_keeps_its_last_snapshot(home):
     good = await home.back_up()
-    home.photos.rename(tmp_path / "away")
-    assert "does not exist" in (await home.back_up()).error
+    shutil.rmtree(home.photos)
     home.photos.mkdir()
-    failed = await home.back_up()
+    await home.back_up()
     assert f"{home.photos}: an empty directory" in folder_failure(home.last).message
+    home.photos.rmdir()
+    failed = await home.back_up()
+    assert failed.error == "it does not exist"
     assert failed.snapshots == good.snapshots
     await home.prune(failed, is_urgent=True)
-    await home.restore(failed)
+    await home.restore(failed, operator=os.geteuid())
     assert contents(home.photos) == FILES
 
 
@@ -274,7 +280,7 @@ async def test_files_that_come_and_go_do_not_fail_a_backup(home):
             shutil.rmtree(home.photos / f"cache/{number - 50}", ignore_errors=True)
             for name in (f"{number - 50}.tmp", f"{(number - 50) % 100}-journal"):
                 (home.photos / "cache" / name).unlink(missing_ok=True)
-            await trio.sleep(0)
+            await trio.lowlevel.checkpoint()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(churn)
@@ -300,3 +306,50 @@ async def test_a_lost_directory_listing_costs_only_its_directory(home, tmp_path)
     shutil.rmtree(tmp_path / "data/folder-backups")
     with pytest.raises(NotFoundError, match="damaged"):
         await home.restore(saved)
+
+
+@deep
+@pytest.mark.skipif(not (shutil.which("rclone") and shutil.which("weed")), reason="needs rclone and SeaweedFS")
+async def test_a_folder_returns_from_s3_after_pruning(home, tmp_path):
+    with s3_server(tmp_path / "s3") as port:
+        location = f"s3:http://127.0.0.1:{port}/home/backups"
+        home.access = Access(location=location, key_id=CREDENTIALS["AWS_ACCESS_KEY_ID"], secret=SECRET)
+        with closing(open_storage(home.access)) as home.storage:
+            home.storage.prepare(may_create=True)
+            read_marker(home.storage, may_create=True)
+            write(home.photos, {"video": os.urandom(20 * MIB)})
+            assert not (await home.back_up()).error
+            (home.photos / "video").unlink()
+            await home.prune(saved := await home.back_up())
+            health = await home.verify(saved)
+            assert not health.damaged
+            assert health.read_bytes == health.size_bytes < MIB
+            shutil.rmtree(home.photos)
+            await home.restore(saved, operator=os.geteuid())
+    assert contents(home.photos) == FILES
+
+
+@deep
+async def test_a_target_that_deletes_nothing_is_repaired_too(home):
+    class Locked(Directory):
+        def delete(self, path):
+            raise DeletionDeniedError(f"{path} is locked")
+
+    home.storage = Locked(str(home.usb))
+    home.connect = lambda: nullcontext(SimpleNamespace(storage=home.storage, run=in_thread))
+    write(home.photos, {"video": os.urandom(MIB)})
+    first, files = await home.back_up(), contents(home.photos)
+    flip(home.stored("data")[0])
+    assert (await home.verify(first)).damaged
+    second = await home.back_up()
+    assert not (await home.verify(first, second)).damaged
+    with pytest.raises(DeletionDeniedError):
+        await home.prune(second)
+    for saved in (second, first):
+        shutil.rmtree(home.photos)
+        await home.restore(saved, operator=os.geteuid())
+        assert contents(home.photos) == files
+
+
+async def in_thread(work, *arguments, **keywords):
+    return await trio.to_thread.run_sync(lambda: work(*arguments, **keywords))
