@@ -80,6 +80,8 @@ class SavedVolume(msgspec.Struct, frozen=True, kw_only=True):
     """The stored size of this volume alone, whereas `size_bytes` is that of its whole point. None: not known."""
     token: str = ""
     """Identifies the capture to the VM's hypervisor, so that the next backup reads only the changes."""
+    volume_id: str = ""
+    """Tells the volume from an earlier one of the same name. Empty: not known."""
 
     @classmethod
     def of(cls, volume: VolumeSpec | VolumeRecord, backups: BackupSet, point: Point) -> SavedVolume:
