@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from formation.backup.target import history
 from formation.backup.target.pack import ENTRY, parse_pack_name
+from formation.backup.target.record import SavedFolder
 from formation.backup.target.storage import DeletionDeniedError, Directory, TargetFullError
 from formation.core.errors import FormationError, HostError, UnavailableError
 from formation.node.backups.targets.contents import Contents
@@ -217,6 +219,28 @@ def test_the_history_survives_where_deleting_frees_nothing(usb, monkeypatch):
         await trio.sleep(120)
         assert (len(usb.records()) >= 7, "no space" in " ".join(problems(world))) == (True, True)
 
+    usb.play(story)
+
+
+@deep
+def test_a_folder_that_does_not_fit_gets_room_or_else_the_volumes_are_saved(usb, monkeypatch):
+    async def send_with_folder(self, connection, repository, send=Contents.send):
+        folder = SavedFolder(path="/photos", share="photos", node_id="")
+        if len(usb.records()) > room_count:
+            folder = replace(folder, error="no space", is_target_full=True)
+        return replace(await send(self, connection, repository), folders=(folder,))
+
+    async def story(*_):
+        nonlocal room_count
+        await usb.back_up(3)
+        monkeypatch.setattr(Contents, "send", send_with_folder)
+        assert "deleted early" in await usb.back_up()
+        before, room_count = usb.records(), 0
+        with pytest.raises(HostError, match="the rest of the app is backed up"):
+            await usb.back_up()
+        assert (len(set(usb.records()).difference(before)), await usb.check()) == (1, (1, 0))
+
+    room_count = 2
     usb.play(story)
 
 
