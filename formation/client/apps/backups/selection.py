@@ -225,6 +225,8 @@ class Selection:
             if (new := volumes.get(old.name)) is None:
                 is_needed = old.name in (only or mounted_volumes(later))
                 yield _Loss(f"volume {old.name}", f"lacks volume {old.name}, which is in", is_empty=is_needed)
+            elif old.volume_id and new.volume_id not in ("", old.volume_id) and _size_bytes(new) < LOST_BYTES_MIN:
+                yield _Loss(f"volume {old.name}", f"has a new and nearly empty volume {old.name}, in place of that in")
             elif old.data_bytes is None or new.data_bytes is None:
                 yield from _shrinkage(f"volume {old.name}", old.size_bytes, new.size_bytes)
             else:

@@ -15,10 +15,14 @@ from tests.unit.backup.real_target import RELEASE, record_of, saved_volume
 HOUR_MS = 3_600_000
 
 
-def backup(hour, mib=10, *, at="usb", fault="", number=None, is_old=False, **fields):
+def backup(hour, mib=10, *, at="usb", fault="", number=None, is_old=False, volume_id="", **fields):
     """Return a record whose volume has this size, or that has no volume."""
     root = str(hour).encode().ljust(32)
-    volumes = [] if mib is None else [saved_volume(root=root, size_bytes=mib * MIB, data_bytes=None if is_old else mib * MIB)]
+    volumes = (
+        []
+        if mib is None
+        else [saved_volume(root=root, volume_id=volume_id, size_bytes=mib * MIB, data_bytes=None if is_old else mib * MIB)]
+    )
     name, data = record_of(volumes, taken_ms=int(hour * HOUR_MS), number=number or int(hour * HOUR_MS), **fields)
     return Stored(at, name, is_truncated=fault == "truncated"), data[::-1] if fault else data
 
@@ -72,6 +76,7 @@ def test_a_loss_is_found_behind_later_backups_and_at_other_targets(mib):
 
 
 def test_an_uncertain_loss_is_only_a_question():
+    assert outcome(backup(1, 0, volume_id="a"), backup(2, 0, volume_id="b"), backup(3, 0, volume_id="b")) == (3, "questions")
     (question,) = point_questions(saved_volume(taken_ms=4000), {1000: MIB, 2000: MIB, 3000: 1, 5000: MIB})
     assert "--at 1970-01-01T00:00:02Z" in question
     assert outcome(backup(1, is_old=True), backup(2, 1, is_old=True)) == (2, "questions")
