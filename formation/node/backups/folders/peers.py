@@ -14,11 +14,10 @@ import trio
 
 from formation.backup.folders.choice import INCLUDED, KEY_PREFIX
 from formation.backup.folders.messages import FOLDER_VERB, FolderResult, FolderTask
-from formation.backup.target.entries import target_key
 from formation.core.errors import DecodeError, DeniedError, FormationError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.units import MIB
-from formation.node.backups.access import check_permit
+from formation.node.backups.access import check_permit, has_target
 from formation.node.backups.folders import wire
 from formation.node.backups.folders.local import SILENCE_S_MAX, Respond, converse, run_here
 from formation.node.backups.peer_jobs import REQUEST_TIMEOUT_S
@@ -99,14 +98,11 @@ async def _receive_task(reads: NodeQueries, caller: NodeId, stream: ByteStream) 
         raise DecodeError(f"invalid task: {exc}") from exc
 
     def authorize() -> None:
-        view = reads.state.view
-        if task.node_id != reads.node_id or not view.may_write(caller):
+        if task.node_id != reads.node_id or not reads.state.view.may_write(caller):
             raise DeniedError("the task is for another node, or its sender is no member", hint="formation node list")
         if task.action != "save":
             check_task_permit(reads, task, permit)
-        elif not any(
-            each.key.startswith(target_key(caller, "")) and each.value is not None for each in view.values(task.account)
-        ):
+        elif not has_target(reads, caller, task.account):
             raise DeniedError("the cluster does not know this target", hint="run formation backup target add again")
         elif not is_included(reads, task.account, task.share):
             raise DeniedError("its owner has left it out", hint="formation folder backup PATH")
