@@ -257,6 +257,7 @@ class _Destination:
 def _from_tree(volume: VolumeRecord, subject: str, tree: Tree) -> SavedVolume:
     return SavedVolume(
         name=volume.name,
+        volume_id=volume.volume_id,
         size_gib=volume.size_gib,
         is_growing=bool(volume.is_growing),
         architecture=architecture_of(volume),
