@@ -86,7 +86,7 @@ class KeyCopy:
         """Parse a recovery phrase or a key file, either of which may follow an account id. Raises UsageError."""
         text, account_id = decode_key_text(data), ""
         if not _KEY_FILE.match(text):
-            from formation.client.key_words import parse_words
+            from formation.core.crypto.key_words import parse_words
 
             key, account_id, warning = parse_words(text)
             return cls(text=key_text(key), public_key=key.public_key, account_id=account_id, warning=warning)

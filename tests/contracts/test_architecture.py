@@ -84,7 +84,7 @@ IMPORTERS = {
     ),
     "cbor2": ("core/codec",),
     "nacl": ("client/key_forms", "core/codec", "core/crypto/keys", "core/crypto/sealed_box", "core/crypto/wireguard_key"),
-    "mnemonic": ("client/key_words",),
+    "mnemonic": ("core/crypto/key_words",),
     "base58": ("core/ids",),
     "pyfastcdc": ("pack/store/chunker",),
     "lz4": ("pack/base/vmlinux",),

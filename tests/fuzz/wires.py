@@ -12,11 +12,11 @@ from google.protobuf.message import DecodeError as ProtobufError
 from libp2p.pubsub.pb import rpc_pb2
 
 from formation.client.key_forms import KeyCopy
-from formation.client.key_words import words_of, words_text
 from formation.client.transport import channels
 from formation.client.transport.ssh_address import parse_ssh_address
 from formation.core.codec import decode, encode
 from formation.core.crypto.http_signature import check_signature, parse_signature, sign_request
+from formation.core.crypto.key_words import words_of, words_text
 from formation.core.crypto.keys import KeyPair, key_text
 from formation.core.crypto.node_certificate import make_extension, node_of_extension
 from formation.core.crypto.ownership import Ownership

@@ -118,7 +118,7 @@ def back_up_key(
 
     Writes the account id and 24 words (BIP 39) to a file that only you can read.
     """
-    from formation.client.key_words import words_text
+    from formation.core.crypto.key_words import words_text
     from formation.core.crypto.keys import write_key_text
 
     if str(file) == "-":

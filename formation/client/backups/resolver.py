@@ -68,13 +68,12 @@ class Resolver:
 
     def point_of_volume(self, volume: ShownVolume, wanted: str | None = None) -> Source:
         """Return a point of any VM that has had a named volume, by default the volume's copy. Raises NotFoundError."""
-        name, copy, history = volume["name"], volume["copy"], self.catalog().of_volume(volume["name"])
+        name, copy = volume["name"], volume["copy"]
         if volume["owner"] != self.account:
             raise DeniedError(f"volume {name} belongs to another account", hint="use the owner's account")
-        if history is not None and wanted:
-            return self.point(history, wanted)
-        if history is not None and copy is not None:
-            return self.point(history, copy["number"])
+        point = wanted or (copy["number"] if copy else None)
+        if point is not None and (history := self.catalog().of_volume(name)):
+            return self.point(history, point)
         hint = f"wait for its node, or give up its data: formation volume recover {name} --empty"
         if volume["is_node_up"]:
             hint = f"back up its VM: formation backup create {volume['vm'] or 'VM'}"

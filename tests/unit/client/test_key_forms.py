@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from formation.client.key_forms import EncryptedKey
-from formation.client.key_words import key_of_words, words_of
+from formation.core.crypto.key_words import key_of_words, words_of
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import UsageError
 

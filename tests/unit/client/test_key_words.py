@@ -7,7 +7,7 @@ import pytest
 from mnemonic import Mnemonic
 
 from formation.client.key_forms import KeyCopy
-from formation.client.key_words import words_of, words_text
+from formation.core.crypto.key_words import words_of, words_text
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import UsageError
 
