@@ -157,7 +157,7 @@ class Volumes:
         """
         from formation.client.backup_keys import send_keys
         from formation.client.backup_sets import set_of
-        from formation.client.backups.resolver import Resolver
+        from formation.client.backup_sets.resolver import Resolver
         from formation.core.event.volumes import VolumeRecovered
 
         volume = self._named(name)

@@ -64,7 +64,7 @@ def recover_vm(
     Starts the VM from the newest copy of its disks that a reachable node holds, or with empty disks if it has no copies. Its
     current disks are retained. If its node is only cut off, the old instance keeps running until that node reconnects.
     """
-    from formation.client.backups.resolver import Resolver
+    from formation.client.backup_sets.resolver import Resolver
     from formation.client.vms.recovery import check_needs_recovery, fitting_nodes, prepare_recovery
     from formation.core.event import VmRecovered
 

@@ -98,15 +98,15 @@ def restore_vm(
     """Restore a VM from a snapshot.
 
     The VM runs from the snapshot. Its current state is lost unless you take a snapshot first. The name of a backup works as
-    with `formation backup restore`.
+    with `formation vm recover --point`.
     """
-    from formation.cli.storage.backup_restore import restore_backup
+    from formation.cli.vm.recover import recover_vm
 
     resolver = resolver_of(cli)
     with resolver.suggesting_apps(vm):
         found = find_vm(cli, vm)
     if resolver.names_point(found, name):
-        return restore_backup(cli, found["vm_id"], name, yes=yes, no_wait=no_wait, timeout=timeout)
+        return recover_vm(cli, found["vm_id"], point=name, yes=yes, no_wait=no_wait, timeout=timeout)
     refusal = UsageError(f"this would discard the current state of {label_of(found)}", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"Restore {label_of(found)} to {name} and discard its state?", refusal=refusal):
         return 1

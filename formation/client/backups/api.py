@@ -22,9 +22,9 @@ from formation.api.backups import GET_BACKUPS, GET_POINT_ROOT, IMPORT_POINT, LIS
 from formation.api.network import LIST_NETWORKS
 from formation.api.node import LIST_NODES
 from formation.api.vms import GET_VM, LIST_VMS
+from formation.client.backup_sets.lookup import check_point_name, pick_point, pick_set
+from formation.client.backup_sets.resolver import Resolver
 from formation.client.backups.jobs import await_line, checked_lines, start_job
-from formation.client.backups.lookup import check_point_name, pick_point, pick_set
-from formation.client.backups.resolver import Resolver
 from formation.client.backups.targets import Targets
 from formation.client.intents import network_id_of, sign_and_submit, sign_permit
 from formation.client.node import LINE_SIZE_MAX_BYTES, Client, segment

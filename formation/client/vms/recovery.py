@@ -8,7 +8,7 @@ from formation.api.node import LIST_NODES
 from formation.api.vms import EXPLAIN_PLACEMENT, ShownVm
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import set_of
-from formation.client.backups.resolver import Source
+from formation.client.backup_sets.resolver import Source
 from formation.client.node import Client
 from formation.client.vms.condition import app_of, node_id_of
 from formation.core.crypto.keys import KeyPair

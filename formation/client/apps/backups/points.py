@@ -11,9 +11,9 @@ from formation.client.apps.backups.taking import POINT_NAME
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.session import Session
 from formation.client.backup_sets import set_of
+from formation.client.backup_sets.lookup import is_reachable
+from formation.client.backup_sets.resolver import Resolver
 from formation.client.backups.api import Backups
-from formation.client.backups.lookup import is_reachable
-from formation.client.backups.resolver import Resolver
 from formation.core.app import release_in_use, succeeded_jobs
 from formation.core.crypto.keys import KeyPair
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from formation.api.backups import ShownBackups, ShownPoint
 from formation.api.vms import ShownVm
 from formation.api.volumes import ShownVolume
-from formation.client.backups.lookup import pick_point, pick_set
+from formation.client.backup_sets.lookup import pick_point, pick_set
 from formation.core.errors import NotFoundError
 
 
