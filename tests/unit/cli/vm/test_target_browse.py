@@ -7,7 +7,7 @@ import pytest
 
 from formation.backup.ext4.paging import accept_listener
 from formation.backup.target.watch import Watched
-from formation.client.key_words import words_of
+from formation.core.crypto.key_words import words_of
 from formation.core.units import MIB
 from tests.unit.backup.archives import OWNER
 from tests.unit.backup.real_target import RealTarget
