@@ -24,8 +24,8 @@ from formation.client.apps.backups.listing import target_rows
 from formation.client.apps.backups.readers import DirectReader, NodeReader, Reader
 from formation.client.apps.backups.selection import Choice, Wanted
 from formation.client.apps.records import list_apps
+from formation.client.backup_sets.lookup import parse_time_ms
 from formation.client.backups.guest_files import GuestFiles, locate, mounts_of
-from formation.client.backups.lookup import parse_time_ms
 from formation.client.intents import now_ms
 from formation.client.vm_request import nodes_older_than
 from formation.core.crypto.keys import KeyPair

@@ -90,9 +90,10 @@ class Freezer:
             program = await stack.enter_async_context(self._agent.start(Program(arguments=FREEZE_PROGRAM, folder="/")))
             if (await _next_output(program)).data != FROZEN:
                 raise FormationError("fsfreeze failed")
-            return program
-        await stack.aclose()
-        return None
+        if self.failure:
+            await stack.aclose()
+            return None
+        return program
 
     async def _thaw(self, program: GuestProgram) -> None:
         with self._attempt("keep its volumes frozen", FREEZE_S_MAX):

@@ -10,9 +10,9 @@ from formation.backup.target.record import AppBackup
 from formation.client.apps.backups.catalog import Catalog, Found, Source
 from formation.client.apps.backups.readers import Reader
 from formation.client.apps.backups.selection import Choice, Selection, Wanted
+from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.files import invalid_content, unseal
 from formation.client.backups.guest_files import GuestFiles, Mounts, StoredDisk, mounts_of, scratch_folder, volume_root
-from formation.client.backups.lookup import time_text
 from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError

@@ -15,8 +15,8 @@ from formation.client.apps.backups.points import ClusterPoints
 from formation.client.apps.backups.readers import NodeReader
 from formation.client.apps.backups.selection import Choice, Selection, Wanted, point_questions
 from formation.client.apps.session import Session
+from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.credentials import find_access
-from formation.client.backups.lookup import time_text
 from formation.client.backups.targets import Targets
 from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair

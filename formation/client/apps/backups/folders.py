@@ -23,9 +23,9 @@ from formation.client.apps.placement.folders import offer_command
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
+from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.files import OnProgress
 from formation.client.backups.folders import choose_folder, folder_choices, run_folder_task
-from formation.client.backups.lookup import time_text
 from formation.client.intents import Account
 from formation.core.app import ServiceRelease
 from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError, error_from_code

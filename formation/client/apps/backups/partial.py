@@ -10,7 +10,7 @@ from formation.client.apps.backups.selection import volume_names
 from formation.client.apps.planning.observed import Observed, service_of
 from formation.client.apps.planning.steps import Target
 from formation.client.apps.planning.targets import target_of_release
-from formation.client.backups.lookup import time_text
+from formation.client.backup_sets.lookup import time_text
 from formation.core.app import Outcome, release_in_use, succeeded_jobs
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.intent import TIME_MS_MAX

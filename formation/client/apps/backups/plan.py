@@ -25,8 +25,8 @@ from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Problem, Target
 from formation.client.apps.planning.targets import event_of, target_of_release
 from formation.client.apps.session import Session
+from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.files import unseal
-from formation.client.backups.lookup import time_text
 from formation.client.backups.targets import Targets
 from formation.client.images.platforms import Needs, choose, labels_of
 from formation.client.images.source import source_salt

@@ -26,8 +26,8 @@ from formation.client.apps.rollout import Rollout
 from formation.client.apps.session import Session
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import get_set
+from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.api import Backups
-from formation.client.backups.lookup import time_text
 from formation.client.images.operations import pull_image
 from formation.client.images.session import ImageSession
 from formation.client.images.source import source_salt

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from formation.backup.target.record import AppBackup, SavedVolume
 from formation.client.apps.backups.catalog import MACHINE_ID_LENGTH, Catalog, Found, Stored
-from formation.client.backups.lookup import parse_time_ms, time_text
+from formation.client.backup_sets.lookup import parse_time_ms, time_text
 from formation.compose.names import volume_name
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError
 from formation.core.units import KIB, format_size

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from formation.api.backups import SentBackup
 from formation.client.apps.data.points import take_points
 from formation.client.apps.session import Session
-from formation.client.backups.resolver import Resolver
+from formation.client.backup_sets.resolver import Resolver
 from formation.client.intents import now_ms
 from formation.core.errors import ConflictError
 from formation.core.event import PointNamed

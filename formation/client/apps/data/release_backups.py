@@ -15,8 +15,8 @@ from formation.client.apps.planning.observed import ObservedVm, service_of
 from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_app
 from formation.client.apps.session import Session
-from formation.client.backups.lookup import time_text
-from formation.client.backups.resolver import Resolver
+from formation.client.backup_sets.lookup import time_text
+from formation.client.backup_sets.resolver import Resolver
 from formation.client.backups.targets import Targets
 from formation.core.app import Outcome
 from formation.core.errors import FormationError, NotFoundError
