@@ -226,21 +226,26 @@ def test_the_history_survives_where_deleting_frees_nothing(usb, monkeypatch):
 def test_a_folder_that_does_not_fit_gets_room_or_else_the_volumes_are_saved(usb, monkeypatch):
     async def send_with_folder(self, connection, repository, send=Contents.send):
         folder = SavedFolder(path="/photos", share="photos", node_id="")
+        self.report("sending /photos to", 0, size_bytes)
         if len(usb.records()) > room_count:
             folder = replace(folder, error="no space", is_target_full=True)
         return replace(await send(self, connection, repository), folders=(folder,))
 
     async def story(*_):
-        nonlocal room_count
+        nonlocal room_count, size_bytes
         await usb.back_up(3)
         monkeypatch.setattr(Contents, "send", send_with_folder)
+        with pytest.raises(HostError, match="no space"):
+            await usb.back_up()
+        assert len(usb.records()) == 5
+        size_bytes = 0
         assert "deleted early" in await usb.back_up()
         before, room_count = usb.records(), 0
         with pytest.raises(HostError, match="the rest of the app is backed up"):
             await usb.back_up()
         assert (len(set(usb.records()).difference(before)), await usb.check()) == (1, (1, 0))
 
-    room_count = 2
+    room_count, size_bytes = 2, 1 << 40
     usb.play(story)
 
 

@@ -47,8 +47,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def parts(self) -> set[str]:
-        """The names of its volumes, and the paths of the folders that it has."""
-        return {*self.volumes, *(folder.path for folder in self.folders if folder.snapshots)}
+        """The names of its volumes, and the paths of the folders that it saved without an error."""
+        return {*self.volumes, *(folder.path for folder in self.folders if folder.snapshots and not folder.error)}
 
     @property
     def snapshots(self) -> set[str]:

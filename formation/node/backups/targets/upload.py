@@ -55,7 +55,7 @@ class Upload:
     is_requested: bool
     _sent_bytes: int = 0
     _committed: AppBackup | None = None
-    _unsent_bytes: dict[str, int] = field(default_factory=dict)
+    _total_bytes: dict[str, int] = field(default_factory=dict)
     _has_stored: bool = False
     _used: frozenset[str] = frozenset()
     """The packs that the last attempt needed."""
@@ -166,7 +166,7 @@ class Upload:
                 self._used = frozenset(repository.packs.used)
 
     def _report(self, activity: str, done_bytes: int = 0, total_bytes: int = 0) -> None:
-        self._unsent_bytes[activity] = total_bytes - done_bytes
+        self._total_bytes[activity] = max(total_bytes, self._total_bytes.get(activity, 0))
         self.visit.report(activity, done_bytes, total_bytes)
 
     async def _estimate_rest(self) -> int:
@@ -184,13 +184,12 @@ class Upload:
         return min(total_bytes - done_bytes, used_bytes) * sent_bytes // done_bytes // ESTIMATE_MARGIN
 
     def _need_of(self, folders: Sequence[SavedFolder]) -> Need:
-        """Only of a folder's first backup is it known how much is left to send."""
-        new_bytes = sum(self._unsent_bytes.get(f"sending {folder.path} to", 0) for folder in folders if not folder.snapshots)
-        return Need(
-            size_bytes=FOLDER_STEP_BYTES,
-            rest_bytes=new_bytes // ESTIMATE_MARGIN,
-            discarded_bytes=sum(folder.sent_bytes for folder in folders),
-        )
+        """Folders need about as much space as they have grown since their last snapshots."""
+        now_bytes = sum(self._total_bytes.get(f"sending {folder.path} to", 0) for folder in folders)
+        before_bytes = sum(folder.snapshots[0].size_bytes for folder in folders if folder.snapshots)
+        sent_bytes = sum(folder.sent_bytes for folder in folders)
+        rest_bytes = max(0, now_bytes - before_bytes - sent_bytes) // ESTIMATE_MARGIN
+        return Need(size_bytes=FOLDER_STEP_BYTES, rest_bytes=rest_bytes, discarded_bytes=sent_bytes)
 
     async def _clean_up(self, *, is_full: bool) -> None:
         """Keep only what lets the next attempt continue. A backup that does not fit leaves the space to the other apps."""
