@@ -71,6 +71,21 @@ def test_points_of_an_app_on_two_machines_show_one_moment():
     play(story, (), node_count=2)
 
 
+@pytest.mark.deep("faults")
+def test_releases_of_another_service_keep_the_point_from_before_an_update():
+    async def story(owner):
+        owner.pinned_versions["db"] = 1
+        for _ in range(4):
+            owner.version += 1
+            await owner.up()
+        assert list(named_points(owner, "before-release-2")) == ["db"]
+        last = named_points(owner, "before-release-5") | named_points(owner, "with-release-5")
+        assert len(last) == 2
+        assert owner.history.has(last)
+
+    play(story, ())
+
+
 @pytest.mark.parametrize("targets", [("usb",), pytest.param((), marks=pytest.mark.deep("faults"))])
 def test_a_guest_that_cannot_flush_is_named(targets):
     async def story(owner):

@@ -74,7 +74,7 @@ class Deployer:
     def __post_init__(self) -> None:
         self._waiter = Waiter(self.session, self.report, self.timeout_s)
         self.data = DataSteps(self.session, self._waiter, self.report, self.beat)
-        self._backups = ReleaseBackups(self.session, self.report, self.number, self.beat)
+        self.backups = ReleaseBackups(self.session, self.report, self.number, self.beat)
         self.skipped: list[str] = []
         """The services of a first release that were neither changed nor left to their nodes."""
         self.backed_up: set[str] = set()
@@ -305,7 +305,7 @@ class Deployer:
         is_required = step.is_required and self.needs_backups
         for attempts_left in reversed(range(POINT_ATTEMPT_COUNT if is_required else 1)):
             try:
-                if name := self._backups.take_point(vm, is_kept=step.is_kept):
+                if name := self.backups.take_point(vm, is_kept=step.is_kept):
                     self.points[step.name] = name
                 self.backed_up.add(step.name)
                 return
@@ -316,7 +316,7 @@ class Deployer:
                 elif attempts_left:
                     time.sleep(POINT_PAUSE_S)
                     self._poll(is_checked=True)
-                elif not self._backups.send_to_targets(vm):
+                elif not self.backups.send_to_targets(vm):
                     raise FormationError(message, hint=f"{exc.hint}; {_BACKUP_HINT}".removeprefix("; ")) from exc
 
     def _delete(self, name: str) -> None:

@@ -147,7 +147,10 @@ class Rollout:
             f"The data of {vm} was not reverted. To get back what it had before: formation backup restore {vm} {point}"
             for vm, point in deployer.points.items()
         ]
-        if deployer.points:
+        if options := deployer.backups.restore_options:
+            command = f"formation app restore {session.name} {options}"
+            lines.append(f"The data of {session.name} was not reverted. To get back what it had before: {command}")
+        elif deployer.points:
             lines.append(f"For backups of the whole app: formation app restore {session.name} --list")
         # Not the log, which may contain secrets.
         self._conclude(number, outcome, error.message.partition("\n")[0])

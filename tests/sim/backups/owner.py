@@ -64,6 +64,7 @@ class Owner:
         self.history, self.disks = History(world, self.rng, first_row), Disks(patch)
         self.targets, self.backups, self.other_backups = {}, [], []
         self.user, self.patch, self.version, self._mounts = user, patch, 0, set(SERVICES)
+        self.pinned_versions = {}
         self.copy_count = self.rng.choice((0, 1))
         patch.setattr(Hypervisor, "make_vm", lambda hypervisor, request: CachingProcess(hypervisor, request, self.history))
 
@@ -101,7 +102,7 @@ class Owner:
         services = {
             name: {
                 "image": "example.org/service",
-                "environment": {"SERVICE": name, "VERSION": str(self.version), "START_S": "0"},
+                "environment": {"SERVICE": name, "VERSION": str(self.pinned_versions.get(name, self.version)), "START_S": "0"},
                 "expose": [PORT],
                 "volumes": [f"{name}:/data"] if name in self._mounts else [],
                 "x-formation": {"copies": self.copy_count, "require": {"node": f"n{number % len(self.world.node_ids)}"}},

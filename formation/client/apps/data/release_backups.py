@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from formation.api.backups import GET_BACKUPS
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from formation.client.backups.files import OnProgress
 
 POINT_PREFIX = "before-release-"
-_POINT_NAME = re.compile(f"{POINT_PREFIX}([0-9]+)")
+COMPANION_PREFIX = "with-release-"
+"""Names the point of a VM that the release has not changed. Such points must not displace those from before its own updates."""
 
 
 @dataclass(eq=False)
@@ -37,27 +38,26 @@ class ReleaseBackups:
     report: Reporter
     number: int
     beat: Callable[[], None]
-    _named: set[str] = field(default_factory=set)
-    """The ids of the VMs that have got this release's named point."""
+    restore_options: str = ""
+    """The options of `app restore` for the first backup that a target took in place of a point."""
+    _companions: dict[str, int] | None = None
+    """The numbers of the other VMs' points from the moment of the first named point, by VM id; None before that moment."""
 
     def take_point(self, vm: ObservedVm, *, is_kept: bool) -> str:
         """Take a point of a VM. Return the name under which this release keeps the VM's data, or else nothing.
 
-        The first named point is of all the app's VMs with copies, so that their data fits together.
+        All named points of a release are from one moment, so that their data fits together.
         """
-        vm_id, name, started_s = vm.record.vm_id, f"{POINT_PREFIX}{self.number}", time.monotonic()
+        vm_id, started_s = vm.record.vm_id, time.monotonic()
+        name, done = "", f"backed up {vm.spec.name}"
         # A repair has the number of the release that it restores, whose point must stay.
-        if is_kept and self.number not in self._named_points(vm_id):
-            for each_id, number in self._take_with_others(vm).items():
-                self._expire_old_points(each_id, self._named_points(each_id))
-                self.session.submit(PointNamed(number=number, name=name), each_id)
-                self._named.add(each_id)
+        if is_kept and self.number not in self._named_points(vm_id, POINT_PREFIX):
+            name = self._name(vm_id, self._point_to_keep(vm), POINT_PREFIX)
+            done += f" as {name}"
         else:
             self._take(vm, [])
-        is_named = is_kept and vm_id in self._named
-        done = f"backed up {vm.spec.name} as {name}" if is_named else f"backed up {vm.spec.name}"
         self.report("done", service_of(vm.spec), done, since_s=started_s)
-        return name if is_named else ""
+        return name
 
     def send_to_targets(self, vm: ObservedVm) -> bool:
         """Back up the app to its targets, for a VM whose point does not fit in the cluster. Return whether any has it."""
@@ -72,22 +72,46 @@ class ReleaseBackups:
                     self.report("warning", service, warning)
                 done = f"backed up {session.name} to {row['target']} at {time_text(row['taken_ms'])}"
                 self.report("done", service, done, since_s=started_s)
+                self.restore_options = self.restore_options or f"--from {row['target']} --at {time_text(row['taken_ms'])}"
                 return True
         return False
 
-    def _take_with_others(self, vm: ObservedVm) -> dict[str, int]:
+    def _point_to_keep(self, vm: ObservedVm) -> int:
+        vm_id = vm.record.vm_id
+        if self._companions is None:
+            return self._take_with_others(vm)
+        # The VM's copies still need its last writes.
+        number = self._take(vm, [])[vm_id]
+        if vm_id in self._companions:
+            number = self._companions.pop(vm_id)
+            self.session.submit(PointNamed(number=number, name=""), vm_id)
+        return number
+
+    def _take_with_others(self, vm: ObservedVm) -> int:
         """Another service's trouble does not stop the release, which may be its fix."""
-        members = () if self._named else self.session.observe().members()
-        other_ids = [each.record.vm_id for each in members if each.has_copies and each.spec.name != vm.spec.name]
-        other_ids = [vm_id for vm_id in other_ids if self.number not in self._named_points(vm_id)]
+        vm_id, companions = vm.record.vm_id, {}
+        other_ids = [each.record.vm_id for each in self.session.observe().members() if each.has_copies]
+        other_ids = [
+            each for each in other_ids if each != vm_id and self.number not in self._named_points(each, COMPANION_PREFIX)
+        ]
         try:
-            return self._take(vm, other_ids)
+            numbers = self._take(vm, other_ids)
+            for other_id in other_ids:
+                self._name(other_id, numbers[other_id], COMPANION_PREFIX)
+                companions[other_id] = numbers[other_id]
         except FormationError as exc:
             if not other_ids:
                 raise
-            numbers = self._take(vm, [])
+            numbers, companions = self._take(vm, []), {}
             self.report("warning", service_of(vm.spec), f"{vm.spec.name} is saved without the other services: {exc.message}")
-            return numbers
+        self._companions = companions
+        return numbers[vm_id]
+
+    def _name(self, vm_id: str, number: int, prefix: str) -> str:
+        self._expire_old_points(vm_id, prefix)
+        name = f"{prefix}{self.number}"
+        self.session.submit(PointNamed(number=number, name=name), vm_id)
+        return name
 
     def _take(self, vm: ObservedVm, other_ids: Sequence[str]) -> dict[str, int]:
         taken = take_points(self.session, [vm.record.vm_id, *other_ids], self._progress(vm.spec.name))
@@ -104,23 +128,30 @@ class ReleaseBackups:
 
         return tick
 
-    def _named_points(self, vm_id: str) -> dict[int, int]:
+    def _named_points(self, vm_id: str, prefix: str) -> dict[int, int]:
         """Return the numbers of the points that releases have taken, by release."""
         try:
             points = self.session.api.fetch(GET_BACKUPS, vm_id)["points"]
         except NotFoundError:
             return {}
-        return {int(found[1]): point["number"] for point in points if (found := _POINT_NAME.fullmatch(point["name"]))}
+        return {release: point["number"] for point in points if (release := _release_of(point["name"], prefix))}
 
-    def _expire_old_points(self, vm_id: str, own: dict[int, int]) -> None:
+    def _expire_old_points(self, vm_id: str, prefix: str) -> None:
         """Leave earlier points to the retention rule, because a VM has few named ones.
 
         Three stay: the last applied release's, the newest, and the first one after that release, from before any failure.
         """
+        own = self._named_points(vm_id, prefix)
         app = get_app(self.session.api, self.session.owner, self.session.name)
         applied = max((each.number for each in app.releases if each.outcome is Outcome.APPLIED), default=0) if app else 0
         with suppress(NotFoundError):
             kept = {applied, min((number for number in own if number > applied), default=0), max(own, default=0)}
             for backups, point in Resolver(self.session.api, self.session.owner).catalog().of_vm(vm_id).points():
-                if (found := _POINT_NAME.fullmatch(point["name"])) and int(found[1]) not in kept:
+                if (release := _release_of(point["name"], prefix)) and release not in kept:
                     self.session.submit(PointNamed(number=point["number"], name=""), backups["set_id"])
+
+
+def _release_of(name: str, prefix: str) -> int:
+    """Return the release after which a point is named, or 0."""
+    found = re.fullmatch(f"{prefix}([0-9]+)", name)
+    return int(found[1]) if found else 0
