@@ -64,7 +64,8 @@ def boot_request(
         nic=nic,
         runs_until_s=runs_until_s,
         volumes=volumes_of(spec),
-        has_copies=is_automatic(spec.copies),
+        # An app's volumes are also captured for its backups.
+        has_copies=is_automatic(spec.copies) or bool(spec.app and spec.named_volumes),
         may_sleep=spec.sleep_after_s > 0,
         run=record.status.job.open_run.number if record.status.job.open_run is not None else 0,
         stop_timeout_s=spec.process.stop_timeout_s if spec.process is not None else None,

@@ -120,6 +120,9 @@ async def flush_writers(reads: NodeQueries, owner: str, app: str, permit: bytes 
     results: dict[str, Result] = {}
 
     async def flush(vm_id: str, node_id: str) -> None:
+        if not takes_tasks(reads, node_id):
+            results[vm_id] = older_node_result(reads, node_id)
+            return
         assignment = Assignment(node_id, Task(kind="flush", owner=owner, subject=vm_id, permit=permit))
         results[vm_id] = Result(warning="could not be reached to flush its writes, so the backup may lack the last of them")
         with trio.move_on_after(2 * FLUSH_S_MAX), suppress(FormationError):
@@ -132,8 +135,8 @@ async def flush_writers(reads: NodeQueries, owner: str, app: str, permit: bytes 
     return list(warnings_of(reads, results))
 
 
-def older_node_result(reads: NodeQueries, node_id: str, point_number: int) -> Result:
-    """Return the result for a point from a node that takes no tasks."""
+def older_node_result(reads: NodeQueries, node_id: str, point_number: int = 0) -> Result:
+    """Return the result for a VM on a node that takes no tasks."""
     warning = f"was saved by itself and may lack its last writes, until you upgrade its node {reads.node_name(node_id)}"
     return Result(warning=warning, point_number=point_number)
 

@@ -16,9 +16,10 @@ import os
 import stat
 import time
 from array import array
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
+from dataclasses import replace
 from hashlib import blake2b, sha256
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -29,7 +30,7 @@ from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource
 from formation.core.errors import HostError
 from formation.core.files.starvation import raise_if_starved
 from formation.core.units import MIB, format_size
-from formation.vmm.hypervisor.capture import CaptureInterruptedError, UnchangedDisk
+from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, UnchangedDisk
 from formation.vmm.hypervisor.process.layout import disk_file
 
 # Linux ticks at least every 10 ms.
@@ -235,8 +236,16 @@ class LiveDisk:
         return self._file.read_unchecked(block)
 
 
-def open_live_disks(folder: Path, captured: Sequence[DiskSource], stack: ExitStack) -> list[LiveDisk]:
-    """Open the blocks that a capture lists in the disks' own files, until `stack` closes. Raises `HostError`."""
+@asynccontextmanager
+async def precopy_of(capturing: AbstractAsyncContextManager[Capture], folder: Path) -> AsyncIterator[Capture]:
+    """Implement `Hypervisor.precopy`. A brief capture lists the blocks, and starts the tracking of later changes."""
+    with ExitStack() as stack:
+        async with capturing as capture:
+            disks = await trio.to_thread.run_sync(_open_live_disks, folder, capture.disks, stack)
+        yield replace(capture, disks=disks)
+
+
+def _open_live_disks(folder: Path, captured: Sequence[DiskSource], stack: ExitStack) -> list[LiveDisk]:
     files = open_disks(folder, [disk.name for disk in captured], stack)
     return [
         LiveDisk(file, disk.blocks(), is_incremental=disk.is_incremental) for file, disk in zip(files, captured, strict=True)

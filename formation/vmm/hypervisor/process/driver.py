@@ -31,7 +31,7 @@ from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, m
 from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, DiskSpace, Quota
 from formation.vmm.hypervisor.interface import AGENT_STOP_DEADLINE_S, KILL_DEADLINE_S, BootRequest, Capabilities
 from formation.vmm.hypervisor.process.disk_check import DiskChecker
-from formation.vmm.hypervisor.process.disk_files import open_idle_disks
+from formation.vmm.hypervisor.process.disk_files import open_idle_disks, precopy_of
 from formation.vmm.hypervisor.process.disk_meter import measure_disks, measure_host
 from formation.vmm.hypervisor.process.handle import ProcessHandle, Start, find_process, find_processes_in, prepare_process
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
@@ -306,7 +306,7 @@ class ProcessHypervisor(Generic[V]):
         """See `Hypervisor`."""
         if (vm := self._process_to_capture(vm_id)) is not None:
             return vm.precopy(marks_of(since))
-        return self.capture(vm_id, since=since)
+        return precopy_of(self.capture(vm_id, since=since), VmDirectory(self._root, vm_id).path)
 
     def _process_to_capture(self, vm_id: str) -> VmProcess | None:
         if vm_id in self._starting or VmDirectory(self._root, vm_id).is_marked(ARRIVING_FILE):

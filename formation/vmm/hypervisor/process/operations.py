@@ -14,8 +14,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import ExitStack, asynccontextmanager
-from dataclasses import replace
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from functools import partial
 
 import structlog
@@ -28,7 +27,7 @@ from formation.core.units import GIB
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Feature, HostUsage, Size, Volume
 from formation.vmm.hypervisor.interface import DISK_FULL_REASON, Capabilities, OpenChannel, StopHow
-from formation.vmm.hypervisor.process.disk_files import open_live_disks
+from formation.vmm.hypervisor.process.disk_files import precopy_of
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE, VmDirectory, VmState
@@ -95,13 +94,9 @@ class MutableVm(VmProcess, ABC):
             finally:
                 await self._try_end_capture()
 
-    @asynccontextmanager
-    async def precopy(self, since: frozenset[str]) -> AsyncIterator[Capture]:
-        """See `VmProcess`. A brief capture lists the blocks, and starts the tracking of later changes."""
-        with ExitStack() as stack:
-            async with self.capture(since) as capture:
-                disks = await trio.to_thread.run_sync(open_live_disks, self._folder.path, capture.disks, stack)
-            yield replace(capture, disks=disks)
+    def precopy(self, since: frozenset[str]) -> AbstractAsyncContextManager[Capture]:
+        """See `VmProcess`."""
+        return precopy_of(self.capture(since), self._folder.path)
 
     async def _set_up_capture(self, since: frozenset[str]) -> Capture:
         with trio.CancelScope() as self._capture_setup:

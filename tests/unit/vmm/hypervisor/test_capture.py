@@ -170,6 +170,18 @@ async def test_a_capture_completes_a_precopy_however_many_copies_came_between(be
             assert set(copy.read["data"]) <= {C}
 
 
+@qemu_only
+async def test_the_precopy_of_a_stopped_vm_outlasts_its_next_run(bench: Bench) -> None:
+    async with booted(bench) as guest:
+        await guest.vm.stop(ask_guest=False)
+        backup, guest.vm = Copy(), None
+        async with guest.hypervisor.precopy(VM, since="") as precopy:
+            await guest.write("data", A, 1)
+            await backup.apply(precopy)
+        await backup.update(guest.hypervisor)
+        assert not backup.differences(guest.disks())
+
+
 @processes_only
 @pytest.mark.usefixtures("attachment")
 async def test_capture_keeps_its_moment_and_reports_zeroed_and_discarded_blocks(bench: Bench) -> None:
