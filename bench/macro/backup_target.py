@@ -62,7 +62,7 @@ class _Run(VolumeRun):
 
         def add_and_back_up() -> None:
             # Both are timed, because the schedule starts a backup by itself.
-            self._formation("backup", "target", "add", "bench", f"{location}/formation")
+            self._formation("backup", "target", "add", "bench", f"{location}/formation", "--create")
             systems[OURS]()
 
         self._time_rate(f"first backup, {kind}", OURS, add_and_back_up)

@@ -14,7 +14,9 @@ from formation.backup.target.record import SavedFolder
 from formation.backup.target.storage import DeletionDeniedError, Directory, TargetFullError
 from formation.core.errors import FormationError, HostError, UnavailableError
 from formation.node.backups.targets.contents import Contents
+from formation.node.backups.targets.settings import RETRY_S
 from formation.node.backups.targets.upkeep.repair import Repairs
+from formation.node.backups.targets.upload import Upload
 from tests.sim.nodes.app_backups import restore, rows_of
 from tests.sim.nodes.plan import APP
 from tests.sim.test_app_backups import deep, more_rows, play, problems
@@ -206,6 +208,22 @@ def test_a_full_target_gives_up_old_backups_but_never_the_last(usb):
 
 
 @deep
+def test_the_history_survives_a_backup_that_is_larger_than_what_it_could_free(usb, monkeypatch):
+    async def send(*_):
+        raise TargetFullError("no space left", 1)
+
+    async def story(*_):
+        await usb.back_up(2)
+        monkeypatch.setattr(Contents, "send", send)
+        monkeypatch.setattr(Upload, "_estimate_rest", lambda _: usb.used_bytes() * 9 // 10)
+        with pytest.raises(HostError, match="no space"):
+            await usb.back_up()
+        assert len(usb.records()) == 3
+
+    usb.play(story)
+
+
+@deep
 def test_the_history_survives_where_deleting_frees_nothing(usb, monkeypatch):
     def delete(storage, name, original=Directory.delete):
         usb.kept_bytes += Path(storage.location, name).stat().st_size
@@ -237,6 +255,8 @@ def test_a_folder_that_does_not_fit_gets_room_or_else_the_volumes_are_saved(usb,
         monkeypatch.setattr(Contents, "send", send_with_folder)
         with pytest.raises(HostError, match="no space"):
             await usb.back_up()
+        # The volumes are saved, so the failure is not retried every few minutes.
+        await trio.sleep(RETRY_S + 30)
         assert len(usb.records()) == 5
         size_bytes = 0
         assert "deleted early" in await usb.back_up()

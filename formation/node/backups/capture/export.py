@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from formation.backup.cipher import Cipher
 from formation.backup.index import decrypt_root
 from formation.backup.objects import LEAF_LEVEL, decode_header, object_id
-from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
+from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource
 from formation.backup.writer import PointWriter
 from formation.core.errors import DecodeError, NotFoundError
 from formation.core.ids import is_vm_id
@@ -76,7 +76,8 @@ class Export:
     async def _write(self, capture: Capture, base: Base | None, index: Spool, deliver: Deliver) -> Tree:
         subject, outbox = self.subject, Outbox(index)
         disks = [_MeteredDisk(disk) for disk in capture.disks]
-        total_bytes = await trio.to_thread.run_sync(_listed_bytes, capture)
+        # The listed blocks include those that the guest has discarded.
+        total_bytes = min(subject.used_bytes, await trio.to_thread.run_sync(_listed_bytes, capture))
         writer = PointWriter(
             outbox,
             subject.keyring,
@@ -88,7 +89,7 @@ class Export:
         positions = writer.read_disks(LEAF_COUNT_MAX)
         try:
             while await trio.to_thread.run_sync(lambda: next(positions, None)) is not None:
-                await deliver(outbox.take(), sum(disk.read_bytes for disk in disks), total_bytes)
+                await deliver(outbox.take(), min(total_bytes, sum(disk.read_bytes for disk in disks)), total_bytes)
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(positions.close)
@@ -148,7 +149,7 @@ class Export:
 
 
 class _MeteredDisk:
-    """A `DiskSource` that counts its reads, because the position within a sparse disk says little about the progress."""
+    """A `DiskSource` that counts the data read, because the position within a sparse disk says little about the progress."""
 
     def __init__(self, disk: DiskSource) -> None:
         self.name, self.size_bytes, self.is_incremental = disk.name, disk.size_bytes, disk.is_incremental
@@ -159,8 +160,9 @@ class _MeteredDisk:
         return self._disk.blocks()
 
     def read(self, block: int) -> bytes:
-        self.read_bytes += BLOCK_SIZE_BYTES
-        return self._disk.read(block)
+        if (data := self._disk.read(block)) is not ZERO_BLOCK:
+            self.read_bytes += len(data)
+        return data
 
 
 def _listed_bytes(capture: Capture) -> int:

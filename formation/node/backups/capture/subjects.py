@@ -16,11 +16,11 @@ from formation.core.errors import ConflictError
 from formation.core.model.volume import VolumeRecord
 from formation.core.spec import ROOT_DISK, VmSpec
 from formation.core.spec.architectures import running_image
+from formation.core.units import MIB
 from formation.node.queries.node import NodeQueries
 from formation.vmm.copies.runner.captures import Participant
 from formation.vmm.copies.runner.job import check_lease
 from formation.vmm.copies.runner.staging import attachment_of
-from formation.vmm.copies.service import Copies
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, marks_of
 from formation.vmm.hypervisor.process.disk_files import open_idle_disks
 
@@ -35,12 +35,15 @@ class Subject:
     keyring: Keyring
     attachment: bytes = field(repr=False)
     image: str
+    used_bytes: int
+    """The space that the disks take."""
     precopy: CaptureSince
     capture: CaptureSince
 
 
-async def disks_of_vm(copies: Copies, vm_id: str, participant: Participant) -> Subject:
+async def disks_of_vm(reads: NodeQueries, vm_id: str, participant: Participant) -> Subject:
     """Describe a local VM's disks. They have the keys of its points, so that both share their objects at a target."""
+    copies = reads.vmm.copies
     context, record = copies.context, copies.copier.local_record(vm_id)
     check_lease(context, record)
     names, origin = _disk_names(record.spec), copies.copier.origin_of(vm_id)
@@ -60,6 +63,7 @@ async def disks_of_vm(copies: Copies, vm_id: str, participant: Participant) -> S
         keyring=await copies.keys.for_runner(record),
         attachment=await attachment_of(context, record),
         image=running_image(record.spec),
+        used_bytes=await reads.vmm.disks.used_bytes(vm_id),
         precopy=lambda since: checked(context.hypervisor.precopy(vm_id, since=since)),
         capture=lambda since: checked(copies.copier.captures.for_backup(vm_id, participant, since)),
     )
@@ -90,6 +94,7 @@ def detached_volume(reads: NodeQueries, volume: VolumeRecord) -> Subject:
         keyring=Keyring(((1, hmac.digest(reads.vmm.copies.context.key.seed, purpose, "sha256")),)),
         attachment=encode_attachment(Attachment(spec=spec, secrets=b"")),
         image=spec.image,
+        used_bytes=volume.used_mib * MIB,
         precopy=capture,
         capture=capture,
     )

@@ -56,7 +56,7 @@ async def perform(reads: NodeQueries, caller: str, task: Task, coordinator: Coor
     if (volume := _find_volume(reads, task)) is not None:
         subject = detached_volume(reads, volume)
     else:
-        subject = await disks_of_vm(copies, task.subject, participant)
+        subject = await disks_of_vm(reads, task.subject, participant)
     export = Export(copies=copies, task=task, subject=subject, coordinator=coordinator, reader=f"{caller}/{task.target}")
     tree = await (export.precopy() if task.kind == "precopy" else export.export())
     return Result(warning=participant.warning, pause_ms=participant.pause_ms, tree=tree)

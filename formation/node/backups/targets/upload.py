@@ -56,6 +56,7 @@ class Upload:
     _sent_bytes: int = 0
     _committed: AppBackup | None = None
     _total_bytes: dict[str, int] = field(default_factory=dict)
+    _folder_failure: FormationError | None = None
     _has_stored: bool = False
     _used: frozenset[str] = frozenset()
     """The packs that the last attempt needed."""
@@ -76,6 +77,9 @@ class Upload:
             warnings = (*backup.warnings, *self._findings())
             return Sent(taken_ms=backup.taken_ms, sent_bytes=self._sent_bytes, pause_ms=backup.pause_ms, warnings=warnings)
         pause_s = FULL_PAUSE_FACTOR * (reads.now_ms() - tried_ms) // 1000 if isinstance(failure, TargetFullError) else 0
+        if failure is self._folder_failure:
+            # The volumes are saved. A record every few minutes would displace the earlier backups.
+            pause_s = visit.target.schedule.every_s
         visit.entry.update_result(
             app.name, tried_ms=tried_ms, keys=keys, error=failure.message, hint=failure.hint, retry_s=max(RETRY_S, pause_s)
         )
@@ -99,7 +103,7 @@ class Upload:
                 await self._clean_up(is_full=isinstance(exc, TargetFullError))
             raise
         visit.entry.attempts.pop(app.name, None)
-        failure = folder_failure(backup)
+        failure = self._folder_failure = folder_failure(backup)
         result = AppResult(
             done_ms=backup.taken_ms,
             removed_release_ms=removed_release_ms(app) if is_down else 0,
@@ -130,7 +134,7 @@ class Upload:
             try:
                 backup = await self._send()
             except TargetFullError as exc:
-                error, need = exc, Need(size_bytes=exc.size_bytes, rest_bytes=await self._estimate_rest())
+                error, need = exc, Need(size_bytes=exc.size_bytes, rest_bytes=self._estimate_rest())
             else:
                 if not (full := [folder for folder in backup.folders if folder.is_target_full]):
                     return backup
@@ -169,19 +173,14 @@ class Upload:
         self._total_bytes[activity] = max(total_bytes, self._total_bytes.get(activity, 0))
         self.visit.report(activity, done_bytes, total_bytes)
 
-    async def _estimate_rest(self) -> int:
+    def _estimate_rest(self) -> int:
         """Extrapolate what the interrupted transfer has yet to send, once it has sent enough to judge by."""
         status = self.visit.entry.status
         done_bytes, total_bytes = status["done_bytes"], status["total_bytes"]
         sent_bytes = min(self._sent_bytes, done_bytes)
         if sent_bytes < max(PACK_SIZE_BYTES, self.visit.target.size_bytes * SAMPLE_SHARE):
             return 0
-        # The total includes the volumes' free space. The disks on other nodes count as empty.
-        reads = self.visit.reads
-        volumes = (reads.state.view.volume(self.app.owner, name) for name in self.app.volumes)
-        vm_ids = sorted({volume.vm_id for volume in volumes if volume is not None and volume.taken_ms})
-        used_bytes = sum([await reads.vmm.disks.used_bytes(vm_id) for vm_id in vm_ids])
-        return min(total_bytes - done_bytes, used_bytes) * sent_bytes // done_bytes // ESTIMATE_MARGIN
+        return (total_bytes - done_bytes) * sent_bytes // done_bytes // ESTIMATE_MARGIN
 
     def _need_of(self, folders: Sequence[SavedFolder]) -> Need:
         """Folders need about as much space as they have grown since their last snapshots."""

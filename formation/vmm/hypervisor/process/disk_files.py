@@ -16,6 +16,7 @@ import os
 import stat
 import time
 from array import array
+from bisect import bisect_left
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
@@ -226,6 +227,8 @@ class LiveDisk:
         self.name, self.size_bytes, self.is_incremental = file.name, file.size_bytes, is_incremental
         self._file = file
         self._blocks = array("I", blocks)
+        with read_errors(file.name):
+            self._in_use = array("I", blocks_in_use(file.fd, file.size_bytes))
 
     def blocks(self) -> Iterator[int]:
         """See `DiskSource`."""
@@ -233,6 +236,10 @@ class LiveDisk:
 
     def read(self, block: int) -> bytes:
         """See `DiskSource`."""
+        index = bisect_left(self._in_use, block)
+        if index == len(self._in_use) or self._in_use[index] != block:
+            # A guest that trims a file system changes all of its free space.
+            return ZERO_BLOCK[: self.size_bytes - block * BLOCK_SIZE_BYTES]
         return self._file.read_unchecked(block)
 
 

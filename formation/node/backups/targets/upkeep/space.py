@@ -118,8 +118,7 @@ class Shortage:
         for app in visit.apps:
             async with visit.repository(app) as repository:
                 gains[app] = await visit.run(_gain_bytes, repository, schedule, self._goal_bytes)
-        disk = await visit.run(visit.storage.probe)
-        if need.rest_bytes > self._left_bytes or (disk is not None and disk.free_bytes + gains.total() < need.size_bytes):
+        if not await self._could_fit(need, gains.total()):
             return
         while self._left_bytes > wanted_bytes and gains.total():
             ((app, _),) = gains.most_common(1)
@@ -137,6 +136,15 @@ class Shortage:
                 gains[app] = await visit.run(_gain_bytes, repository, schedule, self._goal_bytes)
             await prune_snapshots(visit, is_urgent=True)
             self._left_bytes = await self._stored_bytes()
+
+    async def _could_fit(self, need: Need, gain_bytes: int) -> bool:
+        """Whether giving up all expendable backups may be enough. Only restic knows what their snapshots would free."""
+        visit = self._visit
+        disk = await visit.run(visit.storage.probe)
+        if disk is not None and disk.free_bytes + gain_bytes < need.size_bytes:
+            return False
+        folders_bytes = sum((await visit.run(visit.storage.list, "folders")).values())
+        return need.rest_bytes <= gain_bytes + folders_bytes + need.size_bytes
 
     async def _verify_unread(self, repository: Repository) -> None:
         """Make sure that the backups which remain are whole."""
