@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
@@ -81,6 +82,8 @@ class Keystore:
     _opened: dict[EncryptedKey, KeyPair] = field(default_factory=dict, repr=False, compare=False)
     """Cache of decrypted keys: every request over TLS is signed, and decryption deliberately takes about 0.1 s."""
     borrow: Callable[[], BorrowedKey | None] = field(default=lambda: None, repr=False, compare=False, kw_only=True)
+    warn: Callable[[str], None] = field(default=warnings.warn, repr=False, compare=False, kw_only=True)
+    """Receives the reason for which a saved key may be the wrong one."""
 
     @property
     def borrowed(self) -> BorrowedKey | None:
@@ -270,7 +273,10 @@ class Keystore:
         """Like `key`, for a file that the user has named, which may have anything that `read_key_copy` accepts."""
         if str(self.path) != "-" and not os.path.exists(self.path):
             raise NotFoundError(f"key file {self.path} does not exist", hint="give a key file, or a file with the key's words")
-        return self._decode(read_key_copy(self.path).text, self.where)
+        copy = read_key_copy(self.path)
+        if copy.warning:
+            self.warn(copy.warning)
+        return self._decode(copy.text, self.where)
 
     def _open(self, path: Path) -> KeyPair:
         return self._decode(self._text(path), self.where if path == self.path else str(path))

@@ -168,7 +168,10 @@ class Cli:
         from formation.client.keystore import Keystore
 
         return Keystore(
-            path, self.setting("client.passphrase_file"), ask_passphrase if self.may_ask and has_terminal() else None
+            path,
+            self.setting("client.passphrase_file"),
+            ask_passphrase if self.may_ask and has_terminal() else None,
+            warn=self.out.warn,
         )
 
     def signer(self) -> Signer:

@@ -30,6 +30,11 @@ _BITS_PER_WORD = 11
 _ID_SIMILARITY_MIN = 0.8
 _COLUMN_COUNTS = (2, 3, 4, 6)
 _ID = re.compile(r"(?:did *: *key *: *|\b(?=z6Mk))([0-9a-z]+)", re.IGNORECASE)
+# An id has 44 characters after z6Mk. If it ends its line, a few may be missing or doubled.
+_GROUPED_ID = re.compile(
+    r"\b(?![0-9a-z]{40})z[\s-]?6[\s-]?M[\s-]?k(?:(?:[ \t.,-]*[0-9a-z]){41,47}(?=[ \t\r]*$)|(?:[\s.,-]*[0-9a-z]){44}\b)",
+    re.IGNORECASE | re.MULTILINE,
+)
 _TOKEN = re.compile(r"[0-9]+|[^\W\d_]+")
 _LABEL = re.compile(r"\A[^0-9:]*:|#(?! ?[0-9]).*")
 _ROTATED = re.compile(r"\brotated(-to)?\b", re.IGNORECASE)
@@ -50,13 +55,15 @@ def words_of(key: KeyPair) -> list[str]:
 
 
 def words_text(key: KeyPair, account_id: str) -> str:
-    """Return the text to copy to paper."""
-    return _numbered_text(key, account_id) + ("" if account_id == key.account_id else f"rotated-to:{key.account_id}\n")
+    """Return the text to copy to paper. The dots after the numbers distinguish it from the text of earlier releases."""
+    words = "".join(f"{number:2}. {word}\n" for number, word in enumerate(words_of(key), 1))
+    return f"{account_id}\n{words}" + ("" if account_id == key.account_id else f"rotated-to:{key.account_id}\n")
 
 
 def parse_words(text: str) -> SavedWords:
     """Read that text, with any numbering, separators, columns and case. Raises UsageError."""
     text = "".join(each for each in unicodedata.normalize("NFKC", text) if unicodedata.category(each) != "Cf")
+    text = _GROUPED_ID.sub(lambda found: "".join(filter(str.isalnum, found[0])), text)
     ids = [f"did:key:{each}" for each in _ID.findall(text)]
     words = _find_words(_ROTATED.sub(" ", _ID.sub(" ", text)).lower().splitlines())
     if not ids:
@@ -73,7 +80,7 @@ def parse_words(text: str) -> SavedWords:
     key = key_of_words(words)
     public_key_of_account(ids[0])
     # Before version 0.4.0, the words of a rotated key were saved without its own id.
-    if len(ids) == 1 and (_ROTATED.search(text) or text.split() == _numbered_text(key, ids[0]).split()):
+    if len(ids) == 1 and (_ROTATED.search(text) or text.split() == _earlier_text(key, ids[0]).split()):
         warning = "the words do not give the account id above them, which is right only if the account's key was rotated"
         return SavedWords(key, ids[0], warning)
     more = "; if the key was rotated, add its line rotated-to, or without one the word rotated" if len(ids) == 1 else ""
@@ -91,7 +98,7 @@ def key_of_words(words: Sequence[str]) -> KeyPair:
         raise UsageError("the recovery phrase fails its checksum", hint=hint) from exc
 
 
-def _numbered_text(key: KeyPair, account_id: str) -> str:
+def _earlier_text(key: KeyPair, account_id: str) -> str:
     return f"{account_id}\n" + "".join(f"{number:2} {word}\n" for number, word in enumerate(words_of(key), 1))
 
 
@@ -171,5 +178,6 @@ def _english() -> Mnemonic:
 
 @cache
 def _indexes() -> dict[str, int]:
-    """Map each word, and its first letters, to its index."""
-    return {each: index for index, word in enumerate(_english().wordlist) for each in (word, word[:_PREFIX_LENGTH])}
+    """Map each word, and each beginning that identifies it, to its index."""
+    words = enumerate(_english().wordlist)
+    return {word[: max(length, _PREFIX_LENGTH)]: index for index, word in words for length in range(len(word) + 1)}

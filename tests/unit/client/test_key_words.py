@@ -7,6 +7,7 @@ import pytest
 from mnemonic import Mnemonic
 
 from formation.client.key_forms import KeyCopy
+from formation.client.keystore import Keystore
 from formation.core.crypto.key_words import words_of, words_text
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import UsageError
@@ -35,6 +36,7 @@ FORMS = {
     "commas": ", ".join(WORDS).title() + ".",
     "invisible characters": "\u200b\u00a0".join(WORDS),
     "four letters": " ".join(word[:4].upper() for word in WORDS),
+    "five letters": " ".join(word[:5] for word in WORDS),
     "two columns": columns(numbered("{} {}"), 2),
     "three columns": columns(numbered("({}){}"), 3),
     "heading": "My 24 words, 3 May 2026\n" + columns(numbered("{} {}"), 2),
@@ -61,9 +63,9 @@ def test_a_wrong_word_that_passes_the_checksum_is_named(account_id):
     others = (word for word in english.wordlist if word != WORDS[4])
     wrong = next(word for word in others if english.check(" ".join([*WORDS[:4], word, *WORDS[5:]])))
     with pytest.raises(UsageError, match=r"account id: word 5 is wrong$"):
-        parse(text.replace(f" 5 {WORDS[4]}", f" 5 {wrong}"))
+        parse(text.replace(f" 5. {WORDS[4]}", f" 5. {wrong}"))
     with pytest.raises(UsageError, match="words 1 and 2 are swapped"):
-        parse(text.replace(f" 1 {WORDS[0]}\n 2 {WORDS[1]}", f" 1 {WORDS[1]}\n 2 {WORDS[0]}"))
+        parse(text.replace(f" 1. {WORDS[0]}\n 2. {WORDS[1]}", f" 1. {WORDS[1]}\n 2. {WORDS[0]}"))
 
 
 @pytest.mark.slow
@@ -87,3 +89,24 @@ def test_random_typing_mistakes_never_give_another_key():
         with suppress(UsageError):
             accepted.append(parse(f"{ID}\n{''.join(text)}").public_key)
     assert set(accepted) == {KEY.public_key}
+
+
+@pytest.mark.parametrize("separator", [" ", "-", "\n"])
+@pytest.mark.parametrize("length", [3, 4, 5, 24])
+def test_an_id_can_be_typed_in_groups(separator, length):
+    grouped = separator.join(ID[at : at + length] for at in range(len("did:key:"), len(ID), length))
+    for text in (f"did:key:{grouped} {' '.join(WORDS)}", "\n".join([grouped, *numbered("{} {}")])):
+        assert parse(text).account_id == ID
+
+
+@pytest.mark.slow
+def test_the_words_of_another_account_are_refused():
+    with pytest.raises(UsageError, match="do not give the account id"):
+        parse(words_text(KEY, ID).replace(ID, FIRST.account_id))
+
+
+@pytest.mark.slow
+def test_a_saved_key_keeps_its_warning(tmp_path):
+    (tmp_path / "words").write_text("\n".join([FIRST.account_id, *numbered("{:2} {}")]))
+    with pytest.warns(UserWarning, match="rotated"):
+        assert Keystore(tmp_path / "words").saved_key().public_key == KEY.public_key
