@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from formation.compose.definition import AppDefinition
 from formation.compose.history import History
-from formation.compose.load.model import ComposeError
+from formation.compose.load.discovery import find_sources
+from formation.compose.load.model import ComposeError, Project, Report
 from formation.compose.load.project import load_project, project_name
 from formation.compose.mapping.key_check import Findings, check_keys
 from formation.compose.mapping.project import map_project
@@ -49,13 +52,17 @@ def load_app(
         check_keys(exc.model, {}, findings)
         errors = sorted((*exc.findings, *findings.errors), key=lambda error: (error.location.path, error.location.line))
         raise ComposeError(errors, warnings=exc.warnings) from None
-    is_named_by_file = not (name or project.has_default_name) and project.name == _own_name(project.directory)
+    env_files = [directory / path for path in env_files]
+    is_named_by_file = not (name or project.has_default_name or _is_named_by_caller(project, env_files))
+    selected_files, usual_name = _selected_files(project, env_files), _name_in(project.directory)
 
     def mapped(history: History) -> AppDefinition:
         return replace(
             map_project(project, history),
             has_default_name=project.has_default_name,
             has_name_from_file=is_named_by_file,
+            selected_files=selected_files,
+            usual_name=usual_name.replace("_", "-"),
             is_selection=bool(services),
             with_history=mapped,
         )
@@ -63,9 +70,23 @@ def load_app(
     return mapped(History())
 
 
-def _own_name(directory: Path) -> str:
-    """Return the name that a directory's project has without flags and without the caller's variables; empty: none."""
+def _is_named_by_caller(project: Project, env_files: Sequence[Path]) -> bool:
+    """Whether the name comes from the caller's variables, or may come from a pipe."""
+    has_pipe = not all(path.is_file() for path in (*project.files, *env_files))
+    return has_pipe or project.name != _name_in(project.directory, project.files, env_files)
+
+
+def _name_in(directory: Path, files: Sequence[Path] = (), env_files: Sequence[Path] = ()) -> str:
+    """Return the name that files give without the caller's variables; empty if they give none."""
     try:
-        return project_name(directory=directory, environ={})[0]
+        return project_name(files, directory=directory, project_directory=directory, env_files=env_files, environ={})[0]
     except ComposeError:
         return ""
+
+
+def _selected_files(project: Project, env_files: Sequence[Path]) -> tuple[str, ...]:
+    with suppress(ComposeError):
+        usual = find_sources((), directory=project.directory, project_directory=None, env_files=(), environ={}, report=Report())
+        if tuple(usual.files) == project.files and not env_files:
+            return ()
+    return tuple(os.path.relpath(path, project.directory) for path in (*project.files, *env_files))

@@ -170,9 +170,13 @@ class AppDefinition:
     """Services that a profile or a selection leaves out. Their VMs, if any, stay as they are."""
     warnings: tuple[Finding, ...] = ()
     has_name_from_file: bool = False
-    """The directory's default files or its `.env` give the name, and the caller has not selected another."""
+    """The files give the name, and the caller has not selected another with a flag or a variable."""
     with_history: Callable[[History], AppDefinition] | None = field(default=None, repr=False, compare=False)
     """Maps the same files for an app that has been deployed before."""
+    selected_files: tuple[str, ...] = ()
+    """The Compose and environment files, relative to the directory; empty if they are its default ones."""
+    usual_name: str = ""
+    """The name that the directory's default files give, if it has any."""
 
     def without(self, names: Collection[str]) -> AppDefinition:
         """Return the app with these services left as they are."""

@@ -1,6 +1,6 @@
 """Notices that a new app may be an existing one under another name, and would start without that one's data.
 
-A script that deploys a second copy must keep working. So `up` needs a confirmation only if the project itself has got another
+A script that deploys a second copy must keep working. So `up` needs a confirmation only if the same files now give another
 name. If the caller has selected the name, or the app merely resembles another one, it asks on a terminal, and otherwise warns.
 """
 
@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.steps import Target
-from formation.client.apps.planning.targets import SELECTED_NAME
 from formation.compose.definition import AppDefinition
 from formation.core.app import AppRecord, ServiceRelease
 
@@ -35,9 +34,8 @@ def origin_of(directory: Path | None) -> str:
 
 
 def release_origin(app: AppDefinition) -> str:
-    """Return the origin that a release of these files records."""
-    is_selected = app.directory is not None and not (app.has_default_name or app.has_name_from_file)
-    return origin_of(app.directory) + (SELECTED_NAME if is_selected else "")
+    """Return the origin that a release records: the directory, and after a slash any other source of the app's name."""
+    return "" if app.directory is None else f"{origin_of(app.directory)}/{_name_source(app)}".rstrip("/")
 
 
 def find_renaming(app: AppDefinition, target: Target, observed: Observed, apps: Sequence[AppRecord]) -> Renaming:
@@ -48,20 +46,32 @@ def find_renaming(app: AppDefinition, target: Target, observed: Observed, apps: 
         # It has run without data before.
         return Renaming()
     questions, cautions = [], []
-    unused = observed.volumes.keys() - {*target.volumes, *target.external_volumes}
+    unused = set(observed.volumes)
+    if observed.app is not None or not app.has_default_name:
+        unused -= {*target.volumes, *target.external_volumes}
     for other in (each for each in apps if unused.intersection(each.volumes)):
         last = other.releases[-1]
         effect = f"{app.name} would start without its data (to keep using it, name the app {other.name} again)"
-        origin, shares_services = last.origin.removesuffix(SELECTED_NAME), _names(last.services) & _names(target.services)
+        origin, _, source = last.origin.partition("/")
+        shares_services = _names(last.services) & _names(target.services)
         if origin == origin_of(app.directory) or (shares_services and origin in _former_origins(app.directory, other.name)):
             sign = f"this directory was deployed as the app {other.name}, and {effect}"
-            if app.has_default_name or (app.has_name_from_file and not last.origin.endswith(SELECTED_NAME)):
+            # Releases before 0.4.0 record no source. Any files may have given their name, unless the default ones still do.
+            may_be_same = not source and shares_services and other.name != app.usual_name
+            if app.has_default_name or (app.has_name_from_file and (source == _name_source(app) or may_be_same)):
                 questions.append(sign)
             elif shares_services:
                 cautions.append(sign)
         elif _outline(last.services) == _outline(target.services):
             cautions.append(f"the app {other.name} has the same services, and {effect}")
     return Renaming(tuple(questions), tuple(cautions))
+
+
+def _name_source(app: AppDefinition) -> str:
+    """Identify what has given the name; empty for the directory's default files."""
+    if not (app.has_default_name or app.has_name_from_file):
+        return "selected"
+    return hashlib.sha256(os.fsencode("\0".join(app.selected_files))).hexdigest()[:8] if app.selected_files else ""
 
 
 def _former_origins(directory: Path, name: str) -> Iterator[str]:

@@ -18,9 +18,6 @@ from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event.apps import AppReleased, release_event
 
-SELECTED_NAME = "/selected"
-"""Ends the origin of a release whose app's name the caller has selected, as with `-p`."""
-
 
 def with_orphans_untouched(app: AppDefinition, observed: Observed) -> AppDefinition:
     """Treat the services that have left the file as inactive. Their successors may be outside a selection of services."""
@@ -152,7 +149,8 @@ def takeover_questions(plan: Plan, observed: Observed, *, origin: str, may_remov
 
 def is_from_elsewhere(observed: Observed, origin: str) -> bool:
     """Whether the app has VMs or volumes, and was last deployed from another directory."""
-    last = observed.releases[-1].origin.removesuffix(SELECTED_NAME) if observed.releases else ""
+    origin = origin.partition("/")[0]
+    last = observed.releases[-1].origin.partition("/")[0] if observed.releases else ""
     return bool(origin and last and origin != last and (observed.own_volumes or observed.members()))
 
 

@@ -1,6 +1,7 @@
 """No change of a name lets a service start without its data unnoticed."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -79,3 +80,17 @@ async def test_a_script_can_deploy_its_second_copy_first(start):
         await me.call(me.apps.up, project(me.directory, name="staging"))
         await me.call(me.apps.up, project(me.directory))
         assert sorted(me.vms) == ["shop-db", "staging-db"]
+
+
+@pytest.mark.parametrize("is_from_earlier_release", [False, True])
+async def test_an_edited_name_in_a_selected_file_needs_a_confirmation(start, is_from_earlier_release):
+    def selected(file, named):
+        project(me.directory, named=named)
+        (me.directory / "compose.yaml").rename(me.directory / file)
+        return load_app([Path(file)], directory=me.directory, environ={})
+
+    async with start() as me:
+        first = selected("prod.yml", "shop")
+        await me.call(me.apps.up, replace(first, selected_files=()) if is_from_earlier_release else first)
+        assert await reaction(me, selected("prod.yml", "store")) == "asks"
+        assert await reaction(me, selected("test.yml", "test")) == ("asks" if is_from_earlier_release else "warns")
