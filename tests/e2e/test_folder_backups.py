@@ -3,14 +3,15 @@
 import json
 import os
 import shutil
+import subprocess
 from contextlib import closing
 
 import pytest
 
 from formation.api.overview import GET_OVERVIEW
 from formation.cli.demo.machines import Machines
-from tests.e2e.conftest import Commands
-from tests.unit.node.backups.folders.home import contents, write
+from tests.e2e.conftest import PROGRAM, Commands
+from tests.unit.node.backups.folders.home import contents, flip, write
 
 pytestmark = [
     pytest.mark.deep("backups"),
@@ -26,6 +27,13 @@ SETTINGS = ('registry_mirrors = ["docker.io=none"]', 'mesh = "off"')
 def output(result):
     print(result.stdout, result.stderr)
     return " ".join((result.stdout + result.stderr).split())
+
+
+def copied_without_a_node(source, home, location, words):
+    home.mkdir()
+    command = [*PROGRAM, "backup", "cp", source, str(home / "copy"), "--from", location, "--key", words]
+    subprocess.run(command, env={"HOME": str(home), "PATH": os.environ["PATH"]}, stdin=subprocess.DEVNULL, check=True)
+    return (home / "copy").read_bytes()
 
 
 def test_a_folder_returns_in_place_and_on_a_new_machine(tmp_path):
@@ -55,20 +63,26 @@ def test_a_folder_returns_in_place_and_on_a_new_machine(tmp_path):
 
         formation("folder", "backup", str(photos))
         formation("vm", "exec", "album-web", "--", "sh", "-c", "echo hello >/photos/upload; chown 33 /photos/upload")
+        formation("vm", "exec", "album-web", "--", "sh", "-c", "echo row >/data/row; head -c 8000000 /photos/video >/data/big")
         files["upload"] = b"hello\n"
         assert "left out" not in output(formation("app", "backup", "album"))
         output(formation("backup", "target", "check", node=cellar))
+        formation("backup", "cp", "album-web:/data/row", str(tmp_path / "through-node"), node=cellar)
+        assert (tmp_path / "through-node").read_bytes() == b"row\n"
 
         (photos / "video").unlink()
         write(photos, {"notes": b"edited"})
         assert "--folders overwrite" in output(formation("app", "restore", "album", "--yes", node=cellar))
         assert contents(photos) == files | {"notes": b"edited"}
-        output(formation("app", "restore", "album", "--yes", "--folders", "overwrite", node=cellar))
+        # The cluster now has a newer point, from before that restore.
+        output(formation("app", "restore", "album", "--at", "1s", "--yes", "--folders", "overwrite", node=cellar))
         assert contents(photos) == files
 
         shutil.rmtree(photos.parent)
         assert f"cannot back up {photos}: it does not exist" in output(formation("app", "backup", "album", status=1))
         output(formation("backup", "target", "prune", "usb", node=cellar))
+    assert copied_without_a_node(f"album:{photos}/notes", tmp_path / "laptop", usb, words) == b"first"
+    assert copied_without_a_node("album-data:/big", tmp_path / "desktop", usb, words) == files["video"][:8_000_000]
     with closing(Machines(node_settings=SETTINGS)) as new:
         new.found("again", "shed", options=("--key", words))
         formation = Commands(new.cluster)
@@ -78,3 +92,11 @@ def test_a_folder_returns_in_place_and_on_a_new_machine(tmp_path):
         assert contents(photos) == files
         assert formation("vm", "exec", "album-web", "--", "stat", "-c", "%u", "/photos/upload").stdout.strip() == "33"
         assert formation.json("app", "show", "album")["folders"][0]["is_included"]
+
+        # Only the big file fills packs of this size.
+        for pack in tmp_path.glob("usb/packs/**/*"):
+            if pack.stat().st_size > 7_000_000:
+                flip(pack)
+        salvaged = formation.json("app", "restore", "album", "--from", usb, "--yes", "--salvage")
+        assert [(each["volume"], each["path"]) for each in salvaged["damaged_files"]] == [("album-data", "/big")]
+        assert formation("vm", "exec", "album-web", "--", "cat", "/data/row").stdout.strip() == "row"

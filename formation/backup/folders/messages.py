@@ -56,6 +56,8 @@ class FolderResult(msgspec.Struct, frozen=True, kw_only=True):
 
     path: str = ""
     mount_point: str = "/"
+    mounted: tuple[str, ...] = ()
+    """Those of the snapshot's inner mount points at which something is mounted now."""
     exists: bool = True
     has_restic: bool = True
     size_bytes: int = 0

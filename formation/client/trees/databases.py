@@ -3,15 +3,32 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 from formation.client.trees.entries import Tree, outermost, parent_of, tops
 
-# PostgreSQL; MySQL and MariaDB; MongoDB; LevelDB, RocksDB and Pebble; Badger; LMDB; Lucene; Redis; Prometheus; Kafka.
-_MARKER = re.compile(
-    rb"PG_VERSION|ibdata1|aria_log_control|WiredTiger|MANIFEST-\d+|KEYREGISTRY|data\.mdb|segments_[0-9a-z]+"
-    rb"|.*\.aof\.manifest|chunks_head|recovery-point-offset-checkpoint"
-)
+# For each name that marks a database, the names beside it that belong to that database.
+_PARTS = {
+    # MySQL, MariaDB and MongoDB, whose directories can have any name.
+    rb"ibdata1|aria_log_control|WiredTiger": rb".*",
+    # PostgreSQL.
+    rb"PG_VERSION": rb"base|global|pg_.*|postgresql\..*|postmaster\..*|backup_label|tablespace_map|.*\.signal",
+    # LevelDB, RocksDB and Pebble.
+    rb"MANIFEST-\d+": rb"CURRENT|IDENTITY|OPTIONS-\d+|marker\..*|\d+\.(log|ldb|sst|blob)",
+    # Badger.
+    rb"KEYREGISTRY": rb"MANIFEST|DISCARD|\d+\.(sst|vlog|mem)",
+    # LMDB.
+    rb"data\.mdb": rb"lock\.mdb",
+    # Lucene.
+    rb"segments_[0-9a-z]+": rb"_[0-9a-z]+[._].*",
+    # Redis.
+    rb".*\.aof\.manifest": rb".*\.aof\..*",
+    # Prometheus.
+    rb"chunks_head": rb"wal|wbl|[0-9A-Z]{26}",
+    # Kafka.
+    rb"recovery-point-offset-checkpoint": rb".*-checkpoint|meta\.properties|\.kafka_cleanshutdown|.*-\d+",
+}
+_MARKER = re.compile(b"|".join(_PARTS))
 # etcd keeps its log beside the directory of this file.
 _ETCD = b"member/snap/db"
 # SQLite and DuckDB.
@@ -29,6 +46,19 @@ def database_directories(paths: Iterable[bytes]) -> set[bytes]:
         elif (b"/" + path).endswith(b"/" + _ETCD):
             found.add(parent_of(directory))
     return found
+
+
+def databases_among(names: Set[bytes]) -> list[set[bytes]]:
+    """Return the names in one directory that make up each database of several files. No name is in two of them."""
+    markers, marked = set(filter(_MARKER.fullmatch, names)), set[bytes]()
+    for marker, parts in _PARTS.items():
+        if any(re.fullmatch(marker, name) for name in markers):
+            marked.update(name for name in names if re.fullmatch(marker + b"|" + parts, name))
+    by_owner: dict[bytes, set[bytes]] = {}
+    for name in names - marked:
+        if (owner := journal_owner(name)) and owner in names and owner not in marked and not journal_owner(owner):
+            by_owner.setdefault(owner, {owner}).add(name)
+    return [each for each in (marked, *by_owner.values()) if each]
 
 
 def journal_owner(path: bytes) -> bytes | None:

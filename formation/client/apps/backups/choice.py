@@ -92,6 +92,8 @@ class Finder:
             return None
         if choice and (choice.found.backup.folders or not choice.is_own) and wanted.names(choice.found.until_ms):
             return None
+        if choice and wanted.needs_folders and any(each.snapshots for each in choice.found.backup.folders):
+            return None
         at_ms = self._cluster.last_requested_ms() if until_ms is None else until_ms
         backup = self._cluster.find(at_ms, wanted.full_names(self._session.name))
         if backup is None or (choice and choice.is_own and backup.taken_ms <= choice.found.until_ms):

@@ -39,8 +39,13 @@ MODES = ("missing", "overwrite", "keep")
 class _Step:
     path: str
     request: FolderRequest
-    is_staged: bool
-    """Whether its files can be fetched while the app still runs."""
+    is_complete: bool
+    """Whether the folder's backup has succeeded."""
+
+    def covers(self, other: _Step) -> bool:
+        """Whether the other folder lies in this one, whose snapshot has its files from the same backup."""
+        is_inside = self.request.task.node_id == other.request.task.node_id and other.path.startswith(f"{self.path}/")
+        return is_inside and self.is_complete and other.is_complete
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +60,8 @@ class FolderRestorePlan:
     """What the connected node would offer."""
     included: tuple[str, ...] = ()
     """The shares of the folders that were being backed up."""
+    created: frozenset[str] = frozenset()
+    """The paths of the folders that do not exist yet."""
 
     @property
     def pending(self) -> frozenset[str]:
@@ -77,30 +84,41 @@ def plan_folder_restore(
     *,
     mode: str = "missing",
     salvages: bool = False,
+    created: frozenset[str] = frozenset(),
 ) -> FolderRestorePlan:
-    """Compare the folders of services that are fitted to this cluster with their backup. Nothing is changed."""
+    """Compare the folders of services that are fitted to this cluster with their backup. Nothing is changed.
+
+    Args:
+      created: that of an earlier plan for the same restore, whose staging may have created those folders since.
+    """
     if mode not in MODES:
         raise UsageError(f"{mode[:40]!r} is not a way to restore folders", hint=f"choose one of {', '.join(MODES)}")
     planner = _Planner(session, found, observed, mode=mode, salvages=salvages)
-    for mounted in mounted_folders(replace(found.backup.release, services=tuple(services))):
+    planner.created.update(created)
+    folders = mounted_folders(replace(found.backup.release, services=tuple(services)))
+    if mode == "overwrite" and folders and not any(each.snapshots for each in found.backup.folders):
+        message = f"the backup of {time_text(found.backup.taken_ms)} has no host folders; nothing was changed"
+        raise ConflictError(message, hint="choose one at a target from --list, or omit --folders overwrite")
+    for mounted in folders:
         planner.add(mounted)
+    steps = [step for step in planner.steps if not any(other.covers(step) for other in planner.steps)]
     return FolderRestorePlan(
         owner=session.owner,
         questions=tuple(planner.questions),
         notes=tuple(planner.notes),
         # A folder comes before those inside it.
-        steps=tuple(sorted(planner.steps, key=lambda step: step.path)),
+        steps=tuple(sorted(steps, key=lambda step: step.path)),
         offers=tuple(planner.offers),
         included=tuple(each.share for each in found.backup.folders if each.snapshots or each.error),
+        created=frozenset(planner.created),
     )
 
 
 def stage_folders(session: Session, plan: FolderRestorePlan, report: Reporter) -> None:
-    """Fetch the files into hidden directories of their folders. The app may still be running."""
+    """Fetch the files into hidden directories of their folders, which are created if need be. The app may still be running."""
     for step in plan.steps:
-        if step.is_staged and not any(step.path.startswith(f"{other.path}/") for other in plan.steps):
-            with report.task("", f"fetched the files of {step.path}"):
-                _run(session, step.path, step.request, "stage", _progress(report, step.path))
+        with report.task("", f"fetched the files of {step.path}"):
+            _run(session, step.path, step.request, "stage", _progress(report, step.path))
 
 
 def place_folders(session: Session, plan: FolderRestorePlan, report: Reporter) -> list[str]:
@@ -133,6 +151,7 @@ class _Planner:
         self.notes: list[str] = []
         self.steps: list[_Step] = []
         self.offers: list[MountedFolder] = []
+        self.created: set[str] = set()
 
     def add(self, folder: MountedFolder) -> None:
         saved = self._saved(folder)
@@ -181,13 +200,17 @@ class _Planner:
         )
         request = FolderRequest(task=task, source=found.source, repository=saved.repository)
         result = _run(self._session, path, request, "compare", None)
-        self.steps.append(_Step(path=path, request=request, is_staged=result.exists and result.size_bytes > 0))
+        self.steps.append(_Step(path=path, request=request, is_complete=not saved.error))
         if not result.exists:
+            self.created.add(path)
+        if path in self.created:
             self.questions.append(f"{path} would be created")
         elif result.missing_count:
             self.questions.append(f"{format_count(result.missing_count, 'missing file')} would be put back into {path}")
         if PurePosixPath(result.mount_point) in PurePosixPath(saved.mount_point).parents:
             self.questions.append(f"{path} was on a disk at {saved.mount_point}, where nothing is mounted now")
+        for point in sorted(set(saved.snapshots[0].mount_points).difference(result.mounted)):
+            self.questions.append(f"nothing is mounted at {path}/{point} now, so its files would go to the disk of {path}")
         if task.overwrites and result.changed_count:
             changed = format_count(result.changed_count, "changed file")
             self.questions.append(f"{changed} in {path} would be replaced, and kept in a hidden directory there")

@@ -146,7 +146,7 @@ def plan_restore(
         raise ConflictError(
             f"--salvage needs version {_SALVAGE_VERSION} on all nodes", hint="formation node list shows their versions"
         )
-    wanted = Wanted(until_ms=parse_at(at, now_ms()), machine=machine, volumes=volumes)
+    wanted = Wanted(until_ms=parse_at(at, now_ms()), machine=machine, volumes=volumes, needs_folders=folder_mode == "overwrite")
     request = digest_of(repr((at, source_text(source), *filter(None, (machine, sorted(volumes))))).encode())
     if resumed := unfinished(session, request):
         wanted = dataclasses.replace(wanted, until_ms=resumed.until_ms, machine=resumed.writer)

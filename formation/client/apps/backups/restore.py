@@ -146,7 +146,13 @@ class Restore:
         if not (plan := self.plan).folders.steps:
             return
         folders = plan_folder_restore(
-            self._session, plan.found, plan.target.services, plan.observed, mode=plan.folder_mode, salvages=plan.salvages
+            self._session,
+            plan.found,
+            plan.target.services,
+            plan.observed,
+            mode=plan.folder_mode,
+            salvages=plan.salvages,
+            created=plan.folders.created,
         )
         if unconfirmed := set(folders.questions).difference(plan.questions):
             message = f"the backup at {plan.source} differs: {min(unconfirmed)}; nothing was changed"

@@ -38,6 +38,7 @@ class Wanted:
     """The name or the id of the machine that made the backup."""
     volumes: Collection[str] = ()
     """Empty: the whole app."""
+    needs_folders: bool = False
 
     def names(self, taken_ms: int) -> bool:
         """Whether the time is exactly that of a backup, as a listing shows it."""

@@ -8,15 +8,15 @@ from __future__ import annotations
 import os
 import posixpath
 import stat
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from formation.backup.folders.snapshot import Entry
-from formation.client.trees.databases import database_directories, journal_owner
+from formation.backup.folders.snapshot import Entry, as_listed
+from formation.client.trees.databases import database_directories, databases_among, journal_owner
 from formation.core.units import MIB
+from formation.vmm.devices.folders.offers import STAGING
 
-STAGING = ".formation-restore"
 REPLACED = ".formation-replaced"
 NOT_DATA = (STAGING, REPLACED, "lost+found")
 """These entries at the top of a folder are neither backed up nor replaced."""
@@ -59,89 +59,180 @@ def entries_below(root: Path) -> Iterator[Entry]:
                 pending += [posixpath.join(entry.path, name) for name in sorted(os.listdir(root / entry.path), reverse=True)]
 
 
+@dataclass(frozen=True, slots=True)
+class _Space:
+    """The space that some files take."""
+
+    small_bytes: int = 0
+    large: tuple[tuple[int, int], ...] = ()
+    """The size and time of each large file."""
+
+    @classmethod
+    def of(cls, entry: Entry) -> _Space:
+        return cls(entry.size) if entry.size < LARGE_SIZE_BYTES else cls(large=((entry.size, entry.mtime_ms),))
+
+    @classmethod
+    def total(cls, parts: Sequence[_Space]) -> _Space:
+        return cls(sum(part.small_bytes for part in parts), tuple({each for part in parts for each in part.large}))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Changes:
+    """What a restore does with a part of the backup. A path includes all below it."""
+
+    wanted: tuple[str, ...] = ()
+    """The paths that become as in the backup. Some may be absent from the backup."""
+    fetched: tuple[str, ...] = ()
+    """Those, and the rest of their databases, which must be compared again when the app has stopped."""
+    withheld: tuple[str, ...] = ()
+    """The paths that the folder lacks, and that cannot be put back unless something is replaced."""
+    missing_count: int = 0
+    changed_count: int = 0
+    """The folder's files that overwriting replaces."""
+    same_count: int = 0
+    saved_space: _Space = _Space()
+    fetched_space: _Space = _Space()
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of what is fetched."""
+        return self.fetched_space.small_bytes + sum(size for size, _ in self.fetched_space.large)
+
+    def fetching_all(self, paths: tuple[str, ...]) -> Changes:
+        """Return the same changes with the whole part fetched, which has these paths."""
+        return replace(self, fetched=paths, fetched_space=self.saved_space)
+
+
 @dataclass(slots=True)
 class _Directory:
-    """A directory of the backup."""
+    """A directory of the backup whose entries are still arriving."""
 
-    path: str
-    exists: bool = False
-    is_missing: bool = False
-    """Nothing else has its place, so it can be put back."""
-    database: str | None = None
-    """The directory of the folder's database that it is, or lies in."""
-    journals: dict[str, list[str]] = field(default_factory=dict)
-    """The journals that the folder has there, by their database's path."""
+    entry: Entry
+    present: Entry | None
+    children: dict[str, Changes] = field(default_factory=dict)
+    subdirectories: set[str] = field(default_factory=set)
+
+    @property
+    def exists(self) -> bool:
+        return self.present is not None and self.present.type == "dir"
 
 
-class Changes:
-    """Takes the entries of a backup, depth first."""
+class Comparison:
+    """Takes the entries of a backup, depth first. `lost` has the paths that are not among them because they are damaged."""
 
-    def __init__(self, folder: Path, *, overwrites: bool) -> None:
+    def __init__(self, folder: Path, *, overwrites: bool, lost: Iterable[str] = ()) -> None:
         self._folder, self._overwrites = folder, overwrites
-        self._begin()
-
-    def _begin(self) -> None:
-        self.wanted: set[str] = set()
-        """The paths that become as in the backup, each with all below it. Some may be absent from the backup."""
-        self.missing_count = self.changed_count = self.size_bytes = 0
-        self._parents: list[_Directory] = []
-        self._large: set[tuple[int, int]] = set()
+        self._open: list[_Directory] = []
+        self._damaged: dict[str, set[str]] = {}
+        """By directory, the names that are lost in whole or in part."""
+        for path in lost:
+            directory = path
+            while directory:
+                directory, _, name = directory.rpartition("/")
+                self._damaged.setdefault(directory, set()).add(name)
 
     def add(self, entry: Entry) -> None:
         """Compare the next entry. The folder's own entry starts the comparison again."""
         if not entry.path:
-            self._begin()
-            self._parents.append(self._existing("", None))
+            self._open = [_Directory(entry, entry)]
             return
-        if entry.type not in _TYPES.values() or entry.path.partition("/")[0] in NOT_DATA:
+        if entry.type not in _TYPES.values() or not _is_data(entry.path):
             return
-        while len(self._parents) > 1 and self._parents[-1].path != posixpath.dirname(entry.path):
-            self._parents.pop()
-        parent = self._parents[-1]
+        parent = self._return_to(posixpath.dirname(entry.path))
         present = entry_at(self._folder, entry.path) if parent.exists else None
-        if present is not None and present.type == entry.type == "dir":
-            self._parents.append(self._existing(entry.path, parent.database))
-            return
-        is_missing = parent.is_missing
-        if parent.exists:
-            together = self._database_of(entry.path, parent)
-            if present is not None and _is_same(present, entry) and entry.path not in parent.journals:
-                return
-            is_missing = present is None and not together
-            if is_missing or self._overwrites:
-                self.wanted.update(together or [entry.path])
-        self._count(entry, is_missing=is_missing)
-
-    def _count(self, entry: Entry, *, is_missing: bool) -> None:
         if entry.type == "dir":
-            self._parents.append(_Directory(entry.path, is_missing=is_missing))
-        elif is_missing:
-            self.missing_count += 1
+            parent.subdirectories.add(entry.name)
+            self._open.append(_Directory(entry, present))
+        elif present is not None and _is_same(present, entry):
+            parent.children[entry.name] = Changes(same_count=1, saved_space=_Space.of(entry))
         else:
-            self.changed_count += 1
-        if (is_missing or self._overwrites) and (entry.size, entry.mtime_ms) not in self._large:
-            self.size_bytes += entry.size
-            if entry.size >= LARGE_SIZE_BYTES:
-                self._large.add((entry.size, entry.mtime_ms))
+            parent.children[entry.name] = self._differing(
+                entry, present, Changes(missing_count=1, saved_space=_Space.of(entry))
+            )
 
-    def _database_of(self, path: str, parent: _Directory) -> list[str]:
-        """Return the paths of the folder's database to which a file belongs; none if there is no such database."""
-        if parent.database is not None:
-            return [parent.database]
-        owner = os.fsdecode(journal_owner(os.fsencode(path)) or path)
-        if owner in parent.journals or (owner != path and os.path.isfile(self._folder / owner)):
-            return [path, owner, *parent.journals.get(owner, ())]
-        return []
+    def finish(self) -> Changes:
+        """Return the changes to the whole folder."""
+        return self._close(self._return_to("")) if self._open else Changes()
 
-    def _existing(self, path: str, database: str | None) -> _Directory:
-        files = [os.fsencode(posixpath.join(path, name)) for name in os.listdir(self._folder / path)]
-        if database is None and os.fsencode(path) in database_directories(files):
-            database = path
-        directory = _Directory(path, exists=True, database=database)
-        for file in files:
-            if (owner := journal_owner(file)) is not None and os.path.isfile(self._folder / os.fsdecode(file)):
-                directory.journals.setdefault(os.fsdecode(owner), []).append(os.fsdecode(file))
-        return directory
+    def _return_to(self, path: str) -> _Directory:
+        while len(self._open) > 1 and self._open[-1].entry.path != path:
+            directory = self._open.pop()
+            self._open[-1].children[directory.entry.name] = self._close(directory)
+        return self._open[-1]
+
+    def _close(self, directory: _Directory) -> Changes:
+        """Only now are the names on both sides known, which tell what belongs to a database."""
+        path, children = directory.entry.path, directory.children
+        if not directory.exists:
+            return self._differing(directory.entry, directory.present, _total(list(children.values())))
+        damaged, databases = self._damaged.get(as_listed(path), set()), []
+        names = {*children, *damaged, *os.listdir(self._folder / path)}
+        for group in databases_among({os.fsencode(name) for name in names if _is_data(posixpath.join(path, name))}):
+            members = set(map(os.fsdecode, group))
+            paths = tuple(posixpath.join(path, name) for name in sorted(members))
+            has_directory = members & directory.subdirectories or any(os.path.isdir(self._folder / each) for each in paths)
+            if has_directory and not database_directories(group):
+                # A directory such as trip-journal is not a journal, and has none.
+                continue
+            has_data = any(name in children and not _is_journal(name) for name in members)
+            parts = _total([children.pop(name) for name in sorted(members) if name in children])
+            databases.append(self._database(paths, parts, is_whole=has_data and damaged.isdisjoint(members)))
+        return _total([*children.values(), *databases])
+
+    def _differing(self, entry: Entry, present: Entry | None, saved: Changes) -> Changes:
+        paths = (entry.path,)
+        if present is None:
+            return replace(saved, wanted=paths).fetching_all(paths)
+        changes = Changes(changed_count=max(self._count_files(paths), 1), saved_space=saved.saved_space)
+        if self._overwrites:
+            return replace(changes, wanted=paths).fetching_all(paths)
+        # A link may lead to the place to which the files have moved.
+        return changes if present.type in (entry.type, "symlink") else replace(changes, withheld=paths)
+
+    def _database(self, paths: tuple[str, ...], parts: Changes, *, is_whole: bool) -> Changes:
+        """Decide for all files of a database at once. `parts` is what would happen to them one by one."""
+        present_count = self._count_files(paths)
+        if present_count == parts.same_count and not parts.changed_count:
+            # The folder has nothing of another version, as after an interrupted restore.
+            return parts.fetching_all(paths) if parts.wanted else parts
+        kept = Changes(same_count=parts.same_count, saved_space=parts.saved_space)
+        if not self._overwrites:
+            absent = tuple(path for path in (*parts.wanted, *parts.withheld) if not _is_temporary(path))
+            return replace(kept, withheld=absent, changed_count=present_count if is_whole else 0)
+        if not is_whole:
+            return kept
+        return replace(parts, wanted=paths, changed_count=max(present_count, parts.changed_count)).fetching_all(paths)
+
+    def _count_files(self, paths: Iterable[str]) -> int:
+        entries = (entry for path in paths for entry in entries_below(self._folder / path))
+        return sum(1 for entry in entries if entry.type not in ("dir", "other") and _is_data(entry.path))
+
+
+def _total(parts: Sequence[Changes]) -> Changes:
+    return Changes(
+        wanted=tuple(path for part in parts for path in part.wanted),
+        fetched=tuple(path for part in parts for path in part.fetched),
+        withheld=tuple(path for part in parts for path in part.withheld),
+        missing_count=sum(part.missing_count for part in parts),
+        changed_count=sum(part.changed_count for part in parts),
+        same_count=sum(part.same_count for part in parts),
+        saved_space=_Space.total([part.saved_space for part in parts]),
+        fetched_space=_Space.total([part.fetched_space for part in parts]),
+    )
+
+
+def _is_data(path: str) -> bool:
+    """A folder inside this one has its own staging directory."""
+    return path.partition("/")[0] not in NOT_DATA and f"/{STAGING}" not in f"/{path}"
+
+
+def _is_journal(path: str) -> bool:
+    return journal_owner(os.fsencode(path)) is not None
+
+
+def _is_temporary(path: str) -> bool:
+    """Whether a database deletes this file when it closes."""
+    return _is_journal(path) or path.endswith(".pid")
 
 
 def _is_same(one: Entry, other: Entry) -> bool:

@@ -53,7 +53,7 @@ async def run_here(
     try:
         owners, mount_point = await offers.examine(offer)
     except NotFoundError:
-        if operator is None or task.action not in ("compare", "place"):
+        if operator is None or task.action not in ("compare", "stage", "place"):
             raise
         owners, mount_point = await offers.create(offer, is_preview=task.action == "compare")
         if task.action == "compare":

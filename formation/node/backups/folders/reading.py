@@ -66,7 +66,7 @@ def measure() -> FolderResult:
 def take_snapshot(restic: Restic, task: FolderTask, path: str, report: Callable[[int, int], None]) -> FolderResult:
     """Back up the folder, whose `path` on the host is for messages."""
     started_ms = time.time_ns() // 1_000_000
-    mount_points = [as_listed(str(each.point.relative_to(ROOT))) for each in read_mounts() if Path(ROOT) in each.point.parents]
+    mount_points = inner_mount_points()
     if task.snapshots:
         _check_same_folder(task.snapshots[0], mount_points, path)
     summary, unread = _back_up(restic, task.share, path, report)
@@ -88,6 +88,11 @@ def take_snapshot(restic: Restic, task: FolderTask, path: str, report: Callable[
         mount_points=tuple(mount_points[:NAMED_COUNT_MAX]),
     )
     return FolderResult(snapshot=snapshot, failed=tuple(unread[:NAMED_COUNT_MAX]), failed_count=len(unread))
+
+
+def inner_mount_points() -> list[str]:
+    """Return the paths in the folder at which a file system is mounted."""
+    return [as_listed(str(each.point.relative_to(ROOT))) for each in read_mounts() if Path(ROOT) in each.point.parents]
 
 
 def _identity() -> str:

@@ -14,6 +14,7 @@ import stat
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -21,14 +22,17 @@ import msgspec
 from formation.backup.folders.messages import FolderResult, FolderTask
 from formation.backup.folders.restic import ROOT, Restic
 from formation.backup.folders.snapshot import Entry, Snapshot, as_listed, extracted, remove
-from formation.core.errors import DecodeError, HostError
+from formation.core.errors import ConflictError, DecodeError, HostError
 from formation.core.linux.syscalls import OwnedFd, call
-from formation.core.units import format_size
-from formation.node.backups.folders.changes import NOT_DATA, REPLACED, STAGING, Changes, entries_below, entry_at, is_empty
+from formation.core.units import format_names, format_size
+from formation.node.backups.folders.changes import NOT_DATA, REPLACED, Changes, Comparison, entries_below, entry_at, is_empty
+from formation.node.backups.folders.reading import inner_mount_points
 from formation.node.backups.folders.wire import NAMED_COUNT_MAX
+from formation.vmm.devices.folders.offers import STAGING
 
 # The node ends a worker that stays silent.
 REPORT_EVERY_S = 1.0
+_WITHHELD_NAMED_COUNT_MAX = 3
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 
 
@@ -55,33 +59,47 @@ class FolderRestore:
         task = self._task
         if task.action == "compare":
             changes = self._compare(Snapshot(self._restic, task.snapshots[0].id), overwrites=task.overwrites)
+            _check_nothing_withheld(changes)
             return FolderResult(
-                size_bytes=changes.size_bytes, missing_count=changes.missing_count, changed_count=changes.changed_count
+                size_bytes=changes.size_bytes,
+                missing_count=changes.missing_count,
+                changed_count=changes.changed_count,
+                mounted=tuple(set(inner_mount_points()).intersection(task.snapshots[0].mount_points)),
             )
         try:
+            self._reserve()
             changes, lost = self._stage(task.snapshots[0].id, overwrites=task.overwrites)
             if task.action == "stage":
                 return FolderResult(size_bytes=changes.size_bytes)
-            missing_count = self._place(overwrites=task.overwrites)
+            placed = self._place(lost, overwrites=task.overwrites)
+            missing_count = placed.missing_count
             for earlier in task.snapshots[1:]:
-                lost += self._stage(earlier.id, overwrites=False)[1]
-                missing_count += self._place(overwrites=False)
+                older, damaged = self._stage(earlier.id, overwrites=False)
+                lost += [*damaged, *older.withheld]
+                missing_count += self._place(lost, overwrites=False).missing_count
         except BaseException:
             shutil.rmtree(self._staging, ignore_errors=True)
+            self._reserve()
             raise
         return FolderResult(
             missing_count=missing_count,
-            changed_count=changes.changed_count,
+            changed_count=placed.changed_count if task.overwrites else changes.changed_count,
             failed=tuple(lost[:NAMED_COUNT_MAX]),
             failed_count=len(lost),
             replaced_into=str(self._replaced.relative_to(ROOT)) if self._replaced.exists() else "",
         )
 
+    def _reserve(self) -> None:
+        """Keep services from starting on a folder that is still empty. None starts if it has only the staging directory."""
+        with suppress(OSError):
+            if is_empty(self._folder):
+                self._staging.mkdir(mode=0o700)
+
     def _compare(self, snapshot: Snapshot, *, overwrites: bool) -> Changes:
-        changes, self._set_id = Changes(self._folder, overwrites=overwrites), []
+        comparison, self._set_id = Comparison(self._folder, overwrites=overwrites), []
 
         def visit(entry: Entry) -> None:
-            changes.add(entry)
+            comparison.add(entry)
             self._show_life()
             if entry.mode & _SET_ID:
                 self._set_id.append(entry)
@@ -91,8 +109,8 @@ class FolderRestore:
         except DecodeError:
             if not self._task.salvages:
                 raise
-            changes.wanted = {""}
-        return changes
+            return replace(comparison.finish(), fetched=("",))
+        return comparison.finish()
 
     def _stage(self, snapshot_id: str, *, overwrites: bool) -> tuple[Changes, list[str]]:
         """Fetch what the folder needs and the hidden directory lacks. Return the comparison and the damaged files."""
@@ -102,13 +120,16 @@ class FolderRestore:
             staged = msgspec.json.decode(note.read_bytes(), type=_Staged)
             note.unlink()
         if staged.snapshot_id != snapshot_id or (staged.lost and not self._task.salvages):
+            # This is not checked again after staging, because a database deletes some of its files as the app stops.
+            if snapshot_id == self._task.snapshots[0].id:
+                _check_nothing_withheld(changes)
             staged = _Staged(snapshot_id)
             remove(self._staging)
             self._check_space(changes.size_bytes)
             self._staging.mkdir(mode=0o700)
         self._total_bytes = changes.size_bytes
         self._report(0, self._total_bytes)
-        wanted = {""} if is_empty(self._folder) else changes.wanted
+        wanted = ("",) if is_empty(self._folder) else changes.fetched
         needed = sorted(path for path in wanted if staged.paths.isdisjoint((b"", os.fsencode(path))))
         staged.lost += map(as_listed, snapshot.extract(needed, self._staging, salvages=self._task.salvages))
         staged.paths.update(map(os.fsencode, needed))
@@ -119,13 +140,15 @@ class FolderRestore:
             note.write_bytes(msgspec.json.encode(staged))
         return changes, staged.lost
 
-    def _place(self, *, overwrites: bool) -> int:
-        """Move the fetched files to their paths, and return how many were missing."""
-        source, changes = extracted(self._staging), Changes(self._folder, overwrites=overwrites)
+    def _place(self, lost: Sequence[str], *, overwrites: bool) -> Changes:
+        """Move the fetched files to their paths."""
+        source, comparison = extracted(self._staging), Comparison(self._folder, overwrites=overwrites, lost=lost)
         # A listing does not have the exact names, and the folder may have changed meanwhile.
         for entry in entries_below(source):
-            changes.add(entry)
+            comparison.add(entry)
             self._show_life()
+        changes = comparison.finish()
+        _check_nothing_withheld(changes)
         if is_empty(self._folder) and (root := entry_at(source, "")) is not None:
             _set_owner_and_mode(self._folder, root)
         paths = [each for path in sorted(changes.wanted) for each in self._parts(source, path)]
@@ -140,11 +163,11 @@ class FolderRestore:
                 self._move(source / path, self._folder / path)
         remove(self._staging)
         self._sync()
-        return changes.missing_count
+        return changes
 
     def _parts(self, source: Path, path: str) -> Sequence[str]:
-        """Return what to rename for a path. The folder itself, like any mount point, can only be replaced entry by entry."""
-        if path and not (os.path.ismount(self._folder / path) and (source / path).is_dir()):
+        """Return what to rename for a path. A mount point can only be replaced entry by entry."""
+        if not (os.path.ismount(self._folder / path) and (source / path).is_dir()):
             return [path]
         names = {*os.listdir(self._folder / path), *os.listdir(source / path)}.difference(NOT_DATA)
         return [posixpath.join(path, name) for name in sorted(names)]
@@ -187,6 +210,15 @@ class FolderRestore:
         if time.monotonic() - self._reported_s >= REPORT_EVERY_S:
             self._reported_s = time.monotonic()
             self._report(0, self._total_bytes)
+
+
+def _check_nothing_withheld(changes: Changes) -> None:
+    if changes.withheld:
+        names = format_names([as_listed(path) for path in changes.withheld], count_max=_WITHHELD_NAMED_COUNT_MAX)
+        raise ConflictError(
+            f"it lacks {names}, but has other files of the same database or name that differ from the backup",
+            hint="replace them with --folders overwrite",
+        )
 
 
 def _set_owner_and_mode(path: Path, entry: Entry) -> None:

@@ -35,6 +35,8 @@ PATH_SIZE_MAX_BYTES = 1024
 # A disk that has to spin up takes less. A file server that is down never responds.
 CHECK_DEADLINE_S = 20.0
 _FILE_NAME = "folders.json"
+STAGING = ".formation-restore"
+"""The directory in a folder into which a restore fetches files."""
 
 
 class FolderMissingError(HostError):
@@ -138,7 +140,7 @@ class FolderOffers:
             try:
                 if (offer := self.find(account, spec)) is None:
                     raise DeniedError(f"its node does not offer it{'' if spec.is_read_only else ' for writing'}")
-                owners, _ = await self._check(offer, partial(self._check_present, offer))
+                owners, _ = await self._check(offer, partial(self._check_usable, offer))
             except FormationError as exc:
                 raise FolderMissingError(f"the host folder at {spec.path}: {exc.message}", hint=exc.hint) from exc
             shares[spec.name] = Share(name=spec.name, path=Path(offer.path), is_read_only=spec.is_read_only, owners=owners)
@@ -200,6 +202,13 @@ class FolderOffers:
             hint = f"run: sudo install -d -o {offer.user} {shlex.quote(offer.path)}"
             raise DeniedError(f"it does not exist, and uid {offer.user} cannot create it", hint=hint) from exc
         return owners, mount_point
+
+    def _check_usable(self, offer: Offer) -> tuple[Owners, Path]:
+        found, staging = self._check_present(offer), Path(offer.path, STAGING)
+        if os.path.lexists(staging) and set(os.listdir(offer.path)) <= {STAGING, "lost+found"}:
+            hint = f"repeat formation app restore, or delete {staging} to start with an empty folder"
+            raise NotFoundError("its restore has not finished", hint=hint)
+        return found
 
     def _check_present(self, offer: Offer, *, names_paths: bool = False) -> tuple[Owners, Path]:
         """Return the rights that a folder is served with, and the mount point of its file system. Blocks."""

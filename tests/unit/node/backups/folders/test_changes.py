@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from formation.node.backups.folders.changes import Changes, entries_below
+from formation.node.backups.folders.changes import Comparison, entries_below
 from tests.unit.node.backups.folders.home import write
 
 
@@ -17,34 +17,54 @@ def tree(root, text):
     return root
 
 
+def compare(backup, folder, **options):
+    comparison = Comparison(folder, **options)
+    for entry in entries_below(backup):
+        comparison.add(entry)
+    return comparison.finish()
+
+
 @pytest.mark.parametrize(
-    ("saved", "present", "missing", "overwritten"),
+    ("saved", "present", "missing", "withheld", "overwritten"),
     [
-        ("a b d/e d/f", "a b! new", {"d"}, {"b", "d"}),
-        ("d/e f", "d f/g", set(), {"d", "f"}),
-        ("x.db x.db-wal", "x.db!", set(), {"x.db", "x.db-wal"}),
-        ("x.db", "x.db x.db-wal", set(), {"x.db", "x.db-wal"}),
-        ("x.db", "x.db-wal", set(), {"x.db", "x.db-wal"}),
-        ("x.db x.db-wal", "", {"x.db", "x.db-wal"}, {"x.db", "x.db-wal"}),
-        ("pg/PG_VERSION pg/base/1 z", "pg/PG_VERSION pg/base/2", {"z"}, {"pg", "z"}),
-        ("PG_VERSION base/1", "PG_VERSION", set(), {""}),
-        ("trip/a trip-journal/b", "trip/a", {"trip-journal"}, {"trip-journal"}),
-        (".formation-replaced/a", "", set(), set()),
+        ("a b d/e d/f", "a b! new", "d", "", "b d"),
+        ("d/e f", "d f/g", "", "d f", "d f"),
+        ("x.db x.db-wal", "x.db!", "", "", "x.db x.db-wal"),
+        ("x.db x.db-wal", "x.db x.db-wal", "", "", ""),
+        ("x.db", "x.db x.db-wal", "", "", "x.db x.db-wal"),
+        ("x.db", "x.db-wal", "", "x.db", "x.db x.db-wal"),
+        ("x.db-wal", "x.db", "", "", ""),
+        ("x.db x.db-wal", "", "x.db x.db-wal", "", "x.db x.db-wal"),
+        ("pg/PG_VERSION pg/base/1 z", "pg/PG_VERSION pg/base/2", "z", "pg/base/1", "pg/PG_VERSION pg/base z"),
+        ("PG_VERSION base/1", "PG_VERSION", "base", "", "base"),
+        ("PG_VERSION base/1 base/2", "base/1!", "", "PG_VERSION base/2", "PG_VERSION base"),
+        ("data.mdb photos/a", "data.mdb! photos/new", "photos/a", "", "data.mdb photos/a"),
+        ("trip/a trip-journal/b", "trip/a!", "trip-journal", "", "trip/a trip-journal"),
+        ("my-journal", "my-journal!", "", "", "my-journal"),
+        (".formation-replaced/a", "", "", "", ""),
     ],
 )
-def test_only_overwriting_replaces_files_and_no_database_is_mixed(tmp_path, saved, present, missing, overwritten):
+def test_only_overwriting_replaces_files_and_no_database_is_mixed(tmp_path, saved, present, missing, withheld, overwritten):
     backup, folder = tree(tmp_path / "backup", saved), tree(tmp_path / "folder", present)
-    for overwrites, expected in ((False, missing), (True, overwritten)):
-        changes = Changes(folder, overwrites=overwrites)
-        for entry in entries_below(backup):
-            changes.add(entry)
-        assert changes.wanted == expected
+    default, overwriting = compare(backup, folder, overwrites=False), compare(backup, folder, overwrites=True)
+    assert (set(default.wanted), set(default.withheld)) == (set(missing.split()), set(withheld.split()))
+    assert (set(overwriting.wanted), overwriting.withheld) == (set(overwritten.split()), ())
+
+
+def test_a_replaced_database_counts_with_all_its_files(tmp_path):
+    backup, folder = tree(tmp_path / "backup", "ibdata1 shop/a"), tree(tmp_path / "folder", "ibdata1! shop/a shop/new")
+    changes = compare(backup, folder, overwrites=True)
+    assert (changes.changed_count, changes.size_bytes) == (3, len("ibdata1") + len("shop/a"))
+
+
+def test_a_damaged_database_replaces_nothing(tmp_path):
+    backup, folder = tree(tmp_path / "backup", "PG_VERSION base/1 a"), tree(tmp_path / "folder", "PG_VERSION base/2 a!")
+    assert compare(backup, folder, overwrites=True, lost=["base/2"]).wanted == ("a",)
 
 
 def test_the_hard_links_of_a_film_need_its_space_once(tmp_path):
-    backup, changes = tree(tmp_path / "backup", "download"), Changes(tree(tmp_path / "folder", ""), overwrites=False)
+    backup = tree(tmp_path / "backup", "download")
     os.truncate(backup / "download", 1 << 30)
     (backup / "film").hardlink_to(backup / "download")
-    for entry in entries_below(backup):
-        changes.add(entry)
+    changes = compare(backup, tree(tmp_path / "folder", ""), overwrites=False)
     assert (changes.missing_count, changes.size_bytes) == (2, 1 << 30)

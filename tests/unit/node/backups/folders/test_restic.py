@@ -15,11 +15,12 @@ import trio
 
 from bench.macro.s3_server import CREDENTIALS, SECRET, s3_server
 from formation.backup.folders.browse import copy_from_folder, find_folder, list_folder
+from formation.backup.folders.snapshot import remove
 from formation.backup.target.location import Access
 from formation.backup.target.rclone import open_storage
 from formation.backup.target.record import folder_password
 from formation.backup.target.storage import DeletionDeniedError, Directory, TargetFullError, read_marker
-from formation.core.errors import DeniedError, NotFoundError
+from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError
 from formation.core.share import folder_share_name
 from formation.core.units import MIB
 from formation.node.backups.folders.upkeep import folder_failure
@@ -146,6 +147,8 @@ async def test_an_unmounted_disk_is_an_error_also_inside_the_folder(home):
             shutil.rmtree(home.photos / "nas/old")
             await home.restore(saved)
             assert contents(home.photos) == {"nas/old/a": b"1"}
+            assert (await home.restore(saved, "compare")).mounted == ("nas",)
+        assert (await home.restore(saved, "compare")).mounted == ()
         assert (await home.back_up()).error == f"nothing is mounted at {home.photos}/nas"
     assert (await home.back_up()).error == "its file system is not mounted"
 
@@ -349,6 +352,69 @@ async def test_a_target_that_deletes_nothing_is_repaired_too(home):
         shutil.rmtree(home.photos)
         await home.restore(saved, operator=os.geteuid())
         assert contents(home.photos) == files
+
+
+@deep
+@pytest.mark.parametrize(
+    ("deleted", "left", "others"), [("app.db", "app.db-wal", {}), ("PG_VERSION", "base/1", {"base/2": b"old"})]
+)
+async def test_a_database_that_cannot_be_completed_stops_the_restore(home, deleted, left, others):
+    write(home.photos, files := {deleted: b"old", left: b"old"} | others)
+    saved = await home.back_up()
+    (home.photos / deleted).unlink()
+    write(home.photos, {left: b"newer"})
+    for action in ("compare", "place"):
+        with pytest.raises(ConflictError, match=f"lacks {deleted}"):
+            await home.restore(saved, action)
+    await home.restore(saved, overwrites=True)
+    assert contents(home.photos) == FILES | files
+
+
+@deep
+async def test_a_repeated_restore_completes_a_database(home):
+    write(home.photos, files := {"PG_VERSION": b"16", "base/1": b"rows", "global/pg_control": b"state"})
+    saved = await home.back_up()
+    for name in os.listdir(home.photos):
+        remove(home.photos / name)
+    await home.restore(saved, "stage")
+    # This is what a worker leaves if it is killed after its first move.
+    (home.photos / ".formation-restore/staged.json").unlink()
+    (home.photos / ".formation-restore/share/PG_VERSION").rename(home.photos / "PG_VERSION")
+    await home.restore(saved)
+    assert contents(home.photos) == FILES | files
+
+
+@deep
+async def test_photos_beside_a_database_are_not_part_of_it(home):
+    write(home.photos, {"data.mdb": b"old"})
+    saved = await home.back_up()
+    write(home.photos, {"data.mdb": b"newer", "2024/new": b"new"})
+    result = await home.restore(saved, overwrites=True)
+    assert (result.changed_count, contents(home.photos / result.replaced_into)) == (1, {"data.mdb": b"newer"})
+
+
+@deep
+async def test_salvage_keeps_a_database_whose_backup_is_damaged(home):
+    write(home.photos, {"app.db": os.urandom(MIB), "app.db-wal": b"old"})
+    saved = await home.back_up()
+    flip(home.stored("data")[0])
+    write(home.photos, live := {"app.db": b"newer", "app.db-wal": b"newer"})
+    result = await home.restore(saved, overwrites=True, salvages=True)
+    assert (result.failed, result.changed_count, contents(home.photos)) == (("app.db",), 0, FILES | live)
+
+
+@deep
+async def test_a_missing_folder_is_staged_and_no_service_starts_on_it_meanwhile(home):
+    write(home.photos, {"video": os.urandom(MIB)})
+    saved, shares = await home.back_up(), home.last.release.services[0].spec.shares
+    shutil.rmtree(home.photos)
+    flip(home.stored("data")[0])
+    with pytest.raises(NotFoundError, match="damaged"):
+        await home.restore(saved, "stage", operator=os.geteuid())
+    with pytest.raises(FormationError, match="restore has not finished"):
+        await home.offers.resolve(home.account, shares)
+    await home.restore(saved, salvages=True)
+    assert await home.offers.resolve(home.account, shares)
 
 
 async def in_thread(work, *arguments, **keywords):
