@@ -40,9 +40,12 @@ class Packs:
 
     Args:
       check: called between requests, in any thread. It may raise to cancel.
+      whole: the trees that the previous user of this index has found whole. It is kept up to date.
     """
 
-    def __init__(self, storage: Storage, folder: str, cache: Path, check: Callable[[], None]) -> None:
+    def __init__(
+        self, storage: Storage, folder: str, cache: Path, check: Callable[[], None], whole: dict[bytes, None] | None = None
+    ) -> None:
         self.index = PackIndex(cache)
         self.sent_bytes = 0
         self.has_stored = False
@@ -57,12 +60,14 @@ class Packs:
         self._pool = ThreadPoolExecutor(UPLOAD_COUNT_MAX, thread_name_prefix="upload")
         self._uploads: deque[Future[None]] = deque()
         self._other_files: set[str] = set()
-        self._whole: deque[bytes] = deque(maxlen=WHOLE_COUNT_MAX)
+        self._whole = {} if whole is None else whole
         """Trees that were found whole since the index last lost anything. What others share with them is not examined."""
 
     def close(self) -> None:
         """Wait for the uploads in progress."""
         self._pool.shutdown(cancel_futures=True)
+        if self._pending or self._uploads:
+            self._whole.clear()
         self.index.close()
 
     def refresh(self) -> None:
@@ -127,11 +132,13 @@ class Packs:
 
     def missing(self, root: bytes, limit: int) -> Iterator[list[bytes]]:
         """Yield batches of a tree's absent objects until the caller has added them all."""
-        cursor = tree.MissingCursor(self, root, set(self._whole), index_only=False)
-        while ids := cursor.next(limit):
-            yield ids
         if root not in self._whole:
-            self._whole.append(root)
+            cursor = tree.MissingCursor(self, root, set(list(self._whole)[-WHOLE_COUNT_MAX:]), index_only=False)
+            while ids := cursor.next(limit):
+                yield ids
+        # The next tree probably shares most with this one.
+        self._whole.pop(root, None)
+        self._whole[root] = None
 
     def put(self, data: bytes) -> bytes:
         """Store an object unless it is present, and return its id."""
