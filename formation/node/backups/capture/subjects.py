@@ -88,7 +88,7 @@ def detached_volume(reads: NodeQueries, volume: VolumeRecord) -> Subject:
             yield Capture(disks=[file.changes(marks)], taken_ms=reads.now_ms(), pause_ms=0, token=file.mark)
 
     # The keys of its last VM went with that VM. A derived key lets an interrupted backup continue.
-    purpose = encode(["formation detached volume 1", volume.owner, volume.disk_id])
+    purpose = encode(["formation-detached-volume-1", volume.owner, volume.disk_id])
     return Subject(
         names=frozenset([volume.name]),
         keyring=Keyring(((1, hmac.digest(reads.vmm.copies.context.key.seed, purpose, "sha256")),)),
