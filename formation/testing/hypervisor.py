@@ -396,6 +396,10 @@ class FakeHypervisor:
             token=make_token(disk.mark for disk in disks),
         )
 
+    async def changed_bytes(self, vm_id: str, *, since: str) -> int | None:
+        """See `Hypervisor`."""
+        return None
+
     def precopy(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """See `Hypervisor`."""
         return self.capture(vm_id, since=since)

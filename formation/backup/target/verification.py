@@ -18,7 +18,7 @@ CYCLE_MS = 28 * DAY_MS
 MONTH_MS = 31 * DAY_MS
 # Reading this takes a few seconds from a slow disk.
 SMALL_SIZE_BYTES = 128 * MIB
-SAMPLE_SIZE_BYTES = 16 * MIB
+SAMPLE_SIZE_BYTES = 8 * MIB
 SAMPLE_COUNT_MAX = 256
 
 

@@ -415,6 +415,9 @@ class Hypervisor(Protocol):
           HostError: the hypervisor or the node's disk failed; also raised by reads.
         """
 
+    async def changed_bytes(self, vm_id: str, *, since: str) -> int | None:
+        """Return how much a capture would yield now, or None if only a capture can tell."""
+
     def precopy(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """Like `capture`, but a read returns what the block holds by then, so the disks show no single moment.
 

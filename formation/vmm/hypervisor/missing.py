@@ -61,6 +61,10 @@ class MissingHypervisor:
         """Repair nothing."""
         return False
 
+    async def changed_bytes(self, vm_id: str, *, since: str) -> int | None:
+        """Return None."""
+        return None
+
     def precopy(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """Raise `NotFoundError`."""
         return self.capture(vm_id, since=since)

@@ -158,6 +158,10 @@ class MixedHypervisor:
         """See `Hypervisor`."""
         return self._drivers[self._kind_in_control(vm_id)].capture(vm_id, since=since)
 
+    async def changed_bytes(self, vm_id: str, *, since: str) -> int | None:
+        """See `Hypervisor`."""
+        return await self._drivers[self._kind_in_control(vm_id)].changed_bytes(vm_id, since=since)
+
     def precopy(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """See `Hypervisor`."""
         return self._drivers[self._kind_in_control(vm_id)].precopy(vm_id, since=since)

@@ -49,6 +49,8 @@ class Export:
 
     async def precopy(self) -> Tree | None:
         """Send the changes, unless they are few. The tree shows no single moment, and is only a base for the next task."""
+        if await self._has_few_changes():
+            return None
         with closing(self._new_spool()) as index:
             base = await self._open_base(index)
             async with self.subject.precopy(self._since(base)) as capture:
@@ -72,6 +74,24 @@ class Export:
                 done_bytes += sum(map(len, objects.values()))
                 await self.coordinator.take(objects, done_bytes, changes.size_bytes)
         return tree
+
+    async def _has_few_changes(self) -> bool:
+        """Ask the hypervisor, which saves most backups a capture."""
+        base, vm_id = self.task.base, self.task.subject
+        if base is None or base.is_damaged or not is_vm_id(vm_id):
+            return False
+        changed_bytes = await self.copies.context.hypervisor.changed_bytes(vm_id, since=self._since(base))
+        if changed_bytes is None or changed_bytes > SPOOLED_SIZE_MAX_BYTES:
+            return False
+        # The export would spool all data if it could not open the base.
+        with closing(self._new_spool()) as index, suppress(DecodeError, NotFoundError):
+            await self._fetch_pages([base.root], index)
+            return self._has_all_disks(index.get(base.root))
+        return False
+
+    def _has_all_disks(self, root: bytes) -> bool:
+        """Decrypting the base's root also proves that the coordinator has not made the tree up."""
+        return self.subject.names <= {disk.name for disk in decrypt_root(Cipher(self.subject.keyring), root).disks}
 
     async def _write(self, capture: Capture, base: Base | None, index: Spool, deliver: Deliver) -> Tree:
         subject, outbox = self.subject, Outbox(index)
@@ -111,13 +131,11 @@ class Export:
             return None
         try:
             wanted = await self._fetch_pages([base.root], index)
-            # This also proves that the coordinator has not made the tree up.
-            root = decrypt_root(Cipher(self.subject.keyring), index.get(base.root))
+            has_all_disks = self._has_all_disks(index.get(base.root))
             while wanted:
                 wanted = wanted[ID_COUNT_MAX:] + await self._fetch_pages(wanted[:ID_COUNT_MAX], index)
         except (DecodeError, NotFoundError):
             return None
-        has_all_disks = self.subject.names <= {disk.name for disk in root.disks}
         return base if has_all_disks and not base.is_damaged else replace(base, token="")
 
     async def _fetch_pages(self, ids: Sequence[bytes], index: Spool) -> list[bytes]:

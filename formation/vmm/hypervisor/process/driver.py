@@ -302,6 +302,11 @@ class ProcessHypervisor(Generic[V]):
             return vm.capture(marks_of(since))
         return self._capture_stopped(VmDirectory(self._root, vm_id), marks_of(since))
 
+    async def changed_bytes(self, vm_id: str, *, since: str) -> int | None:
+        """See `Hypervisor`."""
+        vm = self._process_to_capture(vm_id)
+        return None if vm is None else await vm.changed_bytes(marks_of(since))
+
     def precopy(self, vm_id: str, *, since: str) -> AbstractAsyncContextManager[Capture]:
         """See `Hypervisor`."""
         if (vm := self._process_to_capture(vm_id)) is not None:

@@ -105,6 +105,10 @@ class VmProcess:
         """See `Hypervisor.capture`; `since` holds the marks of the earlier token."""
         raise NotImplementedError
 
+    async def changed_bytes(self, since: frozenset[str]) -> int | None:
+        """See `Hypervisor.changed_bytes`."""
+        return None
+
     def precopy(self, since: frozenset[str]) -> AbstractAsyncContextManager[Capture]:
         """See `Hypervisor.precopy`."""
         raise NotImplementedError

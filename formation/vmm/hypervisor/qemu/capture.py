@@ -121,6 +121,17 @@ async def begin_capture(
     return Capture(disks=[sources[name] for name in names], taken_ms=taken_ms, pause_ms=pause_ms, token=token)
 
 
+async def count_changes(qmp: QmpConnection, folder: VmDirectory, since: frozenset[str]) -> int | None:
+    """Return the bytes that have changed since a capture, or None if a disk has no bitmap from it. Raises `HostError`."""
+    nodes, total_bytes = await _list_nodes(qmp), 0
+    for name in (ROOT_DISK, *folder.volume_names()):
+        sizes_bytes = [size_bytes for mark, size_bytes in _bitmaps_of(nodes, name).items() if mark in since]
+        if not sizes_bytes:
+            return None
+        total_bytes += max(sizes_bytes)
+    return total_bytes
+
+
 async def end_capture(qmp: QmpConnection, folder: VmDirectory, *, flush_s_max: float) -> None:
     """Remove everything of a capture but its bitmap. Idempotent. Raises `HostError`.
 

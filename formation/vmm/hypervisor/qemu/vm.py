@@ -35,7 +35,7 @@ from formation.vmm.hypervisor.process.vm import DRAIN_DEADLINE_S
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
 from formation.vmm.hypervisor.qemu.arguments import disk_id
 from formation.vmm.hypervisor.qemu.boards import BOARDS, Board
-from formation.vmm.hypervisor.qemu.capture import begin_capture, end_capture
+from formation.vmm.hypervisor.qemu.capture import begin_capture, count_changes, end_capture
 from formation.vmm.hypervisor.qemu.code_cache import free_code_regions
 from formation.vmm.hypervisor.qemu.disks import limit_disks, list_disks, plug_disk, unplug_disk
 from formation.vmm.hypervisor.qemu.migrate_out import send_guest
@@ -126,6 +126,12 @@ class QemuVm(MutableVm):
     async def _read_agent(self, stream: trio.SocketStream) -> None:
         await self._agent_may_start.wait()
         await super()._read_agent(stream)
+
+    async def changed_bytes(self, since: frozenset[str]) -> int | None:
+        """See `VmProcess`."""
+        with suppress(HostError):
+            return await count_changes(self.control, self._folder, since)
+        return None
 
     async def _begin_capture(self, since: frozenset[str], stack: ExitStack) -> Capture:
         return await begin_capture(self.control, self._folder, since, stack, clock=self._clock, open_socket=self.open_socket)

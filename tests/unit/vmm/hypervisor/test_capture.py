@@ -162,6 +162,9 @@ async def test_a_capture_completes_a_precopy_however_many_copies_came_between(be
             await guest.write("data", C, value)
             await copy.update(guest.hypervisor)
         backup.token = for_reader(backup.token, "usb")
+        assert await guest.hypervisor.changed_bytes(VM, since="") is None
+        if isinstance(guest.vm, QemuVm):
+            assert await guest.hypervisor.changed_bytes(VM, since=backup.token) == 3 * BLOCK
         await backup.update(guest.hypervisor)
         assert not backup.differences(guest.disks())
         await copy.update(guest.hypervisor)
