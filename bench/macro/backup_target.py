@@ -18,6 +18,8 @@ from bench.results import OURS
 from bench.sheet import CannotMeasureError, Sheet, require
 from formation.vmm.hypervisor.process.layout import disk_file
 
+_MOUNT = 'mount -t ext4 "/dev/$(grep -lx "$0" /sys/block/*/serial | cut -d/ -f4)" /data'
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan(backup.Plan):
@@ -72,7 +74,7 @@ class _Run(VolumeRun):
             self._change_in_guest()
             for name in reversed(systems) if number % 2 else systems:
                 self._add(f"incremental backup, {kind}", self._time(systems[name]), "s", system=name)
-            self._add(f"wait of the guest's writes, {kind}", self._pause_ms, "ms")
+        self._measure_waits(kind)
         expected = self._digest(self._disk)
         self._formation("backup", "target", "remove", "bench")
         _evict(self._cluster.folder / "target")
@@ -91,6 +93,14 @@ class _Run(VolumeRun):
         if row["warnings"]:
             raise CannotMeasureError(row["warnings"][0])
         self._pause_ms: int = row["pause_ms"]
+
+    def _measure_waits(self, kind: str) -> None:
+        """Only a mounted volume is frozen, and the other steps write to its device."""
+        self._formation("vm", "exec", "--user", "root", self.vm, "--", "sh", "-c", _MOUNT, self.volume)
+        for _ in range(self._plan.point_count):
+            self._formation("vm", "exec", "--user", "root", self.vm, "--", "sh", "-c", "touch /data/fill")
+            self._back_up()
+            self._add(f"wait of the guest's writes, {kind}", self._pause_ms, "ms")
 
     def _restore(self, kind: str, location: str) -> None:
         with ThreadPoolExecutor() as pool:
