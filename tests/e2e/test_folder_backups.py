@@ -70,6 +70,9 @@ def test_a_folder_returns_in_place_and_on_a_new_machine(tmp_path):
         formation("backup", "cp", "album-web:/data/row", str(tmp_path / "through-node"), node=cellar)
         assert (tmp_path / "through-node").read_bytes() == b"row\n"
 
+        formation("backup", "export", "album-web", str(tmp_path / "web.backup"))
+        assert formation("backup", "cp", f"{tmp_path}/web.backup:/data/row", "-").stdout == "row\n"
+
         (photos / "video").unlink()
         write(photos, {"notes": b"edited"})
         assert "--folders overwrite" in output(formation("app", "restore", "album", "--yes", node=cellar))

@@ -12,6 +12,7 @@ from formation.core.spec import Desired
 from formation.core.units import GIB, MIB
 from formation.node.backups.capture.coordinator import Assignment, run_together
 from formation.node.backups.capture.messages import Task
+from formation.node.backups.targets import points
 from formation.vmm.copies.runner import staging
 from formation.vmm.guest import freeze
 from tests.sim.backups import run
@@ -69,6 +70,22 @@ def test_points_of_an_app_on_two_machines_show_one_moment():
         assert owner.history.has(named_points(owner, "before-release"), start)
 
     play(story, (), node_count=2)
+
+
+def test_a_backup_to_a_target_takes_points_too_unless_they_need_local_space():
+    async def story(owner):
+        def newest_rows():
+            sets, rows = owner.world[0].state.view.backup_sets(), owner.world.checks._points
+            return {each.name.removeprefix(f"{APP}-"): tuple(sorted(rows[each.points[-1].root])) for each in sets}
+
+        start = len(owner.history.states)
+        await owner.back_up()
+        assert owner.history.has(before := newest_rows(), start)
+        owner.patch.setattr(points, "OWN_GROWTH_MAX_BYTES", -GIB)
+        await owner.back_up()
+        assert newest_rows() == before
+
+    play(story)
 
 
 @pytest.mark.deep("faults")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,12 +17,13 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.storage.backup_output import POINT_COLUMNS, SET_COLUMNS, holders_text, point_text, set_text, shown_progress
-from formation.client.backup_sets.lookup import describe_sets
+from formation.client.backup_sets.lookup import describe_sets, time_text
 from formation.client.vms.condition import label_of, node_id_of
-from formation.core.errors import UsageError
+from formation.core.errors import FormationError, UsageError
 from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
+    from formation.api.backups import ShownBackups, ShownPoint
     from formation.client.backups.api import Backups, PointOfSet
     from formation.core.crypto.keys import KeyPair
 
@@ -30,6 +32,9 @@ if TYPE_CHECKING:
 
 
 group = root_group("backup")
+
+# `app backup` takes its points just before it captures the volumes for a target.
+POINT_LEAD_MS_MAX = 5000
 
 _SET_HELP = "VM name, or the id that formation backup list shows."
 SetName = Annotated[str, typer.Argument(metavar="VM", help=_SET_HELP, autocompletion=complete_backups)]
@@ -49,6 +54,18 @@ def backups_of(cli: Cli) -> Backups:
 def decryption_key(cli: Cli, file: Path | None) -> KeyPair:
     """Return the key in the file of `--key`, or else the account's."""
     return cli.keystore.key() if file is None else cli.keystore_at(file).saved_key()
+
+
+def warn_of_later_backup(cli: Cli, backups: ShownBackups, point: ShownPoint) -> None:
+    """Warn if a target has later data than a VM's newest point."""
+    # Older nodes have no targets.
+    with suppress(FormationError):
+        if not (app := resolver_of(cli, needs_key=True).app_with(backups["name"])):
+            return
+        results = [(row["apps"][app]["done_ms"], row["name"]) for row in backups_of(cli).targets.list() if app in row["apps"]]
+        done_ms, target = max(results, default=(0, ""))
+        if done_ms > point["taken_ms"] + POINT_LEAD_MS_MAX:
+            cli.out.warn(f"{target} has a later backup, from {time_text(done_ms)}; to use that: formation app restore {app}")
 
 
 @command(

@@ -16,7 +16,7 @@ from formation.cli.framework.completion import complete_points
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.framework.terminal_text import DataWriter
-from formation.cli.storage.backup import KeyFile, SetName, backups_of, decryption_key, group
+from formation.cli.storage.backup import KeyFile, SetName, backups_of, decryption_key, group, warn_of_later_backup
 from formation.cli.storage.backup_output import SET_COLUMNS, holders_text, point_text, shown_progress
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.units import format_size
@@ -74,6 +74,8 @@ def export_backup(
     backups, point = client.point(vm, words[0] if len(words) == 2 else None)
     if pipe is None and len(words) == 1 and any(words[0] in (str(each["number"]), each["name"]) for each in backups["points"]):
         raise UsageError(f"{words[0]} is a point, and FILE is missing", hint=f"for a file of that name, write ./{words[0]}")
+    if len(words) == 1:
+        warn_of_later_backup(cli, backups, point)
     secret = decryption_key(cli, key)
     with shown_progress(cli, f"exported and verified {point_text(backups, point)}") as on_progress:
         exported = client.export(

@@ -14,7 +14,7 @@ from formation.cli.framework.completion import complete_nodes, complete_points
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import printable
-from formation.cli.storage.backup import KeyFile, SetName, backups_of, decryption_key, group
+from formation.cli.storage.backup import KeyFile, SetName, backups_of, decryption_key, group, warn_of_later_backup
 from formation.cli.storage.backup_output import point_text
 from formation.cli.vm.placement import OnlyOn, resolve_only_on_flag
 from formation.client.vms.condition import app_of, running_digest
@@ -73,6 +73,8 @@ def restore_backup(
     resolver = resolver_of(cli, needs_key=True)
     history = resolver.history(vm)
     backups, found = resolver.point(history, point)
+    if point is None:
+        warn_of_later_backup(cli, backups, found)
     node_id = find_node_id(cli, to)
     secret = decryption_key(cli, key)
     if as_ is None and history.vm is not None:

@@ -106,10 +106,16 @@ class Resolver:
 
     def app_command(self, name: str, point: ShownPoint | None = None) -> str:
         """Return the command that restores, or lists the backups of, the app that has a VM or volume; empty: none has it."""
+        if not (app := self.app_with(name)):
+            return ""
+        return f"formation app restore {app} " + (f"--at {time_text(point['taken_ms'])}" if point else "--list")
+
+    def app_with(self, name: str) -> str:
+        """Return the name of the app that has a VM or volume; empty: none has it."""
         for app in self._apps():
             services = (service["spec"]["name"] for release in app["releases"] for service in release["services"])
             if name in app["volumes"] or name in services:
-                return f"formation app restore {app['name']} " + (f"--at {time_text(point['taken_ms'])}" if point else "--list")
+                return app["name"]
         return ""
 
     @contextmanager

@@ -61,6 +61,9 @@ def run(seed, mutation=None, actions=()):
         # Simulated volumes have one block, which would never be worth a precopy. Release 0.3.0 has no such module.
         if rng.random() < 0.5 and (export := sys.modules.get("formation.node.backups.capture.export")):
             owner.patch.setattr(export, "SPOOLED_SIZE_MAX_BYTES", 0)
+        # Nor would they be too large for a point beside the backup.
+        if rng.random() < 0.7 and (points := sys.modules.get("formation.node.backups.targets.points")):
+            owner.patch.setattr(points, "needs_little_space", lambda *_: False)
         await owner.play(actions)
 
     return play(story, seed=seed, node_count=rng.choice((1, 1, 1, 1, 2)), mutation=mutation)

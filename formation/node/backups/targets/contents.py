@@ -32,6 +32,7 @@ class Contents:
     sources: Sources
     target: Target
     app: AppRecord
+    is_requested: bool
     report: Callable[..., None]
     """Takes an activity, and optionally the bytes done and their total."""
 
@@ -44,6 +45,7 @@ class Contents:
             packs=repository.packs,
             target_name=self.target.name,
             report=self.report,
+            takes_points=self.is_requested,
         )
         if (previous := await connection.run(repository.newest)) is not None:
             await volumes.continue_from(previous)

@@ -155,7 +155,13 @@ class Upload:
         visit, app = self.visit, self.app
         async with visit.repository(app.name) as repository:
             contents = Contents(
-                reads=visit.reads, pack=self.pack, sources=self.sources, target=visit.target, app=app, report=self._report
+                reads=visit.reads,
+                pack=self.pack,
+                sources=self.sources,
+                target=visit.target,
+                app=app,
+                is_requested=self.is_requested,
+                report=self._report,
             )
             try:
                 backup = await contents.send(visit.connection, repository)

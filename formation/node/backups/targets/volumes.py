@@ -18,7 +18,7 @@ from formation.backup.target.packs import Packs
 from formation.backup.target.record import AppBackup, SavedVolume
 from formation.core.app import AppRecord
 from formation.core.errors import ConflictError, NotFoundError, RemoteFault
-from formation.core.ids import NodeId
+from formation.core.ids import NodeId, is_vm_id
 from formation.core.model.copies import PointRef
 from formation.core.model.volume import VolumeRecord
 from formation.core.spec.architectures import architecture_of
@@ -36,6 +36,7 @@ from formation.node.backups.capture.link import FIRST_VERSION
 from formation.node.backups.capture.messages import Base, Result, Task, Tree
 from formation.node.backups.capture.subjects import last_user
 from formation.node.backups.targets.connection import Connection
+from formation.node.backups.targets.points import try_points
 from formation.node.backups.targets.sources import Sources
 from formation.node.queries.node import NodeQueries
 from formation.vmm.copies.holder import POINT_SIZE_FACTOR_MAX, point_size_max_bytes
@@ -72,14 +73,17 @@ class Volumes:
     target_name: str
     report: Callable[..., None]
     """See `Contents`."""
+    takes_points: bool
     _bases: dict[str, Base] = field(default_factory=dict)
     """By the id of the VM or of the detached volume."""
+    _base_sizes_bytes: dict[str, int] = field(default_factory=dict)
 
     async def continue_from(self, backup: AppBackup) -> None:
         """Send only what differs from an earlier backup, and what the target has lost of that one."""
         for volume in sorted(backup.volumes, key=lambda each: each.taken_ms):
             is_whole = await self.connection.run(self.packs.is_whole, volume.root)
             self._bases[volume.set_id] = Base(root=volume.root, token=volume.token, is_damaged=not is_whole)
+            self._base_sizes_bytes[volume.set_id] = volume.size_bytes
 
     async def send(self, app: AppRecord, mounted: Collection[str]) -> SentVolumes:
         """Send the app's volumes. Those in `mounted` must be included if they have any data.
@@ -100,6 +104,10 @@ class Volumes:
                 by_subject[volume.volume_id] = [volume]
         await self._precopy(by_subject)
         warnings = await flush_writers(reads, app.owner, app.name)
+        if self.takes_points:
+            # They come first, so that a restore by time prefers the backup, which also has the host folders.
+            vm_ids = filter(is_vm_id, by_subject)
+            await try_points(reads, app.owner, {vm_id: self._base_sizes_bytes.get(vm_id, 0) for vm_id in vm_ids})
         started_ms = reads.now_ms()
         results = await self._export(by_subject)
         for subject, its_volumes in by_subject.items():
@@ -124,6 +132,7 @@ class Volumes:
                 results = await run_together(self.reads, [assignment])
                 if (tree := results[subject].tree) is not None:
                     self._bases[subject] = Base(root=tree.root, token=tree.token)
+                    self._base_sizes_bytes[subject] = tree.size_bytes
             if self.packs.sent_bytes - before_bytes <= LAST_ROUND_SIZE_MAX_BYTES:
                 return
 
