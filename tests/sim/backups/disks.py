@@ -26,6 +26,7 @@ class Disks:
         self.changes_left = math.inf
         """After this many writes and deletions, `is_due` is set and nothing reaches any disk."""
         self.is_due = trio.Event()
+        self.after_deletion = lambda: None
 
         method = "_write" if hasattr(Directory, "_write") else "write"  # Release 0.3.0 has only the latter.
         write_file = getattr(Directory, method)
@@ -37,6 +38,7 @@ class Disks:
         def delete(storage, path, delete=Directory.delete):
             self._admit(storage.location, 0)
             delete(storage, path)
+            self.after_deletion()
 
         patch.setattr(Directory, method, write)
         patch.setattr(Directory, "delete", delete)

@@ -177,12 +177,18 @@ class Owner:
     async def back_up_to_full_target(self):
         name = self.rng.choice(sorted(self.targets))
         self.disks.capacity_bytes[str(self.targets[name])] = used_bytes(self.targets[name]) + self.rng.randrange(8000)
+        # The new backup may fit after the last one was deleted, which would hide the time without any.
+        counts, before_count = [], len(self.record_times_ms(name))
+        self.disks.after_deletion = lambda: counts.append(len(self.record_times_ms(name)))
         await self.back_up(must_work=False)
+        self.disks.after_deletion = lambda: None
         self.disks.capacity_bytes.clear()
         own = [backup for backup in self.backups if backup.target == name]
         for backup in own:
             backup.may_be_pruned = True
         newest_ms = max(self.record_times_ms(name), default=0)
+        is_intact = before_count and not any(backup.may_be_damaged for backup in own)
+        await self.require(all(counts) or not is_intact, "kept", f"{name} had no backup for a while")
         await self.require(own[-1].may_be_damaged or newest_ms >= own[-1].taken_ms, "kept", f"{name} lost its last backup")
 
     # --- what happens to targets ---
