@@ -2,11 +2,15 @@
 
 import json
 import socket
+from unittest.mock import Mock
 
 import pytest
 
 from formation.backup.ext4.paging import accept_listener
 from formation.backup.target.watch import Watched
+from formation.cli.storage.backup import warn_of_later_backup
+from formation.client.backup_sets.resolver import Resolver
+from formation.client.backups.targets import Targets
 from formation.core.crypto.key_words import words_of
 from formation.core.units import MIB
 from tests.unit.backup.archives import OWNER
@@ -88,3 +92,14 @@ def test_without_a_listener_the_whole_image_is_fetched():
         theirs.send(b"\n")
         assert accept_listener(ours, lambda *span: filled.append(span), 7) is None
     assert filled == [(0, 7)]
+
+
+@pytest.mark.parametrize(
+    ("app", "taken_ms", "is_warned"), [("shop", 10_000, True), ("shop", 59_000, False), ("", 10_000, False)]
+)
+def test_a_point_that_is_older_than_a_targets_backup_gets_a_warning(monkeypatch, app, taken_ms, is_warned):
+    rows = [{"name": "nas", "apps": {}}, {"name": "usb", "apps": {"shop": {"done_ms": 60_000}}}]
+    monkeypatch.setattr(Resolver, "app_with", lambda *_: app)
+    monkeypatch.setattr(Targets, "list", lambda _: rows)
+    warn_of_later_backup(cli := Mock(), {"name": "shop-db"}, {"taken_ms": taken_ms})
+    assert ("usb has a later backup" in str(cli.out.warn.call_args)) == is_warned
