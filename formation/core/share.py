@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import PurePath
 
@@ -107,3 +108,8 @@ def lacking_share(shares: Iterable[ShareSpec], labels: Mapping[str, str], *, own
         if not share.is_read_only and access != access_label(is_read_only=False):
             return f"writable {what}"
     return ""
+
+
+def offer_command(path: str, account: str, *, is_read_only: bool) -> str:
+    """Return the command with which an operator offers a folder."""
+    return f"formation folder offer {shlex.quote(path)} --account {account}{'' if is_read_only else ' --write'}"

@@ -21,7 +21,7 @@ from formation.core.spec.architectures import images_of
 
 if TYPE_CHECKING:
     from formation.client.backups.folders import AppFolder
-from formation.client.node import Client
+    from formation.client.node import Client
 
 # The states in which a service does what its file says.
 _READY = ("running", SLEEPING, "completed", "scheduled")

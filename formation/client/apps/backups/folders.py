@@ -19,7 +19,6 @@ from formation.backup.folders.choice import MountedFolder, mounted_folders
 from formation.backup.folders.messages import FolderRequest, FolderResult, FolderTask
 from formation.backup.target.record import SavedFolder, folder_password
 from formation.client.apps.backups.catalog import Found
-from formation.client.apps.placement.folders import offer_command
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
@@ -29,7 +28,7 @@ from formation.client.backups.folders import choose_folder, folder_choices, run_
 from formation.client.intents import Account
 from formation.core.app import ServiceRelease
 from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError, error_from_code
-from formation.core.share import access_label, folder_share_name, share_label
+from formation.core.share import access_label, folder_share_name, offer_command, share_label
 from formation.core.units import format_count, format_size
 
 MODES = ("missing", "overwrite", "keep")

@@ -18,7 +18,6 @@ from formation.client.apps.backups.partial import find_volume, partial_target, r
 from formation.client.apps.backups.platform import Conversion, check_nodes, converted, plan_conversion
 from formation.client.apps.backups.selection import Wanted, parse_at
 from formation.client.apps.placement import plan_with_placement
-from formation.client.apps.placement.folders import offer_command
 from formation.client.apps.planning.conflicts import shared_ports
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_release, plan_removal
@@ -49,7 +48,7 @@ from formation.core.ids import digest_of
 from formation.core.model.copies import PointRef
 from formation.core.model.restriction import permits
 from formation.core.model.secret import encode_secrets, parse_secrets
-from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share
+from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
 from formation.core.spec import Cordon
 from formation.core.spec.architectures import architecture_field, architecture_of, image_fields, suits
 

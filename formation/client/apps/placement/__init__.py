@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from formation.api.node import ShownNode
-from formation.client.apps.placement.folders import offer_command
 from formation.client.apps.planning.capacity import Amounts, Candidate, Estimate, amounts_of, estimate, shortage, total_of
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.observed import Observed, ObservedVm
@@ -18,7 +17,7 @@ from formation.client.apps.planning.steps import AdoptVolumes, CreateVm, DeleteV
 from formation.client.apps.session import Session
 from formation.core.model.restriction import permits
 from formation.core.model.workload.sizing import MILLIS_PER_CPU
-from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share
+from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
 from formation.core.spec import LOCAL_MESH_LABELS, Cordon, VmSpec
 from formation.core.spec.architectures import suits
 

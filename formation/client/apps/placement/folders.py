@@ -6,7 +6,6 @@ A service requires its node's id, because another machine may have other files u
 from __future__ import annotations
 
 import dataclasses
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +21,7 @@ from formation.client.vms.restriction import resolve_only_on
 from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 from formation.core.errors import ConflictError, DeniedError, HostError, NotFoundError, UsageError
 from formation.core.model.restriction import permits
-from formation.core.share import NODE_ID_LABEL, ShareSpec, folder_share_name, lacking_share
+from formation.core.share import NODE_ID_LABEL, ShareSpec, folder_share_name, lacking_share, offer_command
 
 _ALTERNATIVE = "or keep the files in a volume with `data` in x-formation.mounts"
 
@@ -156,11 +155,6 @@ class _Planner:
 
     def _name(self, node_id: str) -> str:
         return self._observed.node_labels.get(node_id, {}).get("node", "a node that has left")
-
-
-def offer_command(path: str, account: str, *, is_read_only: bool) -> str:
-    """Return the command with which an operator offers a folder."""
-    return f"formation folder offer {shlex.quote(path)} --account {account}{'' if is_read_only else ' --write'}"
 
 
 def _offer(session: Session, folder: HostFolder, *, is_preview: bool) -> OfferResult:

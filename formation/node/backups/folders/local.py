@@ -18,10 +18,9 @@ from msgspec.structs import replace
 from formation.backup.folders.messages import FolderResult, FolderTask
 from formation.backup.folders.restic import find_restic
 from formation.backup.store import storage_errors
-from formation.client.apps.placement.folders import offer_command
 from formation.core.errors import DeniedError, HostError, NotFoundError, UnavailableError, error_from_code
 from formation.core.linux.packages import find_program
-from formation.core.share import folder_share_name
+from formation.core.share import folder_share_name, offer_command
 from formation.node.backups.folders import wire
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.transport import ByteStream
