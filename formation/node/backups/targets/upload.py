@@ -16,6 +16,7 @@ from formation.backup.target.watch import SilentTargetError
 from formation.core.app import AppRecord
 from formation.core.errors import FormationError
 from formation.core.units import MIB
+from formation.node.backups.capture.coordinator import members_of
 from formation.node.backups.folders.upkeep import folder_failure
 from formation.node.backups.targets.contents import Contents
 from formation.node.backups.targets.remote import Sent
@@ -89,9 +90,7 @@ class Upload:
 
     async def _back_up(self, tried_ms: int, keys: tuple[bytes, ...]) -> AppBackup:
         visit, app = self.visit, self.app
-        is_down = all(
-            vm.owner != app.owner or not vm.spec.app or vm.spec.app.app != app.name for vm in visit.reads.state.view.vms()
-        )
+        is_down = not members_of(visit.reads, app.owner, app.name)
         await visit.begin()
         await verify_app(visit, app.name, is_requested=self.is_requested)
         try:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from formation.api.backups import PrunedBackups
+from formation.backup.folders.files import FOLDER
 from formation.backup.target.history import Schedule
 from formation.backup.target.ledger import RECORDS_FOLDER
 from formation.backup.target.pack import PACK_SIZE_BYTES
@@ -143,7 +144,7 @@ class Shortage:
         disk = await visit.run(visit.storage.probe)
         if disk is not None and disk.free_bytes + gain_bytes < need.size_bytes:
             return False
-        folders_bytes = sum((await visit.run(visit.storage.list, "folders")).values())
+        folders_bytes = sum((await visit.run(visit.storage.list, FOLDER)).values())
         return need.rest_bytes <= gain_bytes + folders_bytes + need.size_bytes
 
     async def _verify_unread(self, repository: Repository) -> None:
