@@ -19,6 +19,8 @@ from formation.core.errors import HostError, NotFoundError
 _ROW_COUNT_MAX = 128
 # Only a target that cannot be pruned has more records.
 RECORD_COPY_COUNT_MAX = 1024
+# Forgetting a tree only costs a traversal. This covers the default retention of an app with twenty volumes.
+WHOLE_TREE_COUNT_MAX = 1024
 _SCHEMA = """
 PRAGMA locking_mode = EXCLUSIVE;
 PRAGMA journal_mode = WAL;
@@ -33,6 +35,7 @@ CREATE TABLE IF NOT EXISTS damaged (pack INTEGER PRIMARY KEY REFERENCES packs ON
 CREATE TABLE IF NOT EXISTS records (name TEXT PRIMARY KEY, state TEXT, summary BLOB, copy BLOB);
 CREATE TABLE IF NOT EXISTS verified (name TEXT PRIMARY KEY, at_ms INTEGER, is_read INTEGER);
 CREATE TABLE IF NOT EXISTS rescued (id BLOB PRIMARY KEY, page BLOB);
+CREATE TABLE IF NOT EXISTS whole (root BLOB PRIMARY KEY);
 CREATE TEMP TABLE marks (id BLOB PRIMARY KEY) WITHOUT ROWID;
 """
 
@@ -71,9 +74,13 @@ class PackIndex:
 
     def get(self, wanted: bytes, /) -> bytes:
         """Return an index page, or raise `NotFoundError`."""
-        for (page,) in self._query("SELECT page FROM objects WHERE id = ? AND page NOT NULL", wanted):
+        query = "SELECT page, name FROM objects JOIN packs USING (pack) WHERE id = ? AND page NOT NULL"
+        for page, name in self._query(query, wanted):
             if object_id(page) == wanted:
                 return bytes(page)
+            # The page was intact when it was cached. If it counted as absent, the data below it would look like garbage.
+            self.drop_pack(name)
+            raise HostError(f"the cache {self._path} was damaged", hint="check that disk with dmesg, and try again")
         raise NotFoundError(f"the target lacks the index page {wanted.hex()[:16]}")
 
     def places(self, object_id: bytes) -> list[Place]:
@@ -93,6 +100,7 @@ class PackIndex:
             self._query_rows("INSERT INTO objects VALUES {}", [(key, number, *rest) for key, *rest in entries])
             if is_damaged:
                 self._db.execute("INSERT INTO damaged VALUES (?)", (number,))
+                self._db.execute("DELETE FROM whole")
 
     def damaged_packs(self) -> set[str]:
         """Return the packs that lack some of their objects."""
@@ -119,6 +127,20 @@ class PackIndex:
         """Forget a pack."""
         with self._locked(), self._db:
             self._db.execute("DELETE FROM packs WHERE name = ?", (name,))
+            self._db.execute("DELETE FROM whole")
+
+    def whole_trees(self) -> list[bytes]:
+        """Return the trees that were found whole since this index last lost an object, with the latest one last."""
+        return [root for (root,) in self._query("SELECT root FROM whole ORDER BY rowid")]
+
+    def note_whole(self, root: bytes) -> None:
+        """Note that this index has all objects of a tree."""
+        with self._locked(), self._db:
+            self._db.execute("REPLACE INTO whole VALUES (?)", (root,))
+            self._db.execute(
+                "DELETE FROM whole WHERE rowid IN (SELECT rowid FROM whole ORDER BY rowid DESC LIMIT -1 OFFSET ?)",
+                (WHOLE_TREE_COUNT_MAX,),
+            )
 
     def notes(self) -> dict[str, bytes]:
         """Return what the caller has cached."""

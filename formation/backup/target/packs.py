@@ -40,12 +40,9 @@ class Packs:
 
     Args:
       check: called between requests, in any thread. It may raise to cancel.
-      whole: the trees that the previous user of this index has found whole. It is kept up to date.
     """
 
-    def __init__(
-        self, storage: Storage, folder: str, cache: Path, check: Callable[[], None], whole: dict[bytes, None] | None = None
-    ) -> None:
+    def __init__(self, storage: Storage, folder: str, cache: Path, check: Callable[[], None]) -> None:
         self.index = PackIndex(cache)
         self.sent_bytes = 0
         self.has_stored = False
@@ -60,14 +57,10 @@ class Packs:
         self._pool = ThreadPoolExecutor(UPLOAD_COUNT_MAX, thread_name_prefix="upload")
         self._uploads: deque[Future[None]] = deque()
         self._other_files: set[str] = set()
-        self._whole = {} if whole is None else whole
-        """Trees that were found whole since the index last lost anything. What others share with them is not examined."""
 
     def close(self) -> None:
         """Wait for the uploads in progress."""
         self._pool.shutdown(cancel_futures=True)
-        if self._pending or self._uploads:
-            self._whole.clear()
         self.index.close()
 
     def refresh(self) -> None:
@@ -76,7 +69,6 @@ class Packs:
         others = (name for name in listed if name.endswith((PARTIAL_SUFFIX, DAMAGED_SUFFIX)))
         self._other_files = {name for name in others if parse_pack_name(name.partition(".")[0])}
         for name in known.keys() - listed.keys():
-            self._whole.clear()
             self.index.rescue_pages(name)
             self.index.drop_pack(name)
 
@@ -97,7 +89,6 @@ class Packs:
 
     def _read_pack(self, pack: Pack, stored_bytes: int, size_bytes: int) -> None:
         self._check()
-        self._whole.clear()
         data = read_or_nothing(self._storage, self._path(pack.name), wanted_bytes := min(stored_bytes, size_bytes))
         entries = list(decode_pack(pack, data, stored_bytes if len(data) == wanted_bytes else len(data)))
         if is_damaged := len(entries) < pack.object_count:
@@ -132,13 +123,14 @@ class Packs:
 
     def missing(self, root: bytes, limit: int) -> Iterator[list[bytes]]:
         """Yield batches of a tree's absent objects until the caller has added them all."""
-        if root not in self._whole:
-            cursor = tree.MissingCursor(self, root, set(list(self._whole)[-WHOLE_COUNT_MAX:]), index_only=False)
+        whole = self.index.whole_trees()
+        if root not in whole:
+            # What the tree shares with those that were found whole last is not examined.
+            cursor = tree.MissingCursor(self, root, set(whole[-WHOLE_COUNT_MAX:]), index_only=False)
             while ids := cursor.next(limit):
                 yield ids
-        # The next tree probably shares most with this one.
-        self._whole.pop(root, None)
-        self._whole[root] = None
+        if root in whole or not self._pending:
+            self.index.note_whole(root)
 
     def put(self, data: bytes) -> bytes:
         """Store an object unless it is present, and return its id."""
@@ -264,7 +256,6 @@ class Packs:
         """Delete packs, and the marks and partial files that belong to no pack."""
         for name in names:
             self._check()
-            self._whole.clear()
             self._storage.delete(self._path(name))
             self.index.drop_pack(name)
         for name in sorted(self._other_files - {name + DAMAGED_SUFFIX for name in self.index.packs()}):

@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import sqlite3
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from random import Random
@@ -24,7 +25,7 @@ from formation.backup.target.storage import Directory, read_marker
 from formation.client.backups.credentials import find_access
 from formation.core.app import AppRelease
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import DecodeError, NotFoundError, UnavailableError, UsageError
+from formation.core.errors import DecodeError, HostError, NotFoundError, UnavailableError, UsageError
 
 OWNER, OTHER = KeyPair(bytes(32)), KeyPair(bytes(31) + b"1")
 KEY = WriterKey.derive(OWNER, "n1")
@@ -125,6 +126,29 @@ def test_only_changes_are_sent_and_pruning_frees_the_space(site):
     assert sent[1] == 0 < sent[2] < sent[0] - 8000
     assert site.restorable() == [4, 5]
     assert sum(site.files().values()) < 1.1 * (sent[0] + sent[2])
+
+
+def test_a_whole_tree_is_not_traversed_again_until_a_pack_is_lost(site, monkeypatch):
+    site.back_up(1)
+    with monkeypatch.context() as patch, site.opened(reads_data=True) as repository:
+        patch.delattr(packs.tree, "MissingCursor")
+        assert repository.damaged(repository.backups()) == []
+    min(site.files()).unlink()
+    with site.opened() as repository:
+        assert repository.damaged(repository.backups()) == repository.backups()
+
+
+def test_a_damaged_cache_makes_pruning_delete_nothing(site):
+    site.back_up(1)
+    before = site.files()
+    with closing(sqlite3.connect(site.folder / "cache")) as cache, cache:
+        cache.execute("UPDATE objects SET page = x'00' WHERE rowid = (SELECT max(rowid) FROM objects WHERE page NOT NULL)")
+    with pytest.raises(HostError, match="was damaged"), site.opened() as repository:
+        repository.prune(Schedule())
+    with site.opened() as repository:
+        repository.prune(Schedule())
+        assert repository.damaged(repository.backups()) == []
+    assert site.files() == before
 
 
 def test_a_backup_takes_few_requests(tmp_path):

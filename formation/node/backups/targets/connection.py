@@ -61,14 +61,12 @@ class Connection:
         return await run_while(call, close_if_cancelled)
 
     @asynccontextmanager
-    async def packs(self, app: str, writer: str, cache: Path, whole: dict[bytes, None] | None = None) -> AsyncIterator[Packs]:
-        """Open a repository's packs, with an index in the directory `cache`. See `Packs` for `whole`."""
+    async def packs(self, app: str, writer: str, cache: Path) -> AsyncIterator[Packs]:
+        """Open a repository's packs, with an index in the directory `cache`."""
         await self.run(read_marker, self.storage)
         with storage_errors("create", cache):
             cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-        packs = await self.run(
-            Packs, self.storage, packs_folder(app, writer), index_path(cache, app, writer), self._check, whole
-        )
+        packs = await self.run(Packs, self.storage, packs_folder(app, writer), index_path(cache, app, writer), self._check)
         try:
             await self.run(packs.refresh)
             yield packs

@@ -23,7 +23,7 @@ from formation.node.backups.targets.upkeep.visit import Visit
 # Freeing the garbage in a pack first takes room for its live half, even after other programs have filled the disk.
 RESERVE_NAME = "reserve"
 RESERVE_SIZE_BYTES = PACK_SIZE_BYTES // 2
-_DATA_FOLDERS = (RECORDS_FOLDER, "packs", "folders")
+_DATA_FOLDERS = (RECORDS_FOLDER, "packs", FOLDER)
 
 
 async def prune_target(visit: Visit) -> list[PrunedBackups]:

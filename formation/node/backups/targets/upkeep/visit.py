@@ -40,8 +40,6 @@ class Visit:
     apps: list[str] = field(default_factory=list)
     """Those of which this node has, or should have, data on the disk."""
     damaged_snapshots: frozenset[str] = frozenset()
-    _whole: dict[str, dict[bytes, None]] = field(default_factory=dict)
-    """By app, the trees that are known to be whole. Verifying, sending and pruning would otherwise each traverse them."""
 
     @property
     def target(self) -> Target:
@@ -64,7 +62,7 @@ class Visit:
     async def begin(self) -> None:
         """Connect, and find out which disk is there and what it has."""
         self.report("connecting to")
-        self.connection, self._whole = self.entry.connect(), {}
+        self.connection = self.entry.connect()
         self.entry.update(is_absent=False)
         try:
             files = await self.run(self.storage.list, RECORDS_FOLDER)
@@ -84,8 +82,7 @@ class Visit:
     @asynccontextmanager
     async def repository(self, app: str) -> AsyncIterator[Repository]:
         """Open an app's backups."""
-        whole = self._whole.setdefault(app, {})
-        async with self.connection.packs(app, self.target.key.writer, self.entry.cache, whole) as packs:
+        async with self.connection.packs(app, self.target.key.writer, self.entry.cache) as packs:
             repository = await self.run(Repository, self.storage, packs, app, self.target.key)
             if repository.marker != self.target.disk:
                 raise UnavailableError(f"the disk at {self.storage.location} was changed meanwhile", hint="try again")
