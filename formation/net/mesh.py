@@ -45,6 +45,7 @@ from formation.net.nat.peer import PeerEnd
 from formation.net.nat.service import PathService
 from formation.net.wireguard.device import Peer, PortTakenError
 from formation.p2p.transport import TaskStatus
+from formation.supervision import supervise
 
 log = structlog.get_logger(__name__)
 
@@ -147,7 +148,7 @@ class MeshService:
         """Join the mesh and reconcile until cancelled. A node that does not join still relays for the others."""
         async with trio.open_nursery() as nursery:
             if self.paths is not None:
-                nursery.start_soon(self.paths.relay.run)
+                nursery.start_soon(supervise, "mesh relay", self.paths.relay.run)
             await self._take_part(task_status)
 
     async def _take_part(self, task_status: TaskStatus[None]) -> None:
@@ -166,12 +167,14 @@ class MeshService:
             await self._reconcile_once()
             task_status.started(None)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._watch, self._fabric)
+                nursery.start_soon(supervise, "mesh device", self._watch, self._fabric)
                 if self.paths is not None and self.end is not None:
                     nursery.start_soon(
-                        partial(self.paths.run, self._fabric, secret=self._secret, port=self.end.port, ping=self.ping)
+                        supervise,
+                        "mesh paths",
+                        partial(self.paths.run, self._fabric, secret=self._secret, port=self.end.port, ping=self.ping),
                     )
-                await self._follow()
+                await supervise("mesh", self._follow)
         finally:
             if not self._attached and not self.is_held:
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + _REMOVE_DEADLINE_S):
@@ -302,7 +305,9 @@ class MeshService:
         """
         if self._fabric is None or self.end is None:
             raise self.lack or HostError("this node is not on the mesh", hint="formation doctor")
-        return await ping_through(self._fabric.namespace, node_address(self.network_id, node_id), size_bytes=MTU * is_full)
+        return await ping_through(
+            self._fabric.namespace, node_address(self.network_id, node_id), size_bytes=MTU if is_full else 0
+        )
 
     def vm_address(self, vm_id: str) -> str:
         """Return a VM's mesh address, whether or not it is attached."""

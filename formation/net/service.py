@@ -49,6 +49,7 @@ from formation.net.lease import NicLease, PortForwarder, RunningGuest, TapOffer
 from formation.net.linux.namespace import is_namespace
 from formation.net.mesh import MeshService, mac_of
 from formation.p2p.transport import TaskStatus
+from formation.supervision import supervise
 
 log = structlog.get_logger(__name__)
 
@@ -154,12 +155,15 @@ class NetService:
             async with self._lock:
                 await self._sync_kernel()
             task_status.started(None)
-            while True:
-                await trio.sleep(SWEEP_S)
-                async with self._lock:
-                    await self._sync_kernel()
+            await supervise("published ports", self._keep_kernel_path)
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + _STOP_TIMEOUT_S):
+                await self._sync_kernel()
+
+    async def _keep_kernel_path(self) -> None:
+        while True:
+            await trio.sleep(SWEEP_S)
+            async with self._lock:
                 await self._sync_kernel()
 
     def vms_on_mesh(self) -> tuple[str, ...]:

@@ -31,6 +31,7 @@ from formation.net.mesh import MeshService
 from formation.node.liveness import GRACE_S
 from formation.pack.service import PackService
 from formation.state.service import Change, ChangeFilter, Gap, Level, StateService
+from formation.supervision import supervise
 from formation.vmm.service import VmmService
 
 # Changes by the owner. Status reports come from the lease holder and trigger nothing.
@@ -83,14 +84,13 @@ class Dispatch:
         self._mesh = mesh
         self._peer_changed = trio.Event()
         self._images_changed = trio.Event()
-        self._images_changed.set()
         pack.on_change(lambda: self._images_changed.set())
 
     async def run(self) -> None:
         """Run until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_peers)
-            nursery.start_soon(self._publish_images)
+            nursery.start_soon(supervise, "image list", self._publish_images)
             async for item in self._state.changes(wanted=_WANTED):
                 if isinstance(item, Gap):
                     # The missed events may concern any VM.
@@ -141,6 +141,7 @@ class Dispatch:
                 await self._reconcile_all(only_unplaced=True)
 
     async def _publish_images(self) -> None:
+        self._images_changed.set()
         while True:
             await self._images_changed.wait()
             self._images_changed = trio.Event()

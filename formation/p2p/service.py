@@ -49,6 +49,7 @@ from formation.p2p.transport import (
     Verdict,
 )
 from formation.p2p.wire.frames import FRAME_SIZE_MAX_BYTES
+from formation.supervision import contain, supervise
 
 if TYPE_CHECKING:
     from formation.p2p.discovery.mdns import Mdns
@@ -219,13 +220,20 @@ class P2pService:
             self._nursery = nursery
             addresses: tuple[str, ...] = await nursery.start(self._transport.run)
             self._first_addresses = addresses
-            nursery.start_soon(self._discovery.run)
-            nursery.start_soon(self._kad.run)
+            nursery.start_soon(supervise, "peer discovery", self._discovery.run)
+            nursery.start_soon(supervise, "Kademlia", self._kad.run)
             if self._mdns is not None:
-                nursery.start_soon(self._mdns.run, self.local_addresses, self._note_nearby, self._discovery.misses_peer)
-            nursery.start_soon(self._links.run)
+                nursery.start_soon(
+                    supervise,
+                    "LAN discovery",
+                    self._mdns.run,
+                    self.local_addresses,
+                    self._note_nearby,
+                    self._discovery.misses_peer,
+                )
+            nursery.start_soon(supervise, "voter links", self._links.run)
             if self._reach is not None:
-                nursery.start_soon(self._reach.run)
+                nursery.start_soon(supervise, "reachability", self._reach.run)
             _logger.info("listening", node_id=self.node_id, addresses=addresses)
             task_status.started(addresses)
 
@@ -559,7 +567,7 @@ class P2pService:
             )
             self.on_connection(lambda _node_id, is_up: None if is_up else mapper.check_soon())
             reach.on_reachability(lambda _: mapper.check_soon())
-            await mapper.run()
+            await supervise("port mapping", mapper.run)
 
     def relay_figures(self) -> tuple[ReservationTable, RelayCounters]:
         """Return the relay's reservations, circuits and counters."""
@@ -603,7 +611,7 @@ class P2pService:
 
     def _close_soon(self, node_id: NodeId) -> None:
         if self._nursery is not None:
-            self._nursery.start_soon(self._transport.close_peer, node_id)
+            self._nursery.start_soon(contain, "peer disconnection", self._transport.close_peer, node_id)
 
     def _note_connection(self, node_id: NodeId, is_up: bool) -> None:
         _logger.debug("peer up" if is_up else "peer down", peer=node_id)

@@ -70,6 +70,7 @@ from formation.pack.store.caches import Caches
 from formation.pack.store.gc import ImageCollector, RemovalResult, StoreUsage
 from formation.pack.store.gc_policy import FindNeeds
 from formation.pack.store.index import ImageIndex, names_of
+from formation.supervision import supervise
 
 FORMFILE_NAME = "Formfile"
 
@@ -162,7 +163,7 @@ class PackService:
             self._p2p.provide(image_key(digest))
         log.info("pack.started", images=len(self._images.held))
         task_status.started(None)
-        await self._collector.run()
+        await supervise("cache limits", self._collector.run)
 
     # ---- local images
 

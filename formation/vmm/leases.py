@@ -36,6 +36,7 @@ from formation.core.model.process import stop_timeout_s
 from formation.core.spec import PLACEMENT_TTL_MS, Placement, VmRecord, VmSpec, WhenCutOff
 from formation.state.change_feed import Level
 from formation.state.machine.claims import SPINE_BEHIND_MS_MAX, STOP_MARGIN_MS
+from formation.supervision import supervise
 from formation.vmm.dependencies import State
 
 log = structlog.get_logger(__name__)
@@ -115,8 +116,8 @@ class Leases:
     async def run(self) -> None:
         """Renew the leases and watch their deadlines until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._renew_loop)
-            nursery.start_soon(self._watch_loop)
+            nursery.start_soon(supervise, "lease renewal", self._renew_loop)
+            nursery.start_soon(supervise, "lease expiry", self._watch_loop)
 
     def refresh(self) -> None:
         """Update from the committee. Call it before the first use, when a change of it is decided, and regularly."""

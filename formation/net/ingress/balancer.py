@@ -19,6 +19,7 @@ from formation.core.errors import FormationError
 from formation.net.ingress.control import Backend
 from formation.net.ingress.tunnel import join
 from formation.p2p.transport import ByteStream
+from formation.supervision import contain
 
 log = structlog.get_logger(__name__)
 
@@ -83,7 +84,7 @@ class Balancer:
                 # At the limit, further connections wait in the socket's queue.
                 await self._connections.acquire()
                 undo.pop_all()
-            self._nursery.start_soon(self._serve, serve, trio.SocketStream(connection))
+            self._nursery.start_soon(contain, "forwarded connection", self._serve, serve, trio.SocketStream(connection))
 
     async def _serve(self, serve: Callable[[trio.SocketStream], Awaitable[object]], connection: trio.SocketStream) -> None:
         try:

@@ -35,6 +35,7 @@ from formation.net.mesh import MeshService
 from formation.net.service import NetService
 from formation.p2p.service import P2pService
 from formation.p2p.transport import TaskStatus
+from formation.supervision import supervise
 
 log = structlog.get_logger(__name__)
 
@@ -231,10 +232,10 @@ class IngressService:
             self._hold_mesh(supervisor.is_running)
             async with trio.open_nursery() as nursery:
                 self._running = supervisor, Relay(data_dir / DIRECTORY / plan.RELAY, self.streams, nursery)
-                nursery.start_soon(self._keep_proofs)
+                nursery.start_soon(supervise, "domain verification", self._keep_proofs)
                 if self.settings.acme:
-                    nursery.start_soon(self._acme.run)
-                await self._keep_haproxy(*self._running)
+                    nursery.start_soon(supervise, "certificates", self._acme.run)
+                await supervise("ingress", self._keep_haproxy, *self._running)
         finally:
             self._running = None
             self._applied.set()

@@ -129,6 +129,8 @@ class RelayService:
                         self._end(pair)
         finally:
             self._nursery = None
+            for pair in list(self._book):
+                self._end(pair)
             if self._flows:
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
                     await self._set_flows(frozenset())

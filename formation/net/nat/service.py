@@ -161,7 +161,9 @@ class PathService:
                     if ping is not None:
                         self._start_size_checks(ping)
         finally:
+            # The peers' streams and calls have ended with the nursery.
             self._nursery = None
+            self._peers.clear()
             self._port.close()
 
     def use_key(self, secret: bytes) -> None:

@@ -94,6 +94,7 @@ class Watcher:
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Watch until cancelled."""
         async with trio.open_nursery() as nursery:
+            self._peers = {node_id: trio.CancelScope() for node_id in self._peers}
             for node_id, scope in self._peers.items():
                 nursery.start_soon(self._keep_watching, node_id, scope)
             self._nursery = nursery

@@ -20,6 +20,7 @@ from formation.node.owner.notices import Notice, Reporter, compose
 from formation.node.owner.problem import Problem, Problems
 from formation.node.owner.sender import Call, send
 from formation.node.owner.settings import OwnerSettings
+from formation.supervision import supervise
 
 log = structlog.get_logger(__name__)
 
@@ -154,11 +155,13 @@ class Notifier:
     async def run(self) -> None:
         """Run until cancelled. A slow service delays neither the samples nor the heartbeats."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_repeat, self._sample, SAMPLE_S)
-            nursery.start_soon(_repeat, self._beat, HEARTBEAT_S)
+            nursery.start_soon(supervise, "problem detection", _repeat, self._sample, SAMPLE_S)
+            nursery.start_soon(supervise, "heartbeats", _repeat, self._beat, HEARTBEAT_S)
             settled_s = trio.current_time() + SETTLE_S
             await trio.sleep(START_S)
-            await _repeat(lambda: self._report(is_settled=trio.current_time() >= settled_s), SAMPLE_S)
+            await supervise(
+                "notifications", _repeat, lambda: self._report(is_settled=trio.current_time() >= settled_s), SAMPLE_S
+            )
 
     async def _sample(self) -> None:
         beginning, ending = self._problems.sample(trio.current_time())
@@ -249,9 +252,5 @@ class Notifier:
 
 async def _repeat(step: Callable[[], Awaitable[None]], interval_s: float) -> None:
     while True:
-        try:
-            await step()
-        except Exception:
-            # Supervision boundary: a fault in reporting must not stop the node.
-            log.exception("notify.crashed")
+        await step()
         await trio.sleep(interval_s)

@@ -22,7 +22,6 @@ do not query together.
 
 from __future__ import annotations
 
-import math
 import random
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -505,8 +504,7 @@ class Kad:
                     await self._provides.acquire_on_behalf_of(key)
                     self._providing.add(key)
                     nursery.start_soon(self._provide, key)
-                wait_s = self._own_keys.next_at_s() - trio.current_time()
-                with trio.move_on_after(wait_s if math.isfinite(wait_s) else math.inf):
+                with trio.move_on_at(self._own_keys.next_at_s()):
                     await self._keys_changed.wait()
 
     async def _provide(self, key: bytes) -> None:

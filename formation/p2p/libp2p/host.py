@@ -55,6 +55,7 @@ from formation.p2p.transport import (
     Verdict,
 )
 from formation.p2p.wire.multiaddrs import Scope, is_circuit, parse_circuit, scope_of_address
+from formation.supervision import report_fault
 
 # Per address. TCP, Noise and Yamux take 4 round trips, of 300 ms on the slowest expected links.
 DIAL_TIMEOUT_S = 5.0
@@ -156,7 +157,7 @@ class Libp2pTransport:
                 if (own := _own_error(exc)) is not None:
                     raise own from exc
                 restart_count = 1 if trio.current_time() - started_at > RESTART_FORGIVEN_AFTER_S else restart_count + 1
-                _logger.error("libp2p host failed, restarting", restart_count=restart_count, exc_info=exc)
+                report_fault("libp2p host", exc)
                 if restart_count > RESTART_COUNT_MAX:
                     raise HostError("the libp2p host keeps failing", hint="see the node's log for the last error") from exc
             except BaseExceptionGroup as group:
@@ -232,8 +233,8 @@ class Libp2pTransport:
                     while True:
                         await trio.sleep(ANNOUNCE_INTERVAL_S)
                         gossip.announce_again()
-            except Exception as exc:
-                _logger.error("gossip failed, restarting", exc_info=exc)
+            except Exception as exc:  # noqa: BLE001 - supervision boundary
+                report_fault("gossip", exc)
             finally:
                 self._gossip = None
             status = trio.TASK_STATUS_IGNORED

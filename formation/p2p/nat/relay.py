@@ -202,7 +202,7 @@ class RelayServer:
                 paid_until_s = max(paid_until_s, trio.current_time()) + len(data) / rate
                 # Allow a burst of one second's worth of data.
                 if paid_until_s - trio.current_time() > 1.0:
-                    await trio.sleep(paid_until_s - trio.current_time() - 1.0)
+                    await trio.sleep_until(paid_until_s - 1.0)
         except UnavailableError:
             pass
         scope.cancel()

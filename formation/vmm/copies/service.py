@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import trio
 
+from formation.supervision import supervise
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.holder import Holder
 from formation.vmm.copies.keys import Keys
@@ -30,7 +31,7 @@ class Copies:
     async def run(self) -> None:
         """Run until cancelled. Call it after the running VMs have been adopted."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.keys.run)
-            nursery.start_soon(self.restorer.run)
+            nursery.start_soon(supervise, "keys of copies", self.keys.run)
+            nursery.start_soon(supervise, "restore clean-up", self.restorer.run)
             nursery.start_soon(self.upkeep.run)
-            nursery.start_soon(self.copier.run)
+            nursery.start_soon(supervise, "copies", self.copier.run)

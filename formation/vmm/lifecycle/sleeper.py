@@ -23,6 +23,7 @@ from formation.net.held_traffic import relay
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.pack.guest import SYNC_PROGRAM
 from formation.state.change_feed import Level
+from formation.supervision import contain, supervise
 from formation.vmm.devices.boot_request import boot_request
 from formation.vmm.guest.activity import ActivityMeter
 from formation.vmm.hypervisor.interface import BootedVm, lacks_service
@@ -94,10 +95,10 @@ class Sleeper:
         if vm is not None and vm is not sleep.followed:
             if isinstance(vm, SleepingVm):
                 sleep.followed, sleep.reserved_percent = vm, self._reserved_percent
-                self._workers.spawn(self._await_traffic, vm)
+                self._workers.spawn(supervise, "waking on traffic", self._await_traffic, vm)
             elif record is not None and record.spec.sleep_after_s and vm.boot_ms is not None and not lacks_service(vm):
                 sleep.followed = vm
-                self._workers.spawn(self._await_idle, vm)
+                self._workers.spawn(contain, "idle detection", self._await_idle, vm)
         if record is not None and (vm is not None or record.status.is_asleep):
             self._report(record)
 

@@ -17,6 +17,7 @@ from formation.core.share import is_folder
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.pack.guest import OVERDUE_PROGRAM
 from formation.state.change_feed import Level
+from formation.supervision import contain, supervise
 from formation.vmm.devices.folders.events import forward_events
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.exit_reason import TIMED_OUT, ServiceExit, printable
@@ -86,7 +87,7 @@ class ProcessSupervisor:
         """Adopt the processes from before this node restarted."""
         async with trio.open_nursery() as nursery:
             for vm_id in self._hypervisor.inventory():
-                nursery.start_soon(self._try_adopt, vm_id)
+                nursery.start_soon(contain, "VM adoption", self._try_adopt, vm_id)
 
     async def _try_adopt(self, vm_id: str) -> None:
         try:
@@ -109,7 +110,7 @@ class ProcessSupervisor:
             runtime.post(Saved(vm, self._adopted_service(record, vm)))
         else:
             runtime.post(Started(vm, self._adopted_service(record, vm)))
-            self._context.workers.spawn(self._watch, vm)
+            self._context.workers.spawn(supervise, "guest monitoring", self._watch, vm)
 
     def _adopted_service(self, record: VmRecord | None, vm: BootedVm) -> Service:
         passed_boot_ms = self._observer.retention.catalog.get(vm.vm_id).passed_boot_ms
@@ -155,7 +156,7 @@ class ProcessSupervisor:
 
     def watch_soon(self, vm: BootedVm) -> None:
         """Watch a new process in the background until it exits."""
-        self._context.workers.spawn(self._watch, vm)
+        self._context.workers.spawn(supervise, "guest monitoring", self._watch, vm)
         self._on_started(vm)
 
     async def _watch(self, vm: BootedVm) -> None:

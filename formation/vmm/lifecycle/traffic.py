@@ -22,6 +22,7 @@ from formation.core.spec import Desired, VmRecord
 from formation.net.dns.index import Machine, Names, Presence, targets_of
 from formation.net.dns.zone import TTL_MESH_S
 from formation.net.rotation.announcer import Announcer
+from formation.supervision import supervise
 from formation.vmm.dependencies import State
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.health import Health
@@ -199,7 +200,7 @@ class TrafficGate:
             guest.checked_ports |= ports
         for port in ports - guest.checked_ports:
             guest.checked_ports.add(port)
-            self.spawn(self._check_port, guest, port)
+            self.spawn(supervise, "port check", self._check_port, guest, port)
         if problem is Reason.CRASH_LOOP:
             return False
         # The guest reports only on the exposed ports, and the published ones may be others.

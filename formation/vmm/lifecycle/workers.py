@@ -14,6 +14,8 @@ from typing import Any
 import structlog
 import trio
 
+from formation.supervision import contain, report_fault
+
 log = structlog.get_logger(__name__)
 
 
@@ -66,9 +68,9 @@ class Workers:
         self.spawn(self._schedule_later, vm_id, at)
 
     def spawn(self, task: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
-        """Start a background task, unless the service has stopped."""
+        """Start a background task, unless the service has stopped. An error ends only that task."""
         if self._nursery is not None:
-            self._nursery.start_soon(task, *arguments)
+            self._nursery.start_soon(contain, "VM upkeep", task, *arguments)
 
     async def _schedule_later(self, vm_id: str, at: float) -> None:
         await trio.sleep_until(at)
@@ -80,9 +82,10 @@ class Workers:
             while vm_id in self._dirty:
                 self._dirty.discard(vm_id)
                 await self.reconcile(vm_id)
-        except Exception:
+        except Exception as exc:  # noqa: BLE001 - supervision boundary
             self.fault_count += 1
-            log.exception("vm.worker_failed", vm_id=vm_id)
+            exc.add_note(f"The VM was {vm_id}.")
+            report_fault("VM reconciliation", exc)
             self.rest(vm_id)
         finally:
             self._working.discard(vm_id)

@@ -106,14 +106,17 @@ class Reports(Generic[T]):
         return report != self._empty and now_s >= sent.at_s + REPEAT_S
 
     async def _send(self, peer: NodeId, sent: _Sent[T], payload: bytes) -> None:
+        is_sent = False
         try:
             with trio.fail_after(SEND_TIMEOUT_S):
                 await self._streams.request(peer, self._protocol, payload, response_size_max_bytes=RESPONSE_SIZE_MAX_BYTES)
         except (FormationError, trio.TooSlowError) as exc:
             log.debug("node.report_not_sent", peer=peer, protocol=self._protocol, error=str(exc) or "timed out")
-            sent.report, sent.blocked_until_s = None, sent.at_s + SEND_TIMEOUT_S
         else:
-            sent.blocked_until_s = -math.inf
+            is_sent, sent.blocked_until_s = True, -math.inf
+        finally:
+            if not is_sent:
+                sent.report, sent.blocked_until_s = None, sent.at_s + SEND_TIMEOUT_S
 
     async def receive(self, peer: NodeId, payload: bytes) -> bytes:
         """Store a member's report. Raises `DeniedError` or `DecodeError`."""

@@ -42,6 +42,7 @@ from formation.node.owner.problem import Problem
 from formation.node.proxy.permit import parse_permit
 from formation.node.queries.node import NodeQueries
 from formation.pack.service import PackService
+from formation.supervision import contain
 
 log = structlog.get_logger(__name__)
 
@@ -83,7 +84,7 @@ class BackupTargets:
                         entry.disconnect_if_idle()
                         if not entry.is_scheduled:
                             entry.is_scheduled = True
-                            nursery.start_soon(self._do_due_work, entry)
+                            nursery.start_soon(self._take_turn, entry)
         finally:
             for entry in self._entries.values():
                 entry.disconnect()
@@ -205,6 +206,12 @@ class BackupTargets:
             raise NotFoundError(f"there is no app named {name[:64]!r}", hint="formation app list")
         return app
 
+    async def _take_turn(self, entry: Entry) -> None:
+        try:
+            await contain("backups", self._do_due_work, entry)
+        finally:
+            entry.is_scheduled = False
+
     async def _do_due_work(self, entry: Entry) -> None:
         for app in self.apps_of(entry.target.account):
             with suppress(FormationError):
@@ -214,7 +221,6 @@ class BackupTargets:
                             await self._upload(visit, self.find_app(app.owner, app.name), is_requested=False)
         if is_sweep_due(entry.target, self._reads.now_ms()):
             await self._sweep(entry)
-        entry.is_scheduled = False
 
     def _is_due(self, entry: Entry, app: str) -> bool:
         account = entry.target.account
@@ -232,8 +238,6 @@ class BackupTargets:
                 await sweep(visit, self._repairs)
         except FormationError as exc:
             log.info("backup.not_verified", target=entry.target.name, error=exc.message)
-        except Exception:
-            log.exception("backup.fault", target=entry.target.name)
 
     @asynccontextmanager
     async def _visiting(self, entry: Entry) -> AsyncIterator[Visit]:

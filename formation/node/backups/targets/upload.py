@@ -28,6 +28,7 @@ from formation.node.backups.targets.upkeep.routine import prune_app, repair_app,
 from formation.node.backups.targets.upkeep.space import Need, Shortage
 from formation.node.backups.targets.upkeep.visit import Visit
 from formation.pack.service import PackService
+from formation.supervision import report_fault
 
 log = structlog.get_logger(__name__)
 
@@ -70,8 +71,8 @@ class Upload:
             backup = await self._back_up(tried_ms, keys)
         except FormationError as exc:
             failure = exc
-        except Exception:
-            log.exception("backup.fault", target=visit.target.name, app=app.name)
+        except Exception as exc:  # noqa: BLE001 - supervision boundary
+            report_fault("backups", exc)
             failure = FormationError("an internal error occurred", hint="formation node logs")
         else:
             log.info("backup.done", target=visit.target.name, app=app.name, sent_bytes=self._sent_bytes)

@@ -19,6 +19,7 @@ from formation.core.errors import ConflictError, HostError
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.spec import VmRecord
+from formation.supervision import report_fault
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.runner.bases import BASES_FOLDER, Bases, Origin
@@ -93,6 +94,9 @@ class Copier:
                     await trio.sleep(SWEEP_S)
         finally:
             self._nursery = None
+            for entry in self._entries.values():
+                entry.job.fail_requests()
+            self._entries.clear()
 
     async def copy_now(self, vm_id: str, *, also_to: NodeId | None = None, participant: Participant | None = None) -> PointRef:
         """Return a final point with the present content of a local VM's disks; the head, if nothing has changed.
@@ -181,8 +185,8 @@ class Copier:
             while not job.scope.cancel_called:
                 try:
                     await job.run()
-                except Exception:
-                    log.exception("copy.fault", vm_id=job.vm_id)
+                except Exception as exc:  # noqa: BLE001 - supervision boundary
+                    report_fault("copies", exc)
                     self.statistics.failure_count += 1
                     job.problem = "an internal error occurred; see the node's log"
                     await trio.sleep(FAULT_PAUSE_S)

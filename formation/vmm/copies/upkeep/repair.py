@@ -17,6 +17,7 @@ from formation.core.model.copies import BackupSet, Point
 from formation.core.spec import Cordon
 from formation.p2p.limits.backoff import Backoff
 from formation.state.change_feed import Level
+from formation.supervision import report_fault
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.holder import Holder
 from formation.vmm.copies.keeping import is_holder, successors
@@ -105,8 +106,8 @@ class Repair:
         except FormationError as exc:
             log.warning("copy.collection_failed", set_id=set_id, error=exc.message)
             await trio.sleep(REPORT_TIMEOUT_S)
-        except Exception:
-            log.exception("copy.check_crashed", set_id=set_id)
+        except Exception as exc:  # noqa: BLE001 - supervision boundary
+            report_fault("repair of copies", exc)
             await trio.sleep(RETRY_MAX_S)
         finally:
             progress.is_checking = False
@@ -204,8 +205,8 @@ class Repair:
             is_done = is_done or progress.scope.cancelled_caught
         except FormationError as exc:
             log.info("copy.catch_up_failed", set_id=set_id, error=exc.message)
-        except Exception:
-            log.exception("copy.catch_up_crashed", set_id=set_id)
+        except Exception as exc:  # noqa: BLE001 - supervision boundary
+            report_fault("repair of copies", exc)
         finally:
             progress.is_fetching = False
         if is_done:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 import trio
 
+from formation.supervision import supervise
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.holder import Holder
 from formation.vmm.copies.stores import Stores
@@ -32,5 +33,7 @@ class Upkeep:
     async def run(self) -> None:
         """Run until cancelled."""
         async with trio.open_nursery() as nursery:
-            for part in (self._repair, self.scrubber, self._sampler, self._succession):
-                nursery.start_soon(part.run)
+            nursery.start_soon(supervise, "repair of copies", self._repair.run)
+            nursery.start_soon(supervise, "scrubbing of copies", self.scrubber.run)
+            nursery.start_soon(supervise, "sampling of copies", self._sampler.run)
+            nursery.start_soon(supervise, "choice of copy holders", self._succession.run)

@@ -1,0 +1,192 @@
+"""Keeps an unexpected error in one task from ending the node.
+
+A long-running task is restarted after a pause that grows while it keeps failing. It must therefore leave its service fit for
+another start, however it ends. The error of any other piece of work ends only that work. Both are logged, and are recorded in
+the `Faults` of the node that the task belongs to. Outside a node, as in a command or in the test of one service, errors
+propagate as usual.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TypeVarTuple
+
+import structlog
+import trio
+
+log = structlog.get_logger(__name__)
+
+Arguments = TypeVarTuple("Arguments")
+
+# The first restarts fit between two renewals of the shortest lease.
+PAUSE_S_MIN, PAUSE_S_MAX = 0.5, 60.0
+# A task that has not failed for this long has recovered.
+RECOVERY_S = 600.0
+# Work that fails on every request must not flood the log with tracebacks.
+LOG_INTERVAL_S = 60.0
+FAULT_FILE_VARIABLE = "FORMATION_FAULT_FILE"
+"""This variable names an existing file that gets a line for each fault. The test suite uses it to notice restarts."""
+
+
+@dataclass(slots=True)
+class Fault:
+    """The failures of one task since it last recovered."""
+
+    task: str
+    error_type: str = ""
+    """Only the type of the latest error is kept, because its message may contain anything."""
+    count: int = 0
+    failed_s: float = -math.inf
+    logged_s: float = -math.inf
+
+
+class Faults:
+    """The recent faults of one node. Task names are constants, which limits the number of entries."""
+
+    def __init__(self) -> None:
+        self.total_count = 0
+        self._by_task: dict[str, Fault] = {}
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Collect the faults of this block, and of all tasks that it starts."""
+        token = _faults.set(self)
+        try:
+            yield
+        finally:
+            _faults.reset(token)
+
+    def recent(self) -> list[Fault]:
+        """Return the faults of the tasks that have not recovered yet."""
+        return [fault for fault in self._by_task.values() if trio.current_time() < fault.failed_s + RECOVERY_S]
+
+    def add(self, task: str, error: BaseException) -> None:
+        """Record and log a failure."""
+        now_s = trio.current_time()
+        self._by_task = {fault.task: fault for fault in self.recent()}
+        fault = self._by_task.setdefault(task, Fault(task))
+        fault.error_type, fault.failed_s = type(_first_error(error)).__name__, now_s
+        fault.count += 1
+        self.total_count += 1
+        if now_s >= fault.logged_s + LOG_INTERVAL_S:
+            fault.logged_s = now_s
+            log.error("task.failed", task=task, count=fault.count, exc_info=error)
+        if path := os.environ.get(FAULT_FILE_VARIABLE):
+            with suppress(OSError), open(os.open(path, os.O_WRONLY | os.O_APPEND), "a") as file:
+                file.write(f"{task}: {fault.error_type}\n")
+
+
+_faults: ContextVar[Faults | None] = ContextVar("faults", default=None)
+
+
+def report_fault(task: str, error: BaseException) -> None:
+    """Report an unexpected error that the caller has caught. That of a task which is ending anyway is only logged."""
+    faults = _faults.get()
+    if faults is None or trio.current_effective_deadline() == -math.inf:
+        log.error("task.failed", task=task, exc_info=error)
+    else:
+        faults.add(task, error)
+
+
+@contextmanager
+def contained(task: str) -> Iterator[None]:
+    """Let an error end only this block."""
+    if _faults.get() is None:
+        yield
+        return
+    try:
+        yield
+    except* Exception as group:  # noqa: BLE001 - this is the supervision boundary
+        report_fault(task, group)
+
+
+async def contain(task: str, run: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments) -> None:
+    """Run a piece of work once, and let an error end only that."""
+    with contained(task):
+        await run(*arguments)
+
+
+async def supervise(task: str, run: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments) -> None:
+    """Run a task until it returns or is cancelled, and restart it whenever it fails."""
+    pause_s = PAUSE_S_MIN
+    while True:
+        began_s = trio.current_time()
+        with contained(task):
+            await run(*arguments)
+            return
+        if trio.current_time() - began_s > PAUSE_S_MAX:
+            pause_s = PAUSE_S_MIN
+        await trio.sleep(pause_s)
+        pause_s = min(2 * pause_s, PAUSE_S_MAX)
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """A supervised task that no other has to wait for. The owner sees its name when it fails."""
+
+    name: str
+    run: Callable[[], Awaitable[object]]
+
+    async def start(self, nursery: trio.Nursery) -> None:
+        """Start the task."""
+        nursery.start_soon(supervise, self.name, self.run, name=self.name)
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """A task that later ones rely on, and that reports through `task_status` when it is ready.
+
+    An error before that fails the start. Afterwards it is supervised, unless it is vital: the node then ends with it.
+    """
+
+    name: str
+    run: Callable[..., Awaitable[object]]
+    is_vital: bool = False
+
+    async def start(self, nursery: trio.Nursery) -> None:
+        """Start the service, and wait until it is ready."""
+        await nursery.start(self.run if self.is_vital else self._supervise, name=self.name)
+
+    async def _supervise(self, *, task_status: trio.TaskStatus[object]) -> None:
+        readiness, start_error = _Readiness(task_status), None
+
+        async def attempt() -> None:
+            nonlocal start_error
+            try:
+                await self.run(task_status=readiness)
+            except Exception as exc:
+                if readiness.was_ready:
+                    raise
+                start_error = exc
+
+        await supervise(self.name, attempt)
+        if start_error is not None:
+            raise start_error
+
+
+async def start_tasks(nursery: trio.Nursery, tasks: Iterable[Task | Service]) -> None:
+    """Start tasks in their order."""
+    for task in tasks:
+        await task.start(nursery)
+
+
+@dataclass(slots=True)
+class _Readiness:
+    """Passes on only the first report of a service that is started repeatedly."""
+
+    status: trio.TaskStatus[object]
+    was_ready: bool = False
+
+    def started(self, value: object = None) -> None:
+        if not self.was_ready:
+            self.was_ready = True
+            self.status.started(value)
+
+
+def _first_error(error: BaseException) -> BaseException:
+    return _first_error(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
