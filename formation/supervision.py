@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TypeVarTuple
+from typing import Protocol, TypeVarTuple
 
 import structlog
 import trio
@@ -54,12 +54,16 @@ class Faults:
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
-        """Collect the faults of this block, and of all tasks that it starts."""
+        """Collect the faults of this block, and of all tasks that it starts. This lets nodes share a process."""
         token = _faults.set(self)
         try:
             yield
         finally:
             _faults.reset(token)
+
+    def collect_everywhere(self) -> None:
+        """Collect the faults of the whole process. A library's system tasks, and those that they start, inherit no context."""
+        _process_faults.set(self)
 
     def recent(self) -> list[Fault]:
         """Return the faults of the tasks that have not recovered yet."""
@@ -82,11 +86,16 @@ class Faults:
 
 
 _faults: ContextVar[Faults | None] = ContextVar("faults", default=None)
+_process_faults = trio.lowlevel.RunVar[Faults | None]("faults", default=None)
+
+
+def _current_faults() -> Faults | None:
+    return _faults.get() or _process_faults.get()
 
 
 def report_fault(task: str, error: BaseException) -> None:
     """Report an unexpected error that the caller has caught. That of a task which is ending anyway is only logged."""
-    faults = _faults.get()
+    faults = _current_faults()
     if faults is None or trio.current_effective_deadline() == -math.inf:
         log.error("task.failed", task=task, exc_info=error)
     else:
@@ -96,7 +105,7 @@ def report_fault(task: str, error: BaseException) -> None:
 @contextmanager
 def contained(task: str) -> Iterator[None]:
     """Let an error end only this block."""
-    if _faults.get() is None:
+    if _current_faults() is None:
         yield
         return
     try:
@@ -105,10 +114,13 @@ def contained(task: str) -> Iterator[None]:
         report_fault(task, group)
 
 
-async def contain(task: str, run: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments) -> None:
-    """Run a piece of work once, and let an error end only that."""
+async def contain(task: str, run: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments) -> bool:
+    """Run a piece of work once, and let an error end only that. Return whether it succeeded."""
+    is_done = False
     with contained(task):
         await run(*arguments)
+        is_done = True
+    return is_done  # noqa: RET504 - the block may have been ended
 
 
 async def supervise(task: str, run: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments) -> None:
@@ -116,8 +128,7 @@ async def supervise(task: str, run: Callable[[*Arguments], Awaitable[object]], *
     pause_s = PAUSE_S_MIN
     while True:
         began_s = trio.current_time()
-        with contained(task):
-            await run(*arguments)
+        if await contain(task, run, *arguments):
             return
         if trio.current_time() - began_s > PAUSE_S_MAX:
             pause_s = PAUSE_S_MIN
@@ -152,7 +163,7 @@ class Service:
         """Start the service, and wait until it is ready."""
         await nursery.start(self.run if self.is_vital else self._supervise, name=self.name)
 
-    async def _supervise(self, *, task_status: trio.TaskStatus[object]) -> None:
+    async def _supervise(self, *, task_status: _Status) -> None:
         readiness, start_error = _Readiness(task_status), None
 
         async def attempt() -> None:
@@ -175,11 +186,15 @@ async def start_tasks(nursery: trio.Nursery, tasks: Iterable[Task | Service]) ->
         await task.start(nursery)
 
 
+class _Status(Protocol):
+    def started(self, value: object) -> None: ...
+
+
 @dataclass(slots=True)
 class _Readiness:
     """Passes on only the first report of a service that is started repeatedly."""
 
-    status: trio.TaskStatus[object]
+    status: _Status
     was_ready: bool = False
 
     def started(self, value: object = None) -> None:

@@ -15,11 +15,14 @@ import logging
 import os
 import signal
 from collections.abc import Generator, Iterator
-from typing import TypeVar
+from tempfile import NamedTemporaryFile
+from typing import IO, TypeVar
 
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
+
+from formation.supervision import FAULT_FILE_VARIABLE
 
 # Loaded here, after pytest-trio, to replace its fixture.
 pytest_plugins = ["tests.runner.virtual_time"]
@@ -83,6 +86,23 @@ def _refuse_skip(report: R) -> R:
             report.outcome = "failed"
             report.longrepr = f"{report.nodeid}: nothing may be skipped where CI is set: {reason}"
     return report
+
+
+@pytest.fixture(scope="session", autouse=True)
+def fault_file() -> Iterator[IO[str]]:
+    """Every node that a test starts, in any process and as any user, appends its failed tasks to this file."""
+    with NamedTemporaryFile("r", prefix="formation-faults-") as file, pytest.MonkeyPatch.context() as patch:
+        os.chmod(file.name, 0o622)
+        patch.setenv(FAULT_FILE_VARIABLE, file.name)
+        yield file
+
+
+@pytest.fixture(autouse=True)
+def task_faults(fault_file: IO[str]) -> Iterator[IO[str]]:
+    """Fail a test in which a node's task has failed. A test that injects a fault reads its line from this file."""
+    yield fault_file
+    if faults := fault_file.read():
+        pytest.fail(f"tasks failed, which a node logs as task.failed:\n{faults}", pytrace=False)
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from formation.core.event import EVENT_TYPES, ImageDropped, ImageHeld, RecordKin
 from formation.core.event.copies import BackupEvent
 from formation.core.ids import NodeId, VmId, is_vm_id
 from formation.net.mesh import MeshService
-from formation.node.liveness import GRACE_S
+from formation.node.queries.liveness import GRACE_S
 from formation.pack.service import PackService
 from formation.state.service import Change, ChangeFilter, Gap, Level, StateService
 from formation.supervision import supervise

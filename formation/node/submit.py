@@ -46,8 +46,9 @@ from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, check_vm_spe
 from formation.core.spec.mounts import lacks_bound_mounts
 from formation.node.http.route import CLIENT_VERSION_HINT
 from formation.node.queries.compatibility import ArchitectureChecks
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.node.queries.storage import blocking_disk
+from formation.node.queries.vms import VmViews
 from formation.node.sharing.early_checks import check_start, check_transfer
 from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
@@ -57,8 +58,11 @@ from formation.state.log.op import PlainOp
 from formation.state.machine.time_steps import FUTURE_VOID
 from formation.state.machine.vm_changes import changed_spec
 from formation.state.service import Level, Token
+from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.machine.status import is_retrying
 from formation.vmm.machine.verbs import Verb, check_verb
+from formation.vmm.service.conditions import Conditions
+from formation.vmm.service.explanations import Explanations
 
 PROTOCOL = "/formation/intent/1"
 # An intent must fit in one operation. One with a full environment stays below this.
@@ -93,12 +97,24 @@ class Accepted(msgspec.Struct, array_like=True, frozen=True, kw_only=True, forbi
 class IntentSubmitter:
     """Submits signed intents from the API, and those forwarded by nodes that cannot write."""
 
-    def __init__(self, reads: NodeQueries, pack: PackService) -> None:
-        self._reads = reads
-        self._architectures = ArchitectureChecks(reads.state, pack)
-        self._state = reads.state
+    def __init__(
+        self,
+        local: LocalNode,
+        vm_views: VmViews,
+        why: Explanations,
+        conditions: Conditions,
+        reservations: Reservations,
+        pack: PackService,
+    ) -> None:
+        self._local = local
+        self._vm_views = vm_views
+        self._why = why
+        self._conditions = conditions
+        self._reservations = reservations
+        self._architectures = ArchitectureChecks(local.state, pack)
+        self._state = local.state
         self._forward_rate = Rate(count_max=FORWARDED_PER_MINUTE_MAX, per_key_max=FORWARDED_PER_NODE_MAX)
-        reads.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=INTENT_SIZE_MAX_BYTES)
+        local.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=INTENT_SIZE_MAX_BYTES)
 
     async def submit(self, raw: bytes) -> Accepted:
         """Validate a signed intent, write or forward it, and wait until it takes effect.
@@ -113,8 +129,8 @@ class IntentSubmitter:
             signed = parse_intent(raw)
         except DecodeError as exc:
             raise UsageError(f"invalid intent: {exc.message}", hint="schemas/core.cddl defines the intent format") from exc
-        now_ms = self._reads.now_ms()
-        check_intent(verify_ed25519, signed, network_id=self._reads.manifest.network_id, now_ms=now_ms)
+        now_ms = self._local.now_ms()
+        check_intent(verify_ed25519, signed, network_id=self._local.manifest.network_id, now_ms=now_ms)
 
         await self._state.clocks.follow_step()
 
@@ -147,7 +163,7 @@ class IntentSubmitter:
                 raise ConflictError(f"nothing was written: {exc.message}", hint=CLOCK_HINT) from exc
         if not scope.cancelled_caught:
             return token
-        if disk := blocking_disk(self._reads):
+        if disk := blocking_disk(self._local, self._conditions):
             raise QuorumError(f"the write is not confirmed, because {disk.text}", hint=disk.hint)
         status = self._state.status()
         online = sum(voter.is_online for voter in status.voters)
@@ -207,7 +223,7 @@ class IntentSubmitter:
                 hint = f"rename your own VM first: formation vm rename {vm.spec.name} NAME"
                 self._check_name(vm.spec.name, vm.vm_id, signed.account_id, hint=hint)
                 if view.heir(vm.vm_id) == event.to:
-                    check_transfer(self._reads, vm, event.to)
+                    check_transfer(self._local, self._reservations, vm, event.to)
             # Only an account registration may omit the object id, which is then the account itself.
             trace_id = TraceId(vm.trace_id) if vm else trace_id_of(signed.digest)
             return signed.intent.object_id or signed.account_id, trace_id
@@ -219,7 +235,7 @@ class IntentSubmitter:
             raise _no_mounts(spec.name)
         self._check_name(spec.name, vm_id, signed.account_id)
         self._check_networks(spec.networks, signed.account_id)
-        check_clone(self._reads, spec)
+        check_clone(self._local, spec)
         if spec.from_point is not None and view.vm(vm_id) is None:
             backups = self._state.replica.state.backups
             if void := backups.void_source(spec.from_point, owner=signed.account_id, only_on=spec.only_on):
@@ -257,14 +273,14 @@ class IntentSubmitter:
             return
         # A VM whose desired state is not running may be started in any phase, even if it was never placed.
         # So may one that its node keeps retrying, which ends the backoff.
-        phase, is_to_run = VmPhase(self._reads.vm(vm)["phase"]), vm.spec.desired is Desired.RUNNING
+        phase, is_to_run = self._vm_views.phase(vm)[0], vm.spec.desired is Desired.RUNNING
         may_start = verb is Verb.START and (not is_to_run or is_retrying(vm.status))
         # One whose service has ended may be stopped, so that it does not boot again at its next change.
         may_stop = verb is Verb.STOP and is_to_run and phase is VmPhase.STOPPED
         if not (may_start or may_stop):
             check_verb(verb, phase, name=vm.spec.name)
         if event.desired is Desired.RUNNING:
-            check_start(self._reads, vm)
+            check_start(self._local, self._why, self._reservations, vm)
         if verb is Verb.PAUSE and vm.status.generation < vm.spec.generation:
             # The VM may be about to stop for a restart, which would leave no memory to keep.
             raise ConflictError(
@@ -283,15 +299,15 @@ class IntentSubmitter:
         if isinstance(event, VmUpdated | VmRedefined):
             self._check_ports(vm, spec)
         if isinstance(event, VmRestricted):
-            check_holder_stays(self._reads, vm, event.only_on)
+            check_holder_stays(self._local, vm, event.only_on)
         elif isinstance(event, VmRenamed):
             self._check_name(spec.name, vm.vm_id, vm.owner)
         elif isinstance(event, NetworkAttached):
             self._check_networks((event.name,), vm.owner)
-        elif lack := self._reads.vmm.why.capacity_shortfall(vm, spec):
+        elif lack := self._why.capacity_shortfall(vm, spec):
             assert vm.placement is not None
             raise ConflictError(
-                f"node {self._reads.node_name(vm.placement.node_id)} lacks the capacity for this change: {lack}",
+                f"node {self._local.node_name(vm.placement.node_id)} lacks the capacity for this change: {lack}",
                 hint=(
                     f"formation vm why {spec.name} shows each node's free capacity; formation vm migrate {spec.name} "
                     "moves the VM"
@@ -329,7 +345,7 @@ class IntentSubmitter:
         for voter in voters:
             try:
                 with trio.fail_after(VOTER_TIMEOUT_S):
-                    response = await self._reads.p2p.request(
+                    response = await self._local.p2p.request(
                         NodeId(voter.node_id), PROTOCOL, raw, response_size_max_bytes=RESPONSE_SIZE_MAX_BYTES
                     )
                 accepted = decode(response, Accepted)

@@ -234,7 +234,7 @@ class P2pService:
             nursery.start_soon(supervise, "voter links", self._links.run)
             if self._reach is not None:
                 nursery.start_soon(supervise, "reachability", self._reach.run)
-            _logger.info("listening", node_id=self.node_id, addresses=addresses)
+            _logger.info("p2p.listening", node_id=self.node_id, addresses=list(addresses))
             task_status.started(addresses)
 
     async def _load_book(self) -> None:

@@ -90,7 +90,7 @@ IMPORTERS = {
     "pyfastcdc": ("pack/store/chunker",),
     "lz4": ("pack/base/vmlinux",),
     "starlette": ("node/api/app",),
-    "hypercorn": ("node/http/connection", "node/run"),
+    "hypercorn": ("node/http/connection", "node/api/listeners"),
     "httpcore": (),
     "httpx": (
         "client/transport/__init__",
@@ -179,6 +179,8 @@ VIOLATIONS = [
     ("node/run", "testing.store", "Packages import only lower layers"),
     ("cli/framework/output", "state.log.op", "The command line reaches the node through its API"),
     ("state/log/op", "state.log.block", "No import cycles"),
+    ("node/features/sleep", "node.features.dns", "Features do not import each other"),
+    ("node/queries/local", "vmm.plan", "What features share depends on none of them"),
     ("vmm/plan", "vmm.service", "Layers of formation.vmm"),
 ]
 

@@ -16,6 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from formation.supervision import FAULT_FILE_VARIABLE
+
 # Directories that are private to each machine, and where they are mounted.
 _OWN = {"data": "/var/lib/formation", "run": "/run/formation", "etc": "/etc"}
 _NAMESPACES = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
@@ -52,7 +54,11 @@ class Machine:
             (lab / name / "etc/hosts").write_text(f"127.0.0.1 localhost {name}\n")
             set_up = f"hostname {name} && mount -t tmpfs -o mode=755 run /run && mkdir /run/formation && {set_up}"
         path = f"{lab / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin:/sbin"
-        kept = {key: value for key, value in os.environ.items() if not key.startswith(("FORMATION_", "XDG_"))}
+        kept = {
+            key: value
+            for key, value in os.environ.items()
+            if key == FAULT_FILE_VARIABLE or not key.startswith(("FORMATION_", "XDG_"))
+        }
         # All machines share one tree of cgroups, in which a guest is named after its directory.
         kept |= {"FORMATION_DATA": f"{_OWN['data']}/{name}"} if is_separate else {}
         with self._output.open("wb") as output:

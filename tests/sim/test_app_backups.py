@@ -51,7 +51,7 @@ async def more_rows(world):
 
 
 def problems(world, index=0):
-    return [each.text for each in world[index].reads.problems.shown() if each.kind == "backup"]
+    return [each.text for each in world[index].diagnostics.problems.shown() if each.kind == "backup"]
 
 
 def test_a_new_cluster_needs_only_the_location_and_the_key(tmp_path):
@@ -147,12 +147,12 @@ def test_neither_a_node_nor_an_account_gets_the_data_of_another():
         request = sources.SourceRequest("point", vm.owner, vm.vm_id)
         with pytest.raises(DeniedError):
             await world[1 - home].targets._sources._request(world.node_ids[home], request, 60)
-        api = RestoreApi(world[0].reads, None, None, world[0].targets)
+        api = RestoreApi(world[0].local, None, None, None, None, world[0].targets)
         permit = await do(lambda cloud: cloud.permit(TARGETS_VERB, world.node_ids[0]))
         body = b'{"source": {"location": "/nonexistent"}}'
         remote = RouteRequest(path={"name": "usb"}, query={}, body=body, is_local=False, chunks=None, permit=permit)
         for handle in (
-            TargetApi(world[0].reads, world[0].targets).post_backup_target,
+            TargetApi(world[0].local, world[0].targets).post_backup_target,
             api.post_backup_read,
             api.post_backup_fetch,
         ):
@@ -219,7 +219,7 @@ def test_the_only_machine_reports_that_it_cannot_keep_points():
     async def story(world, user, _):
         world[0].vmm.copies.holder.check_room = refuse
         assert await user.up()
-        await eventually(lambda: any("gets no new backups" in each.text for each in world[0].reads.problems.shown()), 120)
+        await eventually(lambda: any("gets no new backups" in each.text for each in world[0].diagnostics.problems.shown()), 120)
 
     play(story, is_deployed=False)
 
@@ -242,6 +242,6 @@ def test_a_job_that_had_succeeded_does_not_run_on_the_restored_data(tmp_path, ha
             assert await user.up()
         assert (len(world.checks._runs), await do(lambda cloud: list(cloud.apps.logs(APP, ["migrate"])))) == (1, [])
         await user.update("db")
-        assert (len(world.checks._runs), world[0].reads.problems.shown()) == (2, [])
+        assert (len(world.checks._runs), world[0].diagnostics.problems.shown()) == (2, [])
 
     play(story, is_deployed=False)

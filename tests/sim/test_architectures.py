@@ -27,8 +27,6 @@ from formation.core.model.workload.member import AppMember
 from formation.core.scaling import Scaling
 from formation.core.spec import Cordon, Desired, Resources, VolumeSpec, WhenCutOff, definition_of
 from formation.core.spec.architectures import image_fields, images_of
-from formation.node.api.doctor import node_checks
-from formation.node.cluster.advertise import advertise_changes
 from formation.state.change_feed import Level
 from tests.runner.tiers import sweep
 from tests.sim.machines import ARM_PREFIX, TICK_S, InvariantError, cluster
@@ -177,12 +175,12 @@ async def test_a_service_without_data_changes_architecture_and_a_database_waits(
         db, web = await start(nodes, service("db", ON_ARM, **COPIED)), await start(nodes, service("web", ON_ARM))
         await eventually(lambda: nodes[0].state.view.pin(web) is Pin.PINNED)
         first = guest(nodes, web)
-        assert "deploy it again with an image that also exists for linux/amd64" in node_checks(nodes[0].reads)["standby"].fix
+        assert "deploy it again with an image that also exists for linux/amd64" in nodes[0].diagnostics.check()["standby"].fix
 
         await nodes.submit(redefinition(nodes, web, ON_AMD | ON_ARM), web)
         await eventually(lambda: nodes[0].state.view.pin(web) is Pin.NONE)
         assert guest(nodes, web) is first
-        assert node_checks(nodes[0].reads)["standby"].text.startswith("db has no standby: its data stays on arm64, and n")
+        assert nodes[0].diagnostics.check()["standby"].text.startswith("db has no standby: its data stays on arm64, and n")
         with pytest.raises(ConflictError, match="n0 runs amd64 VMs, not arm64") as refusal:
             await nodes[2].vmm.move_vm(web, nodes.keys[0].node_id)
         assert "formation vm recover web --to n0 --empty" in refusal.value.hint
@@ -191,11 +189,11 @@ async def test_a_service_without_data_changes_architecture_and_a_database_waits(
         await eventually(lambda: nodes.runs_on(web) in ([0], [1]))
         assert guest(nodes, web).request.architecture is AMD64
         assert nodes.runs_on(db) == [2]
-        assert "arm64" in nodes[2].reads.vm(nodes.record(db))["stays"]
+        assert "arm64" in nodes[2].vm_views.show(nodes.record(db))["stays"]
 
         await nodes.cut_power(2)
         await trio.sleep(3 * FAILOVER_S)
-        assert "its data stays on arm64" in nodes[0].reads.vm(nodes.record(db))["reason"]
+        assert "its data stays on arm64" in nodes[0].vm_views.show(nodes.record(db))["reason"]
         with pytest.raises(ConflictError, match="cannot put db on n0, which runs amd64 VMs, not arm64"):
             await through_api(nodes, VmRecovered(node_id=nodes.keys[0].node_id), db)
 
@@ -207,7 +205,7 @@ async def test_a_database_gets_its_copy_and_its_failover_on_its_own_architecture
         row, home = nodes.write(db), nodes.holder(db)
         await trio.sleep(30)
         assert nodes[0].state.view.backup_set(db).holders == (nodes.keys[5 - home].node_id,)
-        assert "standby" not in node_checks(nodes[0].reads)
+        assert "standby" not in nodes[0].diagnostics.check()
         await nodes.cut_power(home)
         await eventually(lambda: nodes.runs_on(db) == [5 - home], 120)
         assert nodes.rows(db) == [row]
@@ -260,7 +258,7 @@ async def test_an_older_client_or_a_false_record_misplaces_nothing(tmp_path, aut
         await eventually(lambda: nodes.runs_on(web) == [1 - home], 120)
 
         waiting = await nodes.submit(service("waiting", ON_AMD, require={"node": "n2"}))
-        assert "n2 runs arm64 VMs, not amd64" in nodes[2].reads.vm(nodes.record(waiting))["reason"]
+        assert "n2 runs arm64 VMs, not amd64" in nodes[2].vm_views.show(nodes.record(waiting))["reason"]
         with pytest.raises(ConflictError, match="runs arm64 VMs"):
             await nodes[2].state.append_event(VmClaimed(why="", ttl_ms=15_000), waiting, level=Level.FINAL)
 
@@ -271,9 +269,11 @@ async def test_an_arm_node_offers_nothing_while_a_member_would_send_it_amd64_vms
         return nodes[0].state.view.node(nodes.keys[2].node_id).hypervisor
 
     async with cluster(tmp_path, voters=4, old=[1], arm=[2]) as nodes, trio.open_nursery() as nursery:
-        nursery.start_soon(advertise_changes, nodes[2].reads)
+        nursery.start_soon(nodes[2].advertiser.follow_changes)
         await eventually(lambda: not offers())
-        assert any("takes no new VMs while other members are older: n1" in one["text"] for one in nodes[2].reads.warnings())
+        assert any(
+            "takes no new VMs while other members are older: n1" in one["text"] for one in nodes[2].diagnostics.warnings()
+        )
         with pytest.raises(ConflictError, match=r"vm\.requested needs version 0\.3\.0 on all nodes; older: n1"):
             await nodes.submit(requested(ON_ARM["arm64"], architecture=ARM64.name))
         nodes.versions[1] = nodes.versions[0]

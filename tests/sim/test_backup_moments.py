@@ -151,7 +151,9 @@ def test_a_member_without_a_target_or_permit_gets_no_task_done():
         for kind in ("flush", "precopy", "export", "point", "single point"):
             task = Task(kind=kind, owner=USER.account_id, subject=vm.vm_id)
             with pytest.raises(DeniedError, match="does not know this target"):
-                await run_together(world[1].reads, [Assignment(world.node_ids[0], task)])
+                await run_together(
+                    world[1].local, world[1].vmm.copies, world[1].vmm.disks, [Assignment(world.node_ids[0], task)]
+                )
 
     play(story, node_count=2)
 
@@ -166,7 +168,7 @@ def test_a_point_that_does_not_fit_gives_its_space_back_and_a_release_uses_the_t
         assert await owner.run("backup create", lambda cloud: cloud.backups.create(vm.vm_id)) is None
         assert "no space" in owner.user.last_error
         assert growth_bytes() <= 0
-        before_ms, owner.version = owner.world[0].reads.now_ms(), 1
+        before_ms, owner.version = owner.world[0].local.now_ms(), 1
         await owner.up()
         assert max(owner.record_times_ms("usb")) > before_ms
         await owner.back_up_while_down()

@@ -11,7 +11,6 @@ from formation.core.errors import ConflictError, QuorumError
 from formation.core.event import NodeAdmitted, ValuePut
 from formation.core.model.copies import BackupSet, CopyPolicy
 from formation.core.spec import VolumeSpec
-from formation.node.api.doctor import node_checks
 from formation.state.change_feed import Level
 from formation.state.driver.clocks import ClockWatch
 from formation.state.machine.quota import Quotas
@@ -56,7 +55,7 @@ async def set_clocks(nodes, indices, ahead_s, *, restarts=False):
     for index in indices:
         nodes.ahead_s[index] = ahead_s
         if not restarts:
-            nodes[index].clock.ahead_s = ahead_s
+            nodes[index].local.clock.ahead_s = ahead_s
     await nodes.boot_machines(*indices)
     await trio.sleep(1)
 
@@ -65,7 +64,7 @@ async def put(nodes, index, value):
     """Write as a client on that machine would, and check that a write that is reported as done has had its effect."""
     node = nodes[index]
     await trio.sleep(0.01)
-    intent = nodes.sign(ValuePut(value=value), f"{USER.account_id}/note", created_ms=node.clock.now_ns() // NS_PER_MS)
+    intent = nodes.sign(ValuePut(value=value), f"{USER.account_id}/note", created_ms=node.local.clock.now_ns() // NS_PER_MS)
     await node.submitter.submit(intent.signed.raw)
     assert node.state.view.value(USER.account_id, "note", Level.FINAL).value == value
 
@@ -83,7 +82,7 @@ async def check_recovered(nodes):
     await advertise(nodes, public_address="192.0.2.9")
     for index, node in nodes.running.items():
         await put(nodes, index, b"after %d" % index)
-        assert abs(node.state.status().spine_time_ms - node.clock.now_ns() // NS_PER_MS) < 2000
+        assert abs(node.state.status().spine_time_ms - node.local.clock.now_ns() // NS_PER_MS) < 2000
         assert {each.public_address for each in node.state.view.nodes(Level.FINAL)} == {"192.0.2.9"}
         assert node.state.is_settled
         assert node.state.clocks.problem() is None
@@ -104,7 +103,7 @@ async def test_writes_and_leases_work_again_once_the_clock_is_right(tmp_path, vo
         await set_clocks(nodes, wrong, 0, restarts=restarts)
         await check_recovered(nodes)
         await eventually(
-            lambda: 0 < nodes.record(vm_id).placement.expires_ms - nodes[0].clock.now_ns() // NS_PER_MS <= 300_000, 90
+            lambda: 0 < nodes.record(vm_id).placement.expires_ms - nodes[0].local.clock.now_ns() // NS_PER_MS <= 300_000, 90
         )
 
 
@@ -171,7 +170,7 @@ async def test_an_idle_cluster_expires_backups_but_not_for_the_month_that_it_was
         )
         for idle_s in range(0, HOUR_S + 1, 900):
             assert state.backups.get("vm") is not None
-            nodes[0].clock.ahead_s = 30 * 24 * HOUR_S + idle_s
+            nodes[0].local.clock.ahead_s = 30 * 24 * HOUR_S + idle_s
             await trio.sleep(10)
         assert state.backups.is_removed("vm")
 
@@ -191,8 +190,8 @@ async def test_doctor_and_status_name_the_voter_whose_clock_differs(tmp_path):
         text = "this host's clock is 3h00m behind that of n1"
         with pytest.raises(QuorumError, match=text):
             await put(nodes, 0, b"late")
-        assert text in [finding.text for finding in node_checks(nodes[0].reads).values() if finding.mark == "fail"]
-        assert text in [warning["text"] for warning in nodes[0].reads.status()["warnings"]]
+        assert text in [finding.text for finding in nodes[0].diagnostics.check().values() if finding.mark == "fail"]
+        assert text in [warning["text"] for warning in nodes[0].status.summary()["warnings"]]
 
 
 async def test_a_commutative_write_that_the_final_order_voids_is_an_error(tmp_path, monkeypatch):
@@ -206,9 +205,9 @@ async def test_a_commutative_write_that_the_final_order_voids_is_an_error(tmp_pa
 async def test_a_schedule_follows_the_clock_and_repeats_no_tick(tmp_path, error_s):
     async with job_cluster(tmp_path, EACH_MINUTE) as (nodes, boots, vm_id):
         for ahead_s in (0, error_s, 0):
-            nodes[0].clock.ahead_s = ahead_s
+            nodes[0].local.clock.ahead_s = ahead_s
             with trio.fail_after(130):
                 (await boots.next()).report_exit(0)
             await rest(nodes, vm_id)
-            assert 0 <= nodes[0].clock.now_ns() // NS_PER_MS - runs(nodes, vm_id)[-1].tick_ms < 70_000
+            assert 0 <= nodes[0].local.clock.now_ns() // NS_PER_MS - runs(nodes, vm_id)[-1].tick_ms < 70_000
         assert len({run.tick_ms for run in runs(nodes, vm_id)}) == 3

@@ -20,7 +20,7 @@ from formation.core.scaling import Scaling
 from formation.core.spec import Cordon, Desired, PortMap, Restart, VolumeSpec
 from formation.net.rotation.announcer import NON_MEMBER_WAIT_S_MAX
 from formation.net.rotation.wire import PROTOCOL, Watch
-from formation.node.wiring import Node
+from formation.node.wiring.node import Node
 from formation.p2p.router.framing import send_frame
 from formation.pack.guest import AGENT_PROGRAM
 from formation.state.change_feed import Level
@@ -64,14 +64,14 @@ class Shop(Nodes):
         node = super().make(index)
         node.pack.resolve_image = FakePack().resolve_image
         if index == INGRESS:
-            node.rotation.ingress = self.requests = Requests()
+            node.network.rotation.ingress = self.requests = Requests()
         return node
 
     def guest(self, number: int = 0) -> FakeVm:
         return self.worlds[HOLDER].processes[self.ids[number]]
 
     def is_live(self, number: int = 0, *, at: int = INGRESS) -> bool:
-        names = self[at].dns.zone.names
+        names = self[at].network.dns.zone.names
         return (machine := names.machine(self.ids[number])) is not None and names.is_live(machine)
 
     async def submit(self, event: Event, object_id: str = "") -> str:
@@ -196,7 +196,7 @@ async def test_a_silent_peer_that_is_no_member_delays_a_drain_briefly(tmp_path: 
 
 async def test_only_the_holder_can_drain_a_vm(tmp_path: Path, autojump_clock: Clock) -> None:
     async with shop(tmp_path) as nodes:
-        nodes[3].rotation.announcer.begin_drain(nodes.ids[0], has_successor=False)
+        nodes[3].network.rotation.announcer.begin_drain(nodes.ids[0], has_successor=False)
         await trio.sleep(SOON_S)
         assert nodes.is_live()
         assert not nodes.requests.drained
@@ -324,7 +324,7 @@ async def test_a_migrating_replica_returns_to_the_rotation_if_the_other_fails(
 
 async def test_the_last_replica_keeps_its_route_while_it_migrates(tmp_path: Path, autojump_clock: Clock) -> None:
     async with shop(tmp_path, count=1) as nodes:
-        names = nodes[INGRESS].dns.zone.names
+        names = nodes[INGRESS].network.dns.zone.names
         nodes.nursery.start_soon(nodes[HOLDER].vmm.move_vm, nodes.ids[0])
         with trio.fail_after(60):
             while (machine := names.machine(nodes.ids[0])).node_id != nodes.keys[TARGET].node_id or not nodes.is_live():

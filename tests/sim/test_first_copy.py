@@ -20,7 +20,7 @@ async def test_a_vm_without_its_first_copy_waits_for_its_node(tmp_path, autojump
         await nodes.cut_power(home)
         await trio.sleep(40)
         assert nodes.runs_on(vm_id) == []
-        assert "--empty" in nodes[nodes.seen_by].reads.vm(nodes.record(vm_id))["reason"]
+        assert "--empty" in nodes[nodes.seen_by].vm_views.show(nodes.record(vm_id))["reason"]
         await nodes.boot_machines(home)
         await nodes.settle(vm_id)
         assert nodes.rows(vm_id) == [row]

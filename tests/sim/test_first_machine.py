@@ -109,7 +109,7 @@ def test_every_service_returns_with_its_data_image_and_secrets(voter_count):
         assert rows_of(world) == before
         assert world.checks.served_s["migrate"] < lost_s < world.checks.served_s["cron"]
         assert [world.holder(vm_id) for vm_id in world.records] == [1] * len(SERVICES)
-        assert not world[1].reads.status()["stranded_vms"]
+        assert not world[1].status.summary()["stranded_vms"]
 
     check(script, voter_count=voter_count)
 
@@ -134,7 +134,7 @@ def test_nothing_counts_as_safe_before_its_image_has_arrived():
     async def script(world, user):
         world.is_image_slow = True
         await add_second(world)
-        db, cache = (world[1].reads.vm(world.vms_of(name)[0]) for name in ("db", "cache"))
+        db, cache = (world[1].vm_views.show(world.vms_of(name)[0]) for name in ("db", "cache"))
         assert (db["copies"]["state"], db["copies"]["cause"]) == ("starting", "no other node has its image yet")
         assert "only its own node has its image" in cache["no_standby"]["text"]
         items = await lose_first(world, user, awaits_copies=False)
@@ -162,7 +162,7 @@ def test_a_service_without_a_copy_is_named_and_does_not_start_empty():
     async def script(world, user):
         items = await lose_first(world, user, awaits_copies=False)
         assert {item.name for item in items if "--empty" in item.hint} == {f"{APP}-db", f"{APP}-web"}
-        assert set(world[1].reads.status()["stranded_vms"]) >= {vm.vm_id for vm in world.vms_of("db")}
+        assert set(world[1].status.summary()["stranded_vms"]) >= {vm.vm_id for vm in world.vms_of("db")}
 
     check(script, voter_count=2)
 

@@ -51,7 +51,7 @@ async def test_a_full_vm_restarts_within_its_limit_and_one_that_ignores_it_is_st
         await trio.sleep(5)
         fill(nodes, vm_id, 10.1)
         await trio.sleep(30)
-        (warning,) = nodes[0].reads.vm(nodes.record(vm_id))["warnings"]
+        (warning,) = nodes[0].vm_views.show(nodes.record(vm_id))["warnings"]
         assert "the account has reached its limit on n0" in warning["text"]
 
         await limit(nodes, 5)
@@ -140,7 +140,7 @@ async def test_a_file_system_that_stays_small_warns_and_is_enlarged_again(tmp_pa
         verbs.clear()
         monkeypatch.setattr(FakeHost, "disk_space", small)
         await trio.sleep(2.5 * disk_grower.REGROW_PAUSE_S)
-        (warning,) = nodes[0].reads.vm(nodes.record(vm_id))["warnings"]
+        (warning,) = nodes[0].vm_views.show(nodes.record(vm_id))["warnings"]
         assert (warning["text"], verbs.count("grow")) == ("the root disk of db is 99% full (1MiB free)", 2)
 
 

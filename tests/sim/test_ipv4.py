@@ -12,7 +12,6 @@ from formation.core.event import VmDesired
 from formation.core.linux.private_ranges import DEFAULT_MESH_RANGE
 from formation.core.spec import Desired
 from formation.net.config.egress import EgressTarget
-from formation.node.api.doctor import node_checks
 from formation.node.cluster.advertise import UNKNOWN_MEMBER_WAIT_S, propose_ipv4_range
 from formation.node.queries.ipv4 import hidden_networks
 from formation.pack.guest import BUSYBOX_PROGRAM
@@ -28,20 +27,20 @@ SMALL = "10.1.0.0/24"
 
 class MeshCluster(Cluster):
     def advertisement(self, index, node):
-        return advertised(node, version=self.versions[index], mesh=node.mesh.end)
+        return advertised(node, version=self.versions[index], mesh=node.network.mesh.end)
 
     def vote(self, wanted, *indices):
         """Start the voting task of these nodes, as if they had this setting."""
         for index in indices:
-            reads = self[index].reads
-            object.__setattr__(reads.settings, "mesh_ipv4_range", IPv4Network(wanted))
-            self._nursery.start_soon(propose_ipv4_range, reads)
+            local = self[index].local
+            object.__setattr__(local.settings, "mesh_ipv4_range", IPv4Network(wanted))
+            self._nursery.start_soon(propose_ipv4_range, local)
 
     def finding(self, index=0):
-        return node_checks(self[index].reads)["mesh IPv4"]
+        return self[index].diagnostics.check()["mesh IPv4"]
 
     def shown(self, vm_id):
-        return {node.reads.vm(node.state.view.vm(vm_id))["mesh_ipv4"] for node in self.running.values()}
+        return {node.vm_views.show(node.state.view.vm(vm_id))["mesh_ipv4"] for node in self.running.values()}
 
 
 @asynccontextmanager
@@ -66,7 +65,7 @@ async def test_running_guest_gets_its_address_after_the_last_upgrade(tmp_path, a
         assert "older: n3" in nodes.finding().text
 
         await nodes[3].state.append_event(
-            advertised(nodes[3], version=__version__, mesh=nodes[3].mesh.end), nodes.keys[3].node_id
+            advertised(nodes[3], version=__version__, mesh=nodes[3].network.mesh.end), nodes.keys[3].node_id
         )
         await eventually(lambda: "" not in nodes.shown(good))
         assert len(nodes.shown(good)) == 1

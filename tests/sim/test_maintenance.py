@@ -70,7 +70,7 @@ async def test_a_first_boot_in_maintenance_is_no_start_for_anybody(tmp_path, aut
         await nodes.boot_machines(0)
         await trio.sleep(60)
         assert (guest(nodes, db), is_open(nodes.record(db)), guest(nodes, web)) == (first, True, None)
-        assert nodes[0].dns.zone.names.presence(nodes.record(db).placement.node_id, db) in (None, Presence.DOWN)
+        assert nodes[0].network.dns.zone.names.presence(nodes.record(db).placement.node_id, db) in (None, Presence.DOWN)
         assert not nodes[0].state.view.has_run(db)
 
         await request(nodes, close_event(nodes.record(db), Desired.RUNNING), db)
@@ -132,7 +132,10 @@ async def test_an_interrupted_client_puts_the_schedule_and_the_file_server_back(
         user = await create(nodes, desired=Desired.STOPPED, guest=options, depends_on=(Dependency(name="files"),))
         job = await create(nodes, "job", job=JobSpec(schedule="0 0 1 1 *"))
         await eventually(lambda: nodes.record(job).status.phase == "stopped", 60)
-        world, running = SimpleNamespace(hypervisors=[Machine(nodes[0].clock)], running=nodes.running, client=nodes.client), []
+        world, running = (
+            SimpleNamespace(hypervisors=[Machine(nodes[0].local.clock)], running=nodes.running, client=nodes.client),
+            [],
+        )
 
         def interrupt(cloud):
             for vm_id in (user, job):

@@ -87,7 +87,7 @@ async def test_a_new_host_does_not_take_a_pinned_vm_until_its_owner_recovers_it(
         await trio.sleep(20)
         nodes.check()
         assert nodes.runs_on(vm_id) == [2]
-        assert "formation vm recover db" in nodes[0].reads.vm(nodes.record(vm_id))["reason"]
+        assert "formation vm recover db" in nodes[0].vm_views.show(nodes.record(vm_id))["reason"]
 
         await nodes.submit(VmRecovered(), vm_id)
         await eventually(lambda: nodes.runs_on(vm_id) == [1, 2])

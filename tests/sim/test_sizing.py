@@ -43,7 +43,7 @@ async def test_placement_goes_by_reservations_and_measured_use(tmp_path, autojum
         assert first.priority == (20, True)
         large = await nodes.submit(requested(NO_IMAGE, "large", memory_mib=4096))
         await trio.sleep(10)
-        assert "4GiB memory requested" in nodes[0].reads.vm(nodes.record(large))["reason"]
+        assert "4GiB memory requested" in nodes[0].vm_views.show(nodes.record(large))["reason"]
         first.memory_bytes = 100 * MIB
         await nodes.settle(large)
         assert (process_of(nodes, large).request.has_huge_pages, first.request.has_huge_pages) == (True, False)
@@ -56,7 +56,7 @@ async def test_a_host_that_is_low_on_memory_takes_no_new_vm(tmp_path, autojump_c
         await trio.sleep(5)
         vm_id = await unsized(nodes, "web")
         await trio.sleep(10)
-        assert "it is low on memory" in nodes[0].reads.vm(nodes.record(vm_id))["reason"]
+        assert "it is low on memory" in nodes[0].vm_views.show(nodes.record(vm_id))["reason"]
         available[1] = 4000
         await nodes.settle(vm_id)
         assert nodes.holder(vm_id) == 1

@@ -13,9 +13,8 @@ import pytest
 import trio
 
 from formation.core.event import VmDescribed
-from formation.node.dashboard.server import Dashboard
+from formation.node.api.listeners import listen_for_browsers
 from formation.node.proxy.attach import EXEC_VERB, USAGE_COMMAND
-from formation.node.run import listen_for_browsers
 from formation.testing.guest_agent import FakeProgram
 from formation.testing.host import FakeVm
 from tests.unit.node.asgi import Client
@@ -56,9 +55,9 @@ async def test_the_page_shows_the_cluster_and_never_executes_untrusted_text(tmp_
     """Text from nodes, guests and owners is shown verbatim. When signed out, the page explains how to sign in."""
     async with running(tmp_path, voters=4, hosts=frozenset({0})) as nodes, trio.open_nursery() as nursery:
         vm_id, guest = await make_scene(nodes)
-        dashboard = Dashboard()
+        dashboard = nodes[0].dashboard
         dashboard.listen_with(partial(listen_for_browsers, nursery))
-        client = Client(nodes.api(0, dashboard))
+        client = Client(nodes.api())
         leave = json.dumps({"permits": {}, "consoles": {vm_id: nodes.permit(vm_id, verb=EXEC_VERB)}}).encode()
         typing_url = (await client.post("/v1/dashboard", leave)).json()["url"]
         await trio.to_thread.run_sync(type_in_page, typing_url, vm_id, guest)

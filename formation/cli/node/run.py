@@ -54,7 +54,7 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
 
         from formation.node.cluster.state_repair import check_store, repair_after
         from formation.node.run import run_node
-        from formation.node.wiring import import_libp2p
+        from formation.node.wiring.adapters import import_libp2p
 
         import_libp2p()
         # It holds a listing of every imported package's directory.

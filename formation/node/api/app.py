@@ -14,7 +14,6 @@ import difflib
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from urllib.parse import urlencode
@@ -27,42 +26,9 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Match, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UsageError
 from formation.core.units import format_size
-from formation.node.api.cells import CellApi
-from formation.node.api.connectivity import ConnectivityApi
-from formation.node.api.devices import DeviceApi
-from formation.node.api.disks import DiskApi
-from formation.node.api.dns import DnsApi
-from formation.node.api.doctor import DoctorApi
-from formation.node.api.events import EventApi
-from formation.node.api.folders import FolderApi
-from formation.node.api.guests import GuestApi
-from formation.node.api.ingress import IngressApi
-from formation.node.api.logs import log_routes
-from formation.node.api.mesh import MeshApi
-from formation.node.api.networks import NetworksApi
 from formation.node.api.openapi import check_flags, description_route
-from formation.node.api.overview import OverviewApi
-from formation.node.api.peers import PeerApi
-from formation.node.api.placement import PlacementApi
-from formation.node.api.reachability import NetApi
-from formation.node.api.records import RecordsApi
-from formation.node.api.state import StateApi
-from formation.node.apps.ports import PortsApi
-from formation.node.apps.records import AppRecords
-from formation.node.apps.routing import RoutingApi
-from formation.node.backups.api import backup_routes
-from formation.node.backups.folder_api import FolderTaskApi
-from formation.node.backups.keys_api import BackupKeysApi
-from formation.node.backups.records import BackupRecords
-from formation.node.backups.targets.service import BackupTargets
-from formation.node.backups.volumes import VolumeRecords
-from formation.node.cluster.leave_api import LeaveApi
-from formation.node.cluster.recovery import RecoveryApi
-from formation.node.cluster.voter_api import VoterApi
-from formation.node.dashboard.server import Dashboard
 from formation.node.http import consistency
 from formation.node.http.caller import Caller, caller_of, with_caller
 from formation.node.http.older_clients import VERSION_HEADER, for_client
@@ -83,22 +49,8 @@ from formation.node.http.route import (
     check_operator,
     stream_job,
 )
-from formation.node.images.build import ImageBuildApi
-from formation.node.images.kernel import KernelApi
-from formation.node.images.operations import ImageApi
-from formation.node.observability.owner_api import OwnerApi
-from formation.node.proxy.attach import Attach
-from formation.node.proxy.forward import RequestForwarder, StartResponse
-from formation.node.proxy.images import ImageRelay
-from formation.node.proxy.migrate import MigrateApi
-from formation.node.proxy.sealed_secrets import SealedSecretsApi
-from formation.node.proxy.sleep import SleepApi
-from formation.node.queries.node import NodeQueries
-from formation.node.sharing.api import SharingApi
-from formation.node.submit import IntentSubmitter
+from formation.node.proxy.forward import StartResponse
 from formation.p2p.router.handlers import CallerGoneError
-from formation.pack.service import PackService
-from formation.state.cell_reader import CellReader
 
 log = structlog.get_logger(__name__)
 
@@ -112,27 +64,12 @@ Application = Starlette
 """Alias that keeps other modules from importing Starlette."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ApiParts:
-    """The API's dependencies."""
-
-    reads: NodeQueries
-    pack: PackService
-    attach: Attach
-    submitter: IntentSubmitter
-    cells: CellReader
-    forward: RequestForwarder
-    relay: ImageRelay
-    targets: BackupTargets
-    key: KeyPair
-
-
-def make_api(parts: ApiParts, dashboard: Dashboard | None = None) -> Application:
+def make_api(routes: Sequence[ApiRoute], catch_up: consistency.CatchUp) -> Application:
     """Build the ASGI application that serves both the unix socket and TCP."""
-    dashboard = dashboard or Dashboard()
-    routes = _routes_of(parts, dashboard)
-    app = Starlette(
-        routes=[_framework_route(route, parts.reads.state.catch_up) for route in (*routes, description_route(routes))],
+    # Starlette takes the first match, so a literal path segment must come before a parameter in its place.
+    ordered = sorted(routes, key=lambda route: [(part.startswith("{"), part) for part in route.path.split("/")])
+    return Starlette(
+        routes=[_framework_route(route, catch_up) for route in (*ordered, description_route(ordered))],
         exception_handlers={
             FormationError: _formation_error,
             ClientDisconnect: _client_gone,
@@ -142,63 +79,9 @@ def make_api(parts: ApiParts, dashboard: Dashboard | None = None) -> Application
             Exception: _internal_error,
         },
     )
-    parts.forward.serve_with(partial(_serve_inside, app))
-    dashboard.serve_with(app)
-    return app
 
 
-def _routes_of(parts: ApiParts, dashboard: Dashboard) -> tuple[ApiRoute, ...]:
-    reads = parts.reads
-    image_work = (
-        *ImageApi(reads, parts.pack).routes(),
-        *ImageBuildApi(reads, parts.pack, parts.submitter, parts.key).routes(),
-        *KernelApi(reads).routes(),
-    )
-    parts.relay.serve_with(image_work)
-    return (
-        *RecordsApi(reads, parts.pack, parts.submitter).routes(),
-        *GuestApi(reads, parts.attach).routes(),
-        *EventApi(reads).routes(),
-        *parts.forward.routes(),
-        *image_work,
-        *parts.relay.routes(),
-        *StateApi(reads).routes(),
-        *VoterApi(reads).routes(),
-        *LeaveApi(reads).routes(),
-        *RecoveryApi(reads, parts.key).routes(),
-        *PlacementApi(reads).routes(),
-        *SharingApi(reads).routes(),
-        *FolderApi(reads).routes(),
-        *FolderTaskApi(reads, parts.targets).routes(),
-        *MigrateApi(reads).routes(),
-        *SleepApi(reads).routes(),
-        *DiskApi(reads).routes(),
-        *BackupRecords(reads).routes(),
-        *backup_routes(reads, parts.pack, parts.submitter, parts.targets),
-        *VolumeRecords(reads).routes(),
-        *AppRecords(reads).routes(),
-        *RoutingApi(reads).routes(),
-        *PortsApi(reads).routes(),
-        *BackupKeysApi(reads).routes(),
-        *SealedSecretsApi(reads, parts.key).routes(),
-        *PeerApi(reads).routes(),
-        *NetApi(reads).routes(),
-        *NetworksApi(reads).routes(),
-        *IngressApi(reads).routes(),
-        *MeshApi(reads).routes(),
-        *ConnectivityApi(reads).routes(),
-        *DeviceApi(reads).routes(),
-        *DnsApi(reads).routes(),
-        *DoctorApi(reads).routes(),
-        *OwnerApi(reads).routes(),
-        *log_routes(),
-        *CellApi(reads, parts.cells, parts.submitter).routes(),
-        *OverviewApi(reads, parts.targets, dashboard.history).routes(),
-        *dashboard.routes(),
-    )
-
-
-async def _serve_inside(app: ASGIApp, method: str, path: str, query: str, begin: StartResponse, send: SendBytes) -> None:
+async def serve_forwarded(app: ASGIApp, method: str, path: str, query: str, begin: StartResponse, send: SendBytes) -> None:
     """Serve a request forwarded by another node, with the rights of a remote operator."""
     scope: Scope = {
         "type": "http",

@@ -33,7 +33,7 @@ from formation.core.ids import check_label, node_id_of, public_key_of_account
 from formation.core.manifest import Hints, Manifest, parse_manifest
 from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, check_admin, json_object, json_route
 from formation.node.http.sse import json_fields
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.node.queries.state import parse_seat, seat_text, text_of
 from formation.node.submit import IntentSubmitter
 from formation.state.cell_proof import ID_LENGTH_MAX, SECTION_LENGTH_MAX
@@ -75,8 +75,8 @@ _CLAIM_FIELDS = ("owner", "height", "index", "granted_ms", "expires_ms", "ttl_ms
 class CellApi:
     """Handlers for the cell routes."""
 
-    def __init__(self, reads: NodeQueries, cells: CellReader, submitter: IntentSubmitter) -> None:
-        self._reads = reads
+    def __init__(self, local: LocalNode, cells: CellReader, submitter: IntentSubmitter) -> None:
+        self._local = local
         self._cells = cells
         self._submitter = submitter
 
@@ -122,7 +122,7 @@ class CellApi:
         record, manifest = cell.record, cell.manifest
         owner = ""
         if found.proven is None:
-            owner = self._reads.state.replica.state.accounts.owner_of(OBJECT_PREFIX + cell.name)
+            owner = self._local.state.replica.state.accounts.owner_of(OBJECT_PREFIX + cell.name)
         return {
             "name": cell.name,
             "network_id": record.network_id.hex(),
@@ -212,7 +212,7 @@ class CellApi:
         manifest = _manifest(body, "manifest_base64")
         servers, name = _servers(body), _text(body, "name")
         target = target_of_manifest(manifest)
-        state = self._reads.state.replica.state
+        state = self._local.state.replica.state
         known = state.root_link.root if name == ROOT else state.network_cells.get(name)
         trusted = known.committee if known is not None and known.network_id == manifest.network_id else target.trusted
         found = await self._cells.newest_links(
@@ -238,7 +238,7 @@ class CellApi:
         return self._root()
 
     def _root(self) -> RootCell:
-        state = self._reads.state.replica.state
+        state = self._local.state.replica.state
         link, committee = state.root_link, state.committee
         names = {seat.public_key: seat.name for seat in committee.seats}
         supporters = [names[key] for key in link.pending_voters() if key in names]
@@ -270,7 +270,7 @@ class CellApi:
           QuorumError: the vote was stored but did not become final in time.
         """
         check_admin(request, "set the root cell")
-        if not self._reads.state.status().is_voter:
+        if not self._local.state.status().is_voter:
             raise DeniedError("this node is not a voter", hint="formation voter list")
         body = json_object(request.body)
         manifest = _manifest(body, "manifest_base64")
@@ -295,7 +295,7 @@ class CellApi:
         public_key_of_account(account_id)
         event = await self._cells.prove_account(account_id)
         await self._submitter.write_event(event, account_id)
-        state = self._reads.state.replica.state
+        state = self._local.state.replica.state
         return {
             "account_id": account_id,
             "key": state.accounts.key_in_force(account_id).hex(),

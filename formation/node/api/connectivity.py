@@ -13,15 +13,22 @@ from formation.core.spec import NodeRecord, VmPhase, VmRecord
 from formation.net.config.acl import NOTHING, Access
 from formation.net.config.acl_feed import read_networks
 from formation.net.config.plan import holder_of
+from formation.net.dns.zone import Zone
+from formation.net.mesh import MeshService
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.observability.doctor import Finding, Mark, finding_json, ok
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 
 End = VmRecord | NodeRecord
 
 
-class ConnectivityApi(Handlers):
+class ConnectivityApi:
     """Handler for `formation net why`."""
+
+    def __init__(self, local: LocalNode, zone: Zone, mesh: MeshService) -> None:
+        self._local = local
+        self._zone = zone
+        self._mesh = mesh
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -43,11 +50,11 @@ class ConnectivityApi(Handlers):
         findings = [*self._on_mesh(one, peer=other), *self._on_mesh(other, peer=one)]
         address, open_ports = "", []
         if isinstance(one, VmRecord) and isinstance(other, VmRecord):
-            networks, exposed = read_networks(self._reads.state.view), frozenset(Port(*each) for each in other.spec.expose)
-            access = networks.access(networks.group_of(one), networks.group_of(other, self._reads.state.view.vms()), exposed)
+            networks, exposed = read_networks(self._local.state.view), frozenset(Port(*each) for each in other.spec.expose)
+            access = networks.access(networks.group_of(one), networks.group_of(other, self._local.state.view.vms()), exposed)
             wanted = sorted(exposed) if port is None else [port]
             findings += _policy(access, wanted, source=one.spec.name, target=other.spec.name, is_port_given=port is not None)
-            address = (self._ipv4(one) and self._ipv4(other)) or self._reads.mesh.vm_address(other.vm_id)
+            address = (self._ipv4(one) and self._ipv4(other)) or self._mesh.vm_address(other.vm_id)
             if access != NOTHING and (name := self._name_for(other, source=one)):
                 findings.append(("name", ok(f"{one.spec.name} finds it as {name}, at {address}")))
             if other.status.phase is VmPhase.RUNNING:
@@ -60,7 +67,7 @@ class ConnectivityApi(Handlers):
         return {
             "from": self._show(one),
             "to": self._show(other),
-            "asked_node_id": self._reads.node_id,
+            "asked_node_id": self._local.node_id,
             "address": address,
             "ports": open_ports,
             "findings": [finding_json(name, finding) for name, finding in findings],
@@ -70,10 +77,10 @@ class ConnectivityApi(Handlers):
         if not wanted:
             raise UsageError("the from and to parameters are required", hint="/v1/net/why?from=A&to=B")
         try:
-            return self._reads.find_vm(wanted)
+            return self._local.find_vm(wanted)
         except NotFoundError as exc:
             try:
-                record = self._reads.state.view.node(self._reads.find_node(wanted))
+                record = self._local.state.view.node(self._local.find_node(wanted))
             except NotFoundError:
                 raise exc from None
             if record is None:
@@ -82,25 +89,25 @@ class ConnectivityApi(Handlers):
 
     def _find_target(self, wanted: str, *, source: End) -> End:
         """Prefer what the name means in the source VM, which may be an alias or a service. A healthy replica comes first."""
-        found = self._reads.dns.zone.scopes.of(source).look_up(wanted) if isinstance(source, VmRecord) else None
+        found = self._zone.scopes.of(source).look_up(wanted) if isinstance(source, VmRecord) else None
         if isinstance(found, tuple):
-            best = max(found, key=lambda machine: (self._reads.dns.zone.names.is_live(machine), bool(machine.node_id)))
+            best = max(found, key=lambda machine: (self._zone.names.is_live(machine), bool(machine.node_id)))
             wanted = best.identity
         return self._find(wanted)
 
     def _name_for(self, target: VmRecord, *, source: VmRecord) -> str:
         """Return the first of the target's names that leads the source to it."""
-        scope, machine = self._reads.dns.zone.scopes.of(source), self._reads.dns.zone.names.machine(target.vm_id)
-        names = self._reads.dns.zone.guest_names(target.vm_id)
+        scope, machine = self._zone.scopes.of(source), self._zone.names.machine(target.vm_id)
+        names = self._zone.guest_names(target.vm_id)
         usable = (name for name in names if isinstance(found := scope.look_up(name), tuple) and machine in found)
         return next(usable, names[-1] if names else "")
 
     def _on_mesh(self, end: End, *, peer: End) -> Iterator[tuple[str, Finding]]:
         if isinstance(end, NodeRecord):
-            address = self._reads.mesh.node_address(end.node_id)
+            address = self._mesh.node_address(end.node_id)
             yield end.name, ok(f"on the mesh, address {address}") if end.mesh is not None else _no_tunnels(end)
             return
-        name, node = end.spec.name, self._reads.state.view.node(NodeId(holder_of(end)))
+        name, node = end.spec.name, self._local.state.view.node(NodeId(holder_of(end)))
         if node is None:
             yield name, Finding(Mark.FAIL, "not placed on any node", fix=f"formation vm show {name} shows the cause")
             return
@@ -108,21 +115,21 @@ class ConnectivityApi(Handlers):
             text = f"{end.status.phase.value} on {node.name}"
             yield name, Finding(Mark.FAIL, text, fix=f"formation vm start {name}")
         else:
-            ipv4, ipv6 = self._ipv4(end), self._reads.mesh.vm_address(end.vm_id)
+            ipv4, ipv6 = self._ipv4(end), self._mesh.vm_address(end.vm_id)
             yield name, ok(f"running on {node.name}, " + (f"addresses {ipv4} and {ipv6}" if ipv4 else f"address {ipv6}"))
         is_local = isinstance(peer, VmRecord) and holder_of(peer) == node.node_id
         if node.mesh is None and not (is_local and node.has_vm_mesh):
             yield node.name, _no_tunnels(node)
 
     def _ipv4(self, vm: VmRecord) -> str:
-        return str(self._reads.state.view.guest_ipv4_address(vm.vm_id) or "")
+        return str(self._local.state.view.guest_ipv4_address(vm.vm_id) or "")
 
     def _show(self, end: End) -> TrafficEnd:
         if isinstance(end, NodeRecord):
             return {"kind": "node", "name": end.name, "id": end.node_id, "node_id": end.node_id, "node": end.name}
         node_id = holder_of(end)
-        node = self._reads.node_name(node_id) if node_id else ""
-        addresses = list(filter(None, (self._ipv4(end), self._reads.mesh.vm_address(end.vm_id))))
+        node = self._local.node_name(node_id) if node_id else ""
+        addresses = list(filter(None, (self._ipv4(end), self._mesh.vm_address(end.vm_id))))
         return {"kind": "vm", "name": end.spec.name, "id": end.vm_id, "node_id": node_id, "node": node, "addresses": addresses}
 
 

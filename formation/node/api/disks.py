@@ -42,7 +42,7 @@ from formation.node.proxy.permit import (
     verify_permit,
 )
 from formation.node.proxy.relay import open_stream
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.node.sharing.restriction import check_relay
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, request_on, send_frame
@@ -50,7 +50,7 @@ from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.vmm.disks.retained import UNKNOWN_VM, DiskSet, SizedDiskSet
 from formation.vmm.disks.retention import NOT_IN_SPEC
-from formation.vmm.disks.sets import EXPORT_CHUNK_SIZE_BYTES, LocatedDiskSet
+from formation.vmm.disks.sets import EXPORT_CHUNK_SIZE_BYTES, DiskSets, LocatedDiskSet
 from formation.vmm.disks.volumes import LEFT_BY_VOLUME
 
 log = structlog.get_logger(__name__)
@@ -95,14 +95,15 @@ class DiskRemoval(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 class DiskApi:
     """Serves disk requests from the HTTP API and from other nodes."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
+    def __init__(self, local: LocalNode, disk_sets: DiskSets) -> None:
+        self._local = local
+        self._disk_sets = disk_sets
         self._slots = Slots(count_max=STREAM_COUNT_MAX, per_peer_max=STREAM_PER_PEER_MAX)
 
     def serve(self) -> None:
         """Register the peer protocols."""
-        self._reads.p2p.serve_requests(LIST_PROTOCOL, self._serve_list, request_size_max_bytes=1)
-        self._reads.p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
+        self._local.p2p.serve_requests(LIST_PROTOCOL, self._serve_list, request_size_max_bytes=1)
+        self._local.p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -118,29 +119,29 @@ class DiskApi:
         With an account in `orphans_of`, only live nodes are asked, for that account's data whose records the cluster has lost.
         """
         account = request.query.get("orphans_of")
-        reads, limiter = self._reads, trio.CapacityLimiter(LIST_CONCURRENCY_MAX)
-        found: dict[str, tuple[DiskSet, ...] | None] = {reads.node_id: await self._reads.vmm.disks.list()}
+        local, limiter = self._local, trio.CapacityLimiter(LIST_CONCURRENCY_MAX)
+        found: dict[str, tuple[DiskSet, ...] | None] = {local.node_id: await self._disk_sets.list()}
 
         async def query(node_id: NodeId) -> None:
             async with limiter:
-                is_skipped = account is not None and not reads.vmm.copies.context.is_live(node_id)
+                is_skipped = account is not None and not local.is_live_member(node_id)
                 found[node_id] = None if is_skipped else await self._list_of(node_id)
 
         async with trio.open_nursery() as nursery:
-            for node in reads.state.view.nodes():
-                if node.node_id != reads.node_id and reads.state.view.may_write(node.node_id):
+            for node in local.state.view.nodes():
+                if node.node_id != local.node_id and local.state.view.may_write(node.node_id):
                     nursery.start_soon(query, NodeId(node.node_id))
         rows: list[RetainedDisks] = [
-            msgspec.to_builtins(one) | {"node_id": node_id, "node": reads.node_name(node_id)}
+            msgspec.to_builtins(one) | {"node_id": node_id, "node": local.node_name(node_id)}
             for node_id, sets in sorted(found.items())
             for one in sets or ()
             if account is None or (one.owner == account and self._is_orphan(one))
         ]
-        return {"disks": rows, "unreachable": sorted(reads.node_name(key) for key, sets in found.items() if sets is None)}
+        return {"disks": rows, "unreachable": sorted(local.node_name(key) for key, sets in found.items() if sets is None)}
 
     def _is_orphan(self, disks: DiskSet) -> bool:
         # Until a cluster has been recovered, a volume leaves a file behind only when its owner gives that up.
-        is_recovered = self._reads.manifest.predecessor is not None
+        is_recovered = self._local.manifest.predecessor is not None
         return disks.reason in (UNKNOWN_VM, NOT_IN_SPEC) or (disks.reason == LEFT_BY_VOLUME and is_recovered)
 
     async def get_export(self, request: RouteRequest) -> RouteResponse:
@@ -159,11 +160,11 @@ class DiskApi:
             if request.account_id not in ("", permit.account_id):
                 # Otherwise the operator of a node that saw the permit could use it here with their own account.
                 raise DeniedError("the permit was signed by another account", hint="sign the request with the same account")
-            if node_id != self._reads.node_id:
+            if node_id != self._local.node_id:
                 return StreamedResponse(TAR, partial(_relay_archive, await self._pass_on(node_id, request.permit)))
             located = self._authorize(request.permit)
-        self._reads.vmm.disks.check_idle(located)
-        return StreamedResponse(TAR, partial(self._reads.vmm.disks.export, located))
+        self._disk_sets.check_idle(located)
+        return StreamedResponse(TAR, partial(self._disk_sets.export, located))
 
     async def post_remove(self, request: RouteRequest) -> RemovedDisks:
         """Delete a retained set.
@@ -184,47 +185,43 @@ class DiskApi:
                 raise DeniedError(
                     "only this node's operator may remove another account's disks", hint="run the command on the node's machine"
                 )
-            await self._remove(self._reads.vmm.disks.find(disk_id), by="the node's operator")
+            await self._remove(self._disk_sets.find(disk_id), by="the node's operator")
             return {"id": disk_id}
         permit, node_id = _read_permit(raw, REMOVE_VERB, disk_id)
-        if node_id == self._reads.node_id:
+        if node_id == self._local.node_id:
             await self._remove(self._authorize(raw), by=permit.account_id)
         else:
             await (await self._pass_on(node_id, raw)).aclose()
         return {"id": disk_id}
 
     def _locate(self, object_id: str) -> LocatedDiskSet:
-        return (
-            self._reads.vmm.disks.of_vm(self._reads.find_vm(object_id))
-            if is_vm_id(object_id)
-            else self._reads.vmm.disks.find(object_id)
-        )
+        return self._disk_sets.of_vm(self._local.find_vm(object_id)) if is_vm_id(object_id) else self._disk_sets.find(object_id)
 
     def _authorize(self, raw: bytes) -> LocatedDiskSet:
         """Return the disks that a permit names, after checking that its signer may access them."""
-        permit = verify_permit(self._reads, raw)
-        reads, intent = self._reads, permit.intent
-        if intent.verb not in (EXPORT_VERB, REMOVE_VERB) or decode(intent.body, DiskPermit).node != reads.node_id:
+        permit = verify_permit(self._local, raw)
+        local, intent = self._local, permit.intent
+        if intent.verb not in (EXPORT_VERB, REMOVE_VERB) or decode(intent.body, DiskPermit).node != local.node_id:
             raise DeniedError("the permit is not for this node's disks", hint="formation disk list shows where they are")
-        located = self._locate(intent.object_id) if intent.verb == EXPORT_VERB else self._reads.vmm.disks.find(intent.object_id)
-        origin, view = located.origin, reads.state.view
+        located = self._locate(intent.object_id) if intent.verb == EXPORT_VERB else self._disk_sets.find(intent.object_id)
+        origin, view = located.origin, local.state.view
         if view.vm(origin.vm_id) is not None:
-            is_allowed = has_role(reads, origin.vm_id, permit.account_id, Role.MANAGER)
+            is_allowed = has_role(local, origin.vm_id, permit.account_id, Role.MANAGER)
         else:
             is_allowed = origin.owner == permit.account_id
-        if (volume := reads.vmm.disks.volume_in(located.id)) and intent.verb == REMOVE_VERB:
+        if (volume := self._disk_sets.volume_in(located.id)) and intent.verb == REMOVE_VERB:
             raise ConflictError(
                 f"{located.id} is the named volume {volume.name}", hint=f"formation volume remove {volume.name}"
             )
         if not is_allowed:
             raise DeniedError(
                 f"the disks of {origin.name or located.id} belong to another account",
-                hint=f"use that account, or add --as-operator on the machine of {reads.settings.name}",
+                hint=f"use that account, or add --as-operator on the machine of {local.settings.name}",
             )
         return located
 
     async def _remove(self, located: LocatedDiskSet, *, by: str) -> None:
-        await self._reads.vmm.disks.remove(located)
+        await self._disk_sets.remove(located)
         log.info("disk.removed", disk_id=located.id, vm_id=located.origin.vm_id, by=by)
 
     # --- other nodes ---
@@ -232,7 +229,7 @@ class DiskApi:
     async def _list_of(self, node_id: NodeId) -> tuple[DiskSet, ...] | None:
         try:
             with trio.fail_after(LIST_TIMEOUT_S):
-                raw = await self._reads.p2p.request(
+                raw = await self._local.p2p.request(
                     node_id, LIST_PROTOCOL, WITH_SIZES, response_size_max_bytes=LIST_SIZE_MAX_BYTES
                 )
             with suppress(DecodeError):
@@ -244,14 +241,14 @@ class DiskApi:
 
     async def _serve_list(self, _caller: NodeId, request: bytes) -> bytes:
         # The same kind of information as in the VM records, which every peer can read.
-        sets = sorted(await self._reads.vmm.disks.list(), key=lambda one: -one.written_ms)[:LISTED_COUNT_MAX]
+        sets = sorted(await self._disk_sets.list(), key=lambda one: -one.written_ms)[:LISTED_COUNT_MAX]
         return encode(sets if request == WITH_SIZES else msgspec.convert(msgspec.to_builtins(sets), list[DiskSet]))
 
     async def _pass_on(self, node_id: NodeId, permit: bytes) -> ByteStream:
         """Send the permit to a node, and return the stream once the node has accepted it."""
         problem = ", which has the disks, is unreachable or runs an older version"
         stream = await open_stream(
-            self._reads, node_id, PROTOCOL, problem=problem, hint="run this command on that node's machine"
+            self._local, node_id, PROTOCOL, problem=problem, hint="run this command on that node's machine"
         )
         try:
             await request_on(stream, permit, timeout_s=STALL_S_MAX)
@@ -264,12 +261,12 @@ class DiskApi:
         with self._slots.take(caller), trio.move_on_after(PERMIT_TIMEOUT_S) as waiting:
             try:
                 permit = parse_permit(raw := await receive_frame(stream, size_max_bytes=PERMIT_SIZE_MAX_BYTES))
-                located = await self._reads.state.checked(lambda: self._authorize(raw))
+                located = await self._local.state.checked(lambda: self._authorize(raw))
                 if permit.intent.verb == EXPORT_VERB:
-                    vm, origin = self._reads.state.view.vm(located.origin.vm_id), located.origin
+                    vm, origin = self._local.state.view.vm(located.origin.vm_id), located.origin
                     only_on = origin.only_on if vm is None else vm.spec.only_on
-                    check_relay(self._reads, only_on, caller, name=origin.name or located.id)
-                self._reads.vmm.disks.check_idle(located)
+                    check_relay(self._local, only_on, caller, name=origin.name or located.id)
+                self._disk_sets.check_idle(located)
                 waiting.deadline = trio.current_time() + STALL_S_MAX
                 if permit.intent.verb == REMOVE_VERB:
                     await self._remove(located, by=permit.account_id)
@@ -283,7 +280,7 @@ class DiskApi:
                 waiting.deadline = trio.current_time() + STALL_S_MAX
 
             if permit.intent.verb == EXPORT_VERB:
-                await self._reads.vmm.disks.export(located, send)
+                await self._disk_sets.export(located, send)
                 await send(b"")
 
 

@@ -19,15 +19,18 @@ from formation.core.model.dns_alias import RESERVED_LABELS, Alias
 from formation.core.units import format_endpoint
 from formation.net.dns.index import Machine
 from formation.net.dns.records import Kind, Record, data_text, read_plain_name
+from formation.net.dns.server import DnsService
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import Handlers
 
 # A full response is a few MiB of JSON.
 NAME_COUNT_MAX = 10_000
 
 
-class DnsApi(Handlers):
+class DnsApi:
     """Handlers for the DNS routes."""
+
+    def __init__(self, dns: DnsService) -> None:
+        self._dns = dns
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -41,15 +44,15 @@ class DnsApi(Handlers):
     async def get_dns(self, _: RouteRequest) -> DnsServerStatus:
         """Get the DNS server's suffix, listen addresses and upstream resolvers."""
         return {
-            "suffix": self._reads.dns.zone.suffix,
-            "listen": [format_endpoint(*place) for place in self._reads.dns.places],
-            "why_off": "" if self._reads.dns.places else self._reads.dns.why_off,
-            "forward": [format_endpoint(*place) for place in self._reads.dns.forwarder.resolvers],
+            "suffix": self._dns.zone.suffix,
+            "listen": [format_endpoint(*place) for place in self._dns.places],
+            "why_off": "" if self._dns.places else self._dns.why_off,
+            "forward": [format_endpoint(*place) for place in self._dns.forwarder.resolvers],
         }
 
     async def get_names(self, _: RouteRequest) -> list[DnsName]:
         """List all names in the cluster's zone."""
-        listed = self._reads.dns.zone.names.listing()
+        listed = self._dns.zone.names.listing()
         if len(listed) > NAME_COUNT_MAX:
             raise UsageError(
                 f"cannot list {len(listed)} DNS names: the limit is {NAME_COUNT_MAX} per response",
@@ -57,10 +60,10 @@ class DnsApi(Handlers):
             )
         return [
             {
-                "name": f"{each.name}.{self._reads.dns.zone.suffix}",
+                "name": f"{each.name}.{self._dns.zone.suffix}",
                 "kind": each.kind,
                 "owner": each.owner,
-                "short_names": self._reads.dns.zone.scopes.short_names_of_entry(each),
+                "short_names": self._dns.zone.scopes.short_names_of_entry(each),
                 "addresses": [str(address) for address in each.behind.addresses] if isinstance(each.behind, Alias) else [],
                 "machines": [] if isinstance(each.behind, Alias) else [self._machine(machine) for machine in each.behind],
             }
@@ -78,11 +81,11 @@ class DnsApi(Handlers):
             kinds = ", ".join(each.name for each in Kind if each is not Kind.OPT)
             raise UsageError(f"type: unsupported DNS record type {kind[:20]!r}", hint=f"supported types: {kinds}")
         labels = tuple(label.encode() for label in name.lower().split("."))
-        found = self._reads.dns.zone.find(labels, Kind[kind], is_here=True)
+        found = self._dns.zone.find(labels, Kind[kind], is_here=True)
         if found is None:
             raise UsageError(
                 f"{name[:80]!r} is outside this cluster's DNS zone",
-                hint=f"the cluster's names end with {self._reads.dns.zone.suffix}",
+                hint=f"the cluster's names end with {self._dns.zone.suffix}",
             )
         if not found.exists:
             raise NotFoundError(f"DNS name {name} does not exist", hint="formation dns list")
@@ -91,7 +94,7 @@ class DnsApi(Handlers):
     async def get_top(self, request: RouteRequest) -> DnsTopLabel:
         """Get the account that owns a label directly below the cluster's DNS suffix."""
         label = request.path["label"].lower()
-        return {"is_reserved": label in RESERVED_LABELS, "owner": self._reads.dns.zone.names.account_at(label) or ""}
+        return {"is_reserved": label in RESERVED_LABELS, "owner": self._dns.zone.names.account_at(label) or ""}
 
     def _machine(self, machine: Machine) -> DnsMachine:
         reach = machine.reach
@@ -100,7 +103,7 @@ class DnsApi(Handlers):
             "name": machine.name,
             "address": reach.host or (str(reach.address) if reach.address is not None else ""),
             "ports": [(port.guest_port, port.transport, port.host_port) for port in reach.ports],
-            "is_well": self._reads.dns.zone.names.is_live(machine),
+            "is_well": self._dns.zone.names.is_live(machine),
         }
 
 

@@ -8,7 +8,7 @@ from formation.core.errors import UnavailableError
 from formation.node.api.event_query import NAMES, REPEATED, EventQuery, parse_event_query
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse
 from formation.node.http.sse import FOLLOWER_COUNT_MAX, KEEP_ALIVE_S, sse_change, sse_cursor, sse_gap
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.state.service import Cursor, Gap
 
 _MEDIA_TYPE = "text/event-stream"
@@ -17,9 +17,9 @@ _MEDIA_TYPE = "text/event-stream"
 class EventApi:
     """Handler for the event route."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
-        self._state = reads.state
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
+        self._state = local.state
         self._follower_count = 0
 
     def routes(self) -> tuple[ApiRoute, ...]:
@@ -36,12 +36,12 @@ class EventApi:
         items = list(request.items)
         if not request.query.get("since") and request.last_event_id:
             items = [(name, value) for name, value in items if name != "since"] + [("since", request.last_event_id)]
-        reads = self._reads
+        local = self._local
         query = parse_event_query(
             items,
-            now_ms=reads.now_ms(),
-            find_node=reads.find_node,
-            find_account=reads.find_account,
+            now_ms=local.now_ms(),
+            find_node=local.find_node,
+            find_account=local.find_account,
         )
         # Fix the start before sending the status line, so that the stream includes whatever the client does after seeing it.
         start = self._start_of(query)

@@ -9,9 +9,9 @@ import msgspec
 from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, WITHDRAW_FOLDER, OfferResult, ShownFolder, ShownFolders
 from formation.core.errors import DeniedError, HostError
 from formation.core.ids import public_key_of_account
-from formation.node.cluster.advertise import publish_change
+from formation.node.cluster.advertise import Advertiser
 from formation.node.http.route import ApiRoute, RouteRequest, json_route, parse_body
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 from formation.vmm.devices.folders.offers import FolderOffers, Offer
 from formation.vmm.devices.folders.owners import describe_owners
 
@@ -35,8 +35,13 @@ class Withdrawal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Empty: all accounts."""
 
 
-class FolderApi(Handlers):
+class FolderApi:
     """Handlers for the folder routes."""
+
+    def __init__(self, local: LocalNode, host_folders: FolderOffers | None, advertiser: Advertiser) -> None:
+        self._local = local
+        self._host_folders = host_folders
+        self._advertiser = advertiser
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -48,10 +53,10 @@ class FolderApi(Handlers):
 
     async def get_folders(self, request: RouteRequest) -> ShownFolders:
         """List the host folders that this node offers."""
-        folders = self._reads.vmm.folders
+        folders = self._host_folders
         offers = [each for each in folders.offers if request.is_local or each.account == request.account_id] if folders else []
         rows = [self._shown(each, await self._folders().why_missing(each)) for each in offers]
-        return ShownFolders(node_id=self._reads.node_id, may_offer=request.uid is not None, folders=rows)
+        return ShownFolders(node_id=self._local.node_id, may_offer=request.uid is not None, folders=rows)
 
     async def post_offer(self, request: RouteRequest) -> OfferResult:
         """Offer a directory to an account, with the rights of the calling user, and publish that.
@@ -70,7 +75,7 @@ class FolderApi(Handlers):
         offer = Offer(path=body.path, account=body.account, is_read_only=body.is_read_only, user=user)
         owners = await self._folders().add(offer, is_preview=body.is_preview)
         if not body.is_preview:
-            await publish_change(self._reads, what="the folder is offered")
+            await self._advertiser.publish_change(what="the folder is offered")
         return OfferResult(share=offer.name, owners=describe_owners(owners))
 
     async def post_withdrawal(self, request: RouteRequest) -> list[ShownFolder]:
@@ -86,16 +91,16 @@ class FolderApi(Handlers):
         _operator(request)
         body = parse_body(request.body, Withdrawal, hint='for example: {"path": "/mnt/photos"}')
         rows = [self._shown(each, "") for each in await self._folders().withdraw(body.path, body.account)]
-        await publish_change(self._reads, what="the folder is withdrawn")
+        await self._advertiser.publish_change(what="the folder is withdrawn")
         return rows
 
     def _folders(self) -> FolderOffers:
-        if self._reads.vmm.folders is None:
+        if self._host_folders is None:
             raise HostError("this node runs no VMs", hint="offer the folder on another node")
-        return self._reads.vmm.folders
+        return self._host_folders
 
     def _shown(self, offer: Offer, missing: str) -> ShownFolder:
-        here = self._reads.local_vms()
+        here = self._local.placed_vms()
         users = (vm for vm in here if vm.owner == offer.account and any(each.name == offer.name for each in vm.spec.shares))
         return ShownFolder(
             path=offer.path,

@@ -18,7 +18,7 @@ from formation.node.api.event_query import parse_time_ms
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse, json_route
 from formation.node.proxy.attach import Attach, AttachKind, AttachRequest, RunLogRequest, TimedRequest
 from formation.node.proxy.log_reader import LOG_TAIL_LINES_MAX
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 # Keeps a count below 2**63.
 COUNT_DIGITS_MAX = 18
@@ -28,8 +28,8 @@ _BYTES = "application/octet-stream"
 class GuestApi:
     """Handlers for the guest routes."""
 
-    def __init__(self, reads: NodeQueries, attach: Attach) -> None:
-        self._reads = reads
+    def __init__(self, local: LocalNode, attach: Attach) -> None:
+        self._local = local
         self._attach = attach
 
     def routes(self) -> tuple[ApiRoute, ...]:
@@ -60,7 +60,7 @@ class GuestApi:
           UnavailableError: the VM's node does not respond.
         """
         tail, follow = parse_tail(request), request.has_flag("follow")
-        since_ms, is_timed = parse_since_ms(request, self._reads.clock), request.has_flag("timestamps")
+        since_ms, is_timed = parse_since_ms(request, self._local.clock), request.has_flag("timestamps")
         wanted = AttachRequest("logs", tail, follow, request.permit)
         if since_ms or is_timed:
             wanted = TimedRequest("logs", tail, follow, request.permit, since_ms, is_timed)
@@ -150,7 +150,7 @@ class GuestApi:
 
     def _guest(self, request: RouteRequest, kind: AttachKind) -> VmRecord:
         """Find the requested VM, and check the role of the account that signed the request, if any."""
-        vm = self._reads.find_vm(request.path["ref"])
+        vm = self._local.find_vm(request.path["ref"])
         if request.account_id:
             self._attach.check_role(vm, kind, request.account_id)
         return vm

@@ -15,13 +15,14 @@ from formation.core.ids import NodeId
 from formation.core.spec import NodeRecord
 from formation.core.units import format_duration
 from formation.net.config.plan import MTU, SILENT_MS
+from formation.net.mesh import MeshService
 from formation.net.nat.peer import PathReport
 from formation.net.wireguard.device import Peer
-from formation.node.cluster.advertise import publish_change
+from formation.node.cluster.advertise import Advertiser
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
 from formation.node.observability.doctor import Finding, Mark, finding_json, ok
 from formation.node.observability.network.tunnels import mesh_finding, probe_tunnel
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 # Allows for WireGuard's handshake retry after 5 s.
 PING_TIMEOUT_S = 8.0
@@ -47,9 +48,10 @@ class KeyWish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class MeshApi:
     """Handlers for the mesh routes."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
-        self._mesh = reads.mesh
+    def __init__(self, local: LocalNode, mesh: MeshService, advertiser: Advertiser) -> None:
+        self._local = local
+        self._mesh = mesh
+        self._advertiser = advertiser
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -67,16 +69,16 @@ class MeshApi:
         peers = await mesh.peers() if mesh.end is not None else []
         is_joined = mesh.end is not None
         return {
-            "node_id": self._reads.node_id,
-            "name": self._reads.settings.name,
+            "node_id": self._local.node_id,
+            "name": self._local.settings.name,
             "is_joined": is_joined,
-            "address": mesh.node_address(self._reads.node_id) if is_joined else "",
+            "address": mesh.node_address(self._local.node_id) if is_joined else "",
             "port": mesh.end.port if mesh.end is not None else 0,
             "nat": self._nat(),
             "places": [str(place) for place in paths.candidate_endpoints()] if paths is not None and is_joined else [],
             "is_relay": paths is not None and paths.relay.is_serving,
             "relayed_pairs": [
-                sorted(map(self._reads.node_name, pair.nodes)) for pair in (paths.relay.pairs if paths else ()) if pair.sources
+                sorted(map(self._local.node_name, pair.nodes)) for pair in (paths.relay.pairs if paths else ()) if pair.sources
             ],
             "lack": lack.message if lack is not None else "",
             "hint": lack.hint if lack is not None else "",
@@ -90,10 +92,10 @@ class MeshApi:
           NotFoundError, ConflictError: no node matches, or several do.
           UnavailableError: the node does not respond.
         """
-        node_id = self._reads.find_node(request.path["ref"])
-        if node_id == self._reads.node_id:
+        node_id = self._local.find_node(request.path["ref"])
+        if node_id == self._local.node_id:
             raise UsageError("the target must be another node, not this one", hint="formation net mesh lists the other nodes")
-        name, latency_s = self._reads.node_name(node_id), None
+        name, latency_s = self._local.node_name(node_id), None
         with trio.move_on_after(PING_TIMEOUT_S):
             latency_s = await self._mesh.ping(node_id)
         if latency_s is None:
@@ -109,10 +111,12 @@ class MeshApi:
         Raises:
           NotFoundError, ConflictError: no node matches, several do, or there is no tunnel to it.
         """
-        node, end = self._reads.state.view.node(self._reads.find_node(request.path["ref"])), self._mesh.end
-        if end is None or node is None or node.mesh is None or node.node_id == self._reads.node_id:
+        node, end = self._local.state.view.node(self._local.find_node(request.path["ref"])), self._mesh.end
+        if end is None or node is None or node.mesh is None or node.node_id == self._local.node_id:
             raise ConflictError("this node has no tunnel to that node", hint="formation net mesh lists the tunnels")
-        return finding_json("packets", mesh_finding([await probe_tunnel(self._reads, node)], untested=(), port=end.port))
+        return finding_json(
+            "packets", mesh_finding([await probe_tunnel(self._local, self._mesh, node)], untested=(), port=end.port)
+        )
 
     async def post_key(self, request: RouteRequest) -> MeshKey:
         """Rotate this node's WireGuard key while its tunnels stay up.
@@ -131,11 +135,11 @@ class MeshApi:
                 f"cannot rotate the key: joined devices ({count}) use the current one",
                 hint="use --force, then invite the devices again",
             )
-        if not self._reads.state.status().has_quorum:
+        if not self._local.state.status().has_quorum:
             raise QuorumError(
                 "cannot rotate the key without a quorum: other nodes would not learn the new key", hint="formation status"
             )
-        await self._mesh.rotate_key(lambda end: publish_change(self._reads, what="this node's key was rotated", mesh=end))
+        await self._mesh.rotate_key(lambda end: self._advertiser.publish_change(what="this node's key was rotated", mesh=end))
         return {"key": b64encode(self._mesh.tunnel_key).decode()}
 
     def _nat(self) -> str:
@@ -150,10 +154,10 @@ class MeshApi:
             return "", ""
         if report.way.meeting is None:
             return "direct", ""
-        return "streamed" if report.way.is_streamed else "relayed", self._reads.node_name(report.way.meeting.relay)
+        return "streamed" if report.way.is_streamed else "relayed", self._local.node_name(report.way.meeting.relay)
 
     def _peer(self, node: NodeRecord, peer: Peer | None) -> MeshTunnel:
-        now_ms, report = self._reads.now_ms(), self._report(node.node_id)
+        now_ms, report = self._local.now_ms(), self._report(node.node_id)
         heard_ms = peer.heard_ms if peer is not None else 0
         rtt_s = report.rtt_s if report is not None else None
         way, relay = self._path(report)
@@ -181,7 +185,7 @@ class MeshApi:
         """Return why each kind of path failed, with node ids replaced by names."""
         if report is None:
             return {}
-        known = {node.node_id: node.name for node in self._reads.state.view.nodes()}
+        known = {node.node_id: node.name for node in self._local.state.view.nodes()}
         faults = {}
         for kind, why in report.faults.items():
             head, colon, rest = why.partition(":")
@@ -190,7 +194,7 @@ class MeshApi:
 
     def _findings(self, row: MeshTunnel) -> Iterator[tuple[str, Finding]]:
         """Yield the findings for one tunnel."""
-        own, name = self._reads.settings.name, row["name"]
+        own, name = self._local.settings.name, row["name"]
         heard = "never" if row["heard_ago_s"] is None else f"{format_duration(row['heard_ago_s'])} ago"
         own_port = self._mesh.end.port if self._mesh.end is not None else 0
         ports = f"{PORT_FIX.format(port=own_port, name=own)}; or the same for {name}, port {row['port']}"

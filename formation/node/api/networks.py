@@ -11,9 +11,11 @@ from formation.core.ids import NodeId
 from formation.core.model.vm_networks import Device, Network, Rule
 from formation.net.config.acl import Networks
 from formation.net.config.acl_feed import read_networks
-from formation.net.config.external_peers import device_id
+from formation.net.config.external_peers import Devices, device_id
+from formation.net.mesh import MeshService
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
+from formation.node.queries.vms import VmViews
 
 MS_PER_S = 1000
 
@@ -28,8 +30,14 @@ class Member(NamedTuple):
     mesh_ipv4: str = ""
 
 
-class NetworksApi(Handlers):
+class NetworksApi:
     """Handler for the network route."""
+
+    def __init__(self, local: LocalNode, vm_views: VmViews, mesh: MeshService, devices: Devices) -> None:
+        self._local = local
+        self._vm_views = vm_views
+        self._mesh = mesh
+        self._devices = devices
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -44,34 +52,34 @@ class NetworksApi(Handlers):
         account = request.query.get("account", "")
         if not account:
             raise UsageError("the account parameter is required", hint="GET /v1/networks?account=did:key:…")
-        view = self._reads.state.view
+        view = self._local.state.view
         members = [
-            Member(vm.vm_id, vm.spec.name, vm.spec.networks, self._reads.mesh_address(vm), self._reads.mesh_ipv4(vm))
+            Member(vm.vm_id, vm.spec.name, vm.spec.networks, self._vm_views.mesh_address(vm), self._vm_views.mesh_ipv4(vm))
             for vm in view.vms()
             if vm.owner == account
         ]
-        tunnels, now_ms = await self._reads.mesh.tunnels(), self._reads.now_ms()
+        tunnels, now_ms = await self._mesh.tunnels(), self._local.now_ms()
 
         def show_device(device: Device) -> NetworkDevice:
-            tunnel = tunnels.get(self._reads.devices.tunnel_of(device))
+            tunnel = tunnels.get(self._devices.tunnel_of(device))
             heard_ms = tunnel.heard_ms if tunnel is not None else 0
             return {
                 "name": device.name,
-                "mesh_address": self._reads.mesh.vm_address(device_id(device)),
-                "mesh_ipv4": str(self._reads.mesh.ipv4_address(device_id(device)) or ""),
+                "mesh_address": self._mesh.vm_address(device_id(device)),
+                "mesh_ipv4": str(self._mesh.ipv4_address(device_id(device)) or ""),
                 "gateway_id": device.gateway,
-                "gateway": self._reads.node_name(NodeId(device.gateway)),
+                "gateway": self._local.node_name(NodeId(device.gateway)),
                 "state": self._state_of(device, now_s=now_ms // MS_PER_S),
                 "expires_s": device.expires_s,
                 "heard_ago_s": round((now_ms - heard_ms) / MS_PER_S, 1) if heard_ms else None,
             }
 
-        return show_networks(read_networks(view), account, members, handle_of=self._reads.handle_of, show_device=show_device)
+        return show_networks(read_networks(view), account, members, handle_of=self._local.handle_of, show_device=show_device)
 
     def _state_of(self, device: Device, *, now_s: int) -> str:
         """Return `invited`, `expired`, `joined` or `left`; or "" if this node is not the device's gateway and cannot know."""
-        devices = self._reads.devices
-        if device.gateway != self._reads.node_id:
+        devices = self._devices
+        if device.gateway != self._local.node_id:
             return ""
         if devices.tunnel_of(device):
             return "joined"

@@ -18,7 +18,7 @@ from formation.core.app import AppRecord, release_in_use
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import NotFoundError
 from formation.core.spec import VmRecord
-from formation.node.api.ingress import IngressApi
+from formation.node.apps.ingress import IngressApi
 from formation.node.apps.ports import PortsApi
 from formation.node.backups.folders.peers import is_included
 from formation.node.backups.folders.saving import known_path
@@ -27,10 +27,13 @@ from formation.node.backups.targets.settings import AppResult, problem_of
 from formation.node.dashboard.findings import NO_BACKUP, age_text, copy_finding, state_finding, summary_finding
 from formation.node.dashboard.history import UseHistory, app_key
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.node.queries.state import StateQueries
+from formation.node.queries.status import StatusReport
+from formation.node.queries.vms import VmViews
 from formation.p2p.kad.wire import role_key
 from formation.state.service import Level
+from formation.vmm.devices.folders.offers import FolderOffers
 
 # Screens poll every few seconds, but a search for an ingress node asks other nodes.
 INGRESS_SEARCH_INTERVAL_S, INGRESS_SEARCH_TIMEOUT_S = 60.0, 2.0
@@ -41,8 +44,22 @@ _UrlsOf = Callable[[str, Sequence[ShownVm]], Sequence[Endpoint]]
 class OverviewApi:
     """Handler for the route."""
 
-    def __init__(self, reads: NodeQueries, targets: BackupTargets, history: UseHistory) -> None:
-        self._reads, self._targets, self._history = reads, targets, history
+    def __init__(
+        self,
+        local: LocalNode,
+        vm_views: VmViews,
+        host_folders: FolderOffers | None,
+        status: StatusReport,
+        ingress: IngressApi,
+        ports: PortsApi,
+        targets: BackupTargets,
+    ) -> None:
+        self._status, self._ingress, self._ports = status, ingress, ports
+        self._local = local
+        self._vm_views = vm_views
+        self._host_folders = host_folders
+        self._targets = targets
+        self.history = UseHistory()
         self._ingress_nodes: list[str] = []
         self._search_due_s = float("-inf")
 
@@ -52,36 +69,36 @@ class OverviewApi:
 
     async def get_overview(self, request: RouteRequest) -> Overview:
         """Get the apps with their URLs, copies, backups and use, and all warnings. A user's account gets only its own apps."""
-        reads, owner = self._reads, "" if request.is_admin else request.account_id
-        ingress = await IngressApi(reads).get_ingress(request)
+        local, owner = self._local, "" if request.is_admin else request.account_id
+        ingress = await self._ingress.get_ingress(request)
         if ingress["published"] and not ingress["is_ingress"] and trio.current_time() >= self._search_due_s:
             self._search_due_s = trio.current_time() + INGRESS_SEARCH_INTERVAL_S
             with trio.move_on_after(INGRESS_SEARCH_TIMEOUT_S):
-                self._ingress_nodes = list(await reads.p2p.find_providers(role_key("ingress"), count_max=1))
-        ports = await PortsApi(reads).get_ports(request)
+                self._ingress_nodes = list(await local.p2p.find_providers(role_key("ingress"), count_max=1))
+        ports = await self._ports.get_ports(request)
         # The URLs are those that `app show` prints on another device.
         urls = partial(
             urls_from, ingress=ingress, node=ports, ingress_nodes=self._ingress_nodes.copy, client_host=ports["address"]
         )
-        status, now_ms = reads.status(), reads.clock.now_ns() // NS_PER_MS
+        status, now_ms = self._status.summary(), local.clock.now_ns() // NS_PER_MS
         members: dict[str, list[VmRecord]] = {}
-        for vm in sorted((vm for vm in reads.state.view.vms() if owner in ("", vm.owner)), key=lambda vm: vm.spec.name):
+        for vm in sorted((vm for vm in local.state.view.vms() if owner in ("", vm.owner)), key=lambda vm: vm.spec.name):
             members.setdefault(app_key(vm.owner, vm.spec.app.app) if vm.spec.app else "", []).append(vm)
-        records = [app for app in reads.state.view.apps() if owner in ("", app.owner)]
+        records = [app for app in local.state.view.apps() if owner in ("", app.owner)]
         apps = [self._app(urls, app, members.get(app_key(app.owner, app.name), []), now_ms) for app in records]
         apps.sort(key=lambda app: (app["state"]["tone"] != "bad", not app["vms"], app["name"]))
-        others = [vm.vm_id for vm in members.get("", ()) if vm.vm_id in self._history]
+        others = [vm.vm_id for vm in members.get("", ()) if vm.vm_id in self.history]
         is_level = status["state"]["is_level"] or not any(peer["connected"] for peer in status["peers"])
         return {
             "summary": summary_finding(apps, status["warnings"], is_level=is_level),
             "warnings": status["warnings"],
             "apps": apps,
-            "vm_use": {vm_id: self._history.series(vm_id, now_ms // 1000) for vm_id in others},
+            "vm_use": {vm_id: self.history.series(vm_id, now_ms // 1000) for vm_id in others},
         }
 
     def _app(self, urls: _UrlsOf, app: AppRecord, members: list[VmRecord], now_ms: int) -> AppOverview:
-        vms = [self._reads.vm(vm) for vm in members]
-        resume = resume_command_from(partial(StateQueries(self._reads).value, app.owner, level=Level.CERTIFIED), app, now_ms)
+        vms = [self._vm_views.show(vm) for vm in members]
+        resume = resume_command_from(partial(StateQueries(self._local).value, app.owner, level=Level.CERTIFIED), app, now_ms)
         summary = summarise(app, vms, resume=resume)
         states = {vm["vm_id"]: state_finding(vm["state"], vm["reason"]) for each in summary["services"] for vm in each["vms"]}
         state = state_finding(summary["state"], resume)
@@ -95,12 +112,14 @@ class OverviewApi:
             "urls": [{"url": each.url, "remark": each.remark} for each in urls(app.owner, vms)],
             "copy": copy_finding(vms, now_ms),
             "backup": self._with_left_out(app, self._backup(app, now_ms)),
-            "use": self._history.series(app_key(app.owner, app.name), now_ms // 1000),
+            "use": self.history.series(app_key(app.owner, app.name), now_ms // 1000),
         }
 
     def _with_left_out(self, app: AppRecord, backup: Finding) -> Finding:
-        reads, folders = self._reads, mounted_folders(release_in_use(app.releases)) if app.releases else []
-        paths = [known_path(reads, app.owner, each) for each in folders if not is_included(reads, app.owner, each.share)]
+        local, folders = self._local, mounted_folders(release_in_use(app.releases)) if app.releases else []
+        paths = [
+            known_path(self._host_folders, app.owner, each) for each in folders if not is_included(local, app.owner, each.share)
+        ]
         if not paths or backup == NO_BACKUP:
             return backup
         text = f"{backup['text']}, without {', '.join(paths)}"
@@ -110,7 +129,7 @@ class OverviewApi:
         """Only the node of a target knows its results."""
         found = [(-2, NO_BACKUP)]
         for node_id, name in self._targets.locations(app.owner):
-            text = f"unknown here: {name} is on {self._reads.node_name(node_id)}"
+            text = f"unknown here: {name} is on {self._local.node_name(node_id)}"
             found.append((-1, Finding(tone="idle", text=text, hint="formation backup target list")))
             with suppress(NotFoundError):
                 target = self._targets.get(app.owner, name)

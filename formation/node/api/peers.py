@@ -10,7 +10,7 @@ from formation.api.cluster import BAN_PEER, GET_PEER, LIST_PEERS, PING_PEER, UNB
 from formation.core.errors import UnavailableError, UsageError
 from formation.core.ids import NodeId, check_label, pick_by_name_or_prefix, public_key_of_node
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 from formation.p2p.kad.wire import role_key
 from formation.p2p.service import PeerState
 
@@ -21,8 +21,11 @@ ROLE_TIMEOUT_S = 30.0
 ROLE_PEER_COUNT_MAX = 32
 
 
-class PeerApi(Handlers):
+class PeerApi:
     """Handlers for the peer routes."""
+
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -42,15 +45,15 @@ class PeerApi(Handlers):
         """
         if role := request.query.get("role", ""):
             return await self._peers_of_role(check_label(role, what="role"))
-        states = {state.node_id: state for state in self._reads.p2p.peers()}
-        ids = sorted(states.keys() | {stands.node_id for stands in self._reads.p2p.scores()})
+        states = {state.node_id: state for state in self._local.p2p.peers()}
+        ids = sorted(states.keys() | {stands.node_id for stands in self._local.p2p.scores()})
         return [self._peer(node_id, states.get(node_id)) for node_id in ids]
 
     async def _peers_of_role(self, role: str) -> list[ShownPeer]:
         found: tuple[NodeId, ...] = ()
         with trio.move_on_after(ROLE_TIMEOUT_S):
-            found = await self._reads.p2p.find_providers(role_key(role), count_max=ROLE_PEER_COUNT_MAX)
-        states = {state.node_id: state for state in self._reads.p2p.peers()}
+            found = await self._local.p2p.find_providers(role_key(role), count_max=ROLE_PEER_COUNT_MAX)
+        states = {state.node_id: state for state in self._local.p2p.peers()}
         return [self._peer(node_id, states.get(node_id)) for node_id in sorted(found)]
 
     async def get_peer(self, request: RouteRequest) -> ShownPeer:
@@ -66,7 +69,7 @@ class PeerApi(Handlers):
         """
         check_admin(request, "ban or unban peers")
         node_id = self._find(request.path["ref"])
-        await self._reads.p2p.ban(node_id)
+        await self._local.p2p.ban(node_id)
         return self._shown(node_id)
 
     async def post_unban(self, request: RouteRequest) -> UnbannedPeer:
@@ -77,7 +80,7 @@ class PeerApi(Handlers):
         """
         check_admin(request, "ban or unban peers")
         node_id = self._find(request.path["ref"])
-        was_banned = await self._reads.p2p.unban(node_id)
+        was_banned = await self._local.p2p.unban(node_id)
         return {**self._shown(node_id), "was_banned": was_banned}
 
     async def post_ping(self, request: RouteRequest) -> PeerPing:
@@ -87,33 +90,33 @@ class PeerApi(Handlers):
           UnavailableError: the peer does not respond, or this node rejects it.
         """
         node_id = self._find(request.path["ref"])
-        if node_id == self._reads.node_id:
+        if node_id == self._local.node_id:
             raise UsageError("the target must be another node, not this one", hint="formation peer list shows the other nodes")
         with trio.move_on_after(PING_TIMEOUT_S) as scope:
-            latency_s = await self._reads.p2p.ping(node_id)
+            latency_s = await self._local.p2p.ping(node_id)
         if scope.cancelled_caught:
             raise UnavailableError(
-                f"{self._reads.node_name(node_id)} did not respond within {PING_TIMEOUT_S:.0f} s",
+                f"{self._local.node_name(node_id)} did not respond within {PING_TIMEOUT_S:.0f} s",
                 hint=f"formation peer show {node_id}",
             )
-        return {"node_id": node_id, "name": self._reads.node_name(node_id), "latency_ms": round(latency_s * 1000, 2)}
+        return {"node_id": node_id, "name": self._local.node_name(node_id), "latency_ms": round(latency_s * 1000, 2)}
 
     def _shown(self, node_id: NodeId) -> ShownPeer:
-        states = {state.node_id: state for state in self._reads.p2p.peers()}
+        states = {state.node_id: state for state in self._local.p2p.peers()}
         return self._peer(node_id, states.get(node_id))
 
     def _peer(self, node_id: NodeId, state: PeerState | None) -> ShownPeer:
-        stands = self._reads.p2p.score_of(node_id)
+        stands = self._local.p2p.score_of(node_id)
         addresses = () if state is None else state.addresses
         return {
             "node_id": node_id,
-            "name": self._reads.node_name(node_id),
-            "is_voter": node_id in self._reads.state.replica.state.committee.committee.node_ids,
+            "name": self._local.node_name(node_id),
+            "is_voter": node_id in self._local.state.replica.state.committee.committee.node_ids,
             "is_known": state is not None and state.is_known,
             "connected": state is not None and state.connected,
             "linked": state is not None and state.linked,
             "since_s": None if state is None else round(state.since_s, 1),
-            "addresses": list(dict.fromkeys((*addresses, *self._reads.p2p.remembered_addresses(node_id)))),
+            "addresses": list(dict.fromkeys((*addresses, *self._local.p2p.remembered_addresses(node_id)))),
             # Adding 0.0 turns -0.0 into 0.0.
             "score": round(stands.score, 1) + 0.0,
             "offence_count": stands.offence_count,
@@ -131,8 +134,8 @@ class PeerApi(Handlers):
         try:
             public_key_of_node(wanted)
         except UsageError:
-            ids = {state.node_id for state in self._reads.p2p.peers()} | {stands.node_id for stands in self._reads.p2p.scores()}
-            candidates = [(node_id, self._reads.node_name(node_id)) for node_id in sorted(ids)]
+            ids = {state.node_id for state in self._local.p2p.peers()} | {stands.node_id for stands in self._local.p2p.scores()}
+            candidates = [(node_id, self._local.node_name(node_id)) for node_id in sorted(ids)]
             hint = "formation peer list shows the known peers; for any other node, pass its full id"
             return NodeId(pick_by_name_or_prefix(wanted, candidates=candidates, what="peer", hint=hint))
         return NodeId(wanted)

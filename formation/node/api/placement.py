@@ -11,9 +11,12 @@ from formation.core.event import VmRequested, parse_event
 from formation.core.ids import vm_id_of
 from formation.core.intent import parse_intent
 from formation.core.spec import Cordon, Recovery, VmSpec, check_vm_spec
-from formation.node.cluster.advertise import publish_change
+from formation.node.cluster.advertise import Advertiser
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
+from formation.node.queries.vms import VmViews
+from formation.vmm.service import VmmService
+from formation.vmm.service.explanations import Explanations
 
 
 class CordonWish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -22,8 +25,15 @@ class CordonWish(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cordon: Cordon
 
 
-class PlacementApi(Handlers):
+class PlacementApi:
     """Handlers for the placement routes."""
+
+    def __init__(self, local: LocalNode, vm_views: VmViews, vmm: VmmService, why: Explanations, advertiser: Advertiser) -> None:
+        self._local = local
+        self._vm_views = vm_views
+        self._vmm = vmm
+        self._why = why
+        self._advertiser = advertiser
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -35,8 +45,8 @@ class PlacementApi(Handlers):
 
     async def get_why(self, request: RouteRequest) -> PlacementExplanation:
         """Explain a VM's placement. Includes the node that would be chosen now, and each node's eligibility."""
-        vm = self._reads.find_vm(request.path["ref"])
-        shown, spec = self._reads.vm(vm), vm.spec
+        vm = self._local.find_vm(request.path["ref"])
+        shown, spec = self._vm_views.show(vm), vm.spec
         if disk_id := request.query.get("disk"):
             spec = msgspec.structs.replace(spec, recovery=Recovery(fence=(0, 0), signer="", node_id="", disk_id=disk_id))
         return {
@@ -78,19 +88,19 @@ class PlacementApi(Handlers):
         check_admin(request, "cordon, uncordon or drain it")
         hint = '{"cordon": "open", "cordoned" or "draining"}'
         cordon = parse_body(request.body, CordonWish, what="cordon request", hint=hint).cordon
-        await self._reads.vmm.set_cordon(cordon)
-        await publish_change(self._reads, what=f"this node is {cordon}", cordon=cordon)
+        await self._vmm.set_cordon(cordon)
+        await self._advertiser.publish_change(what=f"this node is {cordon}", cordon=cordon)
         return {"cordon": cordon}
 
     def _explained(self, vm_id: str, owner: str, spec: VmSpec) -> PlacementPreview:
-        decision, verdicts = self._reads.vmm.why.explain(vm_id, owner, spec)
+        decision, verdicts = self._why.explain(vm_id, owner, spec)
         return {
             "vm_id": vm_id,
             "name": spec.name,
-            "next_node": "" if decision.node_id is None else self._reads.node_name(decision.node_id),
+            "next_node": "" if decision.node_id is None else self._local.node_name(decision.node_id),
             "next_why": decision.why,
             "nodes": [
-                {"node_id": each.node_id, "fits": each.fits, "why": each.why, "name": self._reads.node_name(each.node_id)}
+                {"node_id": each.node_id, "fits": each.fits, "why": each.why, "name": self._local.node_name(each.node_id)}
                 for each in verdicts
             ],
         }

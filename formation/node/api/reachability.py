@@ -9,14 +9,17 @@ import msgspec
 from formation.api.mesh import CHECK_REACHABILITY, GET_REACHABILITY, NodeReachability, PeerReason
 from formation.core.ids import NodeId
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import Handlers, NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.service import Reach, Reachability
 
 FORWARD_HINT = "forward TCP port {port} to this host in the router, or open it in the firewall"
 
 
-class NetApi(Handlers):
+class NetApi:
     """Handlers for the reachability routes."""
+
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -24,19 +27,19 @@ class NetApi(Handlers):
 
     async def get_net(self, _: RouteRequest) -> NodeReachability:
         """Get the result of the last reachability check."""
-        return reachability_json(self._reads, self._reads.p2p.reachability())
+        return reachability_json(self._local, self._local.p2p.reachability())
 
     async def post_check(self, _: RouteRequest) -> NodeReachability:
         """Check reachability by asking peers to dial back. Takes at most 15 s."""
-        return reachability_json(self._reads, await self._reads.p2p.check_reachability())
+        return reachability_json(self._local, await self._local.p2p.check_reachability())
 
 
-def reachability_json(reads: NodeQueries, found: Reachability) -> NodeReachability:
+def reachability_json(local: LocalNode, found: Reachability) -> NodeReachability:
     """Return the API representation of a reachability result."""
     return {
         "verdict": found.verdict.value,
         "is_reached": found.verdict is Reach.PUBLIC or bool(found.relays),
-        "listen": list(reads.settings.listen),
+        "listen": list(local.settings.listen),
         "port_mapping": msgspec.to_builtins(found.mapping),
         "families": [
             {
@@ -62,24 +65,24 @@ def reachability_json(reads: NodeQueries, found: Reachability) -> NodeReachabili
         "relays": [
             {
                 "node_id": relay.node_id,
-                "name": reads.node_name(relay.node_id),
+                "name": local.node_name(relay.node_id),
                 "addresses": list(relay.addresses),
                 "expires_in_s": round(relay.expires_in_s),
             }
             for relay in found.relays
         ],
-        "relay_refusals": _with_reasons(reads, found.refusals),
-        "relayed_peers": _with_reasons(reads, found.relayed),
-        "silent_peers": _with_reasons(reads, found.silent),
+        "relay_refusals": _with_reasons(local, found.refusals),
+        "relayed_peers": _with_reasons(local, found.relayed),
+        "silent_peers": _with_reasons(local, found.silent),
         "serves_as_relay": found.serves_as_relay,
-        "answers_in_kademlia": reads.p2p.is_kad_server,
+        "answers_in_kademlia": local.p2p.is_kad_server,
         "checked_ago_s": None if found.checked_ago_s is None else round(found.checked_ago_s, 1),
-        "advice": advice(found, reads.settings.listen),
+        "advice": advice(found, local.settings.listen),
     }
 
 
-def _with_reasons(reads: NodeQueries, peers: Iterable[tuple[NodeId, str]]) -> list[PeerReason]:
-    return [{"node_id": node_id, "name": reads.node_name(node_id), "why": why} for node_id, why in peers]
+def _with_reasons(local: LocalNode, peers: Iterable[tuple[NodeId, str]]) -> list[PeerReason]:
+    return [{"node_id": node_id, "name": local.node_name(node_id), "why": why} for node_id, why in peers]
 
 
 def advice(found: Reachability, listen: tuple[str, ...]) -> str:

@@ -1,33 +1,44 @@
-"""API routes that read status, metrics, nodes, accounts and VMs, and submit intents and secrets."""
+"""API routes that read nodes, accounts and VMs, and submit intents and secrets."""
 
 from __future__ import annotations
 
-from formation.api.node import GET_STATUS, LIST_ACCOUNTS, LIST_NODES, SUBMIT_INTENT, Accepted, ShownNode, Status
+from formation.api.node import LIST_ACCOUNTS, LIST_NODES, SUBMIT_INTENT, Accepted, ShownNode
 from formation.api.records import AccountRecordJson
 from formation.api.vms import GET_VM, LIST_VMS, STORE_SECRETS, Kept, ShownVm
 from formation.core.errors import DecodeError, UsageError
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
-from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RawResponse, RouteRequest, RouteResponse, json_route
-from formation.node.observability.metrics import metrics_text
-from formation.node.observability.prometheus import CONTENT_TYPE
-from formation.node.queries.node import NodeQueries
+from formation.net.dns.zone import Zone
+from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, json_route
+from formation.node.queries.local import LocalNode
+from formation.node.queries.members import show_node
+from formation.node.queries.vms import VmViews
 from formation.node.submit import IntentSubmitter
-from formation.pack.service import PackService
+from formation.vmm.allocator.reservations import Reservations
+from formation.vmm.secrets import SecretStore
 
 
 class RecordsApi:
     """Handlers for the core routes."""
 
-    def __init__(self, reads: NodeQueries, pack: PackService, submitter: IntentSubmitter) -> None:
-        self._reads = reads
-        self._pack = pack
+    def __init__(
+        self,
+        local: LocalNode,
+        vm_views: VmViews,
+        reservations: Reservations,
+        secret_store: SecretStore,
+        zone: Zone,
+        submitter: IntentSubmitter,
+    ) -> None:
+        self._local = local
+        self._vm_views = vm_views
+        self._reservations = reservations
+        self._secret_store = secret_store
+        self._zone = zone
         self._submitter = submitter
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            ApiRoute("GET", "/metrics", self.get_metrics, answer="text/plain"),
-            json_route(GET_STATUS, self.get_status),
             json_route(LIST_NODES, self.get_nodes, listed_by="node_id"),
             json_route(LIST_ACCOUNTS, self.get_accounts, listed_by="account_id"),
             json_route(LIST_VMS, self.get_vms, listed_by="vm_id"),
@@ -42,26 +53,17 @@ class RecordsApi:
             ),
         )
 
-    async def get_metrics(self, _: RouteRequest) -> RouteResponse:
-        """Get this node's metrics in the Prometheus text format. See docs/reference/metrics.md."""
-        return RawResponse(CONTENT_TYPE, metrics_text(self._reads, self._pack).encode())
-
-    async def get_status(self, _: RouteRequest) -> Status:
-        """Get a summary of this node, its cluster and its host, with warnings."""
-        await self._reads.survey.refresh()
-        return self._reads.status()
-
     async def get_nodes(self, _: RouteRequest) -> list[ShownNode]:
         """List the nodes that have advertised themselves."""
-        return [self._reads.node(record) for record in self._reads.state.view.nodes()]
+        return [show_node(self._local, self._reservations, record) for record in self._local.state.view.nodes()]
 
     async def get_accounts(self, _: RouteRequest) -> list[AccountRecordJson]:
         """List the registered accounts."""
-        return [{"account_id": a.account_id, "label": a.label} for a in self._reads.state.view.accounts()]
+        return [{"account_id": a.account_id, "label": a.label} for a in self._local.state.view.accounts()]
 
     async def get_vms(self, _: RouteRequest) -> list[ShownVm]:
         """List the VMs of all accounts."""
-        return [self._reads.vm(record) for record in self._reads.state.view.vms()]
+        return [self._vm_views.show(record) for record in self._local.state.view.vms()]
 
     async def get_vm(self, request: RouteRequest) -> ShownVm:
         """Get a VM, with the names that other VMs can use for it.
@@ -69,8 +71,8 @@ class RecordsApi:
         Raises:
           NotFoundError, ConflictError: no VM matches, or several do.
         """
-        vm = self._reads.find_vm(request.path["ref"])
-        return self._reads.vm(vm) | {"names": self._reads.dns.zone.guest_names(vm.vm_id)}
+        vm = self._local.find_vm(request.path["ref"])
+        return self._vm_views.show(vm) | {"names": self._zone.guest_names(vm.vm_id)}
 
     async def post_intent(self, request: RouteRequest) -> Accepted:
         """Submit a signed intent, and wait until it takes effect. Submitting the same intent again, on any node, is safe.
@@ -95,6 +97,6 @@ class RecordsApi:
           UsageError: the secrets are malformed or too large.
         """
         try:
-            return {"digest": await self._reads.vmm.secrets.keep(request.body)}
+            return {"digest": await self._secret_store.keep(request.body)}
         except DecodeError as exc:
             raise UsageError(f"invalid secrets: {exc.message}", hint=CLIENT_VERSION_HINT) from exc

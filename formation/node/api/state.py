@@ -36,10 +36,9 @@ from formation.core.codec import encode
 from formation.core.errors import ConflictError, DecodeError, HostError, QuorumError, UnavailableError, UsageError
 from formation.core.event import CheckpointWanted
 from formation.core.ids import NodeId, node_id_of
-from formation.node.cluster.invitation_api import InvitationApi
 from formation.node.cluster.proposer import FINAL_TIMEOUT_S, check_voter, write_final
 from formation.node.http.route import ApiRoute, Download, RouteRequest, RouteResponse, check_admin, json_route
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.node.queries.state import StateQueries
 from formation.node.queries.storage import full_disk
 from formation.state.change_feed import Level
@@ -49,6 +48,7 @@ from formation.state.consensus.finality_proof import parse_final_chain
 from formation.state.log.block import Entry
 from formation.state.proofs import bundles, lookup
 from formation.state.replica import sync_wire
+from formation.vmm.service.conditions import Conditions
 
 # A voter stores a checkpoint a second or two after it is agreed.
 CHECKPOINT_POLL_S = 0.1
@@ -65,10 +65,11 @@ _Values = ShownValue | list[ShownValue]
 class StateApi:
     """Handlers for the state routes."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
-        self._state = reads.state
-        self._queries = StateQueries(reads)
+    def __init__(self, local: LocalNode, conditions: Conditions) -> None:
+        self._local = local
+        self._conditions = conditions
+        self._state = local.state
+        self._queries = StateQueries(local)
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -77,7 +78,6 @@ class StateApi:
             json_route(DIFF_STATE, self.get_diff, query=("peer",)),
             ApiRoute("GET", "/v1/state/export", self.get_export, answer="application/cbor-seq"),
             json_route(CREATE_CHECKPOINT, self.post_checkpoint),
-            *InvitationApi(self._reads).routes(),
             json_route(GET_OP, self.get_op),
             ApiRoute("GET", "/v1/ops/{ref}/bundle", self.get_op_bundle, answer="application/cbor-seq"),
             json_route(GET_ACCOUNT, self.get_account),
@@ -98,8 +98,8 @@ class StateApi:
         Raises:
           UnavailableError: the peer does not respond, or its response is invalid.
         """
-        peer = self._reads.find_node(request.query.get("peer", ""))
-        if peer == self._reads.node_id:
+        peer = self._local.find_node(request.query.get("peer", ""))
+        if peer == self._local.node_id:
             raise UsageError("the target must be another node, not this one", hint="formation status shows the peers")
         index = self._state.replica.lanes.index
         ours_root, ours_fingerprints = index.root(), index.fingerprints()
@@ -113,7 +113,7 @@ class StateApi:
             theirs = frontier.rows
         rows = self._differing({row.lane: row for row in theirs}, buckets)
         spine = self._state.replica.spine
-        own = NamedNode(node_id=self._reads.node_id, name=self._reads.settings.name)
+        own = NamedNode(node_id=self._local.node_id, name=self._local.settings.name)
         return {
             "node": {**own, "epoch": spine.epoch, "height": spine.final_height, "view": spine.view},
             "peer": {**self._queries.node(peer), "epoch": hello.epoch, "height": hello.height, "view": hello.view},
@@ -137,17 +137,17 @@ class StateApi:
     async def _query_peer(self, peer: NodeId, request: sync_wire.Request) -> sync_wire.Answer:
         try:
             with trio.fail_after(PEER_TIMEOUT_S):
-                data = await self._reads.p2p.request(
+                data = await self._local.p2p.request(
                     peer, self._state.sync_protocol, encode(request), response_size_max_bytes=sync_wire.ANSWER_SIZE_MAX_BYTES
                 )
             return sync_wire.decode_response(data, sync_wire.ANSWER_OF[type(request)])
         except (trio.TooSlowError, UnavailableError) as exc:
             raise UnavailableError(
-                f"{self._reads.node_name(peer)} did not respond", hint="formation status shows which peers are connected"
+                f"{self._local.node_name(peer)} did not respond", hint="formation status shows which peers are connected"
             ) from exc
         except DecodeError as exc:
             raise UnavailableError(
-                f"{self._reads.node_name(peer)} sent an invalid response: {exc.message}",
+                f"{self._local.node_name(peer)} sent an invalid response: {exc.message}",
                 hint="check that both nodes run the same version: formation node list",
             ) from exc
 
@@ -164,7 +164,7 @@ class StateApi:
                 "this node has not stored a checkpoint yet",
                 hint="the cluster creates one after a minute of activity or 50,000 operations",
             )
-        return Download("application/cbor-seq", self._export(bundles.state_bundle_head(self._reads.manifest, offer), head))
+        return Download("application/cbor-seq", self._export(bundles.state_bundle_head(self._local.manifest, offer), head))
 
     async def _export(self, begin: bytes, head: SnapshotHead) -> AsyncIterator[bytes]:
         yield begin
@@ -186,16 +186,16 @@ class StateApi:
           QuorumError: the voters did not agree in time.
         """
         check_admin(request, "request a checkpoint")
-        check_voter(self._reads)
-        await write_final(self._reads, CheckpointWanted(), "checkpoint")
+        check_voter(self._local)
+        await write_final(self._local, CheckpointWanted(), "checkpoint")
         height = self._state.replica.due_checkpoint_height
         with trio.move_on_after(FINAL_TIMEOUT_S):
             while self._state.status().checkpoint_height < height:  # noqa: ASYNC110 - stored in a turn of its own, no event says so
                 await trio.sleep(CHECKPOINT_POLL_S)
         shown = self._queries.checkpoint()
         if shown is None or shown["height"] < height:
-            if self._reads.vmm.conditions.is_full(self._reads.node_id):
-                disk = full_disk(self._reads, self._reads.node_id)
+            if self._conditions.is_full(self._local.node_id):
+                disk = full_disk(self._local, self._conditions, self._local.node_id)
                 raise HostError(f"the checkpoint waits, because {disk.text}", hint=disk.hint)
             raise QuorumError(
                 "the voters did not agree on the checkpoint in time",
@@ -216,7 +216,7 @@ class StateApi:
             if proofs.final:
                 votes = parse_final_chain(proofs.final).certificate.votes
                 committee = replica.committee_of(votes[0].vote.epoch)
-                signers = [self._reads.node_name(committee.node_ids[vote.vote.voter]) for vote in votes]
+                signers = [self._local.node_name(committee.node_ids[vote.vote.voter]) for vote in votes]
         return self._queries.op(found, final_signers=signers)
 
     async def get_op_bundle(self, request: RouteRequest) -> RouteResponse:
@@ -236,7 +236,7 @@ class StateApi:
         bundle = lookup.make_op_bundle(ref, lookup.entries_from(replica, ref, raws, last_seq), proofs)
 
         async def chunks() -> AsyncIterator[bytes]:
-            yield bundles.encode_op_bundle(self._reads.manifest, replica.links, bundle)
+            yield bundles.encode_op_bundle(self._local.manifest, replica.links, bundle)
 
         return Download("application/cbor-seq", chunks())
 
@@ -257,7 +257,7 @@ class StateApi:
 
     async def get_grants(self, request: RouteRequest) -> ShownGrants:
         """List the roles granted on a VM."""
-        return self._queries.grants(self._reads.find_vm(request.path["ref"]).vm_id)
+        return self._queries.grants(self._local.find_vm(request.path["ref"]).vm_id)
 
     async def get_values(self, request: RouteRequest) -> _Values:
         """Get one of an account's values by `key`, or all whose key starts with `prefix`."""

@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from formation.api.apps import GET_NODE_PORTS, NodePort, NodePorts
 from formation.core.config import LAN_ADDRESS
 from formation.net.host.public_address import LOOPBACK
 from formation.net.routed.offers import local_name_of
+from formation.net.routed.service import RoutedPorts
 from formation.net.routed.table import PortStatus
+from formation.net.service import NetService
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
+
+if TYPE_CHECKING:
+    from formation.net.routed.local_names import LocalNames
 
 
-class PortsApi(Handlers):
+class PortsApi:
     """Handler for the route."""
+
+    def __init__(self, local: LocalNode, net: NetService, routed: RoutedPorts, local_names: LocalNames | None) -> None:
+        self._local = local
+        self._net = net
+        self._routed = routed
+        self._local_names = local_names
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -20,21 +33,21 @@ class PortsApi(Handlers):
 
     async def get_ports(self, request: RouteRequest) -> NodePorts:
         """List the ports of the owners' apps, and whether this node answers on each."""
-        reads, listening = self._reads, self._reads.net.listening
-        foreign = reads.routed.foreign_ports() if request.is_admin else ()
+        local, listening = self._local, self._net.listening
+        foreign = self._routed.foreign_ports() if request.is_admin else ()
         return NodePorts(
-            node_id=reads.node_id,
-            name=reads.settings.name,
+            node_id=local.node_id,
+            name=local.settings.name,
             address=listening.user_mode_address,
-            is_detected=bool(reads.settings.address_detection),
-            is_hidden=reads.settings.address_detection == LAN_ADDRESS and listening.bound == LOOPBACK,
-            is_routing=reads.routed.is_on,
-            ports=list(map(self._shown, reads.routed.statuses())),
+            is_detected=bool(local.settings.address_detection),
+            is_hidden=local.settings.address_detection == LAN_ADDRESS and listening.bound == LOOPBACK,
+            is_routing=self._routed.is_on,
+            ports=list(map(self._shown, self._routed.statuses())),
             foreign_ports=[f"{number}/{transport}" for transport, number in foreign],
         )
 
     def _shown(self, status: PortStatus) -> NodePort:
-        port, names = status.port, self._reads.local_names
+        port, names = status.port, self._local_names
         name = local_name_of(port.app)
         return NodePort(
             owner=port.owner,

@@ -9,11 +9,14 @@ from formation.api.records import AppRecordJson
 from formation.core.app import AppRecord
 from formation.core.errors import ConflictError, NotFoundError
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 
 
-class AppRecords(Handlers):
+class AppRecords:
     """Handlers for these routes."""
+
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -42,7 +45,7 @@ class AppRecords(Handlers):
         return _shown(found[0])
 
     def _of_owner(self, request: RouteRequest) -> list[AppRecord]:
-        return [app for app in self._reads.state.view.apps() if request.query.get("owner", "") in ("", app.owner)]
+        return [app for app in self._local.state.view.apps() if request.query.get("owner", "") in ("", app.owner)]
 
 
 def _shown(app: AppRecord) -> ShownApp:

@@ -16,8 +16,10 @@ from formation.api.apps import GET_ROUTING, Routing
 from formation.core.codec import decode, encode
 from formation.core.errors import FormationError
 from formation.core.ids import NodeId
+from formation.net.dns.zone import Zone
+from formation.net.ingress.service import IngressService
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 
 PROTOCOL = "/formation/routing/1"
 MESSAGE_SIZE_MAX_BYTES = 256
@@ -38,8 +40,13 @@ class RoutingResponse(msgspec.Struct, array_like=True, frozen=True, forbid_unkno
     is_routed: bool
 
 
-class RoutingApi(Handlers):
+class RoutingApi:
     """The API route, and the protocol behind it."""
+
+    def __init__(self, local: LocalNode, zone: Zone, ingress: IngressService) -> None:
+        self._local = local
+        self._zone = zone
+        self._ingress = ingress
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -47,7 +54,7 @@ class RoutingApi(Handlers):
 
     def serve(self) -> None:
         """Register the protocol handler."""
-        self._reads.p2p.serve_requests(PROTOCOL, self._respond, request_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+        self._local.p2p.serve_requests(PROTOCOL, self._respond, request_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
 
     async def get_routing(self, request: RouteRequest) -> Routing:
         """Ask every member whether its DNS answers and its ingress use a VM.
@@ -55,29 +62,29 @@ class RoutingApi(Handlers):
         Raises:
           NotFoundError, ConflictError: no VM matches, or several do.
         """
-        reads = self._reads
-        vm_id = reads.find_vm(request.path["ref"]).vm_id
+        local = self._local
+        vm_id = local.find_vm(request.path["ref"]).vm_id
         routed, pending, unreachable = list[str](), list[str](), list[str]()
 
         async def ask(node_id: NodeId) -> None:
-            if not reads.liveness.is_live(node_id):
-                unreachable.append(reads.node_name(node_id))
+            if not local.liveness.is_live(node_id):
+                unreachable.append(local.node_name(node_id))
             else:
-                (routed if await self._ask(node_id, vm_id) else pending).append(reads.node_name(node_id))
+                (routed if await self._ask(node_id, vm_id) else pending).append(local.node_name(node_id))
 
         async with trio.open_nursery() as nursery:
-            for node in reads.state.view.nodes():
-                if reads.state.view.may_write(node.node_id):
+            for node in local.state.view.nodes():
+                if local.state.view.may_write(node.node_id):
                     nursery.start_soon(ask, NodeId(node.node_id))
         return {"routed": sorted(routed), "pending": sorted(pending), "unreachable": sorted(unreachable)}
 
     async def _ask(self, node_id: NodeId, vm_id: str) -> bool:
-        if node_id == self._reads.node_id:
+        if node_id == self._local.node_id:
             return await self._is_routed(vm_id)
         try:
             with trio.fail_after(REQUEST_TIMEOUT_S):
                 payload = encode(RoutingRequest(vm_id))
-                raw = await self._reads.p2p.request(node_id, PROTOCOL, payload, response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+                raw = await self._local.p2p.request(node_id, PROTOCOL, payload, response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
             return decode(raw, RoutingResponse).is_routed
         except (FormationError, trio.TooSlowError):
             return False
@@ -89,10 +96,10 @@ class RoutingApi(Handlers):
         if not self._is_wanted(vm_id):
             return False
         with trio.move_on_after(APPLY_TIMEOUT_S) as waiting:
-            await self._reads.ingress.wait_applied()
+            await self._ingress.wait_applied()
         return not waiting.cancelled_caught and self._is_wanted(vm_id)
 
     def _is_wanted(self, vm_id: str) -> bool:
-        names = self._reads.dns.zone.names
+        names = self._zone.names
         machine = names.machine(vm_id)
-        return machine is not None and names.is_live(machine) and not self._reads.ingress.is_drained(vm_id)
+        return machine is not None and names.is_live(machine) and not self._ingress.is_drained(vm_id)

@@ -13,26 +13,26 @@ from formation.node.http.route import RouteRequest
 from formation.node.proxy.permit import (
     verify_permit,
 )
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 CREATE_VERB = "backup.create"
 READ_VERB = "backup.read"
 IMPORT_VERB = "backup.import"
 
 
-def find_set(reads: NodeQueries, set_id: str) -> BackupSet:
+def find_set(local: LocalNode, set_id: str) -> BackupSet:
     """Return the set with this id, or raise NotFoundError."""
-    found = reads.state.view.backup_set(set_id)
+    found = local.state.view.backup_set(set_id)
     if found is None:
         raise NotFoundError(f"there are no backups with the id {set_id[:40]!r}", hint="formation backup list")
     return found
 
 
-def check_permit(reads: NodeQueries, raw: bytes, *, verb: str, object_id: str, caller: str = "") -> SignedIntent:
+def check_permit(local: LocalNode, raw: bytes, *, verb: str, object_id: str, caller: str = "") -> SignedIntent:
     """Verify a permit for one operation and return it. `caller` is the account that signed the HTTP request, if any."""
     if not raw:
         raise DeniedError("the request needs the signature of the backups' owner", hint="use the account that created the VM")
-    permit = verify_permit(reads, raw)
+    permit = verify_permit(local, raw)
     if (permit.intent.verb, permit.intent.object_id) != (verb, object_id):
         raise DeniedError(f"the permit does not allow {verb} on {object_id[:40]}", hint="sign a permit for each request")
     if caller not in ("", permit.account_id):
@@ -40,29 +40,29 @@ def check_permit(reads: NodeQueries, raw: bytes, *, verb: str, object_id: str, c
     return permit
 
 
-def target_nodes(reads: NodeQueries, account: str) -> list[tuple[str, str]]:
+def target_nodes(local: LocalNode, account: str) -> list[tuple[str, str]]:
     """Return the node id and the name of each of an account's targets."""
-    values = reads.state.view.values(account)
+    values = local.state.view.values(account)
     return [split_target_key(each.key) for each in values if each.key.startswith(KEY_PREFIX) and each.value is not None]
 
 
-def has_target(reads: NodeQueries, node_id: str, account: str) -> bool:
+def has_target(local: LocalNode, node_id: str, account: str) -> bool:
     """Whether a node has one of an account's targets, and so may read that account's encrypted data."""
-    return reads.state.view.may_write(node_id) and node_id in dict(target_nodes(reads, account))
+    return local.state.view.may_write(node_id) and node_id in dict(target_nodes(local, account))
 
 
-def is_read_permitted(reads: NodeQueries, _peer: str, set_id: str, proof: bytes) -> bool:
+def is_read_permitted(local: LocalNode, _peer: str, set_id: str, proof: bytes) -> bool:
     """Whether a peer has passed on the owner's permit, and so may fetch a set's objects to serve the owner."""
     try:
-        return check_permit(reads, proof, verb=READ_VERB, object_id=set_id).account_id == find_set(reads, set_id).owner
+        return check_permit(local, proof, verb=READ_VERB, object_id=set_id).account_id == find_set(local, set_id).owner
     except FormationError:
         return False
 
 
-def readable_point(reads: NodeQueries, request: RouteRequest) -> tuple[BackupSet, Point]:
+def readable_point(local: LocalNode, request: RouteRequest) -> tuple[BackupSet, Point]:
     """Return the set and the point in the request's path, if the request has the owner's permit to read them."""
-    backups, number = find_set(reads, request.path["id"]), request.path["number"]
-    permit = check_permit(reads, request.permit, verb=READ_VERB, object_id=backups.set_id, caller=request.account_id)
+    backups, number = find_set(local, request.path["id"]), request.path["number"]
+    permit = check_permit(local, request.permit, verb=READ_VERB, object_id=backups.set_id, caller=request.account_id)
     if permit.account_id != backups.owner:
         raise DeniedError(f"the backups of {backups.name} belong to another account", hint="use the account that owns them")
     point = next((point for point in backups.points if str(point.number) == number), None)

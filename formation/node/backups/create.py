@@ -33,8 +33,10 @@ from formation.node.backups.capture.worker import serve_tasks
 from formation.node.backups.peer_jobs import request_job, serve_jobs, with_heartbeat
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route, parse_body
 from formation.node.proxy.permit import parse_permit
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 from formation.p2p.wire.rpc import ERROR_SIZE_MAX_BYTES
+from formation.vmm.copies.service import Copies
+from formation.vmm.disks.sets import DiskSets
 
 PROTOCOL = "/formation/backup/1"
 RESPONSE_SIZE_MAX_BYTES = ERROR_SIZE_MAX_BYTES + 16
@@ -46,13 +48,18 @@ class PointsWanted(msgspec.Struct, frozen=True):
     vm_ids: tuple[str, ...]
 
 
-class PointRequests(Handlers):
+class PointRequests:
     """Serves requests for a point from the HTTP API and from other nodes."""
+
+    def __init__(self, local: LocalNode, copies: Copies, disk_sets: DiskSets) -> None:
+        self._local = local
+        self._copies = copies
+        self._disk_sets = disk_sets
 
     def serve(self) -> None:
         """Register the peer protocols."""
-        serve_tasks(self._reads)
-        serve_jobs(self._reads, PROTOCOL, self._serve)
+        serve_tasks(self._local, self._copies, self._disk_sets)
+        serve_jobs(self._local, PROTOCOL, self._serve)
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -67,22 +74,22 @@ class PointRequests(Handlers):
           ConflictError: the VM has no disks.
         """
         vm = self._authorize(request.permit, request.path["id"], caller=request.account_id)
-        node_id = node_of(self._reads, vm.vm_id)
+        node_id = node_of(self._local, vm.vm_id)
 
         async def take() -> Result:
-            if not takes_tasks(self._reads, node_id):
+            if not takes_tasks(self._local, node_id):
                 point = await self._request(NodeId(node_id), vm, request.permit)
-                return older_node_result(self._reads, node_id, point.number)
+                return older_node_result(self._local, node_id, point.number)
             task = Task(kind="single point", owner=vm.owner, subject=vm.vm_id, permit=request.permit)
-            return (await run_together(self._reads, [Assignment(node_id, task)]))[vm.vm_id]
+            return (await run_together(self._local, self._copies, self._disk_sets, [Assignment(node_id, task)]))[vm.vm_id]
 
         async def job(send: SendLine[TakenPointLine]) -> None:
             result = await with_heartbeat(take, lambda: send(self._progress(vm.vm_id)))
             # The caller names the point next, through this node.
-            await self._reads.state.catch_up()
+            await self._local.state.catch_up()
             taken = TakenPoint(set_id=vm.vm_id, number=result.point_number)
             if result.warning:
-                taken["warnings"] = list(warnings_of(self._reads, {vm.vm_id: result}))
+                taken["warnings"] = list(warnings_of(self._local, {vm.vm_id: result}))
             await send({"result": taken})
 
         return Job(job)
@@ -95,22 +102,24 @@ class PointRequests(Handlers):
           NotFoundError: one of the VMs is not the account's.
           UsageError: the body is invalid.
         """
-        reads, app, permit = self._reads, request.path["name"], request.permit
-        owner = check_permit(reads, permit, verb=APP_VERB, object_id=app, caller=request.account_id).account_id
+        local, app, permit = self._local, request.path["name"], request.permit
+        owner = check_permit(local, permit, verb=APP_VERB, object_id=app, caller=request.account_id).account_id
         vm_ids = sorted(set(parse_body(request.body, PointsWanted).vm_ids))
-        if any(reads.state.view.vm(vm_id) is None or reads.state.view.owner(vm_id) != owner for vm_id in vm_ids):
+        if any(local.state.view.vm(vm_id) is None or local.state.view.owner(vm_id) != owner for vm_id in vm_ids):
             raise NotFoundError("one of the VMs does not exist, or belongs to another account", hint="formation vm list")
 
         async def take() -> TakenPoints:
-            warnings = await flush_writers(reads, owner, app, permit)
+            warnings = await flush_writers(local, self._copies, self._disk_sets, owner, app, permit)
             tasks = [
                 Task(kind="point" if len(vm_ids) > 1 else "single point", owner=owner, subject=vm_id, permit=permit)
                 for vm_id in vm_ids
             ]
-            results = await run_together(reads, [Assignment(node_of(reads, task.subject), task) for task in tasks])
-            await reads.state.catch_up()
+            results = await run_together(
+                local, self._copies, self._disk_sets, [Assignment(node_of(local, task.subject), task) for task in tasks]
+            )
+            await local.state.catch_up()
             numbers = {vm_id: result.point_number for vm_id, result in results.items()}
-            return {"numbers": numbers, "warnings": [*warnings, *warnings_of(reads, results)]}
+            return {"numbers": numbers, "warnings": [*warnings, *warnings_of(local, results)]}
 
         async def job(send: SendLine[TakenPointsLine]) -> None:
             await send({"result": await with_heartbeat(partial(with_retries, take), lambda: send({"activity": "copying"}))})
@@ -118,31 +127,31 @@ class PointRequests(Handlers):
         return Job(job)
 
     def _progress(self, vm_id: str) -> TakenPointLine:
-        vm = self._reads.state.view.vm(vm_id)
+        vm = self._local.state.view.vm(vm_id)
         copy = None if vm is None else vm.status.copy
         if copy is None or not copy.activity:
             return {"activity": "copying"}
         return {"activity": copy.activity, "done_bytes": copy.done_bytes, "total_bytes": copy.total_bytes}
 
     def _authorize(self, raw: bytes, vm_id: str, *, caller: str = "") -> VmRecord:
-        vm = self._reads.state.view.vm(vm_id)
+        vm = self._local.state.view.vm(vm_id)
         if vm is None:
             raise NotFoundError(f"no VM has the id {vm_id[:40]!r}", hint="formation vm list")
-        if check_permit(self._reads, raw, verb=CREATE_VERB, object_id=vm_id, caller=caller).account_id != vm.owner:
+        if check_permit(self._local, raw, verb=CREATE_VERB, object_id=vm_id, caller=caller).account_id != vm.owner:
             raise DeniedError(f"cannot back up {vm.spec.name}: it belongs to another account", hint="use the owner's account")
         return vm
 
     async def _request(self, node_id: NodeId, vm: VmRecord, permit: bytes) -> PointRef:
         error = UnavailableError(
-            f"cannot back up {vm.spec.name}: its node {self._reads.node_name(node_id)} is unreachable or runs an older version",
+            f"cannot back up {vm.spec.name}: its node {self._local.node_name(node_id)} is unreachable or runs an older version",
             hint=f"formation backup list {vm.spec.name} shows the points that exist",
         )
         payload = await request_job(
-            self._reads, node_id, PROTOCOL, permit, size_max_bytes=RESPONSE_SIZE_MAX_BYTES, unreachable=error
+            self._local, node_id, PROTOCOL, permit, size_max_bytes=RESPONSE_SIZE_MAX_BYTES, unreachable=error
         )
         return decode(payload, PointRef)
 
     async def _serve(self, _: NodeId, raw: bytes) -> bytes:
         vm_id = parse_permit(raw).intent.object_id
-        await self._reads.state.checked(lambda: self._authorize(raw, vm_id))
-        return encode(await self._reads.vmm.copies.copier.copy_now(vm_id))
+        await self._local.state.checked(lambda: self._authorize(raw, vm_id))
+        return encode(await self._copies.copier.copy_now(vm_id))

@@ -21,9 +21,10 @@ from formation.core.model.copies import BackupSet, Point
 from formation.node.backups.access import readable_point
 from formation.node.backups.peer_jobs import with_heartbeat
 from formation.node.http.route import Job, RouteRequest, RouteResponse, SendBytes, SendLine, StreamedResponse, stream_job
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.pack.oci.layout import ImageBundle
 from formation.pack.service import PackService
+from formation.vmm.copies.service import Copies
 
 # Each export may fetch a whole point onto this node's disk.
 EXPORT_COUNT_MAX = 4
@@ -38,8 +39,10 @@ REFETCH_COUNT_MAX = 64
 class PointExports:
     """Handlers for the routes that read a point."""
 
-    def __init__(self, reads: NodeQueries, pack: PackService) -> None:
-        self._reads, self._pack = reads, pack
+    def __init__(self, local: LocalNode, copies: Copies, pack: PackService) -> None:
+        self._local = local
+        self._copies = copies
+        self._pack = pack
         self._exports = trio.CapacityLimiter(EXPORT_COUNT_MAX)
 
     async def get_point_root(self, request: RouteRequest) -> PointRoot:
@@ -50,9 +53,9 @@ class PointExports:
           DeniedError: the permit is missing, or is not the owner's.
           UnavailableError: no holder of the point is reachable.
         """
-        backups, point = readable_point(self._reads, request)
-        async with self._reads.vmm.copies.stores.pin(backups.set_id, point.root):
-            read = partial(trio.to_thread.run_sync, self._reads.vmm.copies.stores.open(backups.set_id).get, point.root)
+        backups, point = readable_point(self._local, request)
+        async with self._copies.stores.pin(backups.set_id, point.root):
+            read = partial(trio.to_thread.run_sync, self._copies.stores.open(backups.set_id).get, point.root)
             try:
                 root = await read()
             except NotFoundError:
@@ -69,7 +72,7 @@ class PointExports:
           NotFoundError: there is no such set or point.
           DeniedError: the permit is missing, or is not the owner's.
         """
-        backups, point = readable_point(self._reads, request)
+        backups, point = readable_point(self._local, request)
         fetch = partial(self._fetch, backups, point, request.permit)
 
         async def run(send: SendBytes) -> None:
@@ -93,7 +96,7 @@ class PointExports:
                 prepared.append(bundle)
                 await report({"result": {"set_id": backups.set_id, "number": point.number}})
 
-            async with self._exports, self._reads.vmm.copies.stores.pin(backups.set_id, point.root):
+            async with self._exports, self._copies.stores.pin(backups.set_id, point.root):
                 await stream_job(Job(prepare), send_line)
                 if prepared:
                     await self._send_file(backups, point, prepared[0], send_in_time, refetch=partial(fetch, {}))
@@ -104,7 +107,7 @@ class PointExports:
 
     async def _bundle(self, digest: str) -> ImageBundle:
         hint = "start a node that has the image, or export only the disks with --no-image"
-        return await bundle_image(self._reads, self._pack, digest, hint=hint)
+        return await bundle_image(self._local, self._copies, self._pack, digest, hint=hint)
 
     async def _fetch(
         self, backups: BackupSet, point: Point, permit: bytes, status: BackupProgress, *, index_only: bool = False
@@ -117,8 +120,8 @@ class PointExports:
                 f"point {point.number} of {backups.name} is lost: no node holds it any more",
                 hint=f"choose another point: formation backup list {backups.set_id}",
             )
-        sources = [NodeId(holder) for holder in point.holders if holder != self._reads.node_id]
-        await self._reads.vmm.copies.transfer.fetch(
+        sources = [NodeId(holder) for holder in point.holders if holder != self._local.node_id]
+        await self._copies.transfer.fetch(
             backups.set_id, point.root, sources, index_only=index_only, progress=progress, proof=permit
         )
 
@@ -131,7 +134,7 @@ class PointExports:
         *,
         refetch: Callable[[], Awaitable[None]],
     ) -> None:
-        writer, order, store = ArchiveWriter(), TreeOrder(point.root), self._reads.vmm.copies.stores.open(backups.set_id)
+        writer, order, store = ArchiveWriter(), TreeOrder(point.root), self._copies.stores.open(backups.set_id)
         header = Header(
             name=backups.name,
             sealed_keys=backups.sealed_keys,
@@ -167,13 +170,13 @@ class PointExports:
         await send(writer.end())
 
 
-async def bundle_image(reads: NodeQueries, pack: PackService, digest: str, *, hint: str) -> ImageBundle:
+async def bundle_image(local: LocalNode, copies: Copies, pack: PackService, digest: str, *, hint: str) -> ImageBundle:
     """Fetch an image if needed, and return its OCI layout."""
-    record = reads.state.view.image(digest)
+    record = local.state.view.image(digest)
     try:
         if record is None:
             raise NotFoundError("the cluster has no record of it")
         await pack.resolve_image(digest, holders=tuple(map(NodeId, record.holders)), progress=lambda _: None)
     except (NotFoundError, UnavailableError) as exc:
         raise UnavailableError(f"cannot get the point's image {digest[:19]}: {exc.message}", hint=hint) from exc
-    return await pack.export_image(digest, key=reads.vmm.copies.context.key, built_by=record.built_by)
+    return await pack.export_image(digest, key=copies.context.key, built_by=record.built_by)

@@ -20,14 +20,17 @@ from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.jobs import target_job
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.http.route import ApiRoute, Job, RouteRequest, check_admin, job_route, parse_body
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
+from formation.vmm.devices.folders.offers import FolderOffers
 
 
 class FolderTaskApi:
     """Handler for the route."""
 
-    def __init__(self, reads: NodeQueries, targets: BackupTargets) -> None:
-        self._reads, self._targets = reads, targets
+    def __init__(self, local: LocalNode, host_folders: FolderOffers | None, targets: BackupTargets) -> None:
+        self._local = local
+        self._host_folders = host_folders
+        self._targets = targets
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -44,7 +47,7 @@ class FolderTaskApi:
         """
         body, status = parse_body(request.body, FolderRequest), BackupProgress()
         task, operator = body.task, None if request.uid is None else request.uid or os.geteuid()
-        check_task_permit(self._reads, task, request.permit, caller=request.account_id)
+        check_task_permit(self._local, task, request.permit, caller=request.account_id)
         if task.action != "measure":
             check_admin(request, "restore from a backup target")
             if task.action == "save" or not (task.snapshots and body.source and body.repository):
@@ -53,7 +56,9 @@ class FolderTaskApi:
         async def work(_: object) -> FolderTaskLine:
             async with AsyncExitStack() as stack:
                 respond = _refuse if task.action == "measure" else await self._open(body, status, stack)
-                result = await run_task(self._reads, task, respond, permit=request.permit, operator=operator)
+                result = await run_task(
+                    self._local, self._host_folders, task, respond, permit=request.permit, operator=operator
+                )
             return {"result": msgspec.to_builtins(result)}
 
         return target_job(work, lambda: status)

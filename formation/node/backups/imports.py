@@ -28,10 +28,11 @@ from formation.node.backups.peer_jobs import with_heartbeat
 from formation.node.http.route import Job, RouteRequest, SendLine
 from formation.node.images.build import announce_image
 from formation.node.images.context_store import scratch_directory
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.node.submit import IntentSubmitter
 from formation.pack.reference import parse_base
 from formation.pack.service import PackService
+from formation.vmm.copies.service import Copies
 
 IMPORT_COUNT_MAX = 4
 # The upload may come from an export that is still fetching, through a pipe.
@@ -46,8 +47,11 @@ _IMAGE_FILE = "image.tar"
 class PointImports:
     """The handler for the import route."""
 
-    def __init__(self, reads: NodeQueries, pack: PackService, submitter: IntentSubmitter) -> None:
-        self._reads, self._pack, self._submitter = reads, pack, submitter
+    def __init__(self, local: LocalNode, copies: Copies, pack: PackService, submitter: IntentSubmitter) -> None:
+        self._local = local
+        self._copies = copies
+        self._pack = pack
+        self._submitter = submitter
         self._running: set[str] = set()
 
     async def post_import(self, request: RouteRequest) -> Job[BackupTransferLine]:
@@ -63,7 +67,7 @@ class PointImports:
           UsageError: the file is damaged or truncated.
         """
         set_id = request.path["id"]
-        owner = check_permit(self._reads, request.permit, verb=IMPORT_VERB, object_id=set_id, caller=request.account_id)
+        owner = check_permit(self._local, request.permit, verb=IMPORT_VERB, object_id=set_id, caller=request.account_id)
 
         async def job(send: SendLine[BackupTransferLine]) -> None:
             # A retry can arrive while the node still removes the remains of the failed attempt.
@@ -82,7 +86,7 @@ class PointImports:
     def _check_free(self, set_id: str) -> None:
         if set_id in self._running:
             raise ConflictError("this node is already importing this point", hint="wait for that import to end")
-        if not self._reads.state.view.may_write(self._reads.node_id):
+        if not self._local.state.view.may_write(self._local.node_id):
             raise ConflictError("this node is not a member, so it cannot hold backups", hint="import through another node")
         if len(self._running) >= IMPORT_COUNT_MAX:
             raise UnavailableError(f"this node is already importing {IMPORT_COUNT_MAX} backups", hint="try again later")
@@ -101,9 +105,9 @@ class PointImports:
             )
         is_signed = False
         try:
-            async with self._reads.vmm.copies.holder.importing(set_id, owner, header.size_bytes):
-                async with scratch_directory(self._reads.settings.data_dir) as scratch:
-                    store = self._reads.vmm.copies.stores.open(set_id)
+            async with self._copies.holder.importing(set_id, owner, header.size_bytes):
+                async with scratch_directory(self._local.settings.data_dir) as scratch:
+                    store = self._copies.stores.open(set_id)
                     keep = partial(_store_records, store, scratch / _IMAGE_FILE)
                     await trio.to_thread.run_sync(keep, records)
                     while chunk := await _next_chunk(chunks, reader):
@@ -114,16 +118,16 @@ class PointImports:
         finally:
             if not is_signed:
                 with trio.CancelScope(shield=True):
-                    await self._reads.vmm.copies.stores.discard(set_id)
+                    await self._copies.stores.discard(set_id)
 
     async def await_record(self, set_id: str, root: bytes, send: SendLine[BackupTransferLine]) -> None:
         """Send the receipt for a stored point, and wait for its owner to record it."""
 
         def is_recorded() -> bool:
-            backups = self._reads.state.view.backup_set(set_id)
-            return backups is not None and any(self._reads.node_id in point.holders for point in backups.points)
+            backups = self._local.state.view.backup_set(set_id)
+            return backups is not None and any(self._local.node_id in point.holders for point in backups.points)
 
-        receipt = sign_receipt(self._reads.vmm.copies.context.key, set_id, root, is_verified=False)
+        receipt = sign_receipt(self._copies.context.key, set_id, root, is_verified=False)
         # The client may submit the intent even if it has disconnected.
         with trio.CancelScope(shield=True, deadline=trio.current_time() + RECORD_WAIT_S):
             await send({"receipt": b64encode(encode(receipt)).decode()})
@@ -142,10 +146,10 @@ class PointImports:
             image = await self._pack.import_image(reference, context_dir=layout.parent, progress=lambda _: None)
             if image.digest != digest:
                 with contextlib.suppress(ConflictError):
-                    if self._reads.state.view.image(image.digest) is None:
+                    if self._local.state.view.image(image.digest) is None:
                         await self._pack.remove_image(image.digest, is_forced=True)
                 raise UsageError("the file is damaged: its image is not that of the point", hint="export it again")
-        await announce_image(self._reads, self._submitter, digest, self._pack.manifest(digest))
+        await announce_image(self._local, self._submitter, digest, self._pack.manifest(digest))
 
 
 def _store_records(store: ObjectStore, image_path: Path, records: list[Record]) -> None:

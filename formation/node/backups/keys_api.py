@@ -9,11 +9,16 @@ from formation.backup.key_bundle import BUNDLE_SIZE_MAX_BYTES
 from formation.core.errors import DecodeError, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import NodeId, public_key_of_node
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
+from formation.vmm.copies.service import Copies
 
 
-class BackupKeysApi(Handlers):
+class BackupKeysApi:
     """Accepts encrypted keyrings from the API."""
+
+    def __init__(self, local: LocalNode, copies: Copies) -> None:
+        self._local = local
+        self._copies = copies
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP route."""
@@ -29,17 +34,17 @@ class BackupKeysApi(Handlers):
           DeniedError: these are not the set's keys, or the set is restricted to other nodes.
           UnavailableError: that node is not a member, or is unreachable.
         """
-        set_id, node_id, view = request.path["id"], NodeId(request.path["node"]), self._reads.state.view
+        set_id, node_id, view = request.path["id"], NodeId(request.path["node"]), self._local.state.view
         public_key_of_node(node_id)
         if not 0 < len(request.body) <= BUNDLE_SIZE_MAX_BYTES:
             raise UsageError("invalid keys: the body is empty or too large", hint="send them with formation vm recover")
         if view.backup_set(set_id) is None:
             raise NotFoundError(f"there are no backups {set_id[:40]!r}", hint="formation backup list")
-        name = self._reads.node_name(node_id)
+        name = self._local.node_name(node_id)
         if not view.may_write(node_id):
             raise UnavailableError(f"{name} is not a member of the cluster", hint="formation node list")
         try:
-            await self._reads.vmm.copies.keys.deliver(set_id, node_id, request.body)
+            await self._copies.keys.deliver(set_id, node_id, request.body)
         except UnavailableError as exc:
             raise UnavailableError(f"cannot deliver the keys to {name}: {exc.message}", hint="formation node list") from exc
         except DecodeError as exc:

@@ -15,7 +15,7 @@ import trio
 
 from formation.core.errors import DecodeError, FormationError, UnavailableError
 from formation.core.ids import NodeId
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.router.handlers import run_while
@@ -49,7 +49,7 @@ async def with_heartbeat(work: Callable[[], Awaitable[T]], beat: Callable[[], Aw
     return await run_while(work, beat_until_gone)
 
 
-def serve_jobs(reads: NodeQueries, protocol: str, handle: Callable[[NodeId, bytes], Awaitable[bytes]]) -> None:
+def serve_jobs(local: LocalNode, protocol: str, handle: Callable[[NodeId, bytes], Awaitable[bytes]]) -> None:
     """Register a protocol."""
     slots = Slots(count_max=STREAM_COUNT_MAX, per_peer_max=STREAM_PER_PEER_MAX)
 
@@ -65,15 +65,15 @@ def serve_jobs(reads: NodeQueries, protocol: str, handle: Callable[[NodeId, byte
             response = encode_error(exc)
         await send_frame(stream, response)
 
-    reads.p2p.serve_stream(protocol, serve, is_bulk=True)
+    local.p2p.serve_stream(protocol, serve, is_bulk=True)
 
 
 async def request_job(
-    reads: NodeQueries, node_id: NodeId, protocol: str, request: bytes, *, size_max_bytes: int, unreachable: FormationError
+    local: LocalNode, node_id: NodeId, protocol: str, request: bytes, *, size_max_bytes: int, unreachable: FormationError
 ) -> bytes:
     """Return a job's result, or raise its error or `unreachable`."""
     try:
-        async with aclosing(await reads.p2p.open_stream(node_id, protocol)) as stream:
+        async with aclosing(await local.p2p.open_stream(node_id, protocol)) as stream:
             await send_frame(stream, request)
             response = b""
             while not response:
@@ -82,5 +82,5 @@ async def request_job(
     except (UnavailableError, trio.TooSlowError) as exc:
         raise unreachable from exc
     if (payload := AnswerDecoder(size_max_bytes=size_max_bytes).feed(response)) is None:
-        raise DecodeError(f"node {reads.node_name(node_id)} sent an incomplete response")
+        raise DecodeError(f"node {local.node_name(node_id)} sent an incomplete response")
     return payload

@@ -13,13 +13,16 @@ from formation.core.ids import NodeId
 from formation.core.model.copies import VOLUME_HISTORY, BackupSet, Point, PointRef
 from formation.node.backups.access import find_set
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 from formation.state.machine.copies.history import inherited_points
 from formation.state.machine.copies.retention import kept_reasons
 
 
-class BackupRecords(Handlers):
+class BackupRecords:
     """Handlers for the routes that list backups."""
+
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -31,7 +34,7 @@ class BackupRecords(Handlers):
     async def get_backups(self, _: RouteRequest) -> list[ShownBackups]:
         """List the backup sets of all accounts, including those of deleted VMs and of imported files."""
         used = self._used()
-        return [self._shown(backups, used) for backups in self._reads.state.view.backup_sets()]
+        return [self._shown(backups, used) for backups in self._local.state.view.backup_sets()]
 
     async def get_backup_set(self, request: RouteRequest) -> ShownBackups:
         """Get a backup set by its id, which for a VM's set is the VM's id.
@@ -39,12 +42,12 @@ class BackupRecords(Handlers):
         Raises:
           NotFoundError: there is no such set.
         """
-        return self._shown(find_set(self._reads, request.path["id"]), self._used())
+        return self._shown(find_set(self._local, request.path["id"]), self._used())
 
     def _used(self) -> Mapping[PointRef, list[str]]:
         """Return the reasons to keep each point that lie outside its own set."""
-        used, view = defaultdict(list), self._reads.state.view
-        for ref in inherited_points(view.backup_sets(), view.volumes(), now_ms=self._reads.now_ms()):
+        used, view = defaultdict(list), self._local.state.view
+        for ref in inherited_points(view.backup_sets(), view.volumes(), now_ms=self._local.now_ms()):
             used[ref].append(VOLUME_HISTORY)
         for backups in view.backup_sets():
             # That a VM would start from its own newest point goes without saying.
@@ -54,17 +57,17 @@ class BackupRecords(Handlers):
         return used
 
     def _shown(self, backups: BackupSet, used: Mapping[PointRef, list[str]]) -> ShownBackups:
-        reads = self._reads
-        reasons = kept_reasons(backups.points, backups.policy, now_ms=reads.now_ms())
+        local = self._local
+        reasons = kept_reasons(backups.points, backups.policy, now_ms=local.now_ms())
 
         def shown(point: Point) -> ShownPoint:
             uses = used.get(PointRef(backups.set_id, point.number), ())
-            away = (one for one in point.holders if one != reads.node_id and not reads.liveness.is_live(NodeId(one)))
+            away = (one for one in point.holders if one != local.node_id and not local.liveness.is_live(NodeId(one)))
             record: PointJson = msgspec.to_builtins(point)
             return {
                 **record,
-                "holder_names": [reads.node_name(holder) for holder in point.holders],
-                "unreachable": [reads.node_name(holder) for holder in away],
+                "holder_names": [local.node_name(holder) for holder in point.holders],
+                "unreachable": [local.node_name(holder) for holder in away],
                 "kept_by": [*reasons.get(point.number, ()), *uses],
             }
 
@@ -78,5 +81,5 @@ class BackupRecords(Handlers):
             "expiry_ms": 0
             if all(point["name"] or VOLUME_HISTORY in point["kept_by"] for point in points)
             else backups.expires_ms,
-            "owner_handle": reads.handle_of(backups.owner),
+            "owner_handle": local.handle_of(backups.owner),
         }

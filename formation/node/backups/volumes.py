@@ -15,11 +15,18 @@ from formation.core.spec import VmRecord, VolumeSpec
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.mounts import seen_at
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
+from formation.node.queries.vms import VmViews
+from formation.vmm.service.use import Uses
 
 
-class VolumeRecords(Handlers):
+class VolumeRecords:
     """Handlers for the routes that list volumes. Changes are intents."""
+
+    def __init__(self, local: LocalNode, vm_views: VmViews, uses: Uses) -> None:
+        self._local = local
+        self._vm_views = vm_views
+        self._uses = uses
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -44,13 +51,13 @@ class VolumeRecords(Handlers):
         raise NotFoundError(f"there is no volume {request.path['id'][:48]!r}", hint="formation volume list")
 
     def _all(self) -> Iterator[ShownVolume]:
-        view = self._reads.state.view
+        view = self._local.state.view
         yield from (self._named(volume) for volume in view.volumes() if not volume.is_removed)
         for vm in view.vms():
             yield from (self._own(vm, volume) for volume in vm.spec.volumes if volume.name not in vm.spec.named_volumes)
 
     def _named(self, volume: VolumeRecord) -> ShownVolume:
-        view, state = self._reads.state.view, _state_of(volume)
+        view, state = self._local.state.view, _state_of(volume)
         vm, point = view.vm(volume.vm_id) if volume.vm_id else None, view.volume_point(volume)
         shown = _unattached(volume, volume.volume_id, volume.owner, state, volume.created_ms)
         self._locate(shown, volume.node_id, volume.only_on)
@@ -66,7 +73,7 @@ class VolumeRecords(Handlers):
         return shown
 
     def _own(self, vm: VmRecord, volume: VolumeSpec) -> ShownVolume:
-        backups = self._reads.state.view.backup_set(vm.vm_id)
+        backups = self._local.state.view.backup_set(vm.vm_id)
         point = backups.point(backups.last_number) if backups is not None and volume.name in backups.newest_disks else None
         shown = _unattached(volume, f"{vm.vm_id}.{volume.name}", vm.owner, "attached", vm.created_ms)
         self._attach(shown, vm, is_taken=True)
@@ -79,19 +86,19 @@ class VolumeRecords(Handlers):
         if mount := next((one for one in vm.spec.volumes if one.name == name), None):
             shown |= {"path": seen_at(vm.spec, mount), "is_read_only": mount.is_read_only}
         if is_taken:
-            placement, use = self._reads.state.view.claim(vm.vm_id), self._reads.vmm.uses.of(vm)
+            placement, use = self._local.state.view.claim(vm.vm_id), self._uses.of(vm)
             self._locate(shown, "" if placement is None else placement.node_id, vm.spec.only_on)
-            problems = (one for one in self._reads.full_disks(vm) if one.subject == f"{vm.vm_id}/{name}")
+            problems = (one for one in self._vm_views.full_disks(vm) if one.subject == f"{vm.vm_id}/{name}")
             shown["use"] = msgspec.to_builtins(use and use.disk(name))
             shown["warnings"] = [{"text": one.text, "hint": one.hint} for one in problems]
 
     def _locate(self, shown: ShownVolume, node_id: str, only_on: Sequence[str]) -> None:
-        reads = self._reads
-        shown["is_node_up"] = bool(node_id) and (node_id == reads.node_id or reads.liveness.is_live(NodeId(node_id)))
-        shown |= {"node_id": node_id, "node": node_id and reads.node_name(node_id), "only_on": list(only_on)}
+        local = self._local
+        shown["is_node_up"] = bool(node_id) and (node_id == local.node_id or local.liveness.is_live(NodeId(node_id)))
+        shown |= {"node_id": node_id, "node": node_id and local.node_name(node_id), "only_on": list(only_on)}
 
     def _copy(self, set_id: str, point: Point, is_current: bool | None) -> ShownCopy:
-        holders = list(map(self._reads.node_name, point.holders))
+        holders = list(map(self._local.node_name, point.holders))
         return ShownCopy(set_id=set_id, number=point.number, taken_ms=point.taken_ms, holders=holders, is_current=is_current)
 
 

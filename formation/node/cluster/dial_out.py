@@ -20,7 +20,7 @@ from formation.core.errors import ConflictError, FormationError
 from formation.core.event import Topic
 from formation.core.ids import NodeId, node_id_of
 from formation.node.cluster.owner_keys import DIRECTORY_NAME, RESUME_MS_MAX
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.limits.backoff import Backoff
 from formation.state.change_feed import ChangeFilter, Level
 from formation.state.machine.members.invitations import Invitation, Status
@@ -49,33 +49,33 @@ class Target(NamedTuple):
     """False: the id is that of an invitation's key."""
 
 
-def check_dial_count(reads: NodeQueries) -> None:
+def check_dial_count(local: LocalNode) -> None:
     """Raise ConflictError unless the members can dial one more machine, which takes two targets while it joins."""
-    if len(_members(reads)) + 2 * (len(_joining(reads)) + 1) > TARGET_COUNT_MAX:
+    if len(_members(local)) + 2 * (len(_joining(local)) + 1) > TARGET_COUNT_MAX:
         raise ConflictError(
             "the cluster dials too many machines already",
             hint="revoke unused invitations, or invite without --dial: the new machine can connect to one of those servers",
         )
 
 
-def _members(reads: NodeQueries) -> list[Invitation]:
-    joined = reads.state.replica.state.invitations.members
-    return [each for _, each in sorted(joined.items()) if each.dial and reads.state.view.may_write(each.node_id)]
+def _members(local: LocalNode) -> list[Invitation]:
+    joined = local.state.replica.state.invitations.members
+    return [each for _, each in sorted(joined.items()) if each.dial and local.state.view.may_write(each.node_id)]
 
 
-def _joining(reads: NodeQueries) -> list[Invitation]:
-    invitations, now_ms = reads.state.replica.state.invitations, reads.now_ms()
+def _joining(local: LocalNode) -> list[Invitation]:
+    invitations, now_ms = local.state.replica.state.invitations, local.now_ms()
     return [
         *(each for each in invitations.issued.values() if each.dial and invitations.status(each, now_ms) is Status.OPEN),
-        *(e for e in _members(reads) if reads.state.view.node(e.node_id) is None and now_ms < e.redeemed_ms + RESUME_MS_MAX),
+        *(e for e in _members(local) if local.state.view.node(e.node_id) is None and now_ms < e.redeemed_ms + RESUME_MS_MAX),
     ]
 
 
-def targets(reads: NodeQueries) -> list[Target]:
+def targets(local: LocalNode) -> list[Target]:
     """Return the peers that this node dials now."""
-    found = [Target(NodeId(each.node_id), each.dial, True) for each in _members(reads) if each.node_id != reads.node_id]
-    is_voter = reads.node_id in reads.state.view.voter_ids()
-    joining = (e for e in _joining(reads) if is_voter or (reads.settings.data_dir / DIRECTORY_NAME / e.key.hex()).exists())
+    found = [Target(NodeId(each.node_id), each.dial, True) for each in _members(local) if each.node_id != local.node_id]
+    is_voter = local.node_id in local.state.view.voter_ids()
+    joining = (e for e in _joining(local) if is_voter or (local.settings.data_dir / DIRECTORY_NAME / e.key.hex()).exists())
     found += [Target(node_id_of(each.key), each.dial, False) for each in joining]
     return found[:TARGET_COUNT_MAX]
 
@@ -83,10 +83,10 @@ def targets(reads: NodeQueries) -> list[Target]:
 class DialOut:
     """Keeps one task for each target."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
         self._changed = trio.Event()
-        self._rng = random.Random(reads.node_id)  # noqa: S311 - only jitter
+        self._rng = random.Random(local.node_id)  # noqa: S311 - only jitter
 
     async def run(self) -> None:
         """Follow the state until cancelled."""
@@ -94,8 +94,8 @@ class DialOut:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch)
             while True:
-                self._changed, wanted = trio.Event(), targets(self._reads)
-                self._reads.p2p.set_expected(frozenset(each.node_id for each in wanted if not each.is_member))
+                self._changed, wanted = trio.Event(), targets(self._local)
+                self._local.p2p.set_expected(frozenset(each.node_id for each in wanted if not each.is_member))
                 for ended in [each for each in scopes if each not in wanted]:
                     scopes.pop(ended).cancel()
                 for target in wanted:
@@ -106,14 +106,14 @@ class DialOut:
                     await self._changed.wait()
 
     async def _watch(self) -> None:
-        async for _ in self._reads.state.changes(wanted=_WANTED):
+        async for _ in self._local.state.changes(wanted=_WANTED):
             self._changed.set()
 
     async def _keep_connected(self, target: Target, scope: trio.CancelScope) -> None:
         with scope:
             while True:
                 await self._connect(target)
-                await self._reads.p2p.wait_disconnected(target.node_id)
+                await self._local.p2p.wait_disconnected(target.node_id)
                 await trio.sleep(RETRY_FIRST_S)
 
     async def _connect(self, target: Target) -> None:
@@ -121,7 +121,7 @@ class DialOut:
         while True:
             try:
                 with trio.fail_after(DIAL_TIMEOUT_S):
-                    return await self._reads.p2p.connect_at(target.node_id, target.address, is_remembered=target.is_member)
+                    return await self._local.p2p.connect_at(target.node_id, target.address, is_remembered=target.is_member)
             except (FormationError, trio.TooSlowError) as exc:
                 if not reported:
                     log.info("node.dialling", address=target.address, reason=str(exc) or "timed out")

@@ -22,10 +22,9 @@ from formation.core.model.join_token import ID_LENGTH, MEMBER_COUNT_MAX
 from formation.core.model.peer_address import DirectAddress
 from formation.node.cluster.addresses import evidence_for, reachable_members
 from formation.node.cluster.dial_out import check_dial_count
-from formation.node.cluster.owner_keys import OwnerKeys
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
 from formation.node.identity import read_network_key
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.limits.rate import Rate
 from formation.state.change_feed import Level
 from formation.state.machine.members.invitations import Invitation
@@ -60,8 +59,8 @@ class InvitationRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
 class InvitationApi:
     """Handlers for the invitation routes, and for requests that other nodes forward."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
         self._forwarded = Rate(count_max=FORWARDED_COUNT_MAX, per_key_max=FORWARDED_PER_NODE_MAX)
 
     def routes(self) -> tuple[ApiRoute, ...]:
@@ -69,30 +68,28 @@ class InvitationApi:
         return (
             json_route(LIST_INVITATIONS, self.get_invitations, listed_by="id"),
             json_route(WRITE_INVITATION, self.post_invitation, body=InvitationRequest),
-            *OwnerKeys(self._reads).routes(),
         )
 
     def serve(self) -> None:
         """Register the protocols for forwarded requests and for account keys."""
-        self._reads.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
-        OwnerKeys(self._reads).serve()
+        self._local.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
 
     async def get_invitations(self, _: RouteRequest) -> list[ShownInvitation]:
         """List the invitations that are open or expired less than a day ago. They contain no secrets."""
-        issued = self._reads.state.replica.state.invitations.issued
+        issued = self._local.state.replica.state.invitations.issued
         return [self._row(each) for each in sorted(issued.values(), key=lambda each: (each.expires_ms, each.key))]
 
     def _row(self, invitation: Invitation) -> ShownInvitation:
-        reads = self._reads
+        local = self._local
         return {
             "id": invitation.key.hex()[:ID_LENGTH],
             "key": invitation.key.hex(),
-            "status": reads.state.replica.state.invitations.status(invitation, reads.now_ms()).value,
+            "status": local.state.replica.state.invitations.status(invitation, local.now_ms()).value,
             "is_voter": invitation.is_voter,
             "expires_ms": invitation.expires_ms,
             "dial": invitation.dial,
             "issuer": invitation.issuer,
-            "issuer_name": reads.node_name(invitation.issuer),
+            "issuer_name": local.node_name(invitation.issuer),
             "account": invitation.account,
             "node_id": invitation.node_id,
             "node_name": invitation.name,
@@ -110,41 +107,41 @@ class InvitationApi:
         """
         check_admin(request, "issue or revoke invitations")
         asked = parse_body(request.body, InvitationRequest)
-        if asked.voter not in self._reads.state.view.voter_ids():
+        if asked.voter not in self._local.state.view.voter_ids():
             raise DeniedError(f"{asked.voter!r} is not a voter", hint="formation voter list shows the voters")
         invitation_id = asked.key.hex()[:ID_LENGTH]
         result: InvitationResult = {"id": invitation_id} if asked.is_revocation else self._token_parts(invitation_id)
-        await (self._write(asked) if asked.voter == self._reads.node_id else self._forward(asked))
+        await (self._write(asked) if asked.voter == self._local.node_id else self._forward(asked))
         return result
 
     def _token_parts(self, invitation_id: str) -> InvitationResult:
-        reads = self._reads
-        committee, key_file = reads.state.replica.state.committee.committee, reads.settings.network_key
-        members = reachable_members(reads, count_max=MEMBER_COUNT_MAX)
-        mapping, listen = reads.p2p.reachability().mapping, reads.settings.listen
+        local = self._local
+        committee, key_file = local.state.replica.state.committee.committee, local.settings.network_key
+        members = reachable_members(local, count_max=MEMBER_COUNT_MAX)
+        mapping, listen = local.p2p.reachability().mapping, local.settings.listen
         return {
             "id": invitation_id,
-            "evidence": evidence_for(reads, members),
+            "evidence": evidence_for(local, members),
             "port": int(listen[0].split("/")[4]) if listen else 0,
             "port_mapping": msgspec.to_builtins(mapping),
             "members": [{"node_id": member.node_id, "addresses": list(member.addresses)} for member in members],
             "epoch": committee.epoch,
             "committee_hash": sha256(encode(committee)).hex(),
-            "security": reads.settings.security,
+            "security": local.settings.security,
             "network_key": "" if key_file is None else read_network_key(key_file).hex(),
         }
 
     async def _forward(self, asked: InvitationRequest) -> None:
         with trio.move_on_after(FORWARD_TIMEOUT_S):
-            await self._reads.p2p.request(NodeId(asked.voter), PROTOCOL, encode(asked), response_size_max_bytes=1)
+            await self._local.p2p.request(NodeId(asked.voter), PROTOCOL, encode(asked), response_size_max_bytes=1)
             return
-        raise UnavailableError(f"{self._reads.node_name(asked.voter)} did not respond", hint="formation voter list")
+        raise UnavailableError(f"{self._local.node_name(asked.voter)} did not respond", hint="formation voter list")
 
     async def _serve(self, caller: NodeId, raw: bytes) -> bytes:
-        asked, reads = decode(raw, InvitationRequest), self._reads
-        if not reads.state.view.may_write(caller) or asked.account not in reads.settings.admins:
+        asked, local = decode(raw, InvitationRequest), self._local
+        if not local.state.view.may_write(caller) or asked.account not in local.settings.admins:
             raise DeniedError(
-                f"{reads.settings.name} accepts this only from its admins, through a member",
+                f"{local.settings.name} accepts this only from its admins, through a member",
                 hint="add your account to node.admins there",
             )
         if not self._forwarded.take(caller, now_s=trio.current_time()):
@@ -153,8 +150,8 @@ class InvitationApi:
         return b"\0"
 
     async def _write(self, asked: InvitationRequest) -> None:
-        reads = self._reads
-        invitations, network_id = reads.state.replica.state.invitations, reads.manifest.network_id
+        local = self._local
+        invitations, network_id = local.state.replica.state.invitations, local.manifest.network_id
         known = invitations.issued.get(asked.key.hex())
         event: InvitationIssued | InvitationRevoked
         if asked.is_revocation:
@@ -163,7 +160,7 @@ class InvitationApi:
         else:
             self._check_issuable(asked, known)
             statement = issue_statement(
-                network_id, invitation=asked.key, issuer=reads.node_id, expires_ms=asked.expires_ms, is_voter=asked.is_voter
+                network_id, invitation=asked.key, issuer=local.node_id, expires_ms=asked.expires_ms, is_voter=asked.is_voter
             )
             event = InvitationIssued(
                 expires_ms=asked.expires_ms,
@@ -177,7 +174,7 @@ class InvitationApi:
                 "the request is not signed with the account's current key", hint="formation account show lists that key"
             )
         with trio.move_on_after(FINAL_TIMEOUT_S):
-            await reads.state.append_event(event, asked.key.hex(), level=Level.FINAL)
+            await local.state.append_event(event, asked.key.hex(), level=Level.FINAL)
             return
         raise QuorumError(
             f"the voters did not confirm the request within {FINAL_TIMEOUT_S:.0f} s",
@@ -188,8 +185,8 @@ class InvitationApi:
         if known is not None:
             raise ConflictError("the invitation already exists", hint="generate a new key for each invitation")
         if asked.dial is not msgspec.UNSET:
-            check_dial_count(self._reads)
-        left_ms = asked.expires_ms - self._reads.now_ms()
+            check_dial_count(self._local)
+        left_ms = asked.expires_ms - self._local.now_ms()
         if not -FUTURE_MS_MAX < left_ms <= LIFETIME_MAX_MS + FUTURE_MS_MAX:
             raise UsageError(
                 "the invitation has already expired, or would last more than 30 days",

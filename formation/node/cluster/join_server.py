@@ -20,7 +20,7 @@ from formation.core.units import format_duration
 from formation.node.cluster import join_wire
 from formation.node.cluster.addresses import reachable_members
 from formation.node.cluster.join_wire import JoinRequest, JoinResponse
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.discovery.service import refusal_hint
 from formation.p2p.limits.rate import Rate
 from formation.state.change_feed import Level
@@ -41,8 +41,8 @@ log = structlog.get_logger(__name__)
 class JoinServer:
     """The member's side of the join protocol."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
         self._requests = Rate(count_max=REQUEST_COUNT_MAX, per_key_max=REQUEST_PER_INVITATION_MAX)
         self._invalid = Rate(count_max=INVALID_COUNT_MAX, per_key_max=INVALID_PER_PEER_MAX)
         self._writes = Rate(count_max=WRITE_COUNT_MAX, per_key_max=WRITE_PER_INVITATION_MAX)
@@ -50,12 +50,12 @@ class JoinServer:
     def serve(self) -> None:
         """Register the protocol."""
         for protocol, level in join_wire.LEVELS.items():
-            self._reads.p2p.serve_requests(
+            self._local.p2p.serve_requests(
                 protocol, partial(self._serve, level), request_size_max_bytes=join_wire.REQUEST_SIZE_MAX_BYTES
             )
 
     async def _serve(self, level: str, caller: NodeId, raw: bytes) -> bytes:
-        request, reads = decode(raw, JoinRequest), self._reads
+        request, local = decode(raw, JoinRequest), self._local
         node_id, event = node_id_of(request.node_key), request.redemption
         try:
             self._authenticate(request)
@@ -63,31 +63,31 @@ class JoinServer:
             _limit(self._invalid, caller)
             raise
         _limit(self._requests, event.invitation)
-        if release_of(level) < release_of(needed := reads.state.view.proven_level()):
+        if release_of(level) < release_of(needed := local.state.view.proven_level()):
             raise ConflictError(
                 f"{join_wire.TOO_OLD} {needed} or later, but this machine runs {level}",
                 hint="upgrade Formation on this machine, and run the same command again; this attempt has not used the token",
             )
-        if self._invitation(request).dial and (refusal := reads.p2p.score_of(node_id).refusal):
+        if self._invitation(request).dial and (refusal := local.p2p.score_of(node_id).refusal):
             # The connection is under the invitation's key, so it does not show that the node itself could connect.
             raise DeniedError(
-                f"{reads.settings.name} would not connect to this node; the token is still valid",
+                f"{local.settings.name} would not connect to this node; the token is still valid",
                 hint=f"formation cluster node-id prints its id; on the members, {refusal_hint(node_id, refusal)}",
             )
         if not self._is_member(request) and not request.is_dry_run:
             _limit(self._writes, event.invitation)
             await self._redeem(request)
-        joined = reads.state.view.invitation_of(node_id)
+        joined = local.state.view.invitation_of(node_id)
         response = JoinResponse(
-            manifest=reads.manifest.to_cbor(),
-            members=reachable_members(reads, count_max=join_wire.MEMBER_COUNT_MAX),
-            is_unneeded=reads.state.view.may_write(node_id) and (joined is None or joined.key != event.invitation),
+            manifest=local.manifest.to_cbor(),
+            members=reachable_members(local, count_max=join_wire.MEMBER_COUNT_MAX),
+            is_unneeded=local.state.view.may_write(node_id) and (joined is None or joined.key != event.invitation),
         )
         return encode(response)
 
     def _authenticate(self, request: JoinRequest) -> None:
-        network_id, event = self._reads.manifest.network_id, request.redemption
-        if request.network_id in self._reads.manifest.ancestors:
+        network_id, event = self._local.manifest.network_id, request.redemption
+        if request.network_id in self._local.manifest.ancestors:
             raise DeniedError("the token was created before the cluster was recovered", hint=_INVITE_HINT)
         if request.network_id != network_id:
             raise NotFoundError("the token is for another cluster than the one at its addresses", hint=_INVITE_HINT)
@@ -97,7 +97,7 @@ class JoinServer:
 
     def _invitation(self, request: JoinRequest) -> Invitation:
         """Look up the request's invitation. A member's own is found even after it was pruned."""
-        invitations, key = self._reads.state.replica.state.invitations, request.redemption.invitation
+        invitations, key = self._local.state.replica.state.invitations, request.redemption.invitation
         joined = invitations.members.get(node_id_of(request.node_key))
         found = joined if joined is not None and joined.key == key else invitations.issued.get(key.hex())
         if found is None:
@@ -106,8 +106,8 @@ class JoinServer:
 
     def _is_member(self, request: JoinRequest) -> bool:
         """Return whether the node is a member already, or False if it can become one. Otherwise raise the reason."""
-        reads, event, node_id = self._reads, request.redemption, node_id_of(request.node_key)
-        state, now_ms = reads.state.replica.state, reads.now_ms()
+        local, event, node_id = self._local, request.redemption, node_id_of(request.node_key)
+        state, now_ms = local.state.replica.state, local.now_ms()
         invitation = self._invitation(request)
         is_member = state.may_write(request.node_key)
         status = state.invitations.status(invitation, now_ms)
@@ -115,7 +115,7 @@ class JoinServer:
             raise self._ended(invitation, status, now_ms)
         if holder := state.invitations.holder_of_name(event.name, other_than=node_id):
             raise ConflictError(
-                f"the name {event.name!r} is taken by a node of cluster {reads.manifest.name!r}; the token is still valid",
+                f"the name {event.name!r} is taken by a node of cluster {local.manifest.name!r}; the token is still valid",
                 hint=f"choose another with --name NAME, or free it on a voter: formation voter dismiss {holder}",
             )
         if not is_member and (void := state.invitations.void_redemption(event, node_id, now_ms)):
@@ -134,11 +134,11 @@ class JoinServer:
             case Status.EXPIRED:
                 reason = f"expired {format_duration((now_ms - invitation.expires_ms) / 1000)} ago"
             case _:
-                reason = f"is no longer valid: its issuer {self._reads.node_name(invitation.issuer)} is not a voter any more"
+                reason = f"is no longer valid: its issuer {self._local.node_name(invitation.issuer)} is not a voter any more"
         return DeniedError(f"the invitation {reason}", hint=_INVITE_HINT)
 
     async def _redeem(self, request: JoinRequest) -> None:
-        state, node_id = self._reads.state, node_id_of(request.node_key)
+        state, node_id = self._local.state, node_id_of(request.node_key)
         if not state.status().may_write:
             raise UnavailableError("the node is no longer a member of the cluster", hint=_INVITE_HINT)
         try:

@@ -12,7 +12,10 @@ from formation.core.spec import Cordon
 from formation.core.units import format_names
 from formation.node.cluster.proposer import write_final
 from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, check_admin, json_object, json_route
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
+from formation.node.queries.sole_backups import sole_backups
+from formation.vmm.disks.sets import DiskSets
+from formation.vmm.service.explanations import Explanations
 
 # VMs or disks named in one error.
 _NAMED_COUNT_MAX = 10
@@ -27,8 +30,13 @@ class LeaveRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """With `dry_run`: check nothing, and only describe the node."""
 
 
-class LeaveApi(Handlers):
+class LeaveApi:
     """Handler for the leave route."""
+
+    def __init__(self, local: LocalNode, why: Explanations, disk_sets: DiskSets) -> None:
+        self._local = local
+        self._why = why
+        self._disk_sets = disk_sets
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -47,28 +55,28 @@ class LeaveApi(Handlers):
             body = msgspec.convert(json_object(request.body), LeaveRequest)
         except (msgspec.ValidationError, UnicodeError) as exc:
             raise UsageError(f"invalid request: {exc}", hint=API_HINT) from exc
-        reads, settings = self._reads, self._reads.settings
+        local, settings = self._local, self._local.settings
         if not (body.dry_run and body.force):
             await self._check_possible()
         if not body.dry_run:
             await self._leave()
         return {
-            "node_id": reads.node_id,
+            "node_id": local.node_id,
             "name": settings.name,
-            "cluster": reads.manifest.name,
-            "is_voter": reads.state.status().is_voter,
-            "may_write": reads.state.status().may_write,
-            "sole_images": sorted({image.name for image in reads.state.view.images() if image.holders == (reads.node_id,)}),
-            "sole_backups": reads.sole_backups(),
+            "cluster": local.manifest.name,
+            "is_voter": local.state.status().is_voter,
+            "may_write": local.state.status().may_write,
+            "sole_images": sorted({image.name for image in local.state.view.images() if image.holders == (local.node_id,)}),
+            "sole_backups": sole_backups(local.state.view, local.node_id, is_live=local.liveness.is_live),
             "data_dir": str(settings.data_dir),
             "manifest": str(settings.manifest),
             "network_key": str(settings.network_key or ""),
         }
 
     async def _check_possible(self) -> None:
-        reads, view = self._reads, self._reads.state.view
-        status = reads.state.status()
-        if view.voter_ids() == (reads.node_id,):
+        local, view = self._local, self._local.state.view
+        status = local.state.status()
+        if view.voter_ids() == (local.node_id,):
             raise ConflictError(
                 "the last voter cannot leave",
                 hint="first add another with formation voter add NAME; formation cluster leave --force abandons the cluster",
@@ -85,19 +93,19 @@ class LeaveApi(Handlers):
                 hint = "upgrade them, or have a voter's operator replace or dismiss this node; then run the command again"
                 raise ConflictError(exc.message.replace(NodeLeft.verb, "leaving"), hint=hint) from exc
         hosts = (
-            node for node in view.nodes() if node.hypervisor and node.cordon is Cordon.OPEN and node.node_id != reads.node_id
+            node for node in view.nodes() if node.hypervisor and node.cordon is Cordon.OPEN and node.node_id != local.node_id
         )
-        if not any(reads.liveness.is_live(NodeId(node.node_id)) for node in hosts):
+        if not any(local.liveness.is_live(NodeId(node.node_id)) for node in hosts):
             self._check_no_vms(
                 hint="no other node accepts VMs: start or uncordon one, or save (formation disk export) and delete them"
             )
-        stored = (one for one in view.volumes() if one.node_id == reads.node_id and not (one.taken_ms or one.is_removed))
+        stored = (one for one in view.volumes() if one.node_id == local.node_id and not (one.taken_ms or one.is_removed))
         if volume_names := [one.name for one in stored]:
             raise ConflictError(
                 f"this node has the data of named volumes: {format_names(volume_names, count_max=_NAMED_COUNT_MAX)}",
                 hint="their owner can attach each to a VM here, which takes it along, or use formation volume recover",
             )
-        if sets := await reads.vmm.disks.list():
+        if sets := await self._disk_sets.list():
             names = format_names((f"{one.id} ({one.name})" if one.name else one.id for one in sets), count_max=_NAMED_COUNT_MAX)
             raise ConflictError(
                 f"this node keeps retained disks, which the cluster could no longer reach: {names}",
@@ -105,20 +113,20 @@ class LeaveApi(Handlers):
             )
 
     def _check_no_vms(self, *, hint: str) -> None:
-        reads = self._reads
+        local = self._local
         names = [
             vm.spec.name
-            for vm in reads.state.view.vms()
-            if (vm.placement is not None and vm.placement.node_id == reads.node_id) or reads.vmm.why.stay_reason(vm.vm_id)
+            for vm in local.state.view.vms()
+            if (vm.placement is not None and vm.placement.node_id == local.node_id) or self._why.stay_reason(vm.vm_id)
         ]
         if names:
             listed = format_names(names, count_max=_NAMED_COUNT_MAX)
             raise ConflictError(f"these VMs would be stranded on this node: {listed}", hint=hint)
 
     async def _leave(self) -> None:
-        reads = self._reads
+        local = self._local
         self._check_no_vms(hint="move them with formation drain, or save (formation disk export) and delete them")
-        if reads.state.status().is_voter:
-            raise ConflictError("this node still votes", hint=f"formation voter remove {reads.settings.name}")
-        if reads.state.replica.state.may_write(public_key_of_node(reads.node_id)):
-            await write_final(reads, NodeLeft(), reads.node_id)
+        if local.state.status().is_voter:
+            raise ConflictError("this node still votes", hint=f"formation voter remove {local.settings.name}")
+        if local.state.replica.state.may_write(public_key_of_node(local.node_id)):
+            await write_final(local, NodeLeft(), local.node_id)

@@ -20,7 +20,7 @@ from formation.core.units import format_names
 from formation.node.cluster.approvals import open_invitations
 from formation.node.cluster.proposer import invited_motion, now_ms, pending
 from formation.node.cluster.readiness import addresses_of, fetch_report
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.node.queries.state import command_of, parse_seat
 from formation.state.consensus.membership import check_seats
 from formation.state.machine.members.approvals import check_motion, seats_after
@@ -29,7 +29,7 @@ from formation.state.machine.members.approvals import check_motion, seats_after
 _NAMED_COUNT_MAX = 4
 
 
-def find_node(reads: NodeQueries, wanted: str, *, also: Iterable[tuple[str, str]] = ()) -> NodeId:
+def find_node(local: LocalNode, wanted: str, *, also: Iterable[tuple[str, str]] = ()) -> NodeId:
     """Resolve a node's id, name or unique id prefix: among the members and the (id, name) pairs `also`, else former members.
 
     A full id is accepted even if it is unknown.
@@ -39,7 +39,7 @@ def find_node(reads: NodeQueries, wanted: str, *, also: Iterable[tuple[str, str]
     """
     with contextlib.suppress(UsageError):
         return node_id_of(public_key_of_node(wanted))
-    state, view = reads.state.replica.state, reads.state.view
+    state, view = local.state.replica.state, local.state.view
     members = [
         *also,
         *((node_id_of(seat.public_key), seat.name) for seat in state.committee.seats),
@@ -72,19 +72,19 @@ def motion_between(seats: Sequence[Seat], wanted: Sequence[Seat], *, height: int
 class Motions:
     """Resolves requests against this node's current state. Methods raise `FormationError` for a request that is invalid."""
 
-    reads: NodeQueries
+    local: LocalNode
 
     @property
     def _seats(self) -> tuple[Seat, ...]:
-        return self.reads.state.replica.state.committee.seats
+        return self.local.state.replica.state.committee.seats
 
     def open(self) -> list[Motion]:
         """Return the changes that some voter has approved or proposed, or that an invitation asks for."""
-        reads, state = self.reads, self.reads.state.replica.state
+        local, state = self.local, self.local.state.replica.state
         found = (
-            *(change.motion for change in pending(reads)),
+            *(change.motion for change in pending(local)),
             *(motion_between(self._seats, seats, height=state.height) for seats in state.committee.proposed().values()),
-            *(invited_motion(reads, invitation) for invitation in open_invitations(state, now_ms(reads))),
+            *(invited_motion(local, invitation) for invitation in open_invitations(state, now_ms(local))),
         )
         by_id: dict[str, Motion] = {}
         for motion in found:
@@ -116,7 +116,7 @@ class Motions:
         """Return the open changes that concern only these nodes. A node whose change is already made yields none."""
         if not names:
             raise UsageError("the request names no node", hint="formation voter list shows the pending changes")
-        state, motions = self.reads.state.replica.state, self.open()
+        state, motions = self.local.state.replica.state, self.open()
         keys = {self._find(name, motions): name for name in names}
         chosen = [motion for motion in motions if motion.public_keys == keys.keys()]
         chosen = chosen or [motion for motion in motions if motion.public_keys <= keys.keys()]
@@ -141,25 +141,25 @@ class Motions:
             keys = {self._find(name, motions) for name in names}
             chosen = [motion for motion in motions if motion.public_keys & keys]
         else:
-            chosen = [change.motion for change in pending(self.reads) if self.reads.node_id in change.approvers]
+            chosen = [change.motion for change in pending(self.local) if self.local.node_id in change.approvers]
         return [msgspec.structs.replace(motion, is_withdrawn=True) for motion in chosen]
 
     def _find(self, wanted: str, motions: Iterable[Motion]) -> bytes:
         """Resolve a name among the members and the nodes that open changes would add."""
         named = [(node_id_of(seat.public_key), seat.name) for motion in motions for seat in motion.add]
-        return public_key_of_node(find_node(self.reads, wanted, also=named))
+        return public_key_of_node(find_node(self.local, wanted, also=named))
 
     def _key_to_remove(self, wanted: str) -> bytes | None:
         """Resolve a voter, by its seat's name before its advertised one. None if the node is known and does not vote."""
         seats = {node_id_of(seat.public_key): seat.name for seat in self._seats}
-        advertised = {node_id: self.reads.node_name(node_id) for node_id in seats}
+        advertised = {node_id: self.local.node_name(node_id) for node_id in seats}
         for names in (seats, advertised):
             try:
                 return public_key_of_node(pick_by_name_or_prefix(wanted, candidates=names.items(), what="voter"))
             except NotFoundError:
                 continue
         try:
-            find_node(self.reads, wanted)
+            find_node(self.local, wanted)
         except NotFoundError:
             hint = f"voters are {', '.join(sorted(seats.values()))}"
             raise NotFoundError(f"no voter is named {wanted[:64]!r}", hint=hint) from None
@@ -177,14 +177,14 @@ class Motions:
         if key not in gone and any(seat.public_key == key for seat in self._seats):
             return None
         node_id = node_id_of(key)
-        return Seat(await self._name_of(node_id), key, addresses_of(self.reads, node_id))
+        return Seat(await self._name_of(node_id), key, addresses_of(self.local, node_id))
 
     async def _name_of(self, node_id: NodeId) -> str:
-        if (record := self.reads.state.view.node(node_id)) is not None:
+        if (record := self.local.state.view.node(node_id)) is not None:
             return record.name
-        if (invitation := self.reads.state.view.invitation_of(node_id)) is not None:
+        if (invitation := self.local.state.view.invitation_of(node_id)) is not None:
             return invitation.name
-        if (report := await fetch_report(self.reads, node_id)) is not None:
+        if (report := await fetch_report(self.local, node_id)) is not None:
             return check_label(report.name, what="the node's name")
         raise ConflictError(
             f"{node_id} is not connected to this node, or is older than this version",

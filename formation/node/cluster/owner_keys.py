@@ -28,7 +28,7 @@ from formation.core.files.os_errors import host_errors
 from formation.core.ids import NodeId, node_id_of
 from formation.node.cluster import join_wire
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 from formation.state.machine.members.invitations import Invitation, Status
 
 DIRECTORY_NAME = "owner-keys"
@@ -51,12 +51,15 @@ class OwnerKeyDeposit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     sealed: Annotated[bytes, msgspec.Meta(max_length=SEALED_SIZE_MAX_BYTES)]
 
 
-class OwnerKeys(Handlers):
+class OwnerKeys:
     """The keys on this node: at most one for each invitation in the state."""
+
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
 
     @property
     def _directory(self) -> Path:
-        return self._reads.settings.data_dir / DIRECTORY_NAME
+        return self._local.settings.data_dir / DIRECTORY_NAME
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -64,7 +67,7 @@ class OwnerKeys(Handlers):
 
     def serve(self) -> None:
         """Register the protocol."""
-        self._reads.p2p.serve_requests(
+        self._local.p2p.serve_requests(
             join_wire.OWNER_KEY_PROTOCOL, self._serve, request_size_max_bytes=join_wire.REQUEST_SIZE_MAX_BYTES
         )
 
@@ -87,7 +90,7 @@ class OwnerKeys(Handlers):
         """
         check_admin(request, "issue or revoke invitations")
         deposit = parse_body(request.body, OwnerKeyDeposit)
-        with trio.move_on_after(0 if self._reads.state.status().is_voter else ISSUE_TIMEOUT_S):
+        with trio.move_on_after(0 if self._local.state.status().is_voter else ISSUE_TIMEOUT_S):
             while self._invitation(deposit.key) is None:  # noqa: ASYNC110 - it may come with a snapshot, which is no event
                 await trio.sleep(ISSUE_POLL_S)
         if not self._is_needed(deposit):
@@ -98,7 +101,7 @@ class OwnerKeys(Handlers):
     async def _serve(self, _: NodeId, raw: bytes) -> bytes:
         request = decode(raw, join_wire.JoinRequest)
         node_id, event = node_id_of(request.node_key), request.redemption
-        statement = redeem_statement(self._reads.manifest.network_id, node_id=node_id, name=event.name)
+        statement = redeem_statement(self._local.manifest.network_id, node_id=node_id, name=event.name)
         invitation = self._invitation(event.invitation)
         if invitation is None or not verify_ed25519(invitation.key, statement, event.signature):
             raise DeniedError("the request is not signed with an invitation's key", hint=_INVITE_HINT)
@@ -113,11 +116,11 @@ class OwnerKeys(Handlers):
         return seal(deposit.sealed, node_id)
 
     def _invitation(self, key: bytes) -> Invitation | None:
-        return self._reads.state.replica.state.invitations.issued.get(key.hex())
+        return self._local.state.replica.state.invitations.issued.get(key.hex())
 
     def _is_needed(self, deposit: OwnerKeyDeposit) -> bool:
-        state, view = self._reads.state.replica.state, self._reads.state.view
-        invitation, now_ms = self._invitation(deposit.key), self._reads.now_ms()
+        state, view = self._local.state.replica.state, self._local.state.view
+        invitation, now_ms = self._invitation(deposit.key), self._local.now_ms()
         if invitation is None or state.accounts.key_in_force(invitation.account) != deposit.account_key:
             return False
         if not invitation.node_id:

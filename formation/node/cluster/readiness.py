@@ -26,7 +26,7 @@ from formation.core.manifest import VOTER_COUNT_MAX, unknown_address
 from formation.core.quorum import quorum_size
 from formation.core.units import format_count
 from formation.node.cluster.addresses import dialable_addresses
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 PROTOCOL = "/formation/readiness/1"
 # A report with the largest committee takes 2 KiB.
@@ -58,47 +58,47 @@ class Obstacle:
     hint: str
 
 
-def serve_reports(reads: NodeQueries) -> None:
+def serve_reports(local: LocalNode) -> None:
     """Answer the voters' requests for a report."""
 
     async def serve(_caller: NodeId, _request: bytes) -> bytes:
-        state = reads.state.replica.state
-        committee, direct = state.committee.committee, direct_peers(reads)
+        state = local.state.replica.state
+        committee, direct = state.committee.committee, direct_peers(local)
         report = Report(
-            name=reads.settings.name,
+            name=local.settings.name,
             epoch=committee.epoch,
             time_ms=state.time_ms,
             direct=tuple(voter for voter in committee.node_ids if voter in direct),
         )
         return encode(report)
 
-    reads.p2p.serve_requests(PROTOCOL, serve, request_size_max_bytes=1)
+    local.p2p.serve_requests(PROTOCOL, serve, request_size_max_bytes=1)
 
 
-def direct_peers(reads: NodeQueries) -> set[NodeId]:
+def direct_peers(local: LocalNode) -> set[NodeId]:
     """Return the peers that are connected without a relay."""
-    return {peer.node_id for peer in reads.p2p.peers() if peer.connected} - dict(reads.p2p.reachability().relayed).keys()
+    return {peer.node_id for peer in local.p2p.peers() if peer.connected} - dict(local.p2p.reachability().relayed).keys()
 
 
-async def fetch_report(reads: NodeQueries, node_id: NodeId) -> Report | None:
+async def fetch_report(local: LocalNode, node_id: NodeId) -> Report | None:
     """Ask a node for its report; None if it is offline, responds badly, or runs version 0.1.0."""
-    if not any(peer.node_id == node_id and peer.connected for peer in reads.p2p.peers()):
+    if not any(peer.node_id == node_id and peer.connected for peer in local.p2p.peers()):
         # A node that runs connects to the voters by itself.
         return None
     try:
         with trio.fail_after(REPORT_TIMEOUT_S):
-            response = await reads.p2p.request(node_id, PROTOCOL, b"", response_size_max_bytes=REPORT_SIZE_MAX_BYTES)
+            response = await local.p2p.request(node_id, PROTOCOL, b"", response_size_max_bytes=REPORT_SIZE_MAX_BYTES)
         return decode(response, Report)
     except (FormationError, trio.TooSlowError):
         return None
 
 
-async def fetch_reports(reads: NodeQueries, node_ids: Collection[str]) -> dict[str, Report | None]:
+async def fetch_reports(local: LocalNode, node_ids: Collection[str]) -> dict[str, Report | None]:
     """Ask each of these other nodes for its report."""
     reports: dict[str, Report | None] = {}
 
     async def fetch(node_id: NodeId) -> None:
-        reports[node_id] = await fetch_report(reads, node_id)
+        reports[node_id] = await fetch_report(local, node_id)
 
     async with trio.open_nursery() as nursery:
         for node_id in node_ids:
@@ -106,40 +106,40 @@ async def fetch_reports(reads: NodeQueries, node_ids: Collection[str]) -> dict[s
     return reports
 
 
-def online_voters(reads: NodeQueries) -> set[str]:
+def online_voters(local: LocalNode) -> set[str]:
     """Return the voters that are online and not banned."""
-    return {v.node_id for v in reads.state.status().voters if v.is_online and reads.state.view.may_write(v.node_id)}
+    return {v.node_id for v in local.state.status().voters if v.is_online and local.state.view.may_write(v.node_id)}
 
 
-async def find_obstacle(reads: NodeQueries, seats: Sequence[Seat], *, may_be_older: bool = False) -> Obstacle | None:
+async def find_obstacle(local: LocalNode, seats: Sequence[Seat], *, may_be_older: bool = False) -> Obstacle | None:
     """Return why these seats should not become the committee now, if there is a reason.
 
     Args:
       may_be_older: accept a connected node without a report, which version 0.1.0 cannot give.
     """
-    state = reads.state.replica.state
+    state = local.state.replica.state
     epoch, time_ms = state.committee.committee.epoch, state.time_ms
     seated: set[str] = {node_id_of(seat.public_key) for seat in seats}
-    reports = await fetch_reports(reads, seated - set(reads.state.view.voter_ids()))
-    connected = {peer.node_id for peer in reads.p2p.peers() if peer.connected}
+    reports = await fetch_reports(local, seated - set(local.state.view.voter_ids()))
+    connected = {peer.node_id for peer in local.p2p.peers() if peer.connected}
     for node_id in reports if may_be_older else ():
         if reports[node_id] is None and node_id in connected:
-            reports[node_id] = Report(name="", epoch=epoch, time_ms=time_ms, direct=reads.state.view.voter_ids())
-    online = online_voters(reads)
+            reports[node_id] = Report(name="", epoch=epoch, time_ms=time_ms, direct=local.state.view.voter_ids())
+    online = online_voters(local)
     obstacle = judge(seats, online=online, connected=connected, reports=reports, epoch=epoch, time_ms=time_ms)
     if obstacle is not None or online <= seated:
         return obstacle
-    return await _find_relayed(reads, seats, staying=online & seated, new=reports)
+    return await _find_relayed(local, seats, staying=online & seated, new=reports)
 
 
 async def _find_relayed(
-    reads: NodeQueries, seats: Sequence[Seat], *, staying: set[str], new: Mapping[str, Report | None]
+    local: LocalNode, seats: Sequence[Seat], *, staying: set[str], new: Mapping[str, Report | None]
 ) -> Obstacle | None:
     """Return an obstacle if too few voters could form a quorum without a relay, which may be the voter that leaves."""
-    needed, reports = quorum_size(len(seats)), await fetch_reports(reads, staying - {reads.node_id})
+    needed, reports = quorum_size(len(seats)), await fetch_reports(local, staying - {local.node_id})
     # A voter without a report may run 0.1.0, and must not block the change.
     direct: dict[str, Collection[str]] = {voter: staying if each is None else each.direct for voter, each in reports.items()}
-    direct[reads.node_id] = direct_peers(reads)
+    direct[local.node_id] = direct_peers(local)
     isolated = set()
     for voter in staying:
         new_count = sum(report is not None and voter in report.direct for report in new.values())
@@ -201,6 +201,6 @@ def judge(
     return None
 
 
-def addresses_of(reads: NodeQueries, node_id: NodeId) -> tuple[str, ...]:
+def addresses_of(local: LocalNode, node_id: NodeId) -> tuple[str, ...]:
     """Return the addresses for a node's seat. Other voters also learn addresses from their peers."""
-    return dialable_addresses(reads, node_id) or (unknown_address(node_id),)
+    return dialable_addresses(local, node_id) or (unknown_address(node_id),)

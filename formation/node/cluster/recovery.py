@@ -34,7 +34,7 @@ from formation.node.cluster.recovery_choice import Action, Survey, choose, other
 from formation.node.cluster.recovery_store import Successor, check_may_found, founder_seat, successor_of, switch_to
 from formation.node.cluster.recovery_summary import summarise
 from formation.node.http.route import ApiRoute, RouteRequest, json_route, parse_body
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.state.lineage import Answer
 from formation.state.log.block import LaneId
 from formation.state.proofs.bundles import founders_of
@@ -69,9 +69,10 @@ class RecoveryRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 class RecoveryApi:
     """Handler for the recovery route."""
 
-    def __init__(self, reads: NodeQueries, key: KeyPair) -> None:
-        self._reads, self._key = reads, key
-        self._state, self._lineage = reads.state, reads.state.lineage
+    def __init__(self, local: LocalNode, key: KeyPair) -> None:
+        self._local = local
+        self._key = key
+        self._state, self._lineage = local.state, local.state.lineage
         self._lock = trio.Lock()
 
     def routes(self) -> tuple[ApiRoute, ...]:
@@ -104,7 +105,7 @@ class RecoveryApi:
         survey = await self._catch_up(excluded, follow)
         action, source = choose(survey, follow=follow)
         if action is Action.NONE:
-            return self._describe(action, source, self._reads.manifest, self._state.replica) | {"is_done": True}
+            return self._describe(action, source, self._local.manifest, self._state.replica) | {"is_done": True}
         if action is Action.FOLLOW:
             successor, pending_count = await self._fetch(source, survey.answers[source].manifest), 0
         else:
@@ -128,16 +129,16 @@ class RecoveryApi:
         known = {
             *view.member_ids(),
             *(node.node_id for node in view.nodes()),
-            *(peer.node_id for peer in self._reads.p2p.peers()),
+            *(peer.node_id for peer in self._local.p2p.peers()),
         }
         try:
-            candidates = [(node_id, self._reads.node_name(node_id)) for node_id in known]
+            candidates = [(node_id, self._local.node_name(node_id)) for node_id in known]
             return NodeId(pick_by_name_or_prefix(wanted, candidates=candidates, what="node"))
         except NotFoundError as exc:
             raise NotFoundError(f"no node matches {wanted[:64]!r}", hint="formation node list") from exc
 
     async def _survey(self, excluded: frozenset[NodeId], follow: NodeId | None = None) -> Survey:
-        view, p2p, own_id = self._state.view, self._reads.p2p, self._key.node_id
+        view, p2p, own_id = self._state.view, self._local.p2p, self._key.node_id
         members = self._members()
         followers = [peer.node_id for peer in p2p.peers() if peer.connected and peer.node_id not in members]
         asked = {*members, *map(NodeId, view.voter_ids()), *followers[:FOLLOWER_COUNT_MAX], *([follow] if follow else [])} - {
@@ -146,7 +147,7 @@ class RecoveryApi:
         answers: dict[NodeId, Answer] = {}
 
         async def ask(node_id: NodeId) -> None:
-            if (answer := await self._lineage.ask(node_id, dialable_addresses(self._reads, node_id))) is not None:
+            if (answer := await self._lineage.ask(node_id, dialable_addresses(self._local, node_id))) is not None:
                 answers[node_id] = answer
 
         async with trio.open_nursery() as nursery:
@@ -155,7 +156,7 @@ class RecoveryApi:
         status = self._state.status()
         return Survey(
             own_id=own_id,
-            manifest=self._reads.manifest,
+            manifest=self._local.manifest,
             epoch=status.epoch,
             height=status.height,
             voters=frozenset(NodeId(voter.node_id) for voter in status.voters),
@@ -165,7 +166,7 @@ class RecoveryApi:
             mute=frozenset(filter(p2p.is_connected, members - answers.keys() - {own_id})),
             announced=frozenset(self._lineage.announced),
             excluded=excluded,
-            name_of=self._reads.node_name,
+            name_of=self._local.node_name,
         )
 
     def _members(self) -> frozenset[NodeId]:
@@ -193,7 +194,7 @@ class RecoveryApi:
         return survey
 
     async def _catch_up_with_member(self, node_id: NodeId) -> None:
-        name, reason = self._reads.node_name(node_id), "it has certified blocks that it can no longer prove"
+        name, reason = self._local.node_name(node_id), "it has certified blocks that it can no longer prove"
         try:
             with trio.fail_after(FETCH_TIMEOUT_S):
                 await self._state.fetch_from(node_id)
@@ -225,24 +226,24 @@ class RecoveryApi:
 
     async def _sync_request(self, node_id: NodeId, protocol: str, request: sync_wire.Request) -> sync_wire.Answer:
         size_max_bytes = max(sync_wire.OFFER_SIZE_MAX_BYTES, sync_wire.ANSWER_SIZE_MAX_BYTES)
-        data = await self._reads.p2p.request(node_id, protocol, encode(request), response_size_max_bytes=size_max_bytes)
+        data = await self._local.p2p.request(node_id, protocol, encode(request), response_size_max_bytes=size_max_bytes)
         return sync_wire.decode_response(data, sync_wire.ANSWER_OF[type(request)])
 
     async def _found(self, survey: Survey) -> tuple[Successor, int]:
         """Return a new successor, and the number of operations in it that were not final."""
-        old, key, replica = self._reads.manifest, self._key, self._state.replica
+        old, key, replica = self._local.manifest, self._key, self._state.replica
         check_may_found(old, replica, key)
         if old.predecessor is not None and replica.state.height < old.predecessor.height:
             raise ConflictError("this node has not received the cluster's state yet", hint="run the command on another node")
-        seat = founder_seat(replica, key, name=self._reads.settings.name)
+        seat = founder_seat(replica, key, name=self._local.settings.name)
         derive = partial(initial_state, last_state(replica), founder=seat, survivors=tuple(survey.survivors))
         initial = await trio.to_thread.run_sync(derive)
-        addresses, now_ms = dialable_addresses(self._reads, key.node_id), self._reads.now_ms()
+        addresses, now_ms = dialable_addresses(self._local, key.node_id), self._local.now_ms()
         return successor_of(old, initial, key=key, seat=seat, addresses=addresses, now_ms=now_ms), initial.pending_count
 
     async def _fetch(self, source: NodeId, manifest: Manifest) -> Successor:
         """Fetch the successor's newest checkpoint, so that this node's VMs never meet an empty state."""
-        name = self._reads.node_name(source)
+        name = self._local.node_name(source)
         try:
             with trio.fail_after(FETCH_TIMEOUT_S):
                 while (snapshot := await self._fetch_snapshot(source, manifest)) is None:  # noqa: ASYNC110 - a peer's state
@@ -252,7 +253,7 @@ class RecoveryApi:
                 f"could not fetch the successor's state from {name}: {str(exc) or 'timed out'}",
                 hint="try again, or choose another of its nodes with --follow NODE",
             ) from exc
-        known = {voter.public_key: dialable_addresses(self._reads, voter.node_id) for voter in manifest.voters}
+        known = {voter.public_key: dialable_addresses(self._local, voter.node_id) for voter in manifest.voters}
         manifest = Manifest(manifest.genesis, manifest.signatures, hints=Hints(known))
         meta, records = empty_replica(manifest, self._key).install_plan(snapshot)
         return Successor(manifest=manifest, meta=meta, buckets=snapshot.buckets, records=records)
@@ -290,7 +291,7 @@ class RecoveryApi:
 
     def _describe(self, action: Action, source: NodeId, manifest: Manifest, new: Replica) -> RecoveryPlan:
         assert manifest.predecessor is not None
-        data_dir, own = self._reads.settings.data_dir, self._reads.manifest
+        data_dir, own = self._local.settings.data_dir, self._local.manifest
         summary = summarise(self._state.replica, new, own_id=self._key.node_id)
         planned = [action.value, summary["members"], summary["lost"], summary["lost_vms"], summary["changed_vms"]]
         # A founder's cluster id is not known in advance, because it covers the time and the operations still arriving.
@@ -302,7 +303,7 @@ class RecoveryApi:
             "name": manifest.name,
             "network_id": manifest.network_id.hex(),
             "node_id": self._key.node_id,
-            "source": self._reads.node_name(source),
+            "source": self._local.node_name(source),
             "last_height": manifest.predecessor.last_height,
             "dropped_height_count": max(0, self._state.replica.state.height - manifest.predecessor.last_height),
             "pending_count": 0,
@@ -315,7 +316,7 @@ class RecoveryApi:
         try:
             if action is Action.FOUND:
                 await self._announce(survey)
-            await trio.to_thread.run_sync(switch_to, successor, self._reads.settings.data_dir)
+            await trio.to_thread.run_sync(switch_to, successor, self._local.settings.data_dir)
         except FormationError:
             self._lineage.is_founding = False
             await self._survey(survey.excluded)

@@ -15,8 +15,8 @@ from formation.api.overview import UseSeries
 from formation.core.clock import NS_PER_S
 from formation.core.model.workload.use import VmUse
 from formation.core.spec import VmRecord
-from formation.node.queries.node import NodeQueries
-from formation.vmm.service.use import ROUND_S
+from formation.node.queries.local import LocalNode
+from formation.vmm.service.use import ROUND_S, Uses
 
 STEP_S = 30
 STEP_COUNT_MAX = 3600 // STEP_S
@@ -45,11 +45,11 @@ class UseHistory:
         """Whether a series is kept."""
         return key in self._sums
 
-    async def run(self, reads: NodeQueries) -> None:
+    async def run(self, local: LocalNode, uses: Uses) -> None:
         """Take samples until cancelled."""
         while True:
             await trio.sleep(ROUND_S)
-            self.record(((vm, reads.vmm.uses.of(vm)) for vm in reads.state.view.vms()), reads.clock.now_ns() // NS_PER_S)
+            self.record(((vm, uses.of(vm)) for vm in local.state.view.vms()), local.clock.now_ns() // NS_PER_S)
 
     def record(self, measured: Iterable[tuple[VmRecord, VmUse | None]], now_s: int) -> None:
         """Add a sample of every VM. An app with an unmeasured VM gets none, because a partial sum would look like a drop."""

@@ -31,7 +31,6 @@ from formation.api.host import OPEN_DASHBOARD, DashboardLink
 from formation.core.errors import DeniedError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.intent import LIFETIME_MS
 from formation.core.model.guest_exec import Frame, Kind
-from formation.node.dashboard.history import UseHistory
 from formation.node.http.caller import Application, Caller, Receive, Scope, Send, with_caller
 from formation.node.http.problem import MEDIA_TYPE, problem_json
 from formation.node.http.route import ApiRoute, RouteRequest, json_object, json_route
@@ -105,7 +104,6 @@ class _Credential:
 class Dashboard:
     """The dashboard's ASGI application."""
 
-    history: UseHistory = field(default_factory=UseHistory)
     _api: Application | None = None
     _tickets: dict[str, _Credential] = field(default_factory=dict)
     _sessions: dict[str, _Credential] = field(default_factory=dict)
@@ -117,9 +115,9 @@ class Dashboard:
         """Set the API application that requests are passed to."""
         self._api = api
 
-    def listen_with(self, listen: Listen) -> None:
+    def listen_with(self, listen: Listen | None) -> None:
         """Set the function that starts the listener. Without one, ticket requests fail."""
-        self._listen = listen
+        self._listen, self._address = listen, ""
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the API route that `formation dashboard` calls."""

@@ -27,7 +27,7 @@ from formation.node.images.context_store import ContextStore, scratch_directory
 from formation.node.images.operations import account_of, declared_by, platform_of, with_progress
 from formation.node.images.upload import inside, receive_context
 from formation.node.queries.images import ImageQueries
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.node.submit import IntentSubmitter
 from formation.pack.builder.image import BuildProgress
 from formation.pack.manifest import ImageManifest
@@ -48,12 +48,15 @@ HEARTBEAT_S = 30.0
 class ImageBuildApi:
     """Handlers for the build, import and export routes."""
 
-    def __init__(self, reads: NodeQueries, pack: PackService, submitter: IntentSubmitter, key: KeyPair) -> None:
-        self._reads, self._pack, self._submitter, self._key = reads, pack, submitter, key
-        self._images = ImageQueries(reads)
-        self._contexts = ContextStore(reads.settings.data_dir, pack.caches)
+    def __init__(self, local: LocalNode, pack: PackService, submitter: IntentSubmitter, key: KeyPair) -> None:
+        self._local = local
+        self._pack = pack
+        self._submitter = submitter
+        self._key = key
+        self._images = ImageQueries(local)
+        self._contexts = ContextStore(local.settings.data_dir, pack.caches)
         self._builds = trio.CapacityLimiter(1)
-        settings = reads.settings
+        settings = local.settings
         self._origins = ImageOrigins(
             settings.data_dir / "images" / "origins", cache_dir=settings.cache_dir, mirrors=settings.registry_mirrors
         )
@@ -100,7 +103,7 @@ class ImageBuildApi:
         name = _name(request)
         formfile = request.query.get("formfile", "")
         account = account_of(request)
-        architecture = platform_of(request) or self._reads.settings.architecture
+        architecture = platform_of(request) or self._local.settings.architecture
         bases: list[ImageOrigin] = []
         inputs = [request.query.get("context", ""), formfile]
 
@@ -133,7 +136,7 @@ class ImageBuildApi:
                             progress=on_progress,
                         ),
                     )
-                image = await announce_image(self._reads, self._submitter, built.digest, built.manifest)
+                image = await announce_image(self._local, self._submitter, built.digest, built.manifest)
             text = f"{image['name']} {built.digest[:19]} {format_size(built.size_bytes)}"
             await send({"step": "done", "text": text + (" (cached)" if built.cached else "")})
             image["source"] = source_of(*inputs, built.source) if inputs[0] else ""
@@ -165,7 +168,7 @@ class ImageBuildApi:
                 )
                 if found.was_container:
                     await self._origins.remember(reference, found.digest, found.manifest.architecture)
-            image = await announce_image(self._reads, self._submitter, found.digest, found.manifest)
+            image = await announce_image(self._local, self._submitter, found.digest, found.manifest)
             signed: list[jobs.ImageProvenance] = [{"built_by": p.built_by, "signed_by": p.signed_by} for p in found.provenance]
             image["source"] = source_of(found.source or found.digest)
             await send({"image": image, "provenance": signed, "was_container": found.was_container})
@@ -201,7 +204,7 @@ class ImageBuildApi:
             async with self._contexts.opened(context_id, formfile=formfile) as context:
                 yield context
             return
-        async with scratch_directory(self._reads.settings.data_dir) as context:
+        async with scratch_directory(self._local.settings.data_dir) as context:
             if formfile:
                 await receive_context(request.chunks, context)
             yield context
@@ -223,21 +226,21 @@ class ImageBuildApi:
         return result
 
 
-async def announce_image(reads: NodeQueries, submitter: IntentSubmitter, digest: str, manifest: ImageManifest) -> FoundImage:
+async def announce_image(local: LocalNode, submitter: IntentSubmitter, digest: str, manifest: ImageManifest) -> FoundImage:
     """Register a built or imported image in the cluster, and return its API representation."""
     config = manifest.config
     event = ImageBuilt(
         name=config.name,
         size_bytes=manifest.size_bytes,
-        built_by=reads.node_id,
+        built_by=local.node_id,
         resources=config.resources,
         expose=tuple((port, transport) for port, transport in config.expose),
         health=config.health,
         architecture=architecture_field(manifest.architecture.name),
     )
-    await reads.state.append_event(event, digest)
+    await local.state.append_event(event, digest)
     await submitter.write_event(ImageHeld(), digest)
-    record = reads.state.view.image(digest)
+    record = local.state.view.image(digest)
     assert record is not None
     # Builds are reproducible, so another node may have registered this digest first. The first record wins.
     metadata = (record.name, record.size_bytes, record.resources, record.expose, record.health, record.architecture)
@@ -246,7 +249,7 @@ async def announce_image(reads: NodeQueries, submitter: IntentSubmitter, digest:
             f"another node registered image {event.name} {digest[:19]} with different metadata",
             hint="change the description in the Formfile to get a new digest, then build again",
         )
-    return cast("FoundImage", {**ImageQueries(reads).image(record), **declared_by(manifest)})
+    return cast("FoundImage", {**ImageQueries(local).image(record), **declared_by(manifest)})
 
 
 async def with_heartbeat(on_progress: Callable[[BuildLine], None], work: Callable[[OnStep], Awaitable[T]]) -> T:

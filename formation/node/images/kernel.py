@@ -14,15 +14,22 @@ from formation.core.model.images.kernel import LISTED_VM_COUNT_MAX, KernelBuild,
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route
 from formation.node.images.operations import with_progress
 from formation.node.queries.kernels import architectures_in_use, boot_kernel
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 from formation.pack.kernel.files import KERNEL_PACKAGE
+from formation.pack.kernel.store import KernelStore
+from formation.vmm.devices.kernels import GuestKernels
 
 _Line = ImageJob[KernelChanges]
 _OnProgress = Callable[[_Line], None]
 
 
-class KernelApi(Handlers):
+class KernelApi:
     """Handlers for the kernel routes."""
+
+    def __init__(self, local: LocalNode, guest_kernels: GuestKernels, kernel_store: KernelStore) -> None:
+        self._local = local
+        self._guest_kernels = guest_kernels
+        self._kernel_store = kernel_store
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -42,7 +49,9 @@ class KernelApi(Handlers):
     async def _for_each_architecture(
         self, change: Callable[[Architecture, _OnProgress], Awaitable[KernelChange]], send: SendLine[_Line]
     ) -> None:
-        changes = [await with_progress(send, partial(change, each)) for each in architectures_in_use(self._reads)]
+        changes = [
+            await with_progress(send, partial(change, each)) for each in architectures_in_use(self._local, self._guest_kernels)
+        ]
         await send({"result": {"changes": msgspec.to_builtins(changes)}})
 
     async def _update(self, architecture: Architecture, on_progress: _OnProgress) -> KernelChange:
@@ -50,10 +59,16 @@ class KernelApi(Handlers):
             trio.from_thread.check_cancelled()
             trio.from_thread.run_sync(lambda: on_progress({"text": text}))
 
-        before = self._reads.kernels.newest(architecture.name)
-        old = boot_kernel(self._reads, architecture, await trio.to_thread.run_sync(self._reads.kernels.built_in, architecture))
+        before = self._kernel_store.newest(architecture.name)
+        old = boot_kernel(
+            self._local,
+            self._guest_kernels,
+            self._kernel_store,
+            architecture,
+            await trio.to_thread.run_sync(self._kernel_store.built_in, architecture),
+        )
         # A download takes minutes. An abandoned thread ends at its next report, and the next update waits for its lock.
-        update = partial(self._reads.kernels.update, architecture, report)
+        update = partial(self._kernel_store.update, architecture, report)
         after = await trio.to_thread.run_sync(update, abandon_on_cancel=True)  # type: ignore[call-arg]
         changed = dict(after.packages.items() - before.packages.items()) if before else {}
         changed.pop(KERNEL_PACKAGE, None)
@@ -63,16 +78,16 @@ class KernelApi(Handlers):
         return self._with_vms(change, lambda kernel: kernel.order < after.kernel.order)
 
     async def _roll_back(self, architecture: Architecture, _: _OnProgress) -> KernelChange:
-        before = self._reads.kernels.newest(architecture.name)
-        await trio.to_thread.run_sync(self._reads.kernels.roll_back, architecture)
-        after = self._reads.kernels.newest(architecture.name)
+        before = self._kernel_store.newest(architecture.name)
+        await trio.to_thread.run_sync(self._kernel_store.roll_back, architecture)
+        after = self._kernel_store.newest(architecture.name)
         change = KernelChange(
             architecture=architecture.name, old=before.kernel if before else None, new=after.kernel if after else None
         )
         return self._with_vms(change, lambda kernel: kernel == change.old != change.new)
 
     def _with_vms(self, change: KernelChange, is_affected: Callable[[KernelBuild], bool]) -> KernelChange:
-        kernels = ((vm, self._reads.vmm.kernels.running(vm.vm_id)) for vm in self._reads.local_vms() if vm.spec.job is None)
+        kernels = ((vm, self._guest_kernels.running(vm.vm_id)) for vm in self._local.placed_vms() if vm.spec.job is None)
         vms = tuple(
             VmKernel(name=vm.spec.name, owner=vm.owner, kernel=kernel)
             for vm, kernel in kernels

@@ -23,7 +23,7 @@ from formation.core.model.images.platform import parse_platform
 from formation.core.spec import ImageRecord
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route, json_route
 from formation.node.queries.images import ImageQueries
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.pack.manifest import ImageManifest
 from formation.pack.pull.resolver import LocalImage, PullProgress
 from formation.pack.service import PackService
@@ -62,9 +62,10 @@ async def with_progress(send: SendLine[Line], work: Callable[[Callable[[Line], N
 class ImageApi:
     """Handlers for the image routes."""
 
-    def __init__(self, reads: NodeQueries, pack: PackService) -> None:
-        self._reads, self._pack = reads, pack
-        self._images = ImageQueries(reads)
+    def __init__(self, local: LocalNode, pack: PackService) -> None:
+        self._local = local
+        self._pack = pack
+        self._images = ImageQueries(local)
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes. Operations use POST, so an image named like one does not clash with it."""
@@ -117,7 +118,7 @@ class ImageApi:
         too.
         """
         reference = request.query.get("image", "")
-        record = self._reads.state.view.image(reference) if is_digest(reference) else self._wanted(request)
+        record = self._local.state.view.image(reference) if is_digest(reference) else self._wanted(request)
         digest = reference if record is None else record.digest
         named = tuple(NodeId(text) for text in request.query.get("holders", "").split(",") if text)
         for holder in named:
@@ -138,12 +139,12 @@ class ImageApi:
 
             image = await with_progress(send, work)
             result: jobs.PulledImage = {
-                "node": self._reads.settings.name,
+                "node": self._local.settings.name,
                 "digest": image.digest,
                 "name": image.manifest.config.name,
                 "size_bytes": image.manifest.size_bytes,
                 "pulled_bytes": image.pulled_bytes,
-                "pulled_from": self._reads.node_name(NodeId(image.pulled_from)) if image.pulled_from else "",
+                "pulled_from": self._local.node_name(NodeId(image.pulled_from)) if image.pulled_from else "",
                 "cached": image.cached,
             }
             await send({"result": result})
@@ -178,7 +179,7 @@ class ImageApi:
 
         async def job(send: SendLine[ImageJob[jobs.RemovedImage]]) -> None:
             removed = await self._pack.remove_image(record.digest, is_forced=request.has_flag("force"))
-            others = [self._reads.node_name(holder) for holder in record.holders if holder != self._reads.node_id]
+            others = [self._local.node_name(holder) for holder in record.holders if holder != self._local.node_id]
             await send({"result": {**self._about(record), **self._removed(removed), "still_on": others}})
 
         return Job(job)
@@ -188,7 +189,7 @@ class ImageApi:
 
         async def job(send: SendLine[ImageJob[jobs.PrunedImages]]) -> None:
             removed = await self._pack.prune_images(is_all=request.has_flag("all"), is_dry=request.has_flag("dry_run"))
-            await send({"result": {"node": self._reads.settings.name, **self._removed(removed)}})
+            await send({"result": {"node": self._local.settings.name, **self._removed(removed)}})
 
         return Job(job)
 
@@ -198,7 +199,7 @@ class ImageApi:
         async def job(send: SendLine[ImageJob[jobs.ImageDiskUsage]]) -> None:
             usage = await self._pack.usage()
             result: jobs.ImageDiskUsage = {
-                "node": self._reads.settings.name,
+                "node": self._local.settings.name,
                 "size_bytes": usage.size_bytes,
                 "loose_bytes": usage.loose_bytes,
                 "quota_bytes": usage.quota_bytes,
@@ -219,7 +220,7 @@ class ImageApi:
 
     def _about(self, record: ImageRecord) -> jobs.ImageOnNode:
         return {
-            "node": self._reads.settings.name,
+            "node": self._local.settings.name,
             "digest": record.digest,
             "name": record.name,
             "size_bytes": record.size_bytes,

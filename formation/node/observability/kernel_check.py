@@ -11,26 +11,37 @@ from formation.core.model.images.kernel import KernelBuild
 from formation.core.units import format_names
 from formation.node.observability.doctor import Finding, Mark, ok
 from formation.node.queries.kernels import UNCHECKED_DAYS_MAX, UPDATE_COMMAND, BootKernel, architectures_in_use, boot_kernel
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
+from formation.pack.kernel.store import KernelStore
+from formation.vmm.devices.kernels import GuestKernels
+from formation.vmm.service.use import Uses
 
 # Debian has never taken this long between two kernels of a supported release.
 AGE_DAYS_MAX = 180
 _NAMED_COUNT_MAX = 20
 
 
-async def kernel_findings(reads: NodeQueries) -> dict[str, Finding]:
+async def kernel_findings(
+    local: LocalNode, uses: Uses, guest_kernels: GuestKernels, kernel_store: KernelStore, *, runs_vms: bool
+) -> dict[str, Finding]:
     """Assess the kernel of each architecture that this node boots, and the guests of all nodes."""
     found = {}
-    for architecture in architectures_in_use(reads) if reads.vmm.capabilities.name else ():
-        name = "guest kernel" if architecture is reads.settings.architecture else f"{architecture} guest kernel"
-        update = reads.kernels.newest(architecture.name)
-        if update is not None and not await trio.to_thread.run_sync(reads.kernels.is_intact, update):
+    for architecture in architectures_in_use(local, guest_kernels) if runs_vms else ():
+        name = "guest kernel" if architecture is local.settings.architecture else f"{architecture} guest kernel"
+        update = kernel_store.newest(architecture.name)
+        if update is not None and not await trio.to_thread.run_sync(kernel_store.is_intact, update):
             text = f"the files of kernel {update.kernel.version} are damaged, so VMs boot an older one"
             found[name] = Finding(Mark.WARN, text, fix=UPDATE_COMMAND)
         else:
-            kernel = boot_kernel(reads, architecture, await trio.to_thread.run_sync(reads.kernels.built_in, architecture))
-            found[name] = age_finding(kernel, now_s=reads.clock.now_ns() / NS_PER_S)
-    return found | _guests(reads)
+            kernel = boot_kernel(
+                local,
+                guest_kernels,
+                kernel_store,
+                architecture,
+                await trio.to_thread.run_sync(kernel_store.built_in, architecture),
+            )
+            found[name] = age_finding(kernel, now_s=local.clock.now_ns() / NS_PER_S)
+    return found | _guests(local, uses, kernel_store)
 
 
 def age_finding(found: BootKernel | None, *, now_s: float) -> Finding:
@@ -52,16 +63,16 @@ def _ago(days: int) -> str:
     return {0: "today", 1: "1 day ago"}.get(days, f"{days} days ago")
 
 
-def _guests(reads: NodeQueries) -> dict[str, Finding]:
+def _guests(local: LocalNode, uses: Uses, kernel_store: KernelStore) -> dict[str, Finding]:
     """There is no finding until a guest's kernel is known."""
     older: list[tuple[str, KernelBuild]] = []
     count, is_any_node_behind = 0, False
-    for vm in reads.state.view.vms():
-        kernel, pending = reads.vmm.uses.kernels_of(vm)
+    for vm in local.state.view.vms():
+        kernel, pending = uses.kernels_of(vm)
         # Each run of a job is a new boot.
         if kernel is None or vm.spec.job is not None:
             continue
-        count, update = count + 1, reads.kernels.newest(kernel.architecture)
+        count, update = count + 1, kernel_store.newest(kernel.architecture)
         is_node_behind = update is not None and update.kernel.order > (pending or kernel).order
         is_any_node_behind |= is_node_behind
         if pending or is_node_behind:

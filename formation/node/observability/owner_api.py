@@ -20,8 +20,9 @@ from formation.api.host import (
 from formation.core.crypto.ownership import Ownership
 from formation.core.errors import DeniedError, UsageError
 from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, json_object, json_route
-from formation.node.owner.notifier import Destination
-from formation.node.queries.node import NodeQueries
+from formation.node.owner.notifier import Destination, Notifier
+from formation.node.owner.settings import OwnerSettings
+from formation.node.queries.local import LocalNode
 
 T = TypeVar("T")
 
@@ -35,8 +36,10 @@ class DestinationChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 class OwnerApi:
     """Handlers for the owners' routes."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads, self._notifier = reads, reads.notifier
+    def __init__(self, local: LocalNode, owners: OwnerSettings, notifier: Notifier) -> None:
+        self._local = local
+        self._owners = owners
+        self._notifier = notifier
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -57,8 +60,8 @@ class OwnerApi:
         ownership = _body(request, Ownership)
         if not request.is_local:
             self._check_owner(request, ownership.account)
-        await self._reads.owners.claim(ownership)
-        return {"nodes": list(self._reads.owners.nodes(ownership.account))}
+        await self._owners.claim(ownership)
+        return {"nodes": list(self._owners.nodes(ownership.account))}
 
     async def get_destinations(self, request: RouteRequest) -> ShownDestinations:
         """List the notification destinations of an owner of this node."""
@@ -85,21 +88,21 @@ class OwnerApi:
         return self._shown(account, names)
 
     def _owner(self, request: RouteRequest) -> str:
-        account = self._reads.find_account(request.path["ref"])
+        account = self._local.find_account(request.path["ref"])
         self._check_owner(request, account)
         return account
 
     def _check_owner(self, request: RouteRequest, account: str) -> None:
         if not request.is_local and request.account_id != account:
             raise DeniedError("these notifications belong to another account", hint="sign the request with that account's key")
-        if account not in self._reads.owners.accounts():
+        if account not in self._owners.accounts():
             raise DeniedError(
-                f"{self._reads.settings.name} sends notifications only for its owners, and this account is not one",
+                f"{self._local.settings.name} sends notifications only for its owners, and this account is not one",
                 hint="if the machine is yours, run formation notify list there once, with this account's key",
             )
 
     def _shown(self, account: str, names: Iterable[str]) -> ShownDestinations:
-        reads, known = self._reads, self._notifier.destinations(account)
+        local, known = self._local, self._notifier.destinations(account)
         return ShownDestinations(
             destinations=[
                 ShownDestination(
@@ -108,8 +111,8 @@ class OwnerApi:
                 for name in names
                 if name in known
             ],
-            nodes=sorted(map(reads.node_name, reads.owners.nodes(account))),
-            nodes_behind=sorted(map(reads.node_name, reads.owners.nodes_behind(account))),
+            nodes=sorted(map(local.node_name, self._owners.nodes(account))),
+            nodes_behind=sorted(map(local.node_name, self._owners.nodes_behind(account))),
         )
 
 

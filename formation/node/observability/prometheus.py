@@ -2,11 +2,14 @@
 
 The services keep their own counters. Each scrape copies them into a fresh `MetricSnapshot`, so the library's global registry is
 not used. This module imports the library only on the first scrape.
+
+Label values come from small fixed sets. No label names a peer, account or VM, because anyone can create any number of those.
+The exception are the use and the copies of a limited number of VMs that run on this node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
@@ -30,17 +33,32 @@ class Family:
     labels: tuple[str, ...] = ()
 
 
-class MetricSnapshot:
-    """The metric values of one scrape. Families are exposed in the given order; those without a value are omitted."""
+def gauge(name: str, text: str, *labels: str) -> Family:
+    """Define a metric that rises and falls."""
+    return Family(name, "gauge", text, labels)
 
-    def __init__(self, families: Sequence[Family]) -> None:
-        self._values: dict[Family, list[tuple[tuple[str, ...], float | Histogram]]] = {family: [] for family in families}
+
+def counter(name: str, text: str, *labels: str) -> Family:
+    """Define a metric that only rises."""
+    return Family(name, "counter", text, labels)
+
+
+def histogram(name: str, text: str, *labels: str) -> Family:
+    """Define a metric that counts observations by their size."""
+    return Family(name, "histogram", text, labels)
+
+
+class MetricSnapshot:
+    """The metric values of one scrape. Families without a value are omitted."""
+
+    def __init__(self) -> None:
+        self._values: dict[Family, list[tuple[tuple[str, ...], float | Histogram]]] = {}
 
     def put(self, family: Family, value: float | Histogram, *labels: str) -> None:
         """Add a sample with the given label values."""
         assert len(labels) == len(family.labels), family.name
         assert isinstance(value, Histogram) == (family.kind == "histogram"), family.name
-        self._values[family].append((labels, value))
+        self._values.setdefault(family, []).append((labels, value))
 
     def put_all(self, family: Family, values: Mapping[str, float]) -> None:
         """Add a sample per label value to a family that has one label."""
@@ -53,8 +71,6 @@ class MetricSnapshot:
 
         kinds = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogram": HistogramMetricFamily}
         for family, samples in self._values.items():
-            if not samples:
-                continue
             metric = kinds[family.kind](family.name, family.help, labels=family.labels)
             for labels, value in samples:
                 if isinstance(value, Histogram):

@@ -46,7 +46,8 @@ from formation.node.proxy.log_reader import CHUNK_SIZE_BYTES, LOG_TAIL_LINES_MAX
 from formation.node.proxy.permit import OWNER_HINT, check_placed_here, has_role, parse_permit, verify_permit
 from formation.node.proxy.relay import holder_of, open_stream, reading_response
 from formation.node.proxy.sleep import WAIT_S_MAX as WAKE_S_MAX
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
+from formation.node.queries.vms import VmViews
 from formation.node.sharing.restriction import check_relay
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
@@ -54,6 +55,8 @@ from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import printable
 from formation.vmm.guest.console import ConsoleStream
 from formation.vmm.guest.run_log import CHUNK_SIZE_MAX_BYTES as RUN_CHUNK_SIZE_MAX_BYTES
+from formation.vmm.lifecycle.jobs import JobRunner
+from formation.vmm.service.guest_access import GuestAccess
 
 log = structlog.get_logger(__name__)
 
@@ -119,14 +122,17 @@ _Form = type[AttachRequest]
 class Attach:
     """Attaches to VMs on this node or on others, and serves other nodes' attach requests."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
+    def __init__(self, local: LocalNode, vm_views: VmViews, guests: GuestAccess, jobs: JobRunner) -> None:
+        self._local = local
+        self._vm_views = vm_views
+        self._guests = guests
+        self._jobs = jobs
         self._slots = Slots(count_max=SESSION_COUNT_MAX, per_peer_max=SESSION_PER_PEER_MAX)
         self._consoles: dict[str, list[ByteStream]] = {}
         """Remote consoles open through this node, by VM id. Several users may open the same console."""
-        reads.p2p.serve_stream(PROTOCOL, partial(self._serve, AttachRequest), is_bulk=True)
-        reads.p2p.serve_stream(TIMED_PROTOCOL, partial(self._serve, TimedRequest), is_bulk=True)
-        reads.p2p.serve_requests(RUN_LOG_PROTOCOL, self._serve_run_log, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
+        local.p2p.serve_stream(PROTOCOL, partial(self._serve, AttachRequest), is_bulk=True)
+        local.p2p.serve_stream(TIMED_PROTOCOL, partial(self._serve, TimedRequest), is_bulk=True)
+        local.p2p.serve_requests(RUN_LOG_PROTOCOL, self._serve_run_log, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
 
     @asynccontextmanager
     async def open(self, vm: VmRecord, request: AttachRequest) -> AsyncIterator[AsyncIterator[bytes]]:
@@ -171,12 +177,12 @@ class Attach:
             raise NotFoundError(f"{vm.spec.name} has no recent run {request.number}", hint=f"formation job runs {vm.spec.name}")
         if not run.node_id:
             return RunLogChunk(offset=request.offset, data=b"")
-        if run.node_id == self._reads.node_id:
-            return await self._reads.vmm.jobs.read_log(vm.vm_id, run.number, request.offset)
+        if run.node_id == self._local.node_id:
+            return await self._jobs.read_log(vm.vm_id, run.number, request.offset)
         self._check_remote(vm, request.permit)
         try:
             with trio.fail_after(RESPONSE_TIMEOUT_S):
-                response = await self._reads.p2p.request(
+                response = await self._local.p2p.request(
                     NodeId(run.node_id),
                     RUN_LOG_PROTOCOL,
                     encode(request),
@@ -184,55 +190,54 @@ class Attach:
                 )
             return decode(response, RunLogChunk, what="run log")
         except (UnavailableError, DecodeError, trio.TooSlowError) as exc:
-            name = self._reads.node_name(run.node_id)
+            name = self._local.node_name(run.node_id)
             raise UnavailableError(
                 f"node {name}, which has the log of run {run.number}, does not respond", hint="formation node list"
             ) from exc
 
     async def _serve_run_log(self, caller: NodeId, payload: bytes) -> bytes:
         request = decode(payload, RunLogRequest, what="run log request")
-        vm = await self._reads.state.checked(lambda: self._authorised(request.permit, "logs"))
-        check_relay(self._reads, vm.spec.only_on, caller, name=vm.spec.name)
-        return encode(await self._reads.vmm.jobs.read_log(vm.vm_id, request.number, request.offset))
+        vm = await self._local.state.checked(lambda: self._authorised(request.permit, "logs"))
+        check_relay(self._local, vm.spec.only_on, caller, name=vm.spec.name)
+        return encode(await self._jobs.read_log(vm.vm_id, request.number, request.offset))
 
     def check_role(self, vm: VmRecord, kind: AttachKind, account_id: str) -> None:
         """Raise `DeniedError` unless the account's role on the VM allows this kind of access."""
-        if not has_role(self._reads, vm.vm_id, account_id, _NEEDS[kind][1]):
+        if not has_role(self._local, vm.vm_id, account_id, _NEEDS[kind][1]):
             raise DeniedError(f"this account's role on VM {vm.spec.name} does not allow {kind} access", hint=OWNER_HINT)
 
     @asynccontextmanager
     async def _program_here(
         self, vm: VmRecord, request: AttachRequest
     ) -> AsyncIterator[Callable[[ByteStream], Awaitable[None]]]:
-        vmm = self._reads.vmm
         if request.kind == "exec":
             async with self._awake(vm):
-                yield partial(serve_session, vmm.guests.guest_agent(vm.vm_id))
-        elif vmm.guests.is_asleep(vm.vm_id):
+                yield partial(serve_session, self._guests.guest_agent(vm.vm_id))
+        elif self._guests.is_asleep(vm.vm_id):
             # `vm top` recognises the end of this message.
             raise ConflictError(f"{vm.spec.name} is {SLEEPING}", hint=f"formation vm wake {vm.spec.name}")
         else:
-            yield partial(serve_session, vmm.guests.guest_agent(vm.vm_id), fixed=USAGE_COMMAND)
+            yield partial(serve_session, self._guests.guest_agent(vm.vm_id), fixed=USAGE_COMMAND)
 
     @asynccontextmanager
     async def _awake(self, vm: VmRecord) -> AsyncIterator[None]:
-        with self._reads.vmm.guests.keep_awake(vm.vm_id):
-            if self._reads.vmm.guests.is_asleep(vm.vm_id):
-                await self._reads.vmm.guests.wake_vm(vm.vm_id)
+        with self._guests.keep_awake(vm.vm_id):
+            if self._guests.is_asleep(vm.vm_id):
+                await self._guests.wake_vm(vm.vm_id)
             yield
 
     async def _reach(self, vm: VmRecord, request: AttachRequest) -> ByteStream | None:
         """Return an accepted stream to the VM's node, or None if the VM is on this node."""
-        if (holder := holder_of(vm)) == self._reads.node_id:
+        if (holder := holder_of(vm)) == self._local.node_id:
             return None
         self._check_remote(vm, request.permit)
-        may_sleep = vm.spec.sleep_after_s or self._reads.is_asleep(vm, vm.status.phase)
+        may_sleep = vm.spec.sleep_after_s or self._vm_views.is_asleep(vm, vm.status.phase)
         timeout_s = RESPONSE_TIMEOUT_S + (WAKE_S_MAX if may_sleep and request.kind in ("console", "exec") else 0)
         return await self._request(holder, request, timeout_s=timeout_s)
 
     def _check_remote(self, vm: VmRecord, permit: bytes) -> None:
         """Check that this node may relay a request to a VM's node, and that the permit is for that VM."""
-        check_relay(self._reads, vm.spec.only_on, self._reads.node_id, name=vm.spec.name)
+        check_relay(self._local, vm.spec.only_on, self._local.node_id, name=vm.spec.name)
         if not permit:
             raise DeniedError(
                 f"{vm.spec.name} runs on another node, so the request needs its owner's signature",
@@ -247,9 +252,9 @@ class Attach:
         Raises:
           ConflictError: the VM is not running on this node, and no console to it is open.
         """
-        if vm.placement is not None and vm.placement.node_id == self._reads.node_id:
+        if vm.placement is not None and vm.placement.node_id == self._local.node_id:
             async with self._awake(vm):
-                await self._reads.vmm.guests.write_console(vm.vm_id, data)
+                await self._guests.write_console(vm.vm_id, data)
             return
         streams = self._consoles.get(vm.vm_id)
         if not streams:
@@ -269,13 +274,15 @@ class Attach:
         async with AsyncExitStack() as stack:
             if request.kind == "logs":
                 since_ms, is_timed = (request.since_ms, request.is_timed) if isinstance(request, TimedRequest) else (0, False)
-                reader = LogReader(self._reads, vm.vm_id, follow=request.follow, since_ms=since_ms, is_timed=is_timed)
+                reader = LogReader(
+                    self._local, self._guests, vm.vm_id, follow=request.follow, since_ms=since_ms, is_timed=is_timed
+                )
                 stack.push_async_callback(reader.aclose)
                 await reader.open(min(request.tail_lines, LOG_TAIL_LINES_MAX))
                 yield reader.chunks()
                 return
             await stack.enter_async_context(self._awake(vm))
-            console = await self._reads.vmm.guests.open_console(vm.vm_id)
+            console = await self._guests.open_console(vm.vm_id)
             stack.push_async_callback(close_console, console)
             yield _chunks(console)
 
@@ -284,15 +291,15 @@ class Attach:
         if isinstance(request, TimedRequest):
             protocol = TIMED_PROTOCOL
             hint = "check the node with formation node list; older versions do not support log timestamps"
-        stream = await open_stream(self._reads, holder, protocol, problem=", which runs the VM, is unreachable", hint=hint)
+        stream = await open_stream(self._local, holder, protocol, problem=", which runs the VM, is unreachable", hint=hint)
         try:
-            with reading_response(self._reads, holder), trio.move_on_after(timeout_s):
+            with reading_response(self._local, holder), trio.move_on_after(timeout_s):
                 await send_frame(stream, encode(request))
                 if response := await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES):
                     code, message, hint = decode(response, tuple[str, str, str], what="attach response")
                     raise error_from_code(code, printable(message, TEXT_LENGTH_MAX), printable(hint, TEXT_LENGTH_MAX))
                 return stream
-            raise UnavailableError(f"node {self._reads.node_name(holder)} did not respond in time", hint="formation status")
+            raise UnavailableError(f"node {self._local.node_name(holder)} did not respond in time", hint="formation status")
         except BaseException:
             await stream.aclose()
             raise
@@ -310,8 +317,8 @@ class Attach:
     async def _serve_session(self, form: _Form, caller: NodeId, stream: ByteStream) -> None:
         with trio.fail_after(RESPONSE_TIMEOUT_S):
             request = decode(await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES), form)
-        vm = await self._reads.state.checked(lambda: self._permitted(request))
-        check_relay(self._reads, vm.spec.only_on, caller, name=vm.spec.name)
+        vm = await self._local.state.checked(lambda: self._permitted(request))
+        check_relay(self._local, vm.spec.only_on, caller, name=vm.spec.name)
         if request.kind in ("exec", "use"):
             async with self._program_here(vm, request) as serve:
                 with trio.fail_after(RESPONSE_TIMEOUT_S):
@@ -326,12 +333,12 @@ class Attach:
     def _permitted(self, request: AttachRequest) -> VmRecord:
         """Return the VM that the permit names, after checking the signer's role and that the VM is on this node."""
         vm = self._authorised(request.permit, request.kind)
-        check_placed_here(self._reads, vm)
+        check_placed_here(self._local, vm)
         return vm
 
     def _authorised(self, raw: bytes, kind: AttachKind) -> VmRecord:
-        permit = verify_permit(self._reads, raw)
-        vm = self._reads.find_vm(permit.intent.object_id)
+        permit = verify_permit(self._local, raw)
+        vm = self._local.find_vm(permit.intent.object_id)
         if permit.intent.verb != _NEEDS[kind][0]:
             raise DeniedError("the permit was signed for a different operation", hint=CLIENT_VERSION_HINT)
         self.check_role(vm, kind, permit.account_id)
@@ -341,7 +348,7 @@ class Attach:
         async def type_in() -> None:
             while data := await stream.receive_some(CHUNK_SIZE_BYTES):
                 if request.kind == "console":
-                    await self._reads.vmm.guests.write_console(vm_id, data)
+                    await self._guests.write_console(vm_id, data)
             # The caller disconnected.
             nursery.cancel_scope.cancel()
 

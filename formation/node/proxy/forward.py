@@ -30,7 +30,7 @@ from formation.node.http.problem import HTTP_STATUS, MEDIA_TYPE, problem_json
 from formation.node.http.route import API_HINT, ApiRoute, RawResponse, RouteRequest, RouteResponse, SendBytes
 from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, verify_node_permit
 from formation.node.proxy.relay import open_stream, reading_response
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.router.handlers import run_while
@@ -117,12 +117,12 @@ def check_route(method: str, path: str) -> None:
 class RequestForwarder:
     """Forwards requests to other nodes, and serves the requests that they forward."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
         self._slots = Slots(count_max=SERVED_COUNT_MAX, per_peer_max=SERVED_PER_PEER_MAX)
         self._outbound = trio.CapacityLimiter(OUTBOUND_COUNT_MAX)
         self._serve_here: Serve | None = None
-        reads.p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
+        local.p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
 
     def serve_with(self, serve: Serve) -> None:
         """Set the API that serves forwarded requests. Until then, they fail with a "still starting" error."""
@@ -148,8 +148,8 @@ class RequestForwarder:
           NotFoundError: the route cannot be forwarded.
           UnavailableError: the node does not respond.
         """
-        node_id = self._reads.find_node(request.path["ref"])
-        if node_id == self._reads.node_id:
+        node_id = self._local.find_node(request.path["ref"])
+        if node_id == self._local.node_id:
             raise UsageError("the target must be another node, not this one", hint="omit --on")
         try:
             wanted = msgspec.convert(
@@ -169,21 +169,21 @@ class RequestForwarder:
           UnavailableError: the node is unreachable, timed out, closed the stream, or runs an older version.
         """
         check_route(request.method, request.path)
-        name = self._reads.node_name(node_id)
+        name = self._local.node_name(node_id)
         if self._outbound.available_tokens < 1:
             raise UnavailableError(f"this node is already forwarding {OUTBOUND_COUNT_MAX} requests", hint="try again")
         async with self._outbound:
             try:
-                with reading_response(self._reads, node_id), trio.fail_after(REQUEST_TIMEOUT_S):
+                with reading_response(self._local, node_id), trio.fail_after(REQUEST_TIMEOUT_S):
                     return await self._request(node_id, name, request)
             except trio.TooSlowError as exc:
                 raise UnavailableError(f"node {name} did not respond within {REQUEST_TIMEOUT_S:.0f} s", hint=_HINT) from exc
 
     async def _request(self, node_id: NodeId, name: str, request: ForwardedRequest) -> tuple[ForwardedResponse, bytes]:
         try:
-            stream = await open_stream(self._reads, node_id, PROTOCOL, problem=" is unreachable", hint=_HINT)
+            stream = await open_stream(self._local, node_id, PROTOCOL, problem=" is unreachable", hint=_HINT)
         except UnavailableError as exc:
-            if any(peer.node_id == node_id and peer.connected for peer in self._reads.p2p.peers()):
+            if any(peer.node_id == node_id and peer.connected for peer in self._local.p2p.peers()):
                 raise UnavailableError(
                     f"node {name} is connected but does not accept forwarded requests; it may run an older version",
                     hint="run the command on that node's machine",
@@ -222,12 +222,12 @@ class RequestForwarder:
                 if response.is_begun:
                     # Too late for an error response: reset the stream, so that the caller sees the body as incomplete.
                     raise UnavailableError(error.message, hint=error.hint) from exc
-                await response.reject(error, node_name=self._reads.settings.name)
+                await response.reject(error, node_name=self._local.settings.name)
         if scope.cancelled_caught:
             raise UnavailableError("timed out serving a forwarded request", hint="")
 
     async def _respond(self, request: ForwardedRequest, stream: ByteStream, response: _ResponseWriter) -> None:
-        await self._reads.state.checked(lambda: self._check_permit(request.permit))
+        await self._local.state.checked(lambda: self._check_permit(request.permit))
         check_route(request.method, request.path)
         if self._serve_here is None:
             raise UnavailableError("the node is still starting", hint="try again in a moment")
@@ -242,8 +242,8 @@ class RequestForwarder:
                 "the request needs a permit signed by one of the node's operators",
                 hint="set FORMATION_ACCOUNT_KEY to an account key file",
             )
-        account_id = verify_node_permit(self._reads, raw, verb=PERMIT_VERB, hint=hint)
-        if account_id not in self._reads.settings.operators:
+        account_id = verify_node_permit(self._local, raw, verb=PERMIT_VERB, hint=hint)
+        if account_id not in self._local.settings.operators:
             raise DeniedError(f"account {account_id} is not an operator of the node", hint=hint)
 
 

@@ -37,9 +37,10 @@ from formation.node.http.route import (
     SendLine,
     stream_job,
 )
+from formation.node.owner.settings import OwnerSettings
 from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, verify_node_permit
 from formation.node.proxy.relay import VERSION_HINT, open_stream, reading_response
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.router.handlers import run_while
@@ -76,13 +77,14 @@ class WorkRequest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
 class ImageRelay:
     """Forwards image operations to other nodes, and serves the operations that they forward."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
+    def __init__(self, local: LocalNode, owners: OwnerSettings) -> None:
+        self._local = local
+        self._owners = owners
         self._slots = Slots(count_max=SERVED_COUNT_MAX, per_peer_max=SERVED_PER_PEER_MAX)
         self._handlers: dict[str, Callable[[RouteRequest], Awaitable[RouteResponse]]] = {}
         self.query: tuple[str, ...] = ()
         """Every query parameter that an operation accepts."""
-        reads.p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
+        local.p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
 
     def serve_with(self, routes: Sequence[ApiRoute]) -> None:
         """Set the routes that serve forwarded operations. Until then, these fail with a "still starting" error."""
@@ -105,8 +107,8 @@ class ImageRelay:
 
     async def forward_operation(self, request: RouteRequest) -> RouteResponse:
         """Run `POST /v1/images/VERB` on another node. Requires a permit."""
-        node_id = self._reads.find_node(request.path["ref"])
-        if node_id == self._reads.node_id:
+        node_id = self._local.find_node(request.path["ref"])
+        if node_id == self._local.node_id:
             raise UsageError("the target must be another node, not this one", hint="omit --on")
         try:
             operation = msgspec.convert((request.path["verb"], dict(request.query), request.permit), WorkRequest)
@@ -121,14 +123,14 @@ class ImageRelay:
           UnavailableError: the node is unreachable, stalled, closed the stream, or runs an older version.
         """
         problem, hint = " is unreachable or does not accept image requests", "formation peer list shows the connected peers"
-        async with aclosing(await open_stream(self._reads, node_id, PROTOCOL, problem=problem, hint=hint)) as stream:
-            with reading_response(self._reads, node_id):
+        async with aclosing(await open_stream(self._local, node_id, PROTOCOL, problem=problem, hint=hint)) as stream:
+            with reading_response(self._local, node_id):
                 try:
                     await send_frame(stream, encode(request))
                     await _exchange(stream, body, send)
                 except UnavailableError as exc:
                     raise UnavailableError(
-                        f"the connection to node {self._reads.node_name(node_id)} was interrupted",
+                        f"the connection to node {self._local.node_name(node_id)} was interrupted",
                         hint="check the node with formation status, then try again",
                     ) from exc
 
@@ -154,27 +156,27 @@ class ImageRelay:
         except trio.TooSlowError:
             raise UnavailableError("timed out waiting for the request", hint="try again") from None
         # The request may name an image, or be signed with a key, that was just written through another node.
-        await self._reads.state.catch_up()
+        await self._local.state.catch_up()
         self._check_permit(request)
         handle = self._handlers.get(request.verb)
         if handle is None:
             what = "the node is still starting" if not self._handlers else f"unsupported image operation {request.verb[:32]!r}"
-            raise UnavailableError(f"node {self._reads.settings.name}: {what}", hint=VERSION_HINT)
+            raise UnavailableError(f"node {self._local.settings.name}: {what}", hint=VERSION_HINT)
         answer = await handle(RouteRequest(path={}, query=request.query, body=b"", is_local=False, chunks=_body(stream)))
         assert isinstance(answer, Job)
         await run_while(partial(answer.run, send), stream.wait_reset)
 
     def _check_permit(self, request: WorkRequest) -> None:
-        name = self._reads.settings.name
+        name = self._local.settings.name
         if not request.permit:
             raise DeniedError(
                 f"node {name} requires a signed permit for image requests",
                 hint="set FORMATION_ACCOUNT_KEY to an account key file",
             )
-        account_id = verify_node_permit(self._reads, request.permit, verb=PERMIT_VERB, hint=CLIENT_VERSION_HINT)
-        if request.verb in OWNER_VERBS and account_id in self._reads.owners.accounts():
+        account_id = verify_node_permit(self._local, request.permit, verb=PERMIT_VERB, hint=CLIENT_VERSION_HINT)
+        if request.verb in OWNER_VERBS and account_id in self._owners.accounts():
             return
-        if request.verb not in FREE_VERBS and account_id not in self._reads.settings.operators:
+        if request.verb not in FREE_VERBS and account_id not in self._local.settings.operators:
             raise DeniedError(
                 f"account {account_id} is not an operator of node {name}",
                 hint="add the account to node.operators on that node, or run the command on its machine",

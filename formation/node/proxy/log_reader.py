@@ -7,9 +7,10 @@ from functools import partial
 
 import trio
 
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.vmm.guest.console import ConsoleStream
 from formation.vmm.guest.timestamps import lines_since, timed_chunk
+from formation.vmm.service.guest_access import GuestAccess
 
 # Adding timestamps to this many lines takes about 30 ms.
 LOG_TAIL_LINES_MAX = 10_000
@@ -21,8 +22,12 @@ WAKE_POLL_INTERVAL_S = 0.5
 class LogReader:
     """One request for a log. Call `open`, read `chunks`, and call `aclose` in any case."""
 
-    def __init__(self, reads: NodeQueries, vm_id: str, *, follow: bool, since_ms: int, is_timed: bool) -> None:
-        self._vmm, self._reads, self._vm_id = reads.vmm, reads, vm_id
+    def __init__(
+        self, local: LocalNode, guests: GuestAccess, vm_id: str, *, follow: bool, since_ms: int, is_timed: bool
+    ) -> None:
+        self._local = local
+        self._guests = guests
+        self._vm_id = vm_id
         self._follow, self._since_ms, self._is_timed = follow, since_ms, is_timed
         self._stored = b""
         self._live: ConsoleStream | None = None
@@ -30,9 +35,9 @@ class LogReader:
 
     async def open(self, line_count: int) -> None:
         """Read the last lines, and attach to the console right after them if the log is followed. Raises `NotFoundError`."""
-        self._was_asleep = self._vmm.guests.is_asleep(self._vm_id)
+        self._was_asleep = self._guests.is_asleep(self._vm_id)
         if self._follow and not self._was_asleep:
-            self._live = await self._vmm.guests.follow_log(self._vm_id, before_start=partial(self._read_stored, line_count))
+            self._live = await self._guests.follow_log(self._vm_id, before_start=partial(self._read_stored, line_count))
         if self._live is None:
             await self._read_stored(line_count)
 
@@ -42,13 +47,13 @@ class LogReader:
         yield before
         while True:
             while self._live is not None and (chunk := await self._live.receive_some(CHUNK_SIZE_BYTES)):
-                yield timed_chunk(chunk, self._reads.now_ms(), before=before) if self._is_timed else chunk
+                yield timed_chunk(chunk, self._local.now_ms(), before=before) if self._is_timed else chunk
                 before = chunk
-            if not (self._follow and (self._was_asleep or self._vmm.guests.is_asleep(self._vm_id))):
+            if not (self._follow and (self._was_asleep or self._guests.is_asleep(self._vm_id))):
                 return
             await self.aclose()
-            self._since_ms = max(self._since_ms, self._reads.now_ms() + 1)
-            while self._vmm.guests.is_asleep(self._vm_id):  # noqa: ASYNC110 - watching must not involve the VM's worker
+            self._since_ms = max(self._since_ms, self._local.now_ms() + 1)
+            while self._guests.is_asleep(self._vm_id):  # noqa: ASYNC110 - watching must not involve the VM's worker
                 await trio.sleep(WAKE_POLL_INTERVAL_S)
             await self.open(LOG_TAIL_LINES_MAX)
             if self._stored:
@@ -62,10 +67,10 @@ class LogReader:
 
     async def _read_stored(self, line_count: int) -> None:
         if self._since_ms or self._is_timed:
-            timed = await self._vmm.guests.read_log(self._vm_id, line_count, is_timed=True)
+            timed = await self._guests.read_log(self._vm_id, line_count, is_timed=True)
             self._stored = lines_since(timed, self._since_ms, is_timed=self._is_timed)
         else:
-            self._stored = await self._vmm.guests.read_log(self._vm_id, line_count)
+            self._stored = await self._guests.read_log(self._vm_id, line_count)
 
 
 async def close_console(console: ConsoleStream) -> None:

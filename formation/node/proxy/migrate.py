@@ -28,13 +28,14 @@ from formation.node.proxy.permit import (
     verify_operator_permit,
 )
 from formation.node.proxy.relay import find_holder, open_stream, reading_response
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, request_on
 from formation.p2p.router.handlers import run_while
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.vmm.migration.source import MOVE_S_MAX
+from formation.vmm.service import VmmService
 
 log = structlog.get_logger(__name__)
 
@@ -69,13 +70,14 @@ class Move(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class MigrateApi:
     """Serves migration requests from the API and from other nodes."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
+    def __init__(self, local: LocalNode, vmm: VmmService) -> None:
+        self._local = local
+        self._vmm = vmm
         self._slots = Slots(count_max=WAITING_COUNT_MAX, per_peer_max=WAITING_PER_PEER_MAX)
 
     def serve(self) -> None:
         """Register the peer protocol."""
-        self._reads.p2p.serve_stream(PROTOCOL, self._serve)
+        self._local.p2p.serve_stream(PROTOCOL, self._serve)
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP route."""
@@ -91,23 +93,23 @@ class MigrateApi:
           FormationError: the migration failed, and the VM stays on its node.
         """
         body, permit = read_permit_body(request, Move, what="migration request", hint='{"to": "NODE", "permit": "…"}')
-        vm, holder = find_holder(self._reads, request, permit, verb=PERMIT_VERB)
+        vm, holder = find_holder(self._local, request, permit, verb=PERMIT_VERB)
         if permit:
-            went_to = await (self._migrate(permit) if holder == self._reads.node_id else self._forward(holder, permit))
+            went_to = await (self._migrate(permit) if holder == self._local.node_id else self._forward(holder, permit))
         else:
-            went_to = await self._reads.vmm.move_vm(vm.vm_id, self._node_id(body.to) if body.to else "")
-        return {"vm_id": vm.vm_id, "node_id": went_to, "node": self._reads.node_name(went_to)}
+            went_to = await self._vmm.move_vm(vm.vm_id, self._node_id(body.to) if body.to else "")
+        return {"vm_id": vm.vm_id, "node_id": went_to, "node": self._local.node_name(went_to)}
 
     def _node_id(self, wanted: str) -> str:
-        nodes = ((node.node_id, node.name) for node in self._reads.state.view.nodes())
+        nodes = ((node.node_id, node.name) for node in self._local.state.view.nodes())
         return pick_by_name_or_prefix(wanted, candidates=nodes, what="node")
 
     async def _forward(self, holder: NodeId, permit: bytes) -> NodeId:
         problem = ", which runs the VM, is unreachable"
         async with aclosing(
-            await open_stream(self._reads, holder, PROTOCOL, problem=problem, hint="formation status")
+            await open_stream(self._local, holder, PROTOCOL, problem=problem, hint="formation status")
         ) as stream:
-            with reading_response(self._reads, holder):
+            with reading_response(self._local, holder):
                 return NodeId((await request_on(stream, permit, timeout_s=RESPONSE_TIMEOUT_S)).decode("ascii"))
 
     async def _serve(self, caller: NodeId, stream: ByteStream) -> None:
@@ -127,9 +129,9 @@ class MigrateApi:
 
     async def _migrate(self, raw: bytes) -> NodeId:
         """Verify a permit and migrate the local VM that it names."""
-        reads = self._reads
-        permit, vm = await verify_operator_permit(reads, raw, verbs=(PERMIT_VERB,), action="migrate it", must_be_current=True)
+        local = self._local
+        permit, vm = await verify_operator_permit(local, raw, verbs=(PERMIT_VERB,), action="migrate it", must_be_current=True)
         body = decode(permit.intent.body, MigratePermit)
-        if body.from_node != reads.node_id:
+        if body.from_node != local.node_id:
             raise ConflictError(f"{vm.spec.name} is no longer on the source node", hint=f"formation vm show {vm.spec.name}")
-        return await reads.vmm.move_vm(vm.vm_id, body.to_node)
+        return await self._vmm.move_vm(vm.vm_id, body.to_node)

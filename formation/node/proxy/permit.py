@@ -18,7 +18,7 @@ from formation.core.grants import Role
 from formation.core.intent import SignedIntent, check_intent, parse_intent
 from formation.core.spec import VmRecord
 from formation.node.http.route import CLIENT_VERSION_HINT, RouteRequest
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 # A permit with an empty body takes about 250 bytes.
 PERMIT_SIZE_MAX_BYTES = 2 * 1024
@@ -48,27 +48,27 @@ def read_permit_body(request: RouteRequest, form: type[Body], *, what: str, hint
         raise UsageError(f"invalid {what}: {exc}", hint=hint) from exc
 
 
-def verify_permit(reads: NodeQueries, raw: bytes) -> SignedIntent:
+def verify_permit(local: LocalNode, raw: bytes) -> SignedIntent:
     """Parse a permit, and verify its cluster id, expiry, signature and key. The caller checks what it allows.
 
     Raises:
       UsageError, DeniedError: as `parse_permit` and `check_intent` do, or the key is not the account's current one.
     """
-    permit = _signed_permit(reads, raw)
-    _check_key_in_force(reads, permit)
+    permit = _signed_permit(local, raw)
+    _check_key_in_force(local, permit)
     return permit
 
 
-def verify_node_permit(reads: NodeQueries, raw: bytes, *, verb: str, hint: str) -> str:
+def verify_node_permit(local: LocalNode, raw: bytes, *, verb: str, hint: str) -> str:
     """Verify a permit for an operation on this node, and return its account, whose rights the caller checks."""
-    permit = verify_permit(reads, raw)
-    if (permit.intent.verb, permit.intent.object_id) != (verb, reads.node_id):
+    permit = verify_permit(local, raw)
+    if (permit.intent.verb, permit.intent.object_id) != (verb, local.node_id):
         raise DeniedError("the permit was signed for a different operation", hint=hint)
     return permit.account_id
 
 
 async def verify_operator_permit(
-    reads: NodeQueries, raw: bytes, *, verbs: Collection[str], action: str, must_be_current: bool = False
+    local: LocalNode, raw: bytes, *, verbs: Collection[str], action: str, must_be_current: bool = False
 ) -> tuple[SignedIntent, VmRecord]:
     """Verify a permit of a VM's operator, and return it with the VM, which must be on this node.
 
@@ -77,44 +77,44 @@ async def verify_operator_permit(
       must_be_current: catch up with the cluster first, instead of only before a rejection.
     """
     # A forged permit must not make the node catch up.
-    permit = _signed_permit(reads, raw)
+    permit = _signed_permit(local, raw)
 
     def check() -> VmRecord:
-        vm = reads.find_vm(permit.intent.object_id)
-        if permit.intent.verb not in verbs or not has_role(reads, vm.vm_id, permit.account_id, Role.OPERATOR):
+        vm = local.find_vm(permit.intent.object_id)
+        if permit.intent.verb not in verbs or not has_role(local, vm.vm_id, permit.account_id, Role.OPERATOR):
             raise DeniedError(
                 f"only the owner of {vm.spec.name} or an account with the operator role may {action}", hint=OWNER_HINT
             )
-        _check_key_in_force(reads, permit)
-        check_placed_here(reads, vm)
+        _check_key_in_force(local, permit)
+        check_placed_here(local, vm)
         return vm
 
     if must_be_current:
-        await reads.state.catch_up()
-    return permit, check() if must_be_current else await reads.state.checked(check)
+        await local.state.catch_up()
+    return permit, check() if must_be_current else await local.state.checked(check)
 
 
-def has_role(reads: NodeQueries, vm_id: str, account_id: str, least: Role) -> bool:
+def has_role(local: LocalNode, vm_id: str, account_id: str, least: Role) -> bool:
     """Whether an account has at least this role on a VM."""
-    role = reads.state.view.role(vm_id, account_id)
+    role = local.state.view.role(vm_id, account_id)
     return role is not None and role >= least
 
 
-def check_placed_here(reads: NodeQueries, vm: VmRecord) -> None:
+def check_placed_here(local: LocalNode, vm: VmRecord) -> None:
     """Raise `ConflictError` unless this node holds the VM."""
-    if vm.placement is None or vm.placement.node_id != reads.node_id:
+    if vm.placement is None or vm.placement.node_id != local.node_id:
         raise ConflictError(f"{vm.spec.name} is no longer on this node", hint="try again")
 
 
-def _signed_permit(reads: NodeQueries, raw: bytes) -> SignedIntent:
+def _signed_permit(local: LocalNode, raw: bytes) -> SignedIntent:
     permit = parse_permit(raw)
-    check_intent(verify_ed25519, permit, network_id=reads.manifest.network_id, now_ms=reads.now_ms())
+    check_intent(verify_ed25519, permit, network_id=local.manifest.network_id, now_ms=local.now_ms())
     return permit
 
 
-def _check_key_in_force(reads: NodeQueries, permit: SignedIntent) -> None:
+def _check_key_in_force(local: LocalNode, permit: SignedIntent) -> None:
     """Anyone can sign a permit that names any account."""
-    if permit.intent.key != reads.state.replica.state.accounts.key_in_force(permit.account_id):
+    if permit.intent.key != local.state.replica.state.accounts.key_in_force(permit.account_id):
         raise DeniedError(
             "the permit is not signed with the account's current key", hint="formation account show prints the current key"
         )

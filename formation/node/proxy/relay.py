@@ -15,7 +15,7 @@ from formation.core.ids import NodeId
 from formation.core.spec import VmRecord
 from formation.node.http.route import RouteRequest
 from formation.node.proxy.permit import OWNER_HINT, parse_permit
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.transport import ByteStream
 
 log = structlog.get_logger(__name__)
@@ -30,13 +30,13 @@ def holder_of(vm: VmRecord) -> NodeId:
     return NodeId(vm.placement.node_id)
 
 
-def find_holder(reads: NodeQueries, request: RouteRequest, permit: bytes, *, verb: str) -> tuple[VmRecord, NodeId]:
+def find_holder(local: LocalNode, request: RouteRequest, permit: bytes, *, verb: str) -> tuple[VmRecord, NodeId]:
     """Return the VM in a request's path, and its node, which verifies the permit. Only that node's own socket needs none.
 
     Raises:
       DeniedError: the permit is missing, or is for another request.
     """
-    vm = reads.find_vm(request.path["ref"])
+    vm = local.find_vm(request.path["ref"])
     holder = holder_of(vm)
     if permit:
         intent = parse_permit(permit).intent
@@ -44,25 +44,25 @@ def find_holder(reads: NodeQueries, request: RouteRequest, permit: bytes, *, ver
             raise DeniedError(
                 f"the permit is not valid for {verb} of VM {vm.spec.name}", hint="sign a separate permit for each request"
             )
-    elif holder != reads.node_id or not request.is_local:
+    elif holder != local.node_id or not request.is_local:
         raise DeniedError(f"{verb} of {vm.spec.name} needs its owner's signature", hint=OWNER_HINT)
     return vm, holder
 
 
-async def open_stream(reads: NodeQueries, node_id: NodeId, protocol: str, *, problem: str, hint: str) -> ByteStream:
+async def open_stream(local: LocalNode, node_id: NodeId, protocol: str, *, problem: str, hint: str) -> ByteStream:
     """Open a stream to a node, or raise `UnavailableError`, whose message is the node's name followed by `problem`."""
     try:
-        return await reads.p2p.open_stream(node_id, protocol)
+        return await local.p2p.open_stream(node_id, protocol)
     except UnavailableError as exc:
         # The dial error names addresses, which mean little to the user, so it is only logged.
         log.info("proxy.unreachable", node_id=node_id, protocol=protocol, reason=exc.message)
-        raise UnavailableError(f"node {reads.node_name(node_id)}{problem}", hint=hint) from exc
+        raise UnavailableError(f"node {local.node_name(node_id)}{problem}", hint=hint) from exc
 
 
 @contextmanager
-def reading_response(reads: NodeQueries, node_id: NodeId) -> Iterator[None]:
+def reading_response(local: LocalNode, node_id: NodeId) -> Iterator[None]:
     """Turn a failure to decode a node's response into an `UnavailableError` that names the node."""
     try:
         yield
     except (DecodeError, UnicodeDecodeError) as exc:
-        raise UnavailableError(f"node {reads.node_name(node_id)} sent an invalid response", hint=VERSION_HINT) from exc
+        raise UnavailableError(f"node {local.node_name(node_id)} sent an invalid response", hint=VERSION_HINT) from exc

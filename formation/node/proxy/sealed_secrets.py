@@ -29,8 +29,9 @@ from formation.core.model.secret import (
 )
 from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, RouteResponse, json_route
 from formation.node.proxy.permit import verify_permit
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.limits.rate import Rate
+from formation.vmm.secrets import SecretStore
 
 PROTOCOL = "/formation/secrets-sealed/1"
 SEALED_SIZE_MAX_BYTES = SECRETS_SIZE_MAX_BYTES + SEAL_OVERHEAD_BYTES
@@ -49,14 +50,16 @@ _CBOR_MAP = 5
 class SealedSecretsApi:
     """Accepts encrypted secrets from the API and from other nodes."""
 
-    def __init__(self, reads: NodeQueries, key: KeyPair) -> None:
-        self._reads, self._key = reads, key
+    def __init__(self, local: LocalNode, secret_store: SecretStore, key: KeyPair) -> None:
+        self._local = local
+        self._secret_store = secret_store
+        self._key = key
         self._member_rate = Rate(count_max=MEMBER_RATE_MAX, per_key_max=MEMBER_RATE_PER_NODE_MAX)
         self._peer_rate = Rate(count_max=PEER_RATE_MAX, per_key_max=PEER_RATE_PER_NODE_MAX)
 
     def serve(self) -> None:
         """Register the peer protocol."""
-        self._reads.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=SEALED_SIZE_MAX_BYTES)
+        self._local.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=SEALED_SIZE_MAX_BYTES)
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -93,23 +96,23 @@ class SealedSecretsApi:
         return {"digest": digest, "proof": proof.hex()}
 
     async def _deliver(self, node_id: NodeId, sealed: bytes) -> bytes:
-        view = self._reads.state.view
+        view = self._local.state.view
         public_key_of_node(node_id)
         view.check_known(VmSubmitted)
-        if node_id == self._reads.node_id:
+        if node_id == self._local.node_id:
             return await self._open(sealed)
-        name = self._reads.node_name(node_id)
+        name = self._local.node_name(node_id)
         if not view.may_write(node_id):
             raise UnavailableError(f"{name} is not a member of the cluster", hint="formation node list")
         try:
             with trio.fail_after(DELIVERY_TIMEOUT_S + len(sealed) / DELIVERY_BYTES_PER_S_MIN):
-                return await self._reads.p2p.request(node_id, PROTOCOL, sealed, response_size_max_bytes=RESPONSE_SIZE_MAX_BYTES)
+                return await self._local.p2p.request(node_id, PROTOCOL, sealed, response_size_max_bytes=RESPONSE_SIZE_MAX_BYTES)
         except (UnavailableError, trio.TooSlowError) as exc:
             why = exc.message if isinstance(exc, UnavailableError) else "it did not respond in time"
             raise UnavailableError(f"cannot deliver the secrets to {name}: {why}", hint="formation node list") from exc
 
     async def _serve(self, caller: NodeId, sealed: bytes) -> bytes:
-        rate = self._member_rate if self._reads.state.view.may_write(caller) else self._peer_rate
+        rate = self._member_rate if self._local.state.view.may_write(caller) else self._peer_rate
         if not all(rate.take(caller, now_s=trio.current_time()) for _ in range(1 + len(sealed) // NAMED_SIZE_MAX_BYTES)):
             raise UnavailableError("rate limit for uploads of secrets exceeded", hint="try again in a minute")
         return await self._open(sealed)
@@ -119,29 +122,29 @@ class SealedSecretsApi:
             data = unseal(sealed, self._key)
             if data and data[0] >> 5 == _CBOR_MAP:
                 return await self._change(decode(data, PermittedChange))
-            await self._reads.vmm.secrets.keep(data)
+            await self._secret_store.keep(data)
         except DecodeError as exc:
             raise UsageError(f"invalid secrets: {exc.message}", hint=CLIENT_VERSION_HINT) from exc
         return b""
 
     async def _change(self, request: PermittedChange) -> bytes:
-        change, permit, store = request.change, verify_permit(self._reads, request.permit), self._reads.vmm.secrets
+        change, permit, store = request.change, verify_permit(self._local, request.permit), self._secret_store
         signed = (permit.intent.verb, permit.intent.object_id, permit.intent.body)
         if signed != (CHANGE_VERB, change.vm_id, encode({"sha256": sha256(encode(change))})):
             raise DeniedError("the permit is not for this change of secrets", hint="sign a permit for each change")
-        record = self._reads.state.view.vm(change.vm_id)
+        record = self._local.state.view.vm(change.vm_id)
         if record is not None and record.owner != permit.account_id:
             raise DeniedError(f"only the owner of {record.spec.name} can change its secrets", hint="use the owner's account")
         old = None
         if (
             record is not None
             and change.base == record.spec.secrets != ""
-            and permits(record.spec.only_on, self._reads.node_id)
+            and permits(record.spec.only_on, self._local.node_id)
         ):
             old = await store.stored(record)
         if old is None:
             raise UnavailableError(
-                f"{self._reads.node_name(self._reads.node_id)} does not have the VM's current secrets", hint="try again"
+                f"{self._local.node_name(self._local.node_id)} does not have the VM's current secrets", hint="try again"
             )
         new = changed_secrets(old, change)
         digest = "" if new is None else change.base if new is old else await store.keep(encode_secrets(new))

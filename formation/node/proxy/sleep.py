@@ -22,8 +22,10 @@ from formation.core.spec import VmRecord
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, read_permit_body, verify_operator_permit
 from formation.node.proxy.relay import find_holder
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
+from formation.node.queries.vms import VmViews
 from formation.vmm.lifecycle.sleeper import REQUEST_S_MAX
+from formation.vmm.service.guest_access import GuestAccess
 
 log = structlog.get_logger(__name__)
 
@@ -44,12 +46,17 @@ class SleepRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The signed permit, in base64url. It is not needed on the unix socket of the VM's node."""
 
 
-class SleepApi(Handlers):
+class SleepApi:
     """Serves these requests from the API and from other nodes."""
+
+    def __init__(self, local: LocalNode, vm_views: VmViews, guests: GuestAccess) -> None:
+        self._local = local
+        self._vm_views = vm_views
+        self._guests = guests
 
     def serve(self) -> None:
         """Register the peer protocol."""
-        self._reads.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=PERMIT_SIZE_MAX_BYTES)
+        self._local.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=PERMIT_SIZE_MAX_BYTES)
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -81,20 +88,20 @@ class SleepApi(Handlers):
         return await self._post(request, WAKE_VERB)
 
     async def _post(self, request: RouteRequest, verb: str) -> ShownVm:
-        reads = self._reads
+        local = self._local
         _, permit = read_permit_body(request, SleepRequest, what="request", hint='{"permit": "…"}')
-        vm, holder = find_holder(reads, request, permit, verb=verb)
-        if holder != reads.node_id:
+        vm, holder = find_holder(local, request, permit, verb=verb)
+        if holder != local.node_id:
             await self._forward(holder, permit)
         else:
             await (self._serve(holder, permit) if permit else self._carry_out(vm, verb))
-        shown = reads.vm(reads.state.view.vm(vm.vm_id) or vm)
+        shown = self._vm_views.show(local.state.view.vm(vm.vm_id) or vm)
         # The holder's report may not have arrived here yet.
         shown["status"]["is_asleep"] = verb == SLEEP_VERB
         return shown
 
     async def _forward(self, holder: NodeId, permit: bytes) -> None:
-        name, node = self._reads.node_name(holder), self._reads.state.view.node(holder)
+        name, node = self._local.node_name(holder), self._local.state.view.node(holder)
         if node is not None and release_of(node.version) < release_of(VmSlept.since):
             raise ConflictError(
                 f"VMs cannot sleep on node {name}, whose version is older than {VmSlept.since}",
@@ -102,9 +109,9 @@ class SleepApi(Handlers):
             )
         try:
             with trio.fail_after(RESPONSE_TIMEOUT_S):
-                await self._reads.p2p.request(holder, PROTOCOL, permit, response_size_max_bytes=RESPONSE_SIZE_MAX_BYTES)
+                await self._local.p2p.request(holder, PROTOCOL, permit, response_size_max_bytes=RESPONSE_SIZE_MAX_BYTES)
         except (UnavailableError, DecodeError, trio.TooSlowError) as exc:
-            if isinstance(exc, UnavailableError) and self._reads.liveness.is_live(holder):
+            if isinstance(exc, UnavailableError) and self._local.liveness.is_live(holder):
                 # Most likely the holder's own error.
                 raise
             log.info("sleep.holder_unreachable", holder=holder, reason=str(exc))
@@ -112,10 +119,9 @@ class SleepApi(Handlers):
 
     async def _serve(self, _caller: NodeId, payload: bytes) -> bytes:
         verbs = (SLEEP_VERB, WAKE_VERB)
-        permit, vm = await verify_operator_permit(self._reads, payload, verbs=verbs, action="put it to sleep or wake it")
+        permit, vm = await verify_operator_permit(self._local, payload, verbs=verbs, action="put it to sleep or wake it")
         await self._carry_out(vm, permit.intent.verb)
         return b""
 
     async def _carry_out(self, vm: VmRecord, verb: str) -> None:
-        vmm = self._reads.vmm
-        await (vmm.guests.wake_vm if verb == WAKE_VERB else vmm.guests.sleep_vm)(vm.vm_id)
+        await (self._guests.wake_vm if verb == WAKE_VERB else self._guests.sleep_vm)(vm.vm_id)

@@ -32,7 +32,7 @@ from formation.core.model.images.tag import LATEST, ImageTag, TagName, is_tag, p
 from formation.core.spec import ImageRecord
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.image_variants import Variant, variants_of, variants_of_name
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 from formation.pack.oci.platforms import platform_error
 from formation.pack.reference import BaseReference
 from formation.state.view import View
@@ -60,13 +60,16 @@ class ImageMatch(NamedTuple):
         return next((each for each in self.variants if each.record == self.record), Variant(self.record))
 
 
-class ImageQueries(Handlers):
+class ImageQueries:
     """Image queries for the API."""
+
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
 
     @property
     def _view(self) -> View:
         # Installing a snapshot replaces the view.
-        return self._reads.state.view
+        return self._local.state.view
 
     def images(self) -> list[ShownImage]:
         """List the images that are stored on some node or are tagged."""
@@ -98,16 +101,16 @@ class ImageQueries(Handlers):
         return shown | {"is_own": is_own, "is_explicit": match.is_explicit, "newer": newer, "variants": variants}
 
     def _is_private_build(self, record: ImageRecord, account: str) -> bool:
-        settings = self._reads.settings
-        return record.built_by == self._reads.node_id and {*settings.users, *settings.operators} <= {account}
+        settings = self._local.settings
+        return record.built_by == self._local.node_id and {*settings.users, *settings.operators} <= {account}
 
     def _shown(self, record: ImageRecord, tags: Sequence[ImageTag], builders: Sequence[str]) -> ShownImage:
         labels = {account.account_id: account.label for account in self._view.accounts()} if tags else {}
         shown: ShownImage = msgspec.to_builtins(record)
         shown["architecture"] = architecture_of(record)
-        shown["nodes"] = [self._reads.node_name(holder) for holder in record.holders]
-        shown["built_on"] = self._reads.node_name(record.built_by)
-        shown["builders"] = [{"account": account, "handle": self._reads.handle_of(account)} for account in builders]
+        shown["nodes"] = [self._local.node_name(holder) for holder in record.holders]
+        shown["built_on"] = self._local.node_name(record.built_by)
+        shown["builders"] = [{"account": account, "handle": self._local.handle_of(account)} for account in builders]
         shown["tags"] = [
             {"name": str(tag.name), "account": tag.account, "account_label": labels.get(tag.account, "")} for tag in tags
         ]
@@ -187,13 +190,13 @@ class ImageQueries(Handlers):
             image
             for image in (*recorded.values(), *unrecorded)
             if account and image.holders and image.built_by != chosen.built_by
-            if listed & {image.digest, chosen.digest} or image.built_by == self._reads.node_id
+            if listed & {image.digest, chosen.digest} or image.built_by == self._local.node_id
         ]
         if not is_contested and not rivals:
             return chosen
-        choices = [f"{self._reads.handle_of(builder) or builder}/{name}" for builder in recorded]
+        choices = [f"{self._local.handle_of(builder) or builder}/{name}" for builder in recorded]
         choices += [
-            f"{image.digest[:19]} (built on {self._reads.node_name(image.built_by)})"
+            f"{image.digest[:19]} (built on {self._local.node_name(image.built_by)})"
             for image in sorted(unrecorded, key=_age_order, reverse=True)
         ]
         raise ConflictError(
@@ -210,7 +213,7 @@ class ImageQueries(Handlers):
             if (builds.account, builds.name) == (account, name) and (variants := variants_of_name(builds, self._view.image)):
                 return variants
         raise NotFoundError(
-            f"account {self._reads.handle_of(account) or account} has built no image named {name[:80]!r}",
+            f"account {self._local.handle_of(account) or account} has built no image named {name[:80]!r}",
             hint="formation image list shows who built each image",
         )
 
@@ -222,7 +225,7 @@ class ImageQueries(Handlers):
         """Resolve a handle, or an id or label as `NodeQueries.find_account` does. Anyone can register any label."""
         lease = self._view.lease("handle", wanted)
         if lease is None:
-            return self._reads.find_account(wanted)
+            return self._local.find_account(wanted)
         labelled = {each.account_id for each in self._view.accounts() if each.label == wanted}
         if labelled and lease.owner not in labelled:
             raise ConflictError(f"{wanted!r} is one account's handle and another's label", hint="give the account's id")

@@ -19,7 +19,7 @@ from formation.core.ids import check_label, node_id_of, public_key_of_account, p
 from formation.core.manifest import without_placeholders
 from formation.core.spec import ValueRecord
 from formation.node.http.sse import json_fields
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.state.change_feed import Level
 from formation.state.consensus.equivocation import parse_equivocation
 from formation.state.consensus.finality_proof import parse_final_chain
@@ -42,28 +42,28 @@ T = TypeVar("T")
 class StateQueries:
     """State queries for the API."""
 
-    reads: NodeQueries
+    local: LocalNode
 
     @property
     def view(self) -> View:
         """The current view of the replicated state."""
-        return self.reads.state.view
+        return self.local.state.view
 
     # ── replication status ──
 
     def state(self) -> ShownState:
         """Return the replication status: lanes, consensus, voters, checkpoint and disk usage."""
-        service = self.reads.state
+        service = self.local.state
         status, replica = service.status(), service.replica
-        now_ms = self.reads.now_ms()
+        now_ms = self.local.now_ms()
         lanes = sorted(
             (self._lane(lane, now_ms) for lane in replica.lanes),
             key=lambda lane: (-lane["lag_count"], lane["name"], -lane["opened_ms"]),
         )
         return {
-            "network_id": self.reads.manifest.network_id.hex(),
-            "node_id": self.reads.node_id,
-            "name": self.reads.settings.name,
+            "network_id": self.local.manifest.network_id.hex(),
+            "node_id": self.local.node_id,
+            "name": self.local.settings.name,
             "is_voter": status.is_voter,
             "may_write": status.may_write,
             "epoch": status.epoch,
@@ -80,7 +80,7 @@ class StateQueries:
                 "view": status.spine_view,
                 "time_ms": status.spine_time_ms,
                 "is_waiting": replica.spine.is_waiting,
-                "silent": [self.reads.node_name(node_id) for node_id in status.silent_voters],
+                "silent": [self.local.node_name(node_id) for node_id in status.silent_voters],
             },
             "voters": self.seats(),
             "lane_count": len(lanes),
@@ -94,7 +94,7 @@ class StateQueries:
 
     def _banned(self) -> list[BannedNode]:
         """List keys banned for equivocation, with the final height of the ban (0 if only this node knows of it so far)."""
-        replica = self.reads.state.replica
+        replica = self.local.state.replica
         found = dict.fromkeys(replica.lanes.banned_keys, ("two blocks", 0))
         found |= {parse_equivocation(raw).key: ("two votes", 0) for raw in replica.equivocations.pending()}
         found |= {key: ("two votes", height) for key, (height, _) in replica.state.banned.items()}
@@ -105,7 +105,7 @@ class StateQueries:
         if lane.evidence is not None:
             condition = "forked"
         else:
-            condition = "left" if self.reads.state.replica.lanes.is_superseded(lane.id) else "open"
+            condition = "left" if self.local.state.replica.lanes.is_superseded(lane.id) else "open"
         return {
             "lane": lane.id.hex(),
             **self.node(lane.node_id),
@@ -120,18 +120,18 @@ class StateQueries:
 
     def checkpoint(self) -> ShownCheckpoint | None:
         """Return the newest stored checkpoint, if there is one."""
-        replica = self.reads.state.replica
+        replica = self.local.state.replica
         ref = parse_final_chain(replica.checkpoint_proof).first.proposal if replica.checkpoint_proof else None
         if ref is None or ref.checkpoint is None:
             return None
-        age_ms = max(0, self.reads.now_ms() - ref.time_ms)
+        age_ms = max(0, self.local.now_ms() - ref.time_ms)
         return {"height": ref.checkpoint.height, "root": ref.checkpoint.root.hex(), "time_ms": ref.time_ms, "age_ms": age_ms}
 
     # ── committee ──
 
     def seats(self) -> list[VoterSeat]:
         """List the voters and whether each is online."""
-        committee = self.reads.state.replica.state.committee
+        committee = self.local.state.replica.state.committee
         return [
             {
                 "name": voter.name,
@@ -140,12 +140,12 @@ class StateQueries:
                 "online": voter.is_online,
                 "last_ack_age_s": voter.last_ack_age_s,
             }
-            for voter, seat in zip(self.reads.state.status().voters, committee.seats, strict=True)
+            for voter, seat in zip(self.local.state.status().voters, committee.seats, strict=True)
         ]
 
     def voters(self, proposals: list[VoterProposal]) -> ShownVoters:
         """Return the committee, the pending and decided changes, and the admitted non-voters."""
-        state = self.reads.state.replica.state
+        state = self.local.state.replica.state
         committee = state.committee
         decision = committee.decision
         return {
@@ -156,7 +156,7 @@ class StateQueries:
             if decision is None
             else {"height": decision.height, "command": command_of(committee.seats, decision.seats)},
             "admitted": [
-                {**self.node(node_id_of(key)), "by": self.reads.node_name(by), "by_id": by}
+                {**self.node(node_id_of(key)), "by": self.local.node_name(by), "by_id": by}
                 for key, by in sorted(state.admitted.items())
             ],
             "height": state.height,
@@ -165,14 +165,14 @@ class StateQueries:
 
     def node(self, node_id: str) -> NamedNode:
         """Return a node's id with its name."""
-        return {"node_id": node_id, "name": self.reads.node_name(node_id)}
+        return {"node_id": node_id, "name": self.local.node_name(node_id)}
 
     # ── accounts, values, claims ──
 
     def account(self, account_id: str) -> ShownAccount:
         """Return an account's keys, delegations and usage, or raise `UsageError` for an invalid id."""
         public_key_of_account(account_id)
-        state = self.reads.state.replica.state
+        state = self.local.state.replica.state
         accounts = state.accounts
         known = next((record for record in self.view.accounts() if record.account_id == account_id), None)
         objects, size_bytes = state.quotas.used(account_id)
@@ -180,7 +180,7 @@ class StateQueries:
         return {
             "account_id": account_id,
             "label": known.label if known is not None else "",
-            "handle": self.reads.handle_of(account_id),
+            "handle": self.local.handle_of(account_id),
             "key": accounts.key_in_force(account_id).hex(),
             "is_rotated": accounts.key_in_force(account_id) != public_key_of_account(account_id),
             "recovery_key": recovery_key.hex(),
@@ -202,14 +202,14 @@ class StateQueries:
     def grants(self, vm_id: str) -> ShownGrants:
         """Return a VM's owner and granted roles."""
         grants: list[ShownGrant] = [
-            {"account_id": account_id, "role": role.name.lower(), "handle": self.reads.handle_of(account_id)}
+            {"account_id": account_id, "role": role.name.lower(), "handle": self.local.handle_of(account_id)}
             for account_id, role in self.view.grants(vm_id)
         ]
         owner = self.view.owner(vm_id) or ""
         return {
             "vm_id": vm_id,
             "owner": owner,
-            "owner_handle": self.reads.handle_of(owner),
+            "owner_handle": self.local.handle_of(owner),
             "offered_to": self.view.heir(vm_id),
             "grants": grants,
         }
@@ -245,7 +245,7 @@ class StateQueries:
         """
         if space and space not in SPACES:
             raise UsageError(f"unknown claim space {space[:32]!r}", hint=f"spaces are {', '.join(sorted(SPACES))}")
-        state = self.reads.state.replica.state
+        state = self.local.state.replica.state
         claims = state.claims
         found = []
         for identity in sorted(claims.ids()):
@@ -262,7 +262,7 @@ class StateQueries:
             "space": space,
             "key": key,
             "owner": lease.owner,
-            "owner_name": self.reads.handle_of(lease.owner) if is_account else self.reads.node_name(lease.owner),
+            "owner_name": self.local.handle_of(lease.owner) if is_account else self.local.node_name(lease.owner),
             "fence": list(lease.fence),
             "granted_ms": lease.granted_ms,
             "expires_ms": lease.expires_ms,
@@ -275,7 +275,7 @@ class StateQueries:
     def op(self, found: OpFound, *, final_signers: Sequence[str]) -> ShownOp:
         """Return an operation's API representation, including its level."""
         op = found.op
-        seats = self.reads.state.replica.state.committee.seats
+        seats = self.local.state.replica.state.committee.seats
         return {
             "op": str(found.ref),
             "lane": found.ref.lane.hex(),
@@ -286,19 +286,19 @@ class StateQueries:
             "class": "O" if op.is_ordered else "C",
             "fields": {} if op.event is None else json_fields(event_fields(op.event)),
             "node_id": op.node_id,
-            "node": self.reads.node_name(op.node_id),
+            "node": self.local.node_name(op.node_id),
             "account": op.account,
             "is_delegated": op.is_delegated,
             "trace_id": op.trace_id,
             "at_ms": hlc_ms(op.hlc),
             "level": found.level.value,
             "signers": [seats[voter].name for voter in found.signers],
-            "quorum_size": self.reads.state.status().quorum_size,
+            "quorum_size": self.local.state.status().quorum_size,
             "height": found.height,
             "final_index": found.final_index,
             "final_signers": list(final_signers),
             "void": found.void,
-            "gossip_topic": self.reads.state.gossip_topic_of(found.ref.lane, found.ref.seq),
+            "gossip_topic": self.local.state.gossip_topic_of(found.ref.lane, found.ref.seq),
         }
 
 

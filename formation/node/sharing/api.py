@@ -13,9 +13,11 @@ from formation.core.errors import UsageError
 from formation.core.ids import public_key_of_account
 from formation.core.model.sharing import OTHERS, OTHERS_TOTAL, Access, Amount, Limits, with_access
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
-from formation.node.queries.node import Handlers
+from formation.node.queries.local import LocalNode
 from formation.node.sharing.eviction import evict, permit
 from formation.node.sharing.usage import cluster_usage, usage_on
+from formation.vmm.allocator.reservations import Reservations
+from formation.vmm.service import VmmService
 
 # The policy is in force at once. This wait only lets the caller's next command see it on other nodes.
 PUBLISH_WAIT_S = 3.0
@@ -42,8 +44,13 @@ class EvictionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     action: Literal["move", "stop", "permit"]
 
 
-class SharingApi(Handlers):
+class SharingApi:
     """Handlers for the sharing routes."""
+
+    def __init__(self, local: LocalNode, vmm: VmmService, reservations: Reservations) -> None:
+        self._local = local
+        self._vmm = vmm
+        self._reservations = reservations
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -56,7 +63,7 @@ class SharingApi(Handlers):
 
     async def get_usage(self, _: RouteRequest) -> list[AccountUsage]:
         """List what each account uses on each node, and its limits there."""
-        return cluster_usage(self._reads)
+        return cluster_usage(self._local, self._reservations)
 
     async def get_policy(self, request: RouteRequest) -> ShownPolicy:
         """Get this node's sharing policy.
@@ -83,7 +90,7 @@ class SharingApi(Handlers):
         changes = {name: value for name in Limits.__struct_fields__ if (value := getattr(body, name)) is not UNSET}
         if changes and body.access != "allow":
             raise UsageError(f"limits cannot be combined with access {body.access}", hint="omit the limits")
-        await self._reads.vmm.update_policy(lambda policy: with_access(policy, body.account, body.access, changes))
+        await self._vmm.update_policy(lambda policy: with_access(policy, body.account, body.access, changes))
         await self._wait_published()
         return self._shown()
 
@@ -98,29 +105,29 @@ class SharingApi(Handlers):
           HostError: the policy cannot be stored.
         """
         check_admin(request, "evict or permit VMs")
-        reads = self._reads
+        local = self._local
         body = parse_body(request.body, EvictionRequest, hint='for example: {"vm": "web", "action": "move"}')
-        if body.action == "permit" and body.vm in reads.vmm.sharing.current.policy.evicted and not reads.state.view.vm(body.vm):
-            result = await permit(reads, body.vm, "")
+        if body.action == "permit" and body.vm in self._vmm.sharing.current.policy.evicted and not local.state.view.vm(body.vm):
+            result = await permit(self._vmm, body.vm, "")
         elif body.action == "permit":
-            vm = reads.find_vm(body.vm)
-            result = await permit(reads, vm.vm_id, vm.spec.name)
+            vm = local.find_vm(body.vm)
+            result = await permit(self._vmm, vm.vm_id, vm.spec.name)
         else:
-            result = await evict(reads, reads.find_vm(body.vm), stop=body.action == "stop")
+            result = await evict(local, self._vmm, local.find_vm(body.vm), stop=body.action == "stop")
         await self._wait_published()
         return result
 
     async def _wait_published(self) -> None:
-        sharing = self._reads.vmm.sharing
+        sharing = self._vmm.sharing
         with trio.move_on_after(PUBLISH_WAIT_S):
             while not (sharing.is_published or sharing.publish_error):  # noqa: ASYNC110 - a short, bounded wait
                 await trio.sleep(_POLL_S)
 
     def _shown(self) -> ShownPolicy:
-        reads, sharing = self._reads, self._reads.vmm.sharing
+        local, sharing = self._local, self._vmm.sharing
         return ShownPolicy(
-            node=reads.settings.name,
+            node=local.settings.name,
             policy=msgspec.to_builtins(sharing.current.policy),
-            usage=usage_on(reads, reads.node_id),
+            usage=usage_on(local, self._reservations, local.node_id),
             unpublished="" if sharing.is_published else sharing.publish_error or "no quorum has confirmed it",
         )

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from formation.core.errors import ConflictError
 from formation.core.spec import VmRecord
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.vmm.allocator.limits import NO_USAGE, eviction_reason, usage_of
+from formation.vmm.allocator.reservations import Reservations
+from formation.vmm.service.explanations import Explanations
 
 
-def check_start(reads: NodeQueries, vm: VmRecord) -> None:
+def check_start(local: LocalNode, why: Explanations, reservations: Reservations, vm: VmRecord) -> None:
     """Raise `ConflictError` if a stopped VM's node would not start it."""
-    if vm.placement is None or not (shortfall := reads.vmm.why.start_shortfall(vm)):
+    if vm.placement is None or not (shortfall := why.start_shortfall(vm)):
         return
-    name, node = vm.spec.name, reads.node_name(vm.placement.node_id)
-    if vm.vm_id in reads.vmm.reservations.sharing(vm.placement.node_id).policy.evicted:
+    name, node = vm.spec.name, local.node_name(vm.placement.node_id)
+    if vm.vm_id in reservations.sharing(vm.placement.node_id).policy.evicted:
         cause, _, hint = eviction_reason(vm.vm_id, node, vm_name=name).partition("; ")
         raise ConflictError(f"cannot start {name}: it was {cause}", hint=hint)
     raise ConflictError(
@@ -22,10 +24,9 @@ def check_start(reads: NodeQueries, vm: VmRecord) -> None:
     )
 
 
-def check_transfer(reads: NodeQueries, vm: VmRecord, new_owner: str) -> None:
+def check_transfer(local: LocalNode, reservations: Reservations, vm: VmRecord, new_owner: str) -> None:
     """Raise `ConflictError` if a VM exceeds the limits that its node has for its new owner."""
-    node = None if vm.placement is None else reads.state.view.node(vm.placement.node_id)
-    reservations = reads.vmm.reservations
+    node = None if vm.placement is None else local.state.view.node(vm.placement.node_id)
     if node is None or new_owner == vm.owner or vm.vm_id in reservations.sharing(node.node_id).policy.evicted:
         return
     needs = usage_of(reservations.held(vm), snapshot_mib=reservations.snapshot_mib(vm))

@@ -8,41 +8,41 @@ from formation.core.errors import ConflictError, DeniedError
 from formation.core.model.restriction import is_within, permits
 from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.kept_data import is_disposable
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 
-def check_relay(reads: NodeQueries, only_on: Sequence[str], relay: str, *, name: str) -> None:
+def check_relay(local: LocalNode, only_on: Sequence[str], relay: str, *, name: str) -> None:
     """Raise DeniedError if the data of a restricted VM would pass through the node `relay`, which its owner has not named."""
     if not permits(only_on, relay):
         raise DeniedError(
-            f"{name} is restricted to {_names(reads, only_on)}, so its data may not pass through {reads.node_name(relay)}",
+            f"{name} is restricted to {_names(local, only_on)}, so its data may not pass through {local.node_name(relay)}",
             hint="run the command on one of those nodes, or connect to one: formation context add",
         )
 
 
-def check_clone(reads: NodeQueries, spec: VmSpec) -> None:
+def check_clone(local: LocalNode, spec: VmSpec) -> None:
     """Raise ConflictError if a new VM would take the disks of a restricted VM to other nodes."""
-    source = reads.state.view.vm(spec.source.partition("/")[0]) if spec.source else None
+    source = local.state.view.vm(spec.source.partition("/")[0]) if spec.source else None
     if source is not None and not is_within(spec.only_on, source.spec.only_on):
         raise ConflictError(
-            f"cannot clone {source.spec.name}: it is restricted to {_names(reads, source.spec.only_on)}, and the clone is not",
+            f"cannot clone {source.spec.name}: it is restricted to {_names(local, source.spec.only_on)}, and the clone is not",
             hint="give the clone the same only_on, as formation vm clone does",
         )
 
 
-def check_holder_stays(reads: NodeQueries, vm: VmRecord, only_on: Sequence[str]) -> None:
+def check_holder_stays(local: LocalNode, vm: VmRecord, only_on: Sequence[str]) -> None:
     """Raise ConflictError if a new restriction excludes the node that has the VM's disks."""
-    last = reads.state.view.claim(vm.vm_id)
+    last = local.state.view.claim(vm.vm_id)
     if last is None:
         holder = "" if vm.spec.recovery is None else vm.spec.recovery.node_id
     else:
         holder = "" if vm.placement is None and is_disposable(vm.spec) else last.node_id
     if not holder or permits(only_on, holder):
         return
-    name, old, new = vm.spec.name, reads.node_name(holder), reads.node_name(only_on[0])
+    name, old, new = vm.spec.name, local.node_name(holder), local.node_name(only_on[0])
     both = "" if permits(vm.spec.only_on, only_on[0]) else f"formation vm update {name} --only-on {old} --only-on {new}, then "
     raise ConflictError(
-        f"cannot restrict {name} to {_names(reads, only_on)}: its disks are on {old}; nothing was changed",
+        f"cannot restrict {name} to {_names(local, only_on)}: its disks are on {old}; nothing was changed",
         hint=(
             f"move it first: {both}formation vm migrate {name} --to {new} "
             f"(if {old} is lost: formation vm recover {name} --to {new}), then repeat this command"
@@ -50,5 +50,5 @@ def check_holder_stays(reads: NodeQueries, vm: VmRecord, only_on: Sequence[str])
     )
 
 
-def _names(reads: NodeQueries, node_ids: Sequence[str]) -> str:
-    return ", ".join(sorted(map(reads.node_name, node_ids)))
+def _names(local: LocalNode, node_ids: Sequence[str]) -> str:
+    return ", ".join(sorted(map(local.node_name, node_ids)))

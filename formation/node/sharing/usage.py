@@ -8,13 +8,13 @@ import msgspec
 
 from formation.api.host import AccountUsage
 from formation.core.model.sharing import OTHERS_TOTAL, UNLIMITED
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.vmm.allocator.limits import NO_USAGE, exceeded, total_of_others
+from formation.vmm.allocator.reservations import Reservations
 
 
-def usage_on(reads: NodeQueries, node_id: str) -> list[AccountUsage]:
+def usage_on(local: LocalNode, reservations: Reservations, node_id: str) -> list[AccountUsage]:
     """Return a row for each account that uses a node or is listed in its policy."""
-    reservations = reads.vmm.reservations
     policy, used, counts = reservations.sharing(node_id).policy, reservations.usage(node_id), reservations.vm_counts(node_id)
     accounts = sorted({*used, *policy.accounts})
     if policy.others is not None and policy.others_total != UNLIMITED:
@@ -24,9 +24,9 @@ def usage_on(reads: NodeQueries, node_id: str) -> list[AccountUsage]:
     return [
         AccountUsage(
             account=account,
-            handle=reads.handle_of(account),
+            handle=local.handle_of(account),
             node_id=node_id,
-            node=reads.node_name(node_id),
+            node=local.node_name(node_id),
             vms=counts[account],
             vcpus=(usage := used.get(account, NO_USAGE)).vcpus,
             memory_mib=usage.memory_mib,
@@ -39,7 +39,7 @@ def usage_on(reads: NodeQueries, node_id: str) -> list[AccountUsage]:
     ]
 
 
-def cluster_usage(reads: NodeQueries) -> list[AccountUsage]:
+def cluster_usage(local: LocalNode, reservations: Reservations) -> list[AccountUsage]:
     """Return the rows of all nodes, sorted by node name."""
-    nodes = sorted(reads.state.view.nodes(), key=lambda node: (node.name, node.node_id))
-    return [row for node in nodes for row in usage_on(reads, node.node_id)]
+    nodes = sorted(local.state.view.nodes(), key=lambda node: (node.name, node.node_id))
+    return [row for node in nodes for row in usage_on(local, reservations, node.node_id)]

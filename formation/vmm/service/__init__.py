@@ -30,6 +30,7 @@ from formation.net.rotation.announcer import Announcer
 from formation.net.service import NetService
 from formation.p2p.transport import TaskStatus
 from formation.pack.kernel.store import KernelStore
+from formation.supervision import supervise
 from formation.vmm.allocator.autoscaler import Scaler
 from formation.vmm.allocator.limits import NO_USAGE, Usage, free_disk_mib, policy_violation
 from formation.vmm.allocator.local_sharing import LocalSharing
@@ -156,7 +157,7 @@ class VmmService:
         """The host folders that this node offers; the caller publishes changes."""
         self._turn = 0
         """The position among the unplaced VMs at which the next sweep continues."""
-        self._scaler = Scaler(is_lost=self._may_move, state=state, clock=clock, runtimes=self._runtimes)
+        self.scaler = Scaler(is_lost=self._may_move, state=state, clock=clock, runtimes=self._runtimes)
         self._is_in_the_way = False
         self._charged_vms: tuple[VmRecord, ...] | None = None
         """The records for which the unused disks were last counted."""
@@ -226,7 +227,7 @@ class VmmService:
             why_closed=self.conditions.why_closed,
             borrowed_mib=lambda node_id: self.conditions.of(node_id).borrowed_mib,
             routed_ports=lambda node_id: self.conditions.of(node_id).routed_ports,
-            is_needed=self._scaler.is_needed,
+            is_needed=self.scaler.is_needed,
             clock=clock,
         )
         self._leases = Leases(
@@ -281,7 +282,7 @@ class VmmService:
             runtimes=self._runtimes,
             placer=self._places,
             admission=self._admission,
-            is_spare=self._scaler.is_surplus,
+            is_spare=self.scaler.is_surplus,
             clock=clock,
         )
         catalog = self._observer.retention.catalog
@@ -382,13 +383,13 @@ class VmmService:
         self.jobs = steps.jobs
         """The runs of jobs, and their logs."""
         self.guests = GuestAccess(context, steps.sleeper)
-        self.why = Explanations(context, self._scaler)
+        self.why = Explanations(context, self.scaler)
         self._reconciler: Reconciler = Reconciler(context, steps=steps, trials=Trials(context))
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Adopt the running VMs, then reconcile all VMs until cancelled. Guests keep running afterwards."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.conditions.run)
+            nursery.start_soon(supervise, "node conditions", self.conditions.run)
             await nursery.start(self._hypervisor.run)
             await self._count_unused_disks()
             with self._workers.open(nursery):
@@ -397,25 +398,28 @@ class VmmService:
                 if self._host_devices is not None:
                     await self._host_devices.spread(self._observer.running().values())
                 nursery.start_soon(self._leases.run)
-                nursery.start_soon(self._pins.run)
-                nursery.start_soon(self._scaler.run)
-                nursery.start_soon(self._pressure.run)
-                nursery.start_soon(self._places.watch_holders, self._workers.schedule)
-                nursery.start_soon(self._originals.run)
-                nursery.start_soon(self._volumes.run)
-                nursery.start_soon(self.copies.run)
-                nursery.start_soon(prefetch_images, self._node_id, self._state, self._pack, self._places)
-                nursery.start_soon(self.uses.run)
-                nursery.start_soon(self._grower.run)
-                nursery.start_soon(self._spread_new_secrets)
+                nursery.start_soon(supervise, "pins", self._pins.run)
+                nursery.start_soon(supervise, "memory pressure", self._pressure.run)
+                nursery.start_soon(supervise, "failover", self._places.watch_holders, self._workers.schedule)
+                nursery.start_soon(supervise, "originals of moved disks", self._originals.run)
+                nursery.start_soon(supervise, "volumes", self._volumes.run)
+                nursery.start_soon(
+                    supervise, "image prefetch", prefetch_images, self._node_id, self._state, self._pack, self._places
+                )
+                nursery.start_soon(supervise, "usage measurement", self.uses.run)
+                nursery.start_soon(supervise, "disk growth", self._grower.run)
+                nursery.start_soon(supervise, "secrets", self._spread_new_secrets)
                 task_status.started(None)
-                while True:
-                    await self._sweep()
-                    await trio.sleep(self._rng.uniform(SWEEP_S_MIN, SWEEP_S_MAX))
+                await supervise("VM sweep", self._keep_sweeping)
+
+    async def _keep_sweeping(self) -> None:
+        while True:
+            await self._sweep()
+            await trio.sleep(self._rng.uniform(SWEEP_S_MIN, SWEEP_S_MAX))
 
     async def reconcile_vm(self, vm_id: str) -> None:
         """Schedule a reconciliation of a VM without waiting for it, and cancel a step that is no longer wanted."""
-        self._scaler.invalidate()
+        self.scaler.invalidate()
         if (vm := self.guests.find(vm_id)) is not None:
             self.deadlines.update(vm)
         self._workers.schedule(vm_id)
@@ -574,13 +578,13 @@ class VmmService:
 
     async def _sweep(self) -> None:
         """Reconcile every VM that this node holds or might claim, to recover from lost events and dead nodes."""
-        self._scaler.invalidate()
+        self.scaler.invalidate()
         self._observer.refresh()
         self.deadlines.refresh()
         self._pins.refresh()
         vms = self._state.view.vms()
         # Skip standby replicas, so that they do not delay the other VMs.
-        unplaced = [vm for vm in vms if (vm.placement is None or self._may_move(vm)) and self._scaler.is_needed(vm)]
+        unplaced = [vm for vm in vms if (vm.placement is None or self._may_move(vm)) and self.scaler.is_needed(vm)]
         unplaced.sort(key=lambda vm: (vm.created_ms, vm.vm_id))
         ours = {vm.vm_id for vm in vms if vm.placement is not None and vm.placement.node_id == self._node_id}
         held = {*self._ledger.vm_ids(), *self._hypervisor.inventory(), *(lease.vm_id for lease in self._net.leases())}

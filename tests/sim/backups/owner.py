@@ -213,9 +213,9 @@ class Owner:
 
     async def let_other_machine_write(self):
         """A machine with the same key writes the next of its backups of the same app, which is then the newest."""
-        later = (each for each in self.other_backups if each[0] > self.world[0].reads.now_ms() + 1000)
+        later = (each for each in self.other_backups if each[0] > self.world[0].local.now_ms() + 1000)
         taken_ms, files = next(later, self.other_backups[-1])
-        await trio.sleep(max(0, taken_ms - self.world[0].reads.now_ms()) / 1000)
+        await trio.sleep(max(0, taken_ms - self.world[0].local.now_ms()) / 1000)
         for path, data in files.items():
             (self.targets["usb"] / path).parent.mkdir(parents=True, exist_ok=True)
             (self.targets["usb"] / path).write_bytes(data)

@@ -20,7 +20,7 @@ PAUSE_S = 20
 
 
 def fake_images(patch):
-    async def bundle_image(_reads, _pack, digest, **_):
+    async def bundle_image(_local, _copies, _pack, digest, **_):
         return SimpleNamespace(files=[BundleFile(name="index.json", size_bytes=len(digest), data=digest.encode())])
 
     async def add_image(_, digest, layout):

@@ -214,7 +214,7 @@ class Checks:
         if record.placement is None:
             return
         host = self._world.worlds[self._world.node_ids.index(record.placement.node_id)]
-        process, shown = host.processes.get(record.vm_id), node.reads.vm(record)
+        process, shown = host.processes.get(record.vm_id), node.vm_views.show(record)
         phase = shown["phase"] if node.state.status().has_quorum else ""
         if phase == "running" and record.vm_id not in host.saved:
             if process is None or process.is_paused:

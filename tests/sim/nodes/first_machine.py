@@ -37,7 +37,7 @@ async def lose_first(world, user, *, noticed_s=10, awaits_copies=True):
     world.destroyed.add(0)
     await world.cut_power(0)
     await trio.sleep(noticed_s)
-    hints = " ".join(warning["hint"] for warning in world[1].reads.status()["warnings"])
+    hints = " ".join(warning["hint"] for warning in world[1].status.summary()["warnings"])
     if 0 in map(world.holder, world.records) and COMMANDS not in hints:
         world.checks.fail("reports", f"status does not name the commands: {hints}")
     items = []
@@ -54,7 +54,7 @@ async def lose_first(world, user, *, noticed_s=10, awaits_copies=True):
 
 
 def _is_safe(world, vm):
-    return world.holder(vm.vm_id) != 0 or world[1].reads.copies(vm).state in ("current", "off", "empty")
+    return world.holder(vm.vm_id) != 0 or world[1].vm_views.copies(vm).state in ("current", "off", "empty")
 
 
 async def recover_cluster(world, user, index, **request):

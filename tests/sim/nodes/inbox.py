@@ -16,7 +16,7 @@ REPORT_S_MAX = 180
 
 
 async def claim(node, key=USER):
-    await node.reads.owners.claim(sign_ownership(key, account=key.account_id, node_id=node.key.node_id))
+    await node.owners.claim(sign_ownership(key, account=key.account_id, node_id=node.key.node_id))
 
 
 class Inbox:
@@ -31,7 +31,7 @@ class Inbox:
         if self._is_subscribed:
             for node in list(self._world.running.values()):
                 await claim(node)
-            await self._world[0].reads.notifier.add(USER.account_id, Destination(url="ntfy://inbox.invalid/topic"))
+            await self._world[0].notifier.add(USER.account_id, Destination(url="ntfy://inbox.invalid/topic"))
 
     async def receive(self, index, call):
         if self._rejects_next:

@@ -7,6 +7,7 @@ import trio
 from formation.client.vms.copy_policy import nodes_without_copies
 from formation.core.errors import ConflictError, FormationError
 from formation.core.event import EVENT_TYPES, NodeAdvertised
+from formation.node.queries.members import show_node
 from formation.state.change_feed import Level
 
 # A restarted node advertises its true version, so the lie is repeated.
@@ -35,4 +36,5 @@ def _refusal(node):
             view.check_known(kind)
     except ConflictError as exc:
         return exc.message
-    return "clients would ask for no copies" if nodes_without_copies(map(node.reads.node, view.nodes())) else ""
+    shown = (show_node(node.local, node.vmm.reservations, record) for record in view.nodes())
+    return "clients would ask for no copies" if nodes_without_copies(shown) else ""

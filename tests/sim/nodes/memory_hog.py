@@ -46,7 +46,7 @@ async def maybe_hog_memory(world):
         is_reported |= reports_kill_for_memory(world.records[hog.vm_id].status.reason)
         if not (node := world[hog.index]).state.status().has_quorum:
             # The VM's record cannot change, so `formation status` on its node must tell.
-            is_reported |= any("more memory than was left" in each["text"] for each in node.reads.status()["warnings"])
+            is_reported |= any("more memory than was left" in each["text"] for each in node.status.summary()["warnings"])
         if host_memory(world.worlds[hog.index]).available_mib <= 0:
             checks.fail("memory", f"{hog} has exhausted its host")
         if any(vm.model.oom_kill_count for vm in others) or (kind == "process" and hog.has_ended):

@@ -40,5 +40,5 @@ MUTATIONS = {
         47,
         {"vmm.allocator.scoring._lacks_architecture": lambda *_: "", "state.machine.vms.why_cannot_run": lambda *_: ""},
     ),
-    "never-unknown": Mutation("reports", 3973, {"node.queries.node.UNKNOWN_AFTER_S": math.inf}),
+    "never-unknown": Mutation("reports", 3973, {"node.queries.vms.UNKNOWN_AFTER_S": math.inf}),
 }

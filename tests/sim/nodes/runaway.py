@@ -20,7 +20,7 @@ def _is_warned(world, process):
     """A node that advertises an old version gets no measurements from the others."""
     liar, _ = world.plan.liar or (None, "")
     index = min(set(world.running) - {liar} | {process.index})
-    return bool(world[index].reads.vm(world.records[process.vm_id])["warnings"])
+    return bool(world[index].vm_views.show(world.records[process.vm_id])["warnings"])
 
 
 async def maybe_run_away(world):

@@ -68,7 +68,7 @@ async def _bring_back(world, user):
     for _ in range(ATTEMPT_COUNT):
         if await user.up():
             return
-        said = " ".join((user.last_error, *(world[1].reads.vm(vm)["reason"] for vm in world[1].state.view.vms())))
+        said = " ".join((user.last_error, *(world[1].vm_views.show(vm)["reason"] for vm in world[1].state.view.vms())))
         for name in re.findall(r"formation vm delete (\S+) &&", said):
             await user._run(f"vm delete {name}", lambda cloud, name=name: cloud.vms.get(name).delete())
         for name, disk_id in re.findall(r"formation volume recover (\S+) --disk ([\w-]+)", said):

@@ -172,7 +172,7 @@ class User:
         destroyed = {world.node_ids[index] for index in world.destroyed}
         for service in world.plan.stateful:
             for vm in world.vms_of(service):
-                shown = world[min(world.running)].reads.vm(vm)
+                shown = world[min(world.running)].vm_views.show(vm)
                 node_id = vm.spec.recovery.node_id if vm.spec.recovery and not vm.placement else shown["disks_on"]
                 can_fail_over = vm.placement and vm.spec.failover_s and shown["copies"]["point"]
                 if (node_id in destroyed and not can_fail_over) or self._originals(vm.vm_id):

@@ -15,8 +15,8 @@ from formation.core.event import ImageBuilt, ImageHeld, NodeAdmitted
 from formation.core.linux.architecture import ARM64
 from formation.core.spec import Resources
 from formation.core.spec.architectures import ARCHITECTURES_SINCE
-from formation.node.run import start_services
 from formation.state.change_feed import Level
+from formation.supervision import start_tasks
 from formation.vmm.hypervisor.interface import DISK_FULL_REASON
 from tests.sim.machines import ARM_PREFIX, Cluster, InvariantError
 from tests.sim.nodes.checks import Checks
@@ -110,9 +110,10 @@ class World(Cluster):
 
     async def _serve(self, index):
         node = self.hypervisors[index].node = self.make(index)
-        node.reads.notifier.send = partial(self.inbox.receive, index)
+        node.notifier.send = partial(self.inbox.receive, index)
         async with trio.open_nursery() as services:
-            await start_services(services, node)
+            with node.faults.collecting():
+                await start_tasks(services, node.tasks())
             self.running[index] = node
             self.trace(f"n{index} is up")
 
@@ -166,7 +167,7 @@ class World(Cluster):
         return (index in self.cut_off) == (other in self.cut_off)
 
     def _progress(self, node):
-        return node.manifest.network_id != self._first_id, node.state.replica.state.height
+        return node.local.manifest.network_id != self._first_id, node.state.replica.state.height
 
     def refresh(self):
         newest = max(self.running.values(), key=self._progress, default=None)
@@ -216,7 +217,7 @@ class World(Cluster):
         """Send a request from a random machine, to a VM that its node names. Without a node, use a connection that is open."""
         origin = self.rng.randrange(len(self.keys))
         if origin in self.running:
-            names = self[origin].dns.zone.names
+            names = self[origin].network.dns.zone.names
             found = [vm for vm in names.of_account(USER.account_id, f"{APP}-{service}") or () if vm.node_id]
             found = list(filter(names.is_live, found)) or [vm for vm in found if not names.is_draining(vm)]
             targets = [(self.node_ids.index(vm.node_id), vm.identity, names.is_live(vm)) for vm in found]

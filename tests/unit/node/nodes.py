@@ -22,20 +22,21 @@ from formation.core.ids import AccountId, NodeId
 from formation.core.intent import NONCE_SIZE_BYTES, Intent, SignedIntent, sign_intent
 from formation.core.manifest import Manifest, found_network
 from formation.core.spec import Resources
-from formation.node.api.app import Application, make_api
-from formation.node.cluster.proposer import Proposer
-from formation.node.dashboard.server import Dashboard
+from formation.node.api.app import Application
 from formation.node.proxy.attach import PERMIT_VERB
 from formation.node.settings import NodeSettings
-from formation.node.wiring import Node, assemble
+from formation.node.wiring.assembly import assemble
+from formation.node.wiring.node import Node
 from formation.p2p.service import P2pService
 from formation.p2p.transport import TaskStatus
 from formation.pack.service import PackService
+from formation.supervision import start_tasks
 from formation.testing.fabric import FakeFabric
 from formation.testing.host import FakeHost, FakeVm
 from formation.testing.hypervisor import FakeHypervisor
 from formation.testing.store import MemoryDisk, MemoryStore
 from formation.testing.transport import LoopbackNetwork
+from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.hypervisor.missing import MissingHypervisor
 from tests.unit.node.asgi import Client
 from tests.unit.pack.images import HELLO, small_base
@@ -43,6 +44,8 @@ from tests.unit.pack.images import HELLO, small_base
 START_MS = 1_800_000_000_000
 USER = KeyPair(b"u" * 32)
 OTHER = KeyPair(b"o" * 32)
+STARTED_BY_TESTS = {"advertisement", "IPv4 range", "backups", "owner settings", "notifications", "usage graphs"}
+CAPACITY = Resources(vcpus=8, memory_mib=8192, disk_gib=100)
 NO_IMAGE = "sha256:" + "0" * 64
 
 
@@ -68,6 +71,8 @@ class Nodes:
       name, first_key, network: distinguish several clusters on one loopback network.
       on_mesh: give the nodes a fake mesh and an advertised TCP API address.
     """
+
+    has_host_folders = False
 
     def __init__(
         self,
@@ -111,9 +116,8 @@ class Nodes:
     def client(self, index: int = 0) -> Client:
         return Client(self.api(index))
 
-    def api(self, index: int = 0, dashboard: Dashboard | None = None) -> Application:
-        node = self.running[index]
-        return make_api(node, dashboard)
+    def api(self, index: int = 0) -> Application:
+        return self.running[index].make_api()
 
     async def start(self, nursery: trio.Nursery, *indices: int) -> None:
         for index in indices:
@@ -152,7 +156,7 @@ class Nodes:
             settings,
             key=key,
             manifest=self.manifest,
-            capacity=Resources(vcpus=8, memory_mib=8192, disk_gib=100),
+            capacity=CAPACITY,
             clock=clock,
             rng=rng,
             p2p=p2p,
@@ -161,6 +165,7 @@ class Nodes:
             hypervisor=self.make_hypervisor(index, clock)
             if index in self._hosts
             else MissingHypervisor("none was asked for", hint="formation node --hypervisor auto"),
+            host_devices=HostDevices(folder=folder, bus=None, gpus=(), cpus=()) if self.has_host_folders else None,
             make_fabric=(lambda secret, port: FakeFabric()) if self._on_mesh else None,
             read_host_memory=lambda: self.host_memory(index),
         )
@@ -179,16 +184,7 @@ class Nodes:
         self._ended[index] = trio.Event()
         with trio.CancelScope() as self._scopes[index]:
             async with trio.open_nursery() as services:
-                await services.start(node.p2p.run)
-                await services.start(node.state.run)
-                await services.start(node.pack.run)
-                await services.start(node.vmm.run)
-                await services.start(node.names_feed.run)
-                await services.start(node.rotation.run)
-                await services.start(node.networks_feed.run)
-                await services.start(node.mesh.run)
-                services.start_soon(node.dispatch.run)
-                services.start_soon(Proposer(node.reads).run)
+                await start_tasks(services, [task for task in node.tasks() if task.name not in STARTED_BY_TESTS])
                 if index < len(self.manifest.voters):
                     await node.state.append_event(self.advertisement(index, node), node.key.node_id)
                 self.running[index] = node
@@ -249,7 +245,7 @@ class Nodes:
 
         def is_so() -> bool:
             record = self[index].state.view.vm(vm_id)
-            return record is not None and self[index].reads.vm(record)["phase"] == phase
+            return record is not None and self[index].vm_views.show(record)["phase"] == phase
 
         await eventually(is_so)
 
@@ -287,7 +283,7 @@ def advertised(node: Node, **changes: Any) -> NodeAdvertised:
         "name": node.settings.name,
         "addresses": (),
         "public_address": "127.0.0.1",
-        "capacity": node.capacity,
+        "capacity": CAPACITY,
         "hypervisor": node.vmm.hypervisor_name,
         "version": "0",
     }

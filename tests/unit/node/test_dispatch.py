@@ -29,9 +29,9 @@ from formation.core.event import (
 from formation.core.event.state import Seat
 from formation.core.spec import Desired, Resources
 from formation.node.dispatch import RETRY_S, Dispatch, vm_to_reconcile
-from formation.node.liveness import GRACE_S
+from formation.node.queries.liveness import GRACE_S
 from formation.node.submit import level_of
-from formation.node.wiring import Node
+from formation.node.wiring.node import Node
 from formation.pack.service import PackService
 from formation.state.change_feed import Feed
 from formation.state.service import Change, Level, StateService
@@ -106,7 +106,7 @@ def make_dispatch(node: Node, woken: Woken, images: Images, state: Any = None) -
         state=cast("StateService", state or node.state),
         pack=cast("PackService", images),
         vmm=cast("VmmService", woken),
-        mesh=node.mesh,
+        mesh=node.network.mesh,
     )
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from formation.core.clock import NS_PER_S
 from formation.core.ids import NodeId
-from formation.node.liveness import GONE_COUNT_MAX, GRACE_S, Liveness
+from formation.node.queries.liveness import GONE_COUNT_MAX, GRACE_S, Liveness
 
 OWN, PEER = NodeId("own"), NodeId("peer")
 

@@ -26,10 +26,13 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.event import NodeAdmitted
 from formation.core.manifest import found_network
 from formation.node.api.app import _StreamResponse, _wait_disconnect
+from formation.node.api.listeners import _http_config, remove_stale_socket
+from formation.node.cluster.advertise import Advertiser
 from formation.node.http.route import SendBytes
-from formation.node.run import _advertise, _directory_lock, _http_config, _publish, api_token, remove_stale_socket, run_node
+from formation.node.http.token import api_token
+from formation.node.run import _directory_lock, run_node
 from formation.node.settings import NodeSettings
-from formation.node.wiring import Node
+from formation.node.wiring.node import Node
 from formation.state.change_feed import Level
 from tests.unit.node.nodes import advertised, eventually, running
 
@@ -254,17 +257,17 @@ async def test_a_node_advertises_itself_only_when_it_has_changed(tmp_path: Path,
     settings = make_settings(tmp_path, listen=("/ip4/127.0.0.1/tcp/0",))
     published = []
 
-    async def publish(node, event):
+    async def publish(advertiser, event, real=Advertiser._publish):
         published.append(event.name)
-        await _publish(node, event)
+        await real(advertiser, event)
 
-    monkeypatch.setattr("formation.node.run._publish", publish)
+    monkeypatch.setattr(Advertiser, "_publish", publish)
     for name in ("n0", "renamed"):
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 ready = await started(nursery, dataclasses.replace(settings, name=name))
                 await eventually_named(ready, name)
-                await _advertise(ready)
+                await ready.advertiser.advertise()
                 os.kill(os.getpid(), signal.SIGTERM)
     assert published == ["n0", "renamed"]
 
@@ -285,7 +288,7 @@ async def test_a_follower_advertises_itself_once_admitted(tmp_path: Path, autoju
     """Before that, the voters would reject its write."""
     async with running(tmp_path, observers=1, hosts=frozenset()) as nodes, trio.open_nursery() as nursery:
         follower = nodes[1]
-        nursery.start_soon(_advertise, follower)
+        nursery.start_soon(follower.advertiser.advertise)
         await trio.sleep(60)
         assert follower.state.status().observed_count == nodes[0].state.status().observed_count
         await nodes[0].state.append_event(NodeAdmitted(), follower.key.node_id, level=Level.FINAL)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from formation.node.observability.metrics import FAMILIES
+from tests.unit.node.observability.families import FAMILIES
 
 DIRECTORY = Path(__file__).parents[3] / "formation" / "packaging"
 SERIES = re.compile(r"\b((?:formation|process)_[a-z_]+)(?:\{([^}]*)\})?")

@@ -19,7 +19,7 @@ from formation.p2p.transport import ByteStream, StreamHandler, TaskStatus
 from formation.testing.host import FakeHost, FakeVm, MemoryLog
 from formation.testing.hypervisor import FakeHypervisor
 from formation.testing.transport import LoopbackNetwork, LoopbackTransport, address_of
-from tests.unit.vmm.fakes import VM, FakeClock, FakeView, NoProviders, Rig, make_rig, record
+from tests.unit.vmm.fakes import VM, FakeClock, FakeView, NoProviders, Rig, make_rig, record, run_vmm
 
 NODES = ("n1", "n2", "n3")
 AFTER_S = 60
@@ -145,7 +145,7 @@ class Cluster(trio.abc.Instrument):
         with trio.CancelScope() as self._scopes[name]:
             async with trio.open_nursery() as nursery:
                 await nursery.start(transport.run)
-                await nursery.start(rig.service.run)
+                await nursery.start(run_vmm, rig.service)
                 task_status.started(None)
         ended.set()
 

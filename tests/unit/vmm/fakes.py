@@ -459,3 +459,12 @@ def make_rig(
         host_devices=host_devices,
     )
     return Rig(service, state, view, pack, net, hypervisor)
+
+
+async def run_vmm(service, *, task_status):
+    """Run a VM manager together with its copies and scaling, which a node starts as features of their own."""
+    async with trio.open_nursery() as nursery:
+        await nursery.start(service.run)
+        nursery.start_soon(service.scaler.run)
+        nursery.start_soon(service.copies.run)
+        task_status.started(None)

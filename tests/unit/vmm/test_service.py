@@ -21,7 +21,7 @@ from formation.vmm.leases import CLAIM_DEADLINE_S
 from formation.vmm.lifecycle.supervisor import STARVED_FACTOR_MAX
 from formation.vmm.machine.restart import RESTART_FORGIVEN_AFTER_S, RESTART_PAUSE_S_MAX
 from formation.vmm.runtime_state import RETRY_COUNT_MAX
-from tests.unit.vmm.fakes import BIG, VM, FakeClock, Rig, make_rig, node, record
+from tests.unit.vmm.fakes import BIG, VM, FakeClock, Rig, make_rig, node, record, run_vmm
 
 HAPPY = ["vm.claimed", "vm.scheduled", "image.ready", "net.leased", "vm.created", "vm.booted", "vm.ready"]
 
@@ -33,7 +33,7 @@ def fake_hypervisor(world: FakeHost | None = None, *, ready: bool = True) -> Fak
 @asynccontextmanager
 async def running(rig: Rig) -> AsyncIterator[Rig]:
     async with trio.open_nursery() as nursery:
-        await nursery.start(rig.service.run)
+        await nursery.start(run_vmm, rig.service)
         yield rig
         nursery.cancel_scope.cancel()
 

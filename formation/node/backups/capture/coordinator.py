@@ -19,10 +19,12 @@ from formation.node.backups.capture.barrier import Barrier
 from formation.node.backups.capture.link import FIRST_VERSION, PROTOCOL, Link
 from formation.node.backups.capture.messages import Failure, Offered, PagesWanted, Reached, Reply, Result, Task, decode_message
 from formation.node.backups.capture.worker import perform
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.router.handlers import CallerGoneError
 from formation.p2p.wire.rpc import printable
 from formation.vmm.copies.runner.captures import Step
+from formation.vmm.copies.service import Copies
+from formation.vmm.disks.sets import DiskSets
 from formation.vmm.guest.freeze import FLUSH_S_MAX
 from formation.vmm.hypervisor.capture import CaptureInterruptedError
 
@@ -56,25 +58,25 @@ class Assignment:
     destination: Destination | None = None
 
 
-def takes_tasks(reads: NodeQueries, node_id: str) -> bool:
+def takes_tasks(local: LocalNode, node_id: str) -> bool:
     """Whether a node's version performs tasks."""
-    node = reads.state.view.node(node_id)
-    return node_id == reads.node_id or node is None or release_of(node.version) >= release_of(FIRST_VERSION)
+    node = local.state.view.node(node_id)
+    return node_id == local.node_id or node is None or release_of(node.version) >= release_of(FIRST_VERSION)
 
 
-def node_of(reads: NodeQueries, vm_id: str) -> str:
+def node_of(local: LocalNode, vm_id: str) -> str:
     """Return the node that has a VM's disks, or raise `ConflictError`."""
-    if (claim := reads.state.view.claim(vm_id)) is None:
-        name = _name_of(reads, vm_id)
+    if (claim := local.state.view.claim(vm_id)) is None:
+        name = _name_of(local, vm_id)
         raise ConflictError(
             f"cannot back up {name}: it is not placed on a node, so it has no disks", hint=f"formation vm show {name}"
         )
     return claim.node_id
 
 
-def members_of(reads: NodeQueries, owner: str, app: str) -> list[VmRecord]:
+def members_of(local: LocalNode, owner: str, app: str) -> list[VmRecord]:
     """Return an app's VMs."""
-    return [vm for vm in reads.state.view.vms() if vm.owner == owner and vm.spec.app and vm.spec.app.app == app]
+    return [vm for vm in local.state.view.vms() if vm.owner == owner and vm.spec.app and vm.spec.app.app == app]
 
 
 async def with_retries(attempt: Callable[[], Awaitable[T]]) -> T:
@@ -87,7 +89,9 @@ async def with_retries(attempt: Callable[[], Awaitable[T]]) -> T:
     return await attempt()
 
 
-async def run_together(reads: NodeQueries, assignments: Sequence[Assignment]) -> dict[str, Result]:
+async def run_together(
+    local: LocalNode, copies: Copies, disk_sets: DiskSets, assignments: Sequence[Assignment]
+) -> dict[str, Result]:
     """Run tasks so that their captures show one moment. Return the results by subject, or raise the first error."""
     tasks = (each.task for each in assignments)
     barrier = Barrier(task.subject for task in tasks if task.kind in ("export", "point") and is_vm_id(task.subject))
@@ -96,7 +100,7 @@ async def run_together(reads: NodeQueries, assignments: Sequence[Assignment]) ->
 
     async def run(assignment: Assignment) -> None:
         try:
-            results[assignment.task.subject] = await _Run(reads, assignment, barrier).result()
+            results[assignment.task.subject] = await _Run(local, copies, disk_sets, assignment, barrier).result()
             barrier.check_passed(assignment.task.subject)
         except CaptureInterruptedError as exc:
             # Cancelling the others would close the connection to the target, which the next attempt needs.
@@ -115,41 +119,43 @@ async def run_together(reads: NodeQueries, assignments: Sequence[Assignment]) ->
     return results
 
 
-async def flush_writers(reads: NodeQueries, owner: str, app: str, permit: bytes = b"") -> list[str]:
+async def flush_writers(
+    local: LocalNode, copies: Copies, disk_sets: DiskSets, owner: str, app: str, permit: bytes = b""
+) -> list[str]:
     """Flush the app's guests that write to a shared volume or a host folder, and return the warnings."""
     results: dict[str, Result] = {}
 
     async def flush(vm_id: str, node_id: str) -> None:
-        if not takes_tasks(reads, node_id):
-            results[vm_id] = older_node_result(reads, node_id)
+        if not takes_tasks(local, node_id):
+            results[vm_id] = older_node_result(local, node_id)
             return
         assignment = Assignment(node_id, Task(kind="flush", owner=owner, subject=vm_id, permit=permit))
         results[vm_id] = Result(warning="could not be reached to flush its writes, so the backup may lack the last of them")
         with trio.move_on_after(2 * FLUSH_S_MAX), suppress(FormationError):
-            results.update(await with_retries(partial(run_together, reads, [assignment])))
+            results.update(await with_retries(partial(run_together, local, copies, disk_sets, [assignment])))
 
     async with trio.open_nursery() as nursery:
-        for vm in members_of(reads, owner, app):
+        for vm in members_of(local, owner, app):
             if vm.placement is not None and _writes_elsewhere(vm.spec):
                 nursery.start_soon(flush, vm.vm_id, vm.placement.node_id)
-    return list(warnings_of(reads, results))
+    return list(warnings_of(local, results))
 
 
-def older_node_result(reads: NodeQueries, node_id: str, point_number: int = 0) -> Result:
+def older_node_result(local: LocalNode, node_id: str, point_number: int = 0) -> Result:
     """Return the result for a VM on a node that takes no tasks."""
-    warning = f"was saved by itself and may lack its last writes, until you upgrade its node {reads.node_name(node_id)}"
+    warning = f"was saved by itself and may lack its last writes, until you upgrade its node {local.node_name(node_id)}"
     return Result(warning=warning, point_number=point_number)
 
 
-def warnings_of(reads: NodeQueries, results: Mapping[str, Result]) -> Iterator[str]:
+def warnings_of(local: LocalNode, results: Mapping[str, Result]) -> Iterator[str]:
     """Yield a sentence for each result that has a warning."""
     for vm_id, result in sorted(results.items()):
         if result.warning:
-            yield f"{_name_of(reads, vm_id)} {printable(result.warning)}"
+            yield f"{_name_of(local, vm_id)} {printable(result.warning)}"
 
 
-def _name_of(reads: NodeQueries, vm_id: str) -> str:
-    vm = reads.state.view.vm(vm_id)
+def _name_of(local: LocalNode, vm_id: str) -> str:
+    vm = local.state.view.vm(vm_id)
     return vm_id if vm is None else vm.spec.name
 
 
@@ -160,21 +166,25 @@ def _writes_elsewhere(spec: VmSpec) -> bool:
 class _Run:
     """Implements `Coordinator` for one task."""
 
-    def __init__(self, reads: NodeQueries, assignment: Assignment, barrier: Barrier) -> None:
-        self._reads, self._assignment, self._barrier = reads, assignment, barrier
+    def __init__(self, local: LocalNode, copies: Copies, disk_sets: DiskSets, assignment: Assignment, barrier: Barrier) -> None:
+        self._local = local
+        self._copies = copies
+        self._disk_sets = disk_sets
+        self._assignment = assignment
+        self._barrier = barrier
         self._node_id, self._task = NodeId(assignment.node_id), assignment.task
-        self._node_name = reads.node_name(assignment.node_id)
+        self._node_name = local.node_name(assignment.node_id)
 
     async def result(self) -> Result:
-        reads = self._reads
-        if self._node_id == reads.node_id:
-            return await perform(reads, reads.node_id, self._task, self)
-        message = f"cannot back up {_name_of(reads, self._task.subject)}: its node {self._node_name} is unreachable"
+        local = self._local
+        if self._node_id == local.node_id:
+            return await perform(local, self._copies, self._disk_sets, local.node_id, self._task, self)
+        message = f"cannot back up {_name_of(local, self._task.subject)}: its node {self._node_name} is unreachable"
         unreachable = UnavailableError(message, hint="formation node list")
-        if not reads.vmm.copies.context.is_live(self._node_id):
+        if not local.is_live_member(self._node_id):
             raise unreachable
         try:
-            stream = await reads.p2p.open_stream(self._node_id, PROTOCOL)
+            stream = await local.p2p.open_stream(self._node_id, PROTOCOL)
         except UnavailableError as exc:
             raise unreachable from exc
         try:
@@ -224,7 +234,7 @@ class _Run:
             objects[wanted] = data
 
         if wanted := [each for each in ids if each in absent]:
-            await self._reads.vmm.copies.transfer.read(self._node_id, self._task.set_id, wanted, receive)
+            await self._copies.transfer.read(self._node_id, self._task.set_id, wanted, receive)
         return objects
 
     def _destination(self) -> Destination:

@@ -17,10 +17,12 @@ from formation.core.model.volume import VolumeRecord
 from formation.core.spec import ROOT_DISK, VmSpec
 from formation.core.spec.architectures import running_image
 from formation.core.units import MIB
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.vmm.copies.runner.captures import Participant
 from formation.vmm.copies.runner.job import check_lease
 from formation.vmm.copies.runner.staging import attachment_of
+from formation.vmm.copies.service import Copies
+from formation.vmm.disks.sets import DiskSets
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, marks_of
 from formation.vmm.hypervisor.process.disk_files import open_idle_disks
 
@@ -41,9 +43,8 @@ class Subject:
     capture: CaptureSince
 
 
-async def disks_of_vm(reads: NodeQueries, vm_id: str, participant: Participant) -> Subject:
+async def disks_of_vm(copies: Copies, disk_sets: DiskSets, vm_id: str, participant: Participant) -> Subject:
     """Describe a local VM's disks. They have the keys of its points, so that both share their objects at a target."""
-    copies = reads.vmm.copies
     context, record = copies.context, copies.copier.local_record(vm_id)
     check_lease(context, record)
     names, origin = _disk_names(record.spec), copies.copier.origin_of(vm_id)
@@ -63,7 +64,7 @@ async def disks_of_vm(reads: NodeQueries, vm_id: str, participant: Participant) 
         keyring=await copies.keys.for_runner(record),
         attachment=await attachment_of(context, record),
         image=running_image(record.spec),
-        used_bytes=await reads.vmm.disks.used_bytes(vm_id),
+        used_bytes=await disk_sets.used_bytes(vm_id),
         precopy=lambda since: checked(context.hypervisor.precopy(vm_id, since=since)),
         capture=lambda since: checked(copies.copier.captures.for_backup(vm_id, participant, since)),
     )
@@ -73,25 +74,25 @@ def _disk_names(spec: VmSpec) -> frozenset[str]:
     return frozenset([ROOT_DISK, *(volume.name for volume in spec.volumes)])
 
 
-def detached_volume(reads: NodeQueries, volume: VolumeRecord) -> Subject:
+def detached_volume(local: LocalNode, copies: Copies, disk_sets: DiskSets, volume: VolumeRecord) -> Subject:
     """Describe a volume whose file is retained on this node."""
     if volume.taken_ms or volume.release is not None:
         raise CaptureInterruptedError(f"volume {volume.name} is being attached or detached")
-    if volume.node_id != reads.node_id or (spec := last_user(reads, volume)) is None:
+    if volume.node_id != local.node_id or (spec := last_user(local, volume)) is None:
         raise ConflictError(f"volume {volume.name} is not an app's volume on this node", hint="formation volume list")
 
     @asynccontextmanager
     async def capture(since: str) -> AsyncIterator[Capture]:
-        folder, marks = reads.vmm.disks.find(volume.disk_id).folder, marks_of(since)
+        folder, marks = disk_sets.find(volume.disk_id).folder, marks_of(since)
         with ExitStack() as stack:
             (file,) = await trio.to_thread.run_sync(open_idle_disks, folder, [volume.name], marks, stack)
-            yield Capture(disks=[file.changes(marks)], taken_ms=reads.now_ms(), pause_ms=0, token=file.mark)
+            yield Capture(disks=[file.changes(marks)], taken_ms=local.now_ms(), pause_ms=0, token=file.mark)
 
     # The keys of its last VM went with that VM. A derived key lets an interrupted backup continue.
     purpose = encode(["formation-detached-volume-1", volume.owner, volume.disk_id])
     return Subject(
         names=frozenset([volume.name]),
-        keyring=Keyring(((1, hmac.digest(reads.vmm.copies.context.key.seed, purpose, "sha256")),)),
+        keyring=Keyring(((1, hmac.digest(copies.context.key.seed, purpose, "sha256")),)),
         attachment=encode_attachment(Attachment(spec=spec, secrets=b"")),
         image=spec.image,
         used_bytes=volume.used_mib * MIB,
@@ -100,9 +101,9 @@ def detached_volume(reads: NodeQueries, volume: VolumeRecord) -> Subject:
     )
 
 
-def last_user(reads: NodeQueries, volume: VolumeRecord) -> VmSpec | None:
+def last_user(local: LocalNode, volume: VolumeRecord) -> VmSpec | None:
     """Return the spec of the last service that mounted a volume, if a release still has it."""
-    releases = [release for app in reads.state.view.apps() if app.owner == volume.owner for release in app.releases]
+    releases = [release for app in local.state.view.apps() if app.owner == volume.owner for release in app.releases]
     releases.sort(key=lambda release: release.created_ms, reverse=True)
     specs = (service.spec for release in releases for service in release.services)
     return next((spec for spec in specs if volume.name in spec.named_volumes), None)

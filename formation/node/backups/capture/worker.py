@@ -31,12 +31,14 @@ from formation.node.backups.capture.messages import (
 from formation.node.backups.capture.subjects import detached_volume, disks_of_vm
 from formation.node.backups.peer_jobs import REQUEST_TIMEOUT_S, SILENCE_S_MAX
 from formation.node.proxy.permit import parse_permit
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import printable
 from formation.vmm.copies.runner.captures import Participant, Step
+from formation.vmm.copies.service import Copies
 from formation.vmm.copies.transfer import Transfer
+from formation.vmm.disks.sets import DiskSets
 from formation.vmm.hypervisor.capture import CaptureInterruptedError
 
 # All VMs of an app have a task at once, for each of the coordinator's targets.
@@ -44,38 +46,39 @@ STREAM_COUNT_MAX = 128
 STREAM_PER_PEER_MAX = 64
 
 
-async def perform(reads: NodeQueries, caller: str, task: Task, coordinator: Coordinator) -> Result:
+async def perform(
+    local: LocalNode, copies: Copies, disk_sets: DiskSets, caller: str, task: Task, coordinator: Coordinator
+) -> Result:
     """Perform a task that the node `caller` may request."""
-    copies = reads.vmm.copies
     participant = Participant(None if task.kind == "single point" else coordinator.await_others)
     if task.kind == "flush":
         return Result(warning=await copies.copier.captures.flush(task.subject))
     if task.kind in ("point", "single point"):
         point = await copies.copier.copy_now(task.subject, participant=participant)
         return Result(warning=participant.warning, pause_ms=participant.pause_ms, point_number=point.number)
-    if (volume := _find_volume(reads, task)) is not None:
-        subject = detached_volume(reads, volume)
+    if (volume := _find_volume(local, task)) is not None:
+        subject = detached_volume(local, copies, disk_sets, volume)
     else:
-        subject = await disks_of_vm(reads, task.subject, participant)
+        subject = await disks_of_vm(copies, disk_sets, task.subject, participant)
     export = Export(copies=copies, task=task, subject=subject, coordinator=coordinator, reader=f"{caller}/{task.target}")
     tree = await (export.precopy() if task.kind == "precopy" else export.export())
     return Result(warning=participant.warning, pause_ms=participant.pause_ms, tree=tree)
 
 
-def serve_tasks(reads: NodeQueries) -> None:
+def serve_tasks(local: LocalNode, copies: Copies, disk_sets: DiskSets) -> None:
     """Register the peer protocol."""
     slots = Slots(count_max=STREAM_COUNT_MAX, per_peer_max=STREAM_PER_PEER_MAX)
 
     async def serve(caller: NodeId, stream: ByteStream) -> None:
-        if reads.state.view.may_write(caller):
+        if local.state.view.may_write(caller):
             with slots.take(caller):
                 link = Link(stream)
-                await link.run(partial(_respond, reads, caller, link))
+                await link.run(partial(_respond, local, copies, disk_sets, caller, link))
 
-    reads.p2p.serve_stream(PROTOCOL, serve, is_bulk=True)
+    local.p2p.serve_stream(PROTOCOL, serve, is_bulk=True)
 
 
-async def _respond(reads: NodeQueries, caller: NodeId, link: Link) -> None:
+async def _respond(local: LocalNode, copies: Copies, disk_sets: DiskSets, caller: NodeId, link: Link) -> None:
     with trio.move_on_after(REQUEST_TIMEOUT_S) as waiting:
         raw = await link.receive()
     if waiting.cancelled_caught:
@@ -83,8 +86,10 @@ async def _respond(reads: NodeQueries, caller: NodeId, link: Link) -> None:
     outcome: Result | Failure
     try:
         task = decode(raw, Task)
-        await reads.state.checked(lambda: _authorize(reads, caller, task))
-        outcome = await perform(reads, caller, task, _RemoteCoordinator(link, reads.vmm.copies.transfer, caller, task.set_id))
+        await local.state.checked(lambda: _authorize(local, caller, task))
+        outcome = await perform(
+            local, copies, disk_sets, caller, task, _RemoteCoordinator(link, copies.transfer, caller, task.set_id)
+        )
     except FormationError as exc:
         is_interruption = isinstance(exc, CaptureInterruptedError)
         outcome = Failure(
@@ -95,25 +100,25 @@ async def _respond(reads: NodeQueries, caller: NodeId, link: Link) -> None:
     await trio.sleep(SILENCE_S_MAX)
 
 
-def _authorize(reads: NodeQueries, caller: NodeId, task: Task) -> None:
+def _authorize(local: LocalNode, caller: NodeId, task: Task) -> None:
     """Only a node with one of the owner's targets gets data. The owner's permit lets any node have a point taken."""
-    vm = reads.state.view.vm(task.subject)
-    if (vm is None or vm.owner != task.owner) and _find_volume(reads, task) is None:
+    vm = local.state.view.vm(task.subject)
+    if (vm is None or vm.owner != task.owner) and _find_volume(local, task) is None:
         raise DeniedError("the account has no such VM or volume", hint="formation vm list")
     if vm is None or not task.permit or task.kind in ("precopy", "export"):
-        if not has_target(reads, caller, task.owner):
+        if not has_target(local, caller, task.owner):
             raise DeniedError("the cluster does not know this target", hint="run formation backup target add again")
         return
     verb, object_id = CREATE_VERB, task.subject
     if (intent := parse_permit(task.permit).intent).verb == APP_VERB:
         # A release also backs up a VM that its app is about to adopt.
         verb, object_id = APP_VERB, vm.spec.app.app if vm.spec.app else intent.object_id
-    check_permit(reads, task.permit, verb=verb, object_id=object_id, caller=vm.owner)
+    check_permit(local, task.permit, verb=verb, object_id=object_id, caller=vm.owner)
 
 
-def _find_volume(reads: NodeQueries, task: Task) -> VolumeRecord | None:
+def _find_volume(local: LocalNode, task: Task) -> VolumeRecord | None:
     return next(
-        (each for each in reads.state.view.volumes() if (each.owner, each.volume_id) == (task.owner, task.subject)), None
+        (each for each in local.state.view.volumes() if (each.owner, each.volume_id) == (task.owner, task.subject)), None
     )
 
 

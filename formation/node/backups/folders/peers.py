@@ -21,10 +21,11 @@ from formation.node.backups.access import check_permit, has_target
 from formation.node.backups.folders import wire
 from formation.node.backups.folders.local import SILENCE_S_MAX, Respond, converse, run_here
 from formation.node.backups.peer_jobs import REQUEST_TIMEOUT_S
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.transport import ByteStream
+from formation.vmm.devices.folders.offers import FolderOffers
 
 PROTOCOL = "/formation/folder-task/1"
 # Two snapshots, with their mount points.
@@ -34,30 +35,36 @@ TASK_COUNT_MAX = 8
 TASK_PER_PEER_MAX = 4
 
 
-def is_included(reads: NodeQueries, account: str, share: str) -> bool:
+def is_included(local: LocalNode, account: str, share: str) -> bool:
     """Whether an account backs up a folder."""
-    found = reads.state.view.value(account, KEY_PREFIX + share)
+    found = local.state.view.value(account, KEY_PREFIX + share)
     return found is not None and found.value == INCLUDED
 
 
-def check_task_permit(reads: NodeQueries, task: FolderTask, permit: bytes, *, caller: str = "") -> None:
+def check_task_permit(local: LocalNode, task: FolderTask, permit: bytes, *, caller: str = "") -> None:
     """Raise `DeniedError` unless the task's account has signed exactly this task."""
-    if check_permit(reads, permit, verb=FOLDER_VERB, object_id=task.digest, caller=caller).account_id != task.account:
+    if check_permit(local, permit, verb=FOLDER_VERB, object_id=task.digest, caller=caller).account_id != task.account:
         raise DeniedError("the permit was signed by another account", hint="use the account that has the folder")
 
 
 async def run_task(
-    reads: NodeQueries, task: FolderTask, respond: Respond, *, permit: bytes = b"", operator: int | None = None
+    local: LocalNode,
+    host_folders: FolderOffers | None,
+    task: FolderTask,
+    respond: Respond,
+    *,
+    permit: bytes = b"",
+    operator: int | None = None,
 ) -> FolderResult:
     """Do a task on any node. See `run_here`."""
-    if task.node_id == reads.node_id:
-        return await run_here(reads.vmm.folders, reads.settings.data_dir, task, respond, operator=operator)
-    message = f"its node {reads.node_name(task.node_id)} is unreachable or runs an older version"
+    if task.node_id == local.node_id:
+        return await run_here(host_folders, local.settings.data_dir, task, respond, operator=operator)
+    message = f"its node {local.node_name(task.node_id)} is unreachable or runs an older version"
     unreachable = UnavailableError(message, hint="formation node list")
-    if not reads.vmm.copies.context.is_live(NodeId(task.node_id)):
+    if not local.is_live_member(NodeId(task.node_id)):
         raise unreachable
     try:
-        stream = await reads.p2p.open_stream(NodeId(task.node_id), PROTOCOL)
+        stream = await local.p2p.open_stream(NodeId(task.node_id), PROTOCOL)
     except FormationError as exc:
         raise unreachable from exc
     async with aclosing(stream):
@@ -65,7 +72,7 @@ async def run_task(
         return await converse(stream, respond, broken=unreachable)
 
 
-def serve_folder_tasks(reads: NodeQueries) -> None:
+def serve_folder_tasks(local: LocalNode, host_folders: FolderOffers | None) -> None:
     """Register the protocol."""
     slots = Slots(count_max=TASK_COUNT_MAX, per_peer_max=TASK_PER_PEER_MAX)
 
@@ -78,18 +85,18 @@ def serve_folder_tasks(reads: NodeQueries) -> None:
         last: wire.Message
         try:
             with slots.take(caller):
-                task = await _receive_task(reads, caller, stream)
-                last = wire.Done(await run_here(reads.vmm.folders, reads.settings.data_dir, task, pass_on))
+                task = await _receive_task(local, caller, stream)
+                last = wire.Done(await run_here(host_folders, local.settings.data_dir, task, pass_on))
         except FormationError as exc:
             last = wire.Failed.of(exc)
         except trio.TooSlowError:
             return
         await send_frame(stream, wire.encode_message(last))
 
-    reads.p2p.serve_stream(PROTOCOL, serve, is_bulk=True)
+    local.p2p.serve_stream(PROTOCOL, serve, is_bulk=True)
 
 
-async def _receive_task(reads: NodeQueries, caller: NodeId, stream: ByteStream) -> FolderTask:
+async def _receive_task(local: LocalNode, caller: NodeId, stream: ByteStream) -> FolderTask:
     with trio.fail_after(REQUEST_TIMEOUT_S):
         raw = await receive_frame(stream, size_max_bytes=REQUEST_SIZE_MAX_BYTES)
     try:
@@ -98,14 +105,14 @@ async def _receive_task(reads: NodeQueries, caller: NodeId, stream: ByteStream) 
         raise DecodeError(f"invalid task: {exc}") from exc
 
     def authorize() -> None:
-        if task.node_id != reads.node_id or not reads.state.view.may_write(caller):
+        if task.node_id != local.node_id or not local.state.view.may_write(caller):
             raise DeniedError("the task is for another node, or its sender is no member", hint="formation node list")
         if task.action != "save":
-            check_task_permit(reads, task, permit)
-        elif not has_target(reads, caller, task.account):
+            check_task_permit(local, task, permit)
+        elif not has_target(local, caller, task.account):
             raise DeniedError("the cluster does not know this target", hint="run formation backup target add again")
-        elif not is_included(reads, task.account, task.share):
+        elif not is_included(local, task.account, task.share):
             raise DeniedError("its owner has left it out", hint="formation folder backup PATH")
 
-    await reads.state.checked(authorize)
+    await local.state.checked(authorize)
     return task

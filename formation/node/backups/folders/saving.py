@@ -25,13 +25,14 @@ from formation.core.units import format_count
 from formation.node.backups.folders.peers import is_included, run_task
 from formation.node.backups.folders.serving import FileService, TargetConnection
 from formation.node.backups.folders.upkeep import OwnTarget, open_repository
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.p2p.wire.rpc import printable
-from formation.vmm.devices.folders.offers import PATH_SIZE_MAX_BYTES
+from formation.vmm.devices.folders.offers import PATH_SIZE_MAX_BYTES, FolderOffers
 
 
 async def save_folders(
-    reads: NodeQueries,
+    local: LocalNode,
+    host_folders: FolderOffers | None,
     connection: TargetConnection,
     target: OwnTarget,
     app: AppRecord,
@@ -40,10 +41,10 @@ async def save_folders(
 ) -> tuple[tuple[SavedFolder, ...], tuple[str, ...]]:
     """Back up a release's folders. Return them, and warnings. `report` takes an activity, the bytes done and their total."""
     mounted, saved, warnings = mounted_folders(release), [], list[str]()
-    included = [folder for folder in mounted if is_included(reads, app.owner, folder.share)]
+    included = [folder for folder in mounted if is_included(local, app.owner, folder.share)]
     earlier = await connection.run(_previous_folders, connection.storage, app.name, target.key) if included else {}
     for each in mounted:
-        folder = SavedFolder(path=known_path(reads, app.owner, each), share=each.share, node_id=each.node_id)
+        folder = SavedFolder(path=known_path(host_folders, app.owner, each), share=each.share, node_id=each.node_id)
         if each in included:
             # After a change of nodes, the last good snapshot is that of the other node.
             moved = next((one for one in earlier.values() if one.share == each.share), folder)
@@ -51,7 +52,7 @@ async def save_folders(
             previous = replace(previous, node_id=each.node_id, sent_bytes=0, error="", hint="", is_target_full=False)
             try:
                 folder = await _save(
-                    reads, connection, target, app.owner, previous, partial(report, f"sending {folder.path} to")
+                    local, host_folders, connection, target, app.owner, previous, partial(report, f"sending {folder.path} to")
                 )
             except FormationError as exc:
                 folder = _failed(previous, exc)
@@ -60,14 +61,15 @@ async def save_folders(
     return tuple(saved), tuple(warnings)
 
 
-def known_path(reads: NodeQueries, account: str, folder: MountedFolder) -> str:
+def known_path(host_folders: FolderOffers | None, account: str, folder: MountedFolder) -> str:
     """Return a folder's absolute path if this node offers it, and otherwise what its release calls it."""
-    offers = reads.vmm.folders.offers if reads.vmm.folders else ()
+    offers = host_folders.offers if host_folders else ()
     return next((offer.path for offer in offers if (offer.account, offer.name) == (account, folder.share)), folder.path)
 
 
 async def _save(
-    reads: NodeQueries,
+    local: LocalNode,
+    host_folders: FolderOffers | None,
     connection: TargetConnection,
     target: OwnTarget,
     account: str,
@@ -79,7 +81,7 @@ async def _save(
     known = FolderRepository(name=f"{target.key.writer}.{hashlib.sha256(previous.node_id.encode()).hexdigest()[:16]}")
     if previous.repository is not None and previous.repository.name == known.name:
         known = previous.repository
-    repository = await open_repository(reads, connection, target, known)
+    repository = await open_repository(local, connection, target, known)
     await connection.run(repository.prepare)
     service = FileService(connection=connection, files=repository.files(), may_write=True, report=report)
     task = FolderTask(
@@ -92,7 +94,7 @@ async def _save(
         snapshots=previous.snapshots,
     )
     try:
-        result = await run_task(reads, task, service.respond)
+        result = await run_task(local, host_folders, task, service.respond)
     except TargetFullError as exc:
         with suppress(DeletionDeniedError):
             await connection.run(repository.discard)

@@ -15,7 +15,7 @@ from formation.backup.target.record import AppBackup, FolderRepository, SavedFol
 from formation.backup.target.storage import TargetFullError
 from formation.core.errors import FormationError, HostError
 from formation.node.backups.folders.serving import TargetConnection
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 
 class OwnTarget(Protocol):
@@ -41,12 +41,12 @@ class FolderHealth:
 
 
 async def verify_folders(
-    reads: NodeQueries, connection: TargetConnection, target: OwnTarget, saved: Iterable[SavedFolder], *, share: float
+    local: LocalNode, connection: TargetConnection, target: OwnTarget, saved: Iterable[SavedFolder], *, share: float
 ) -> FolderHealth:
     """Look for lost files, and read the next share of the stored data. `saved` comes from all of the writer's records."""
     damaged, read_bytes, size_bytes = set[str](), 0, 0
     for known, snapshots in _by_repository(saved).values():
-        repository = await open_repository(reads, connection, target, known)
+        repository = await open_repository(local, connection, target, known)
         read_bytes += await connection.run(repository.verify, share)
         damaged |= await connection.run(repository.damaged, snapshots)
         size_bytes += repository.size_bytes
@@ -54,7 +54,7 @@ async def verify_folders(
 
 
 async def prune_folders(
-    reads: NodeQueries,
+    local: LocalNode,
     connection: TargetConnection,
     target: OwnTarget,
     saved: Iterable[SavedFolder],
@@ -62,11 +62,11 @@ async def prune_folders(
     is_urgent: bool = False,
 ) -> None:
     """Forget the snapshots that `saved` does not name. Their data goes at once if `is_urgent`, and otherwise within a day."""
-    own = (name for name in known_repositories(_cache(reads, target)) if name.startswith(target.key.writer))
+    own = (name for name in known_repositories(_cache(local, target)) if name.startswith(target.key.writer))
     unused = {name: (FolderRepository(name=name), set[str]()) for name in own}
     for known, snapshots in (unused | _by_repository(saved)).values():
-        repository = await open_repository(reads, connection, target, known)
-        await connection.run(repository.prune, snapshots, now_ms=reads.now_ms(), is_urgent=is_urgent)
+        repository = await open_repository(local, connection, target, known)
+        await connection.run(repository.prune, snapshots, now_ms=local.now_ms(), is_urgent=is_urgent)
 
 
 def folder_failure(backup: AppBackup) -> FormationError | None:
@@ -79,15 +79,15 @@ def folder_failure(backup: AppBackup) -> FormationError | None:
 
 
 async def open_repository(
-    reads: NodeQueries, connection: TargetConnection, target: OwnTarget, known: FolderRepository
+    local: LocalNode, connection: TargetConnection, target: OwnTarget, known: FolderRepository
 ) -> ResticRepository:
     """List a repository's files, and compare them with its ledger."""
-    return await connection.run(ResticRepository, connection.storage, known, target.key, _cache(reads, target))
+    return await connection.run(ResticRepository, connection.storage, known, target.key, _cache(local, target))
 
 
-def _cache(reads: NodeQueries, target: OwnTarget) -> Path:
+def _cache(local: LocalNode, target: OwnTarget) -> Path:
     """It lies in the directory that is deleted with the target."""
-    return reads.settings.data_dir / "backup-targets" / target.id / "folders"
+    return local.settings.data_dir / "backup-targets" / target.id / "folders"
 
 
 def _by_repository(saved: Iterable[SavedFolder]) -> dict[str, tuple[FolderRepository, set[str]]]:

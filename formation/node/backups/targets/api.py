@@ -32,14 +32,15 @@ from formation.node.backups.targets.service import BackupTargets
 from formation.node.backups.targets.settings import AppResult, Target
 from formation.node.backups.targets.upkeep.findings import target_notes
 from formation.node.http.route import ApiRoute, Job, RouteRequest, check_admin, job_route, json_route, parse_body
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 
 class TargetApi:
     """Handlers for these routes. Unless stated, each requires a `backup.targets` permit for this node."""
 
-    def __init__(self, reads: NodeQueries, targets: BackupTargets) -> None:
-        self._reads, self._targets = reads, targets
+    def __init__(self, local: LocalNode, targets: BackupTargets) -> None:
+        self._local = local
+        self._targets = targets
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -58,27 +59,27 @@ class TargetApi:
         Raises:
           DeniedError: the `backup.targets` permit for this node is missing.
         """
-        account, reads, rows = permitted_account(self._reads, request), self._reads, []
+        account, local, rows = permitted_account(self._local, request), self._local, []
         for node_id, name in self._targets.locations(account):
-            is_up = node_id == reads.node_id or reads.vmm.copies.context.is_live(NodeId(node_id))
+            is_up = node_id == local.node_id or local.is_live_member(NodeId(node_id))
             row = ShownTarget(
                 name=name,
                 node_id=node_id,
-                node=reads.node_name(node_id),
+                node=local.node_name(node_id),
                 is_node_up=is_up,
                 location="",
                 schedule=None,
                 activity="",
                 apps={},
             )
-            if node_id == reads.node_id:
+            if node_id == local.node_id:
                 with suppress(NotFoundError):
                     row = self._with_details(row, self._targets.get(account, name))
             rows.append(row)
         return {"targets": rows}
 
     def _with_details(self, row: ShownTarget, target: Target) -> ShownTarget:
-        now_ms, apps = self._reads.now_ms(), [app.name for app in self._targets.apps_of(target.account)]
+        now_ms, apps = self._local.now_ms(), [app.name for app in self._targets.apps_of(target.account)]
         results = msgspec.to_builtins({app: target.apps.get(app, AppResult()) for app in apps})
         return {
             **row,
@@ -103,7 +104,7 @@ class TargetApi:
           UsageError: the name or the body is invalid.
         """
         check_admin(request, "add backup targets")
-        account, name, settings = permitted_account(self._reads, request), _name(request), parse_body(request.body, AddTarget)
+        account, name, settings = permitted_account(self._local, request), _name(request), parse_body(request.body, AddTarget)
 
         async def add(_: object) -> AddedTargetLine:
             return {"result": await self._targets.add(account, name, settings)}
@@ -117,7 +118,7 @@ class TargetApi:
           DeniedError: the `backup.targets` permit is missing.
           UsageError: the name is invalid.
         """
-        account, name = permitted_account(self._reads, request), _name(request)
+        account, name = permitted_account(self._local, request), _name(request)
 
         async def remove(_: object) -> BackupTransferLine:
             await self._targets.remove(account, name)
@@ -132,7 +133,7 @@ class TargetApi:
           DeniedError: the `backup.targets` permit is missing.
           UsageError: the name or the body is invalid.
         """
-        account, name, options = permitted_account(self._reads, request), _name(request), parse_body(request.body, CheckTarget)
+        account, name, options = permitted_account(self._local, request), _name(request), parse_body(request.body, CheckTarget)
 
         async def check(_: object) -> CheckedBackupsLine:
             return {"result": await self._targets.check(account, name, options)}
@@ -146,7 +147,7 @@ class TargetApi:
           DeniedError: the `backup.targets` permit is missing.
           UsageError: the name is invalid.
         """
-        account, name = permitted_account(self._reads, request), _name(request)
+        account, name = permitted_account(self._local, request), _name(request)
 
         async def prune(_: object) -> PrunedBackupsLine:
             return {"result": await self._targets.prune(account, name)}
@@ -162,8 +163,8 @@ class TargetApi:
           DeniedError: the `backup.app` permit for the app is missing.
           NotFoundError: there is no such app.
         """
-        app, reads, rows = request.path["name"], self._reads, list[SentBackup]()
-        account = check_permit(reads, request.permit, verb=APP_VERB, object_id=app, caller=request.account_id).account_id
+        app, local, rows = request.path["name"], self._local, list[SentBackup]()
+        account = check_permit(local, request.permit, verb=APP_VERB, object_id=app, caller=request.account_id).account_id
         self._targets.find_app(account, app)
         away: list[SentBackup] = []
 
@@ -180,7 +181,7 @@ class TargetApi:
         async def back_up_all(_: object) -> SentBackupsLine:
             async with trio.open_nursery() as nursery:
                 for node_id, name in self._targets.locations(account):
-                    rows.append({"target": name, "node": reads.node_name(node_id)})
+                    rows.append({"target": name, "node": local.node_name(node_id)})
                     nursery.start_soon(back_up, node_id, rows[-1])
             is_stored = any("failure" not in row for row in rows)
             return {"result": [row for row in rows if not (is_stored and row in away)]}

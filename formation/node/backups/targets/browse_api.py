@@ -17,7 +17,7 @@ from formation.node.backups.targets.jobs import permitted_account, pieces, targe
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route, parse_body
 from formation.node.images.context_store import scratch_directory
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 # Each has an index on disk, and may have an rclone process. Further requests wait.
 OPEN_COUNT_MAX = 8
@@ -26,8 +26,10 @@ OPEN_COUNT_MAX = 8
 class BrowseApi:
     """Handlers for these routes. Each requires a `backup.targets` permit for this node."""
 
-    def __init__(self, reads: NodeQueries, targets: BackupTargets) -> None:
-        self._reads, self._targets, self._slots = reads, targets, trio.Semaphore(OPEN_COUNT_MAX)
+    def __init__(self, local: LocalNode, targets: BackupTargets) -> None:
+        self._local = local
+        self._targets = targets
+        self._slots = trio.Semaphore(OPEN_COUNT_MAX)
         self._open: dict[tuple[str, str], tuple[Connection, Packs]] = {}
 
     def routes(self) -> tuple[ApiRoute, ...]:
@@ -45,11 +47,11 @@ class BrowseApi:
           NotFoundError: this node has no such target.
           UsageError: the body is invalid.
         """
-        account, body = permitted_account(self._reads, request), parse_body(request.body, OpenBackup)
+        account, body = permitted_account(self._local, request), parse_body(request.body, OpenBackup)
         access, name, handle = self._targets.get(account, body.target).access, backup_name(body.backup), secrets.token_hex(16)
 
         async def hold(send: SendLine[BackupObjectsLine]) -> BackupObjectsLine:
-            async with self._slots, scratch_directory(self._reads.settings.data_dir) as cache:
+            async with self._slots, scratch_directory(self._local.settings.data_dir) as cache:
                 with closing(Connection(access)) as connection:
                     async with connection.packs(name.app, name.writer, cache) as packs:
                         self._open[account, handle] = connection, packs
@@ -69,7 +71,7 @@ class BrowseApi:
           UnavailableError: the handle is no longer valid.
           UsageError: the body is invalid.
         """
-        account, body = permitted_account(self._reads, request), parse_body(request.body, ReadObjects)
+        account, body = permitted_account(self._local, request), parse_body(request.body, ReadObjects)
         if (account, body.handle) not in self._open:
             raise UnavailableError("the node has closed the backup", hint="try again")
         connection, packs = self._open[account, body.handle]

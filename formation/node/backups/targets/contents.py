@@ -18,8 +18,11 @@ from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.settings import Target
 from formation.node.backups.targets.sources import Sources
 from formation.node.backups.targets.volumes import Volumes
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
+from formation.vmm.copies.service import Copies
+from formation.vmm.devices.folders.offers import FolderOffers
+from formation.vmm.disks.sets import DiskSets
 from formation.vmm.hypervisor.capture import CaptureInterruptedError
 
 
@@ -27,7 +30,10 @@ from formation.vmm.hypervisor.capture import CaptureInterruptedError
 class Contents:
     """The release, secrets, images, volumes and host folders of one backup."""
 
-    reads: NodeQueries
+    local: LocalNode
+    copies: Copies
+    disk_sets: DiskSets
+    host_folders: FolderOffers | None
     pack: PackService
     sources: Sources
     target: Target
@@ -39,7 +45,9 @@ class Contents:
     async def send(self, connection: Connection, repository: Repository) -> AppBackup:
         """Send the objects that the target lacks, and return the record, which the caller commits."""
         volumes = Volumes(
-            reads=self.reads,
+            local=self.local,
+            copies=self.copies,
+            disk_sets=self.disk_sets,
             sources=self.sources,
             connection=connection,
             packs=repository.packs,
@@ -63,11 +71,13 @@ class Contents:
         if self._release_in_use()[0].number != release.number:
             # The earlier release may be unable to read what the new one has written.
             raise CaptureInterruptedError(f"{app.name} was updated during the backup")
-        folders, folder_warnings = await save_folders(self.reads, connection, self.target, app, release, self.report)
+        folders, folder_warnings = await save_folders(
+            self.local, self.host_folders, connection, self.target, app, release, self.report
+        )
         return AppBackup(
             app=app.name,
             taken_ms=sent.taken_ms,
-            node_name=self.reads.settings.name,
+            node_name=self.local.settings.name,
             release=release,
             volumes=sent.volumes,
             succeeded=succeeded,
@@ -80,7 +90,7 @@ class Contents:
 
     def _release_in_use(self) -> tuple[AppRelease, tuple[str, ...]]:
         """Return the app's present release, and its jobs that have succeeded."""
-        view = self.reads.state.view
+        view = self.local.state.view
         self.app = view.app(self.app.owner, self.app.name) or self.app
         vms = [vm for vm in view.vms() if vm.owner == self.app.owner]
         release = release_in_use(self.app.releases, [vm.spec for vm in vms])
@@ -93,7 +103,7 @@ class Contents:
         images = {}
         for digest in sorted({digest for each in release.services for digest in each.digests}):
             if (files := await connection.run(repository.find_image, digest)) is None:
-                bundle = await bundle_image(self.reads, self.pack, digest, hint="start a node that has the image")
+                bundle = await bundle_image(self.local, self.copies, self.pack, digest, hint="start a node that has the image")
                 contents = {file.name: file.path or file.data for file in bundle.files}
                 files = await connection.run(repository.add_image, digest, contents)
             images[digest] = files

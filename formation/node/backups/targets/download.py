@@ -35,8 +35,10 @@ from formation.node.backups.imports import PointImports
 from formation.node.backups.targets.connection import Connection
 from formation.node.http.route import SendLine
 from formation.node.images.context_store import scratch_directory
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
+from formation.vmm.copies.service import Copies
+from formation.vmm.disks.sets import DiskSets
 from formation.vmm.hypervisor.process.disk_files import DiskFile
 from formation.vmm.hypervisor.process.layout import disk_file
 
@@ -48,7 +50,9 @@ BATCH_COUNT = 64
 class Download:
     """One request. It sends a line with `disk` or `receipt` for each volume, in order."""
 
-    reads: NodeQueries
+    local: LocalNode
+    copies: Copies
+    disk_sets: DiskSets
     pack: PackService
     imports: PointImports
     owner: str
@@ -60,7 +64,7 @@ class Download:
         """Fetch everything. A repeated request skips the volumes and images that are complete."""
         with closing(Connection(access)) as connection:
             async with (
-                scratch_directory(self.reads.settings.data_dir) as cache,
+                scratch_directory(self.local.settings.data_dir) as cache,
                 connection.packs(name.app, name.writer, cache) as packs,
             ):
                 spares = Spares(others, packs_folder(name.app, name.writer), cache)
@@ -81,7 +85,7 @@ class Download:
         # Images come last, because one that nothing uses yet may be collected.
         for digest, files in request.images.items():
             self._report(f"fetching image {check_digest(digest)[:19]}")
-            async with scratch_directory(self.reads.settings.data_dir) as scratch:
+            async with scratch_directory(self.local.settings.data_dir) as scratch:
                 try:
                     if not self.pack.has_image(digest):
                         await connection.run(_write_layout, reader, request.image_keyring, files, scratch / "image")
@@ -93,7 +97,7 @@ class Download:
                     await self.imports.add_image(digest, scratch / "image")
 
     async def _stage_disk(self, connection: Connection, reader: PackReader, volume: WantedVolume) -> None:
-        disks, is_written = self.reads.vmm.disks, False
+        disks, is_written = self.disk_sets, False
 
         async def write(path: Path) -> None:
             nonlocal is_written
@@ -108,7 +112,7 @@ class Download:
         await self.send({"disk": {"disk_id": disk_id, "used_mib": -(-used_bytes // MIB)}})
 
     async def _write_disk(self, connection: Connection, reader: PackReader, volume: WantedVolume, path: Path) -> None:
-        stores, keyring = self.reads.vmm.copies.stores, Keyring.decode(volume.keyring or volume.salvage_keyring)
+        stores, keyring = self.copies.stores, Keyring.decode(volume.keyring or volume.salvage_keyring)
         lost = LostRanges() if volume.salvage_keyring else None
 
         def progress(done_bytes: int, total_bytes: int) -> None:
@@ -130,15 +134,15 @@ class Download:
             if not volume.salvage_keyring:
                 raise
             # Only a whole point can be imported, so the repaired volume becomes a new one.
-            async with scratch_directory(self.reads.settings.data_dir) as scratch:
+            async with scratch_directory(self.local.settings.data_dir) as scratch:
                 store, path = ObjectStore(scratch / "objects"), scratch / disk_file(volume.name)
                 await self._write_disk(connection, reader, volume, path)
-                self.reads.vmm.copies.stores.check_spare(volume.size_bytes)
+                self.copies.stores.check_spare(volume.size_bytes)
                 point = await connection.run(_to_point, reader, volume, path, store)
                 await self._import(connection, lambda ids: {key: store.get(key) for key in ids}, point.root, point.size_bytes)
 
     async def _import(self, connection: Connection, read: ReadObjects, root: bytes, size_bytes: int) -> None:
-        copies, set_id = self.reads.vmm.copies, import_set_id(self.owner, root)
+        copies, set_id = self.copies, import_set_id(self.owner, root)
 
         def copy(store: ObjectStore) -> None:
             while ids := store.missing(root, limit=BATCH_COUNT):

@@ -17,7 +17,7 @@ from formation.core.units import KIB
 from formation.node.backups.access import check_permit
 from formation.node.backups.peer_jobs import with_heartbeat
 from formation.node.http.route import Job, RouteRequest, SendLine
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 Line = TypeVar("Line", bound=BackupProgress)
 
@@ -25,9 +25,9 @@ Line = TypeVar("Line", bound=BackupProgress)
 PIECE_SIZE_BYTES = 512 * KIB
 
 
-def permitted_account(reads: NodeQueries, request: RouteRequest) -> str:
+def permitted_account(local: LocalNode, request: RouteRequest) -> str:
     """Return the account whose `backup.targets` permit for this node a request has, or raise `DeniedError`."""
-    return check_permit(reads, request.permit, verb=TARGETS_VERB, object_id=reads.node_id, caller=request.account_id).account_id
+    return check_permit(local, request.permit, verb=TARGETS_VERB, object_id=local.node_id, caller=request.account_id).account_id
 
 
 def target_job(

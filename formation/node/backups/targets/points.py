@@ -12,7 +12,9 @@ from formation.core.model.copies import BackupSet
 from formation.core.units import MIB
 from formation.node.backups.capture.coordinator import Assignment, node_of, run_together, takes_tasks
 from formation.node.backups.capture.messages import Task
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
+from formation.vmm.copies.service import Copies
+from formation.vmm.disks.sets import DiskSets
 
 log = structlog.get_logger(__name__)
 
@@ -22,18 +24,18 @@ OWN_GROWTH_MAX_BYTES = 64 * MIB
 WAIT_S_MAX = 30.0
 
 
-async def try_points(reads: NodeQueries, owner: str, sizes_bytes: Mapping[str, int]) -> None:
+async def try_points(local: LocalNode, copies: Copies, disk_sets: DiskSets, owner: str, sizes_bytes: Mapping[str, int]) -> None:
     """Take points at one moment, of those VMs whose points need little local space. `sizes_bytes` has their data, by VM id."""
     try:
         vm_ids = [
             vm_id
             for vm_id, size_bytes in sizes_bytes.items()
-            if needs_little_space(reads.state.view.backup_set(vm_id), size_bytes) and takes_tasks(reads, node_of(reads, vm_id))
+            if needs_little_space(local.state.view.backup_set(vm_id), size_bytes) and takes_tasks(local, node_of(local, vm_id))
         ]
         if vm_ids:
             tasks = [Task(kind="point", owner=owner, subject=vm_id) for vm_id in vm_ids]
             with trio.fail_after(WAIT_S_MAX):
-                await run_together(reads, [Assignment(node_of(reads, task.subject), task) for task in tasks])
+                await run_together(local, copies, disk_sets, [Assignment(node_of(local, task.subject), task) for task in tasks])
     except (FormationError, trio.TooSlowError) as exc:
         log.info("backup.no_points", reason=str(exc) or "timed out")
 

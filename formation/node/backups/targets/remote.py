@@ -15,7 +15,7 @@ from formation.core.errors import DecodeError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.units import MIB
 from formation.node.backups.peer_jobs import request_job, serve_jobs
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 PROTOCOL = "/formation/backup-app/2"
 FIRST_PROTOCOL = "/formation/backup-app/1"
@@ -39,12 +39,12 @@ class Sent(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
 
 
-def serve_backups(reads: NodeQueries, back_up: Callable[[str, bytes], Awaitable[Sent]]) -> None:
+def serve_backups(local: LocalNode, back_up: Callable[[str, bytes], Awaitable[Sent]]) -> None:
     """Register the protocols. `back_up` takes a target's name and the permit."""
 
     async def run(raw: bytes) -> Sent:
         name, permit = decode(raw, tuple[str, bytes])
-        await reads.state.catch_up()
+        await local.state.catch_up()
         return await back_up(name, permit)
 
     async def serve(_: NodeId, raw: bytes) -> bytes:
@@ -57,20 +57,20 @@ def serve_backups(reads: NodeQueries, back_up: Callable[[str, bytes], Awaitable[
         sent = await run(raw)
         return encode([sent.taken_ms, sent.sent_bytes])
 
-    serve_jobs(reads, PROTOCOL, serve)
-    serve_jobs(reads, FIRST_PROTOCOL, serve_first)
+    serve_jobs(local, PROTOCOL, serve)
+    serve_jobs(local, FIRST_PROTOCOL, serve_first)
 
 
-async def request_backup(reads: NodeQueries, node_id: NodeId, name: str, permit: bytes) -> Sent:
+async def request_backup(local: LocalNode, node_id: NodeId, name: str, permit: bytes) -> Sent:
     """Back up the app that a permit names to another node's target."""
     hint = f"start that node, or run formation backup target remove {name}"
-    unreachable = UnavailableError(f"its node {reads.node_name(node_id)} is unreachable", hint=hint)
+    unreachable = UnavailableError(f"its node {local.node_name(node_id)} is unreachable", hint=hint)
 
     async def request(protocol: str) -> bytes:
-        if not reads.vmm.copies.context.is_live(node_id):
+        if not local.is_live_member(node_id):
             raise unreachable
         raw = encode([name, permit])
-        return await request_job(reads, node_id, protocol, raw, size_max_bytes=RESPONSE_SIZE_MAX_BYTES, unreachable=unreachable)
+        return await request_job(local, node_id, protocol, raw, size_max_bytes=RESPONSE_SIZE_MAX_BYTES, unreachable=unreachable)
 
     try:
         sent: Sent | None = msgspec.json.decode(await request(PROTOCOL), type=Sent | None)
@@ -78,10 +78,10 @@ async def request_backup(reads: NodeQueries, node_id: NodeId, name: str, permit:
             raise AwayError
         return sent
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
-        raise DecodeError(f"node {reads.node_name(node_id)} sent an invalid response") from exc
+        raise DecodeError(f"node {local.node_name(node_id)} sent an invalid response") from exc
     except UnavailableError as exc:
         if exc is not unreachable:
             raise
     taken_ms, sent_bytes = decode(await request(FIRST_PROTOCOL), tuple[int, int])
-    warning = f"its node {reads.node_name(node_id)} did not confirm that it has the latest writes; upgrade that node"
+    warning = f"its node {local.node_name(node_id)} did not confirm that it has the latest writes; upgrade that node"
     return Sent(taken_ms=taken_ms, sent_bytes=sent_bytes, warnings=(warning,))

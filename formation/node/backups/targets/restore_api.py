@@ -22,8 +22,10 @@ from formation.node.backups.targets.download import Download
 from formation.node.backups.targets.jobs import permitted_account, pieces, target_job
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, check_admin, job_route, parse_body
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
+from formation.vmm.copies.service import Copies
+from formation.vmm.disks.sets import DiskSets
 
 # The keyrings and image files of the largest app.
 FETCH_SIZE_MAX_BYTES = 4 * MIB
@@ -34,14 +36,27 @@ RECORDS_SIZE_MAX_BYTES = 32 * MIB
 class RestoreApi:
     """Handlers for these routes. Each requires a `backup.targets` permit for this node."""
 
-    def __init__(self, reads: NodeQueries, pack: PackService, imports: PointImports, targets: BackupTargets) -> None:
-        self._reads, self._pack, self._imports, self._targets = reads, pack, imports, targets
+    def __init__(
+        self,
+        local: LocalNode,
+        copies: Copies,
+        disk_sets: DiskSets,
+        pack: PackService,
+        imports: PointImports,
+        targets: BackupTargets,
+    ) -> None:
+        self._local = local
+        self._copies = copies
+        self._disk_sets = disk_sets
+        self._pack = pack
+        self._imports = imports
+        self._targets = targets
         self._fetching = trio.Lock()
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
-            *BrowseApi(self._reads, self._targets).routes(),
+            *BrowseApi(self._local, self._targets).routes(),
             job_route(READ_APP_BACKUP, self.post_backup_read, body=ReadTarget),
             job_route(FETCH_APP_BACKUP, self.post_backup_fetch, body=FetchBackup, body_size_max_bytes=FETCH_SIZE_MAX_BYTES),
         )
@@ -54,7 +69,7 @@ class RestoreApi:
           NotFoundError: this node has no such target.
           UsageError: the body is invalid.
         """
-        account, body = permitted_account(self._reads, request), parse_body(request.body, ReadTarget)
+        account, body = permitted_account(self._local, request), parse_body(request.body, ReadTarget)
         access = self._access(request, account, body)
 
         async def read(send: SendLine[ReadBackupLine]) -> ReadBackupLine:
@@ -77,7 +92,7 @@ class RestoreApi:
           UsageError: the body is invalid.
         """
         check_admin(request, "restore from a backup target")
-        account, body, status = permitted_account(self._reads, request), parse_body(request.body, FetchBackup), BackupProgress()
+        account, body, status = permitted_account(self._local, request), parse_body(request.body, FetchBackup), BackupProgress()
         access, name = self._access(request, account, body), backup_name(body.backup)
         others = [self._targets.get(account, each).access for each in body.other_targets]
 
@@ -86,7 +101,14 @@ class RestoreApi:
                 if isinstance(body.source, str):
                     await stack.enter_async_context(self._targets.paused(account, body.source))
                 download = Download(
-                    reads=self._reads, pack=self._pack, imports=self._imports, owner=account, status=status, send=send
+                    local=self._local,
+                    copies=self._copies,
+                    disk_sets=self._disk_sets,
+                    pack=self._pack,
+                    imports=self._imports,
+                    owner=account,
+                    status=status,
+                    send=send,
                 )
                 await download.run(access, others, name, body)
             return {"result": None}

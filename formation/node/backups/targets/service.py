@@ -40,9 +40,12 @@ from formation.node.backups.targets.upkeep.visit import Visit
 from formation.node.backups.targets.upload import Upload
 from formation.node.owner.problem import Problem
 from formation.node.proxy.permit import parse_permit
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
 from formation.supervision import contain
+from formation.vmm.copies.service import Copies
+from formation.vmm.devices.folders.offers import FolderOffers
+from formation.vmm.disks.sets import DiskSets
 
 log = structlog.get_logger(__name__)
 
@@ -55,13 +58,20 @@ SWEEP_S = 10.0
 class BackupTargets:
     """The targets in the data directory. A damaged file is reported, and does not keep the node from starting."""
 
-    def __init__(self, reads: NodeQueries, pack: PackService) -> None:
-        self._reads, self._pack, self._sources = reads, pack, Sources(reads)
-        self._folder = reads.settings.data_dir / TARGETS_FOLDER
+    def __init__(
+        self, local: LocalNode, copies: Copies, disk_sets: DiskSets, host_folders: FolderOffers | None, pack: PackService
+    ) -> None:
+        self._local = local
+        self._copies = copies
+        self._disk_sets = disk_sets
+        self._host_folders = host_folders
+        self._pack = pack
+        self._sources = Sources(local, copies)
+        self._folder = local.settings.data_dir / TARGETS_FOLDER
         self._entries: dict[str, Entry] = {}
         self._unreadable: dict[str, Problem] = {}
         self._orphans: list[Problem] = []
-        self._repairs = Repairs(reads, self._sources, self._entry)
+        self._repairs = Repairs(local, self._sources, self._entry)
         self._changing = trio.Lock()
         for path in sorted(self._folder.glob("*.json")):
             try:
@@ -70,8 +80,7 @@ class BackupTargets:
             except FormationError as exc:
                 text = f"a backup target gets no backups: {exc.message}"
                 self._unreadable[path.stem] = Problem(kind="backup", subject=path.stem, text=text, hint=exc.hint)
-        serve_backups(reads, partial(self.back_up, reads.node_id))
-        reads.problems.add_source(self._problems)
+        serve_backups(local, partial(self.back_up, local.node_id))
 
     async def run(self) -> None:
         """Make the backups that are due, until cancelled."""
@@ -91,8 +100,8 @@ class BackupTargets:
 
     def locations(self, account: str) -> list[tuple[str, str]]:
         """Return the node id and the name of each of an account's targets in the cluster."""
-        own = [(self._reads.node_id, each.target.name) for each in self._entries.values() if each.target.account == account]
-        return sorted({*own, *target_nodes(self._reads, account)})
+        own = [(self._local.node_id, each.target.name) for each in self._entries.values() if each.target.account == account]
+        return sorted({*own, *target_nodes(self._local, account)})
 
     def get(self, account: str, name: str) -> Target:
         """Return a target of this node, or raise `NotFoundError`."""
@@ -105,7 +114,7 @@ class BackupTargets:
 
     def apps_of(self, account: str) -> list[AppRecord]:
         """Return the apps that an account's targets back up."""
-        return [app for app in self._reads.state.view.apps() if app.owner == account and app.releases]
+        return [app for app in self._local.state.view.apps() if app.owner == account and app.releases]
 
     async def add(self, account: str, name: str, request: AddTarget) -> AddedTarget:
         """Add a target once it has proved to be writable, or change the settings of one."""
@@ -121,7 +130,7 @@ class BackupTargets:
             old = self._check_addition(account, name, location, marker=marker)
             entry = old or Entry(Target(**settings, account=account, name=name, marker=marker), self._folder)
             async with entry.seized():
-                target = replace(entry.target, **settings, may_delete=may_delete, seen_ms=self._reads.now_ms(), is_absent=False)
+                target = replace(entry.target, **settings, may_delete=may_delete, seen_ms=self._local.now_ms(), is_absent=False)
                 if (marker, request.key) != (target.disk, entry.target.key):
                     target = replace(target, apps={}, health={})
                 apps = {app: replace(result, tried_ms=0, is_too_large=False) for app, result in target.apps.items()}
@@ -130,8 +139,8 @@ class BackupTargets:
                 entry.target, self._entries[target.id] = target, entry
                 self._unreadable.pop(target.id, None)
         return {
-            "is_on_data_disk": disk is not None and disk.device == self._reads.settings.data_dir.stat().st_dev,
-            "notes": [*notes, *target_notes(target, self._reads.now_ms())],
+            "is_on_data_disk": disk is not None and disk.device == self._local.settings.data_dir.stat().st_dev,
+            "notes": [*notes, *target_notes(target, self._local.now_ms())],
         }
 
     def _check_addition(self, account: str, name: str, location: str, *, marker: str) -> Entry | None:
@@ -188,21 +197,21 @@ class BackupTargets:
 
     async def back_up(self, node_id: str, name: str, permit: bytes) -> Sent:
         """Back up the app that a permit names to a target of any node."""
-        reads, app_name = self._reads, parse_permit(permit).intent.object_id
-        if node_id != reads.node_id:
-            return await request_backup(reads, NodeId(node_id), name, permit)
-        account = check_permit(reads, permit, verb=APP_VERB, object_id=app_name).account_id
+        local, app_name = self._local, parse_permit(permit).intent.object_id
+        if node_id != local.node_id:
+            return await request_backup(local, NodeId(node_id), name, permit)
+        account = check_permit(local, permit, verb=APP_VERB, object_id=app_name).account_id
         async with self._visiting(self._entry(account, name)) as visit:
             try:
                 return await self._upload(visit, self.find_app(account, app_name), is_requested=True)
             except AbsentTargetError as exc:
-                if visit.target.is_away(app_name, reads.now_ms()):
+                if visit.target.is_away(app_name, local.now_ms()):
                     raise AwayError from exc
                 raise
 
     def find_app(self, account: str, name: str) -> AppRecord:
         """Return an app, or raise `NotFoundError`."""
-        if (app := self._reads.state.view.app(account, name)) is None:
+        if (app := self._local.state.view.app(account, name)) is None:
             raise NotFoundError(f"there is no app named {name[:64]!r}", hint="formation app list")
         return app
 
@@ -219,13 +228,13 @@ class BackupTargets:
                     async with self._visiting(entry) as visit:
                         if self._is_due(entry, app.name):
                             await self._upload(visit, self.find_app(app.owner, app.name), is_requested=False)
-        if is_sweep_due(entry.target, self._reads.now_ms()):
+        if is_sweep_due(entry.target, self._local.now_ms()):
             await self._sweep(entry)
 
     def _is_due(self, entry: Entry, app: str) -> bool:
         account = entry.target.account
-        keys = self._reads.state.view.account_keys(account)
-        return is_due(entry.target, self.find_app(account, app), keys, self._reads.now_ms())
+        keys = self._local.state.view.account_keys(account)
+        return is_due(entry.target, self.find_app(account, app), keys, self._local.now_ms())
 
     async def _upload(self, visit: Visit, app: AppRecord, *, is_requested: bool) -> Sent:
         return await Upload(
@@ -244,7 +253,7 @@ class BackupTargets:
         """Wait for a target's turn, and afterwards save what the job has found."""
         async with entry.turn():
             try:
-                yield Visit(self._reads, entry)
+                yield Visit(self._local, self._copies, self._disk_sets, self._host_folders, entry)
             finally:
                 existing = {each.name for each in self.apps_of(entry.target.account)}
                 entry.update(apps={name: result for name, result in entry.target.apps.items() if name in existing})
@@ -267,28 +276,29 @@ class BackupTargets:
 
     def _entry(self, account: str, name: str) -> Entry:
         if (entry := self._entries.get(target_id(account, name))) is None:
-            message = f"node {self._reads.settings.name} has no backup target {name[:64]!r}"
+            message = f"node {self._local.settings.name} has no backup target {name[:64]!r}"
             raise NotFoundError(message, hint="formation backup target list shows each target's node")
         return entry
 
-    def _problems(self) -> Iterator[Problem]:
+    def problems(self) -> Iterator[Problem]:
+        """Yield what keeps an app from having a good backup."""
         yield from (*self._unreadable.values(), *self._orphans)
         for target in (entry.target for entry in self._entries.values()):
-            if target.key.signer not in self._reads.state.view.account_keys(target.account):
+            if target.key.signer not in self._local.state.view.account_keys(target.account):
                 text = f"your former key still opens the images and definitions in new backups at {target.name}"
                 hint = f"{ADD_AGAIN}; keep the former key for the earlier backups"
                 yield Problem(kind="backup", subject=target.id, text=text, hint=hint, account=target.account)
-            yield from target_problems(target, self._reads.now_ms())
+            yield from target_problems(target, self._local.now_ms())
         for account in sorted({entry.target.account for entry in self._entries.values()}):
             for app in self.apps_of(account):
-                yield from backup_problems(self._targets_of(account), app, self._reads.now_ms())
+                yield from backup_problems(self._targets_of(account), app, self._local.now_ms())
 
     def _find_orphans(self) -> Iterator[Problem]:
         """Yield the targets that the cluster knows, but that no member serves."""
-        reads, view = self._reads, self._reads.state.view
+        local, view = self._local, self._local.state.view
         for record in view.values_below(KEY_PREFIX):
             node_id, name = split_target_key(record.key)
-            is_lost = node_id == reads.node_id and target_id(record.account, name) not in (*self._entries, *self._unreadable)
+            is_lost = node_id == local.node_id and target_id(record.account, name) not in (*self._entries, *self._unreadable)
             if record.value is not None and (is_lost or view.node(node_id) is None or not view.may_write(node_id)):
                 yield Problem(
                     kind="backup",

@@ -25,7 +25,8 @@ from formation.core.model.copies import PointRef
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
 from formation.node.backups.access import has_target
 from formation.node.backups.peer_jobs import request_job, serve_jobs
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
+from formation.vmm.copies.service import Copies
 
 PROTOCOL = "/formation/backup-source/1"
 # A box for each of the owner's two keys.
@@ -48,22 +49,23 @@ class SourceRequest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown
 class Sources:
     """Both sides of the protocol."""
 
-    def __init__(self, reads: NodeQueries) -> None:
-        self._reads = reads
-        serve_jobs(reads, PROTOCOL, self._serve)
-        reads.vmm.copies.transfer.allow_readers(self._may_read)
+    def __init__(self, local: LocalNode, copies: Copies) -> None:
+        self._local = local
+        self._copies = copies
+        serve_jobs(local, PROTOCOL, self._serve)
+        copies.transfer.allow_readers(self._may_read)
 
     async def point(self, node_id: str, owner: str, vm_id: str) -> int:
         """Have a node that takes no tasks record a point of a VM, and return the point's number."""
         response = await self._request(node_id, SourceRequest("point", owner, vm_id), POINT_TIMEOUT_S)
-        await self._reads.state.catch_up()
+        await self._local.state.catch_up()
         return decode(response, PointRef).number
 
     async def secrets(self, owner: str, service: ServiceRelease) -> tuple[bytes, ...]:
         """Return a service's secrets, sealed to each of the owner's keys."""
-        view, spec = self._reads.state.view, service.spec
+        view, spec = self._local.state.view, service.spec
         own = (vm.placement.node_id for vm in view.vms() if vm.placement and (vm.owner, vm.spec.app) == (owner, spec.app))
-        nodes = (self._reads.node_id, *own, *(spec.only_on or (node.node_id for node in view.nodes())))
+        nodes = (self._local.node_id, *own, *(spec.only_on or (node.node_id for node in view.nodes())))
         for node_id in list(dict.fromkeys(nodes))[:QUERIED_COUNT_MAX]:
             with suppress(FormationError):
                 response = await self._request(node_id, SourceRequest("secrets", owner, spec.secrets), SECRETS_TIMEOUT_S)
@@ -72,7 +74,7 @@ class Sources:
 
     async def objects(self, set_id: str, ids: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return verified objects of a set, or raise `NotFoundError`. The caller has pinned their tree."""
-        copies, backups, cause = self._reads.vmm.copies, self._reads.state.view.backup_set(set_id), "it is damaged or pruned"
+        copies, backups, cause = self._copies, self._local.state.view.backup_set(set_id), "it is damaged or pruned"
         found = {} if backups is None else await trio.to_thread.run_sync(_read, copies.stores.open(set_id), ids)
 
         async def receive(wanted: bytes, data: bytes) -> None:
@@ -80,26 +82,26 @@ class Sources:
                 found[wanted] = data
 
         holders = dict.fromkeys(holder for point in reversed(backups.points if backups else ()) for holder in point.holders)
-        for node_id in copies.transfer.live_first([each for each in holders if each != self._reads.node_id]):
+        for node_id in copies.transfer.live_first([each for each in holders if each != self._local.node_id]):
             if rest := [key for key in ids if key not in found]:
                 try:
                     await copies.transfer.read(node_id, set_id, rest, receive)
                 except FormationError as exc:
-                    cause = f"{self._reads.node_name(node_id)}: {exc.message}"
+                    cause = f"{self._local.node_name(node_id)}: {exc.message}"
         if len(found) < len(ids):
             raise NotFoundError(f"cannot read a point from its copy holders: {cause}", hint=f"formation backup list {set_id}")
         return {key: found[key] for key in ids}
 
     async def _request(self, node_id: str, request: SourceRequest, timeout_s: float) -> bytes:
-        reads, name = self._reads, self._reads.node_name(node_id)
+        local, name = self._local, self._local.node_name(node_id)
         error = UnavailableError(f"node {name} is unreachable or runs an older version", hint="formation node list")
         with trio.move_on_after(timeout_s):
-            if node_id == reads.node_id:
+            if node_id == local.node_id:
                 return await self._respond(request)
-            if not reads.vmm.copies.context.is_live(NodeId(node_id)):
+            if not local.is_live_member(NodeId(node_id)):
                 raise error
             return await request_job(
-                reads, NodeId(node_id), PROTOCOL, encode(request), size_max_bytes=RESPONSE_SIZE_MAX_BYTES, unreachable=error
+                local, NodeId(node_id), PROTOCOL, encode(request), size_max_bytes=RESPONSE_SIZE_MAX_BYTES, unreachable=error
             )
         raise UnavailableError(f"node {name} did not provide its data in time", hint="formation ps")
 
@@ -107,14 +109,14 @@ class Sources:
         request = decode(raw, SourceRequest)
 
         def authorize() -> None:
-            if not has_target(self._reads, caller, request.owner):
+            if not has_target(self._local, caller, request.owner):
                 raise DeniedError("the cluster does not know this target", hint="run formation backup target add again")
 
-        await self._reads.state.checked(authorize)
+        await self._local.state.checked(authorize)
         return await self._respond(request)
 
     async def _respond(self, request: SourceRequest) -> bytes:
-        view, copies = self._reads.state.view, self._reads.vmm.copies
+        view, copies = self._local.state.view, self._copies
         if request.kind == "secrets":
             data = await copies.context.secrets.of_account(request.owner, request.subject)
             return encode([seal_deterministically(data, key) for key in view.account_keys(request.owner)])
@@ -123,8 +125,8 @@ class Sources:
         return encode(await copies.copier.copy_now(request.subject))
 
     def _may_read(self, node_id: NodeId, set_id: str, _proof: bytes) -> bool:
-        backups = self._reads.state.view.backup_set(set_id)
-        return backups is not None and has_target(self._reads, node_id, backups.owner)
+        backups = self._local.state.view.backup_set(set_id)
+        return backups is not None and has_target(self._local, node_id, backups.owner)
 
 
 def _read(store: ObjectStore, ids: Sequence[bytes]) -> dict[bytes, bytes]:

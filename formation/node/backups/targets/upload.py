@@ -65,8 +65,8 @@ class Upload:
 
     async def run(self) -> Sent:
         """Verify, send what the target lacks, write the record, repair and prune."""
-        visit, app, reads = self.visit, self.app, self.visit.reads
-        tried_ms, keys = reads.now_ms(), reads.state.view.account_keys(app.owner)
+        visit, app, local = self.visit, self.app, self.visit.local
+        tried_ms, keys = local.now_ms(), local.state.view.account_keys(app.owner)
         try:
             backup = await self._back_up(tried_ms, keys)
         except FormationError as exc:
@@ -78,7 +78,7 @@ class Upload:
             log.info("backup.done", target=visit.target.name, app=app.name, sent_bytes=self._sent_bytes)
             warnings = (*backup.warnings, *self._findings())
             return Sent(taken_ms=backup.taken_ms, sent_bytes=self._sent_bytes, pause_ms=backup.pause_ms, warnings=warnings)
-        pause_s = FULL_PAUSE_FACTOR * (reads.now_ms() - tried_ms) // 1000 if isinstance(failure, TargetFullError) else 0
+        pause_s = FULL_PAUSE_FACTOR * (local.now_ms() - tried_ms) // 1000 if isinstance(failure, TargetFullError) else 0
         if failure is self._folder_failure:
             # The volumes are saved. A record every few minutes would displace the earlier backups.
             pause_s = visit.target.schedule.every_s
@@ -91,7 +91,7 @@ class Upload:
 
     async def _back_up(self, tried_ms: int, keys: tuple[bytes, ...]) -> AppBackup:
         visit, app = self.visit, self.app
-        is_down = not members_of(visit.reads, app.owner, app.name)
+        is_down = not members_of(visit.local, app.owner, app.name)
         await visit.begin()
         await verify_app(visit, app.name, is_requested=self.is_requested)
         try:
@@ -155,7 +155,10 @@ class Upload:
         visit, app = self.visit, self.app
         async with visit.repository(app.name) as repository:
             contents = Contents(
-                reads=visit.reads,
+                local=visit.local,
+                copies=visit.copies,
+                disk_sets=visit.disk_sets,
+                host_folders=visit.host_folders,
                 pack=self.pack,
                 sources=self.sources,
                 target=visit.target,
@@ -167,7 +170,7 @@ class Upload:
                 backup = await contents.send(visit.connection, repository)
                 self._sent_bytes += sum(folder.sent_bytes for folder in backup.folders)
                 if self._committed is None or not any(folder.is_target_full for folder in backup.folders):
-                    await visit.run(repository.commit, backup, visit.reads.state.view.account_keys(app.owner))
+                    await visit.run(repository.commit, backup, visit.local.state.view.account_keys(app.owner))
                     self._committed = backup
                 return backup
             finally:
@@ -211,6 +214,6 @@ class Upload:
 
     def _findings(self) -> list[str]:
         """Return the problems of this app's backups, and what has lately happened to those of others."""
-        target, now_ms = self.visit.target, self.visit.reads.now_ms()
+        target, now_ms = self.visit.target, self.visit.local.now_ms()
         problems = ((app, each) for app in sorted(target.health) for each in stored_problems(target, app, now_ms))
         return [f"{each.text} ({each.hint})" for app, each in problems if app == self.app.name or each.is_event]

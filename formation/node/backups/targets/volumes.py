@@ -38,8 +38,10 @@ from formation.node.backups.capture.subjects import last_user
 from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.points import try_points
 from formation.node.backups.targets.sources import Sources
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.vmm.copies.holder import POINT_SIZE_FACTOR_MAX, point_size_max_bytes
+from formation.vmm.copies.service import Copies
+from formation.vmm.disks.sets import DiskSets
 from formation.vmm.hypervisor.capture import CaptureInterruptedError
 
 # 8 MiB of blocks.
@@ -66,7 +68,9 @@ class SentVolumes:
 class Volumes:
     """The volumes of one backup. An attempt continues from what the earlier ones have sent."""
 
-    reads: NodeQueries
+    local: LocalNode
+    copies: Copies
+    disk_sets: DiskSets
     sources: Sources
     connection: Connection
     packs: Packs
@@ -91,8 +95,8 @@ class Volumes:
         Raises:
           CaptureInterruptedError: another operation on the app took precedence.
         """
-        reads = self.reads
-        volumes = [each for name in sorted({*mounted, *app.volumes}) if (each := reads.state.view.volume(app.owner, name))]
+        local = self.local
+        volumes = [each for name in sorted({*mounted, *app.volumes}) if (each := local.state.view.volume(app.owner, name))]
         saved: list[SavedVolume] = []
         by_subject: dict[str, list[VolumeRecord]] = {}
         for volume in volumes:
@@ -103,23 +107,25 @@ class Volumes:
             elif self._has_readable_file(volume):
                 by_subject[volume.volume_id] = [volume]
         await self._precopy(by_subject)
-        warnings = await flush_writers(reads, app.owner, app.name)
+        warnings = await flush_writers(local, self.copies, self.disk_sets, app.owner, app.name)
         if self.takes_points:
             # They come first, so that a restore by time prefers the backup, which also has the host folders.
             vm_ids = filter(is_vm_id, by_subject)
-            await try_points(reads, app.owner, {vm_id: self._base_sizes_bytes.get(vm_id, 0) for vm_id in vm_ids})
-        started_ms = reads.now_ms()
+            await try_points(
+                local, self.copies, self.disk_sets, app.owner, {vm_id: self._base_sizes_bytes.get(vm_id, 0) for vm_id in vm_ids}
+            )
+        started_ms = local.now_ms()
         results = await self._export(by_subject)
         for subject, its_volumes in by_subject.items():
             saved += [await self._describe(volume, subject, results[subject]) for volume in its_volumes]
         self._check_in_place(volumes)
         # Another node's clock may be wrong.
-        taken_ms = min(max([started_ms, *(volume.taken_ms for volume in saved)]), reads.now_ms())
+        taken_ms = min(max([started_ms, *(volume.taken_ms for volume in saved)]), local.now_ms())
         return SentVolumes(
             volumes=tuple(sorted(saved, key=lambda volume: volume.name)),
             taken_ms=taken_ms,
             pause_ms=max((result.pause_ms for result in results.values()), default=0),
-            warnings=tuple(dict.fromkeys([*warnings, *warnings_of(reads, results)])),
+            warnings=tuple(dict.fromkeys([*warnings, *warnings_of(local, results)])),
         )
 
     async def _precopy(self, by_subject: Mapping[str, Sequence[VolumeRecord]]) -> None:
@@ -127,9 +133,9 @@ class Volumes:
             before_bytes = self.packs.sent_bytes
             for subject, volumes in by_subject.items():
                 assignment = self._assign("precopy", subject, volumes)
-                if not takes_tasks(self.reads, assignment.node_id):
+                if not takes_tasks(self.local, assignment.node_id):
                     continue
-                results = await run_together(self.reads, [assignment])
+                results = await run_together(self.local, self.copies, self.disk_sets, [assignment])
                 if (tree := results[subject].tree) is not None:
                     self._bases[subject] = Base(root=tree.root, token=tree.token)
                     self._base_sizes_bytes[subject] = tree.size_bytes
@@ -140,26 +146,26 @@ class Volumes:
         assignments, results = [], {}
         for subject, volumes in by_subject.items():
             assignment = self._assign("export", subject, volumes)
-            if takes_tasks(self.reads, assignment.node_id):
+            if takes_tasks(self.local, assignment.node_id):
                 assignments.append(assignment)
             else:
                 number = await self.sources.point(assignment.node_id, assignment.task.owner, subject)
-                results[subject] = older_node_result(self.reads, assignment.node_id, number)
-        return results | await run_together(self.reads, assignments)
+                results[subject] = older_node_result(self.local, assignment.node_id, number)
+        return results | await run_together(self.local, self.copies, self.disk_sets, assignments)
 
     def _assign(self, kind: Literal["precopy", "export"], subject: str, volumes: Sequence[VolumeRecord]) -> Assignment:
-        first, vm = volumes[0], self.reads.state.view.vm(subject)
+        first, vm = volumes[0], self.local.state.view.vm(subject)
         size_max_bytes = POINT_SIZE_FACTOR_MAX * GIB * first.size_gib if vm is None else point_size_max_bytes(vm)
         report = partial(self.report, f"sending {', '.join(volume.name for volume in volumes)} to")
         return Assignment(
-            node_of(self.reads, subject) if first.taken_ms else first.node_id,
+            node_of(self.local, subject) if first.taken_ms else first.node_id,
             Task(kind=kind, owner=first.owner, subject=subject, target=self.target_name, base=self._bases.get(subject)),
             _Destination(self.connection, self.packs, report, size_max_bytes),
         )
 
     async def _describe(self, volume: VolumeRecord, subject: str, result: Result) -> SavedVolume:
         """Return a volume as its task has sent it, or send the point that an older node has taken."""
-        backups, tree = self.reads.state.view.backup_set(subject), result.tree
+        backups, tree = self.local.state.view.backup_set(subject), result.tree
         if tree is not None and volume.name in tree.disks:
             # The set's boxes also have the keys of the VM's earlier nodes.
             sealed_keys = (*(() if backups is None else backups.sealed_keys), *tree.sealed_keys)
@@ -178,18 +184,18 @@ class Volumes:
     def _check_in_place(self, volumes: Sequence[VolumeRecord]) -> None:
         """Raise `CaptureInterruptedError` if a volume that was not frozen may have been written to."""
         for volume in volumes:
-            now = self.reads.state.view.volume(volume.owner, volume.name)
+            now = self.local.state.view.volume(volume.owner, volume.name)
             if not volume.taken_ms and now is not None and (now.taken_ms or now.disk_id != volume.disk_id):
                 raise CaptureInterruptedError(f"volume {volume.name} was attached or replaced during the backup")
 
     def _has_readable_file(self, volume: VolumeRecord) -> bool:
-        reads, node_id = self.reads, NodeId(volume.node_id)
+        local, node_id = self.local, NodeId(volume.node_id)
         # An older node cannot restore a tree without a root disk.
-        if not reads.state.view.has_level(FIRST_VERSION):
+        if not local.state.view.has_level(FIRST_VERSION):
             return False
-        if not volume.disk_id or not node_id or last_user(reads, volume) is None:
+        if not volume.disk_id or not node_id or last_user(local, volume) is None:
             return False
-        return node_id == reads.node_id or reads.vmm.copies.context.is_live(node_id)
+        return node_id == local.node_id or local.is_live_member(node_id)
 
     async def _send_last_point(self, volume: VolumeRecord, *, is_required: bool) -> SavedVolume | None:
         """Send the point of a volume that no VM has. Return None if there is none, or if the volume's file is better."""
@@ -213,7 +219,7 @@ class Volumes:
         return saved
 
     def _find_point(self, volume: VolumeRecord, ref: PointRef | None) -> SavedVolume | None:
-        backups = None if ref is None else self.reads.state.view.backup_set(ref.set_id)
+        backups = None if ref is None else self.local.state.view.backup_set(ref.set_id)
         if ref is None or backups is None or backups.owner != volume.owner or (point := backups.point(ref.number)) is None:
             return None
         return SavedVolume.of(volume, backups, point)
@@ -222,7 +228,7 @@ class Volumes:
         report = partial(self.report, f"sending {volume.name} to")
         destination = _Destination(self.connection, self.packs, report, volume.size_bytes)
         missing = self.packs.missing(volume.root, BATCH_COUNT)
-        async with self.reads.vmm.copies.stores.pin(volume.set_id, volume.root):
+        async with self.copies.stores.pin(volume.set_id, volume.root):
             while ids := await self.connection.run(lambda: next(missing, [])):
                 await destination.take(
                     await self.sources.objects(volume.set_id, ids), destination.taken_bytes, volume.size_bytes

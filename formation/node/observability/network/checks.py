@@ -9,47 +9,53 @@ import trio
 
 from formation.core.linux.host_addresses import has_address
 from formation.core.linux.packages import find_program, install_hint
+from formation.net.ingress.service import IngressService
+from formation.net.mesh import MeshService
+from formation.net.routed.service import RoutedPorts
+from formation.net.service import NetService
 from formation.node.observability.doctor import Finding, Mark, ok
-from formation.node.observability.network.evidence import Evidence, Purpose, gather
+from formation.node.observability.network.evidence import Evidence, PortTests, Purpose
 from formation.node.observability.network.ports import LISTEN_FIX, firewall_finding, ports_finding
 from formation.node.observability.network.tunnels import probe_mesh
-from formation.node.queries.node import NO_MESH_TEXT, NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.node.queries.probes.dial_back import Outcome
 from formation.p2p.service import Reach
 from formation.p2p.wire.multiaddrs import Scope, ip_of, scope_of
 
+NO_MESH_TEXT = "this node's VMs reach VMs on other nodes only through published ports"
 # Different causes listed in one finding.
 _CAUSE_COUNT_MAX = 5
 
 
-async def network_checks(reads: NodeQueries) -> dict[str, Finding]:
+async def network_checks(local: LocalNode, ingress: IngressService, tests: PortTests) -> dict[str, Finding]:
     """Run the tests concurrently, and return the findings by display name."""
-    mesh: list[Finding] = []
+    net, mesh, routed = tests.net, tests.mesh, tests.routed
+    tunnels: list[Finding] = []
 
     async def check_mesh() -> None:
-        mesh.append(await _mesh(reads))
+        tunnels.append(await _mesh(local, mesh))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(check_mesh)
-        evidence = await gather(reads)
+        evidence = await tests.gather()
     return {
-        "reach": _reach(reads, evidence),
+        "reach": _reach(local, evidence),
         "firewall": firewall_finding(evidence.results, evidence.known),
-        "mesh": _blame_firewall(mesh[0], evidence) if reads.mesh.lack is None else mesh[0],
-        "published ports": _published_ports(reads, evidence),
-        "ingress": _ingress(reads, evidence),
-    } | (_public_address(reads.net.public_address, evidence) | _listen(reads) | _port_mapping(reads, evidence))
+        "mesh": _blame_firewall(tunnels[0], evidence) if mesh.lack is None else tunnels[0],
+        "published ports": _published_ports(net, routed, evidence),
+        "ingress": _ingress(ingress, net, evidence),
+    } | (_public_address(net.public_address, evidence) | _listen(local) | _port_mapping(local, evidence))
 
 
-def _listen(reads: NodeQueries) -> dict[str, Finding]:
-    if not (notices := reads.p2p.listen_notices()):
+def _listen(local: LocalNode) -> dict[str, Finding]:
+    if not (notices := local.p2p.listen_notices()):
         return {}
     fix = "remove node.listen, so that the node follows this machine's addresses, or correct it"
     return {"listen": Finding(Mark.WARN, "; ".join(notices), fix=fix)}
 
 
-def _port_mapping(reads: NodeQueries, evidence: Evidence) -> dict[str, Finding]:
-    if (mapping := reads.p2p.reachability().mapping) is None:
+def _port_mapping(local: LocalNode, evidence: Evidence) -> dict[str, Finding]:
+    if (mapping := local.p2p.reachability().mapping) is None:
         return {}
     if mapping.hint:
         found = Finding(Mark.WARN, mapping.text, fix=mapping.hint)
@@ -65,12 +71,12 @@ def _is_open_from_internet(evidence: Evidence) -> bool:
     return any(not dial.is_from_lan and dial.outcome is Outcome.OPEN for dial in dials)
 
 
-async def _mesh(reads: NodeQueries) -> Finding:
-    if (lack := reads.mesh.lack) is not None:
+async def _mesh(local: LocalNode, mesh: MeshService) -> Finding:
+    if (lack := mesh.lack) is not None:
         return Finding(Mark.WARN, f"{NO_MESH_TEXT}: {lack.message}", fix=lack.hint or "restart the node")
-    if reads.mesh.end is None:
+    if mesh.end is None:
         return ok("disabled: VMs reach VMs on other nodes only through published ports")
-    return await probe_mesh(reads)
+    return await probe_mesh(local, mesh)
 
 
 def _blame_firewall(mesh: Finding, evidence: Evidence) -> Finding:
@@ -81,15 +87,15 @@ def _blame_firewall(mesh: Finding, evidence: Evidence) -> Finding:
     return replace(mesh, text=text, fix=f"{mesh.fix}; first run: {evidence.known.open_command(closed)}")
 
 
-def _reach(reads: NodeQueries, evidence: Evidence) -> Finding:
+def _reach(local: LocalNode, evidence: Evidence) -> Finding:
     results = [result for result in evidence.of(Purpose.PEERS) if not result.is_loopback]
     if not results:
         return Finding(Mark.SKIP, "not tested: this node listens only on loopback; node.listen changes that")
-    found, earlier = ports_finding(results, evidence.known), reads.p2p.reachability()
+    found, earlier = ports_finding(results, evidence.known), local.p2p.reachability()
     if found.mark is Mark.WARN:
         return found
     if earlier.relays:
-        relays = ", ".join(reads.node_name(relay.node_id) for relay in earlier.relays)
+        relays = ", ".join(local.node_name(relay.node_id) for relay in earlier.relays)
         return ok(f"peers connect through relays ({relays}); {found.text}")
     if earlier.verdict is Reach.PRIVATE and not _is_open_from_internet(evidence):
         fix = (
@@ -100,35 +106,37 @@ def _reach(reads: NodeQueries, evidence: Evidence) -> Finding:
     return found
 
 
-def _published_ports(reads: NodeQueries, evidence: Evidence) -> Finding:
+def _published_ports(net: NetService, routed: RoutedPorts, evidence: Evidence) -> Finding:
     results = evidence.of(Purpose.PUBLISHED)
     found = ports_finding(results, evidence.known) if results else ok("this node opens none to other machines")
-    routed = (each for each in reads.routed.statuses() if reads.routed.is_on and not each.port.stays_on_node)
+    forwarded = (each for each in routed.statuses() if routed.is_on and not each.port.stays_on_node)
     if unanswered := [
-        f"{each.port.key[1]}/{each.port.key[0]} of {each.port.app}: {each.problem}" for each in routed if each.problem
+        f"{each.port.key[1]}/{each.port.key[0]} of {each.port.app}: {each.problem}" for each in forwarded if each.problem
     ]:
-        text = f"this node does not answer on {'; '.join(unanswered[:_CAUSE_COUNT_MAX])}" + f"; {found.text}" * bool(results)
+        text = f"this node does not answer on {'; '.join(unanswered[:_CAUSE_COUNT_MAX])}"
+        if results:
+            text += f"; {found.text}"
         fix = "; ".join(filter(None, ("free the port here, or publish another", found.fix)))
         found = Finding(Mark.WARN, text, fix=fix)
-    if (error := reads.net.kernel_error) is not None:
+    if (error := net.kernel_error) is not None:
         text = f"{found.text}; they take the slower user-mode path, without IPv6: {error.message}"
         return Finding(Mark.WARN, text, fix="; ".join(filter(None, (error.hint or "see the node's log", found.fix))))
-    if results and not reads.net.has_kernel_path:
+    if results and not net.has_kernel_path:
         return replace(found, text=f"{found.text}; they take the user-mode path, without IPv6")
     return found
 
 
-def _ingress(reads: NodeQueries, evidence: Evidence) -> Finding:
-    ingress, results = reads.ingress, evidence.of(Purpose.INGRESS)
+def _ingress(ingress: IngressService, net: NetService, evidence: Evidence) -> Finding:
+    results = evidence.of(Purpose.INGRESS)
     if not ingress.settings.is_on:
         return ok("disabled: this node does not have the ingress role")
     if ingress.problems():
         found = _unserved(ingress.problems())
         # A closed port is the usual reason for a missing certificate.
-        if (ports := _ingress_ports(reads, evidence)).mark is Mark.WARN:
+        if (ports := _ingress_ports(ingress, net, evidence)).mark is Mark.WARN:
             return replace(ports, text=f"{ports.text}; {found.text}", fix=f"{found.fix}; {ports.fix}")
         return found
-    return _ingress_ports(reads, evidence) if results else ok("it has no port to listen on")
+    return _ingress_ports(ingress, net, evidence) if results else ok("it has no port to listen on")
 
 
 def _unserved(problems: Mapping[str, str]) -> Finding:
@@ -143,14 +151,12 @@ def _unserved(problems: Mapping[str, str]) -> Finding:
     return Finding(Mark.WARN, f"some published hostnames or ports are not served: {'; '.join(lacks)}", fix=fix)
 
 
-def _ingress_ports(reads: NodeQueries, evidence: Evidence) -> Finding:
+def _ingress_ports(ingress: IngressService, net: NetService, evidence: Evidence) -> Finding:
     results = evidence.of(Purpose.INGRESS)
-    if reads.ingress.is_loopback_only:
-        text = (
-            f"no visitor can reach it: it listens only on loopback, because node.public_address is {reads.net.public_address}"
-        )
+    if ingress.is_loopback_only:
+        text = f"no visitor can reach it: it listens only on loopback, because node.public_address is {net.public_address}"
         return Finding(Mark.WARN, text, fix=LISTEN_FIX)
-    if reads.ingress.settings.acme:
+    if ingress.settings.acme:
         # The authority must reach it, whatever the public address is.
         results = [replace(result, announced=result.announced or "its public hostnames") for result in results]
     return ports_finding(results, evidence.known)

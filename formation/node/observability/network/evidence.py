@@ -16,21 +16,28 @@ from formation.core.linux.host_addresses import has_address
 from formation.core.linux.resolver import is_ip_address, resolve
 from formation.core.model.vm_networks import Port
 from formation.core.spec import VmPhase
+from formation.net.dns.zone import Zone
 from formation.net.host.firewall_commands import find_firewall
 from formation.net.host.firewall_probe import MDNS, dropped_ports
 from formation.net.host.public_address import ANY_IPV4, LOOPBACK, source_address
 from formation.net.ingress.routing_table import is_allowed
+from formation.net.mesh import MeshService
+from formation.net.routed.service import RoutedPorts
+from formation.net.service import NetService
 from formation.node.observability.network.ports import Circumstances, Dial, PortResult
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 from formation.node.queries.probes.dial_back import (
     DIAL_BACK_SINCE,
     PEER_PORT_COUNT_MAX,
     PORT_COUNT_MAX,
     DialBackRequest,
     DialBackResponse,
+    DialBacks,
     Outcome,
     direct_host,
 )
+from formation.node.queries.probes.survey import Survey
+from formation.node.queries.vms import VmViews
 from formation.p2p.wire.multiaddrs import Scope, endpoint_of, ip_of, scope_of
 
 # Two on the LAN and two outside, so that one peer's own firewall is not blamed on this node.
@@ -83,114 +90,160 @@ class Evidence:
         return [result for each, result in self.results if each is purpose]
 
 
-async def gather(reads: NodeQueries) -> Evidence:
-    """Run the tests, which takes at most about five seconds."""
-    listeners = list({(each.purpose, each.port): each for each in _listeners(reads)}.values())
-    dialled = [each for each in listeners if each.port.transport == "tcp" and not (each.is_loopback or each.is_asleep)]
-    own_ports = [each.port.number for each in dialled if each.purpose is Purpose.PEERS]
-    announced = _announced_peer_addresses(reads)
-    request = DialBackRequest(
-        peer_ports=tuple(dict.fromkeys((*own_ports[:1], *announced, *own_ports)))[: PEER_PORT_COUNT_MAX * bool(own_ports)],
-        ports=tuple(each.port.number for each in dialled if each.purpose is not Purpose.PEERS)[:PORT_COUNT_MAX],
-    )
-    testers, why_no_dials = _choose_testers(reads)
-    responses: dict[NodeId, DialBackResponse] = {}
-    refusals: list[str] = []
+@dataclass(frozen=True, slots=True)
+class PortTests:
+    """Tests every port that this node opens, against its firewall and from other machines."""
 
-    async def ask(peer: NodeId) -> None:
-        try:
-            responses[peer] = await reads.dial_backs.request(peer, request)
-        except FormationError as exc:
-            refusals.append(f"{reads.node_name(peer)} did not test it: {exc.message}")
+    local: LocalNode
+    vm_views: VmViews
+    zone: Zone
+    net: NetService
+    mesh: MeshService
+    routed: RoutedPorts
+    survey: Survey
+    dial_backs: DialBacks
 
-    async with trio.open_nursery() as nursery:
-        for peer in testers:
-            nursery.start_soon(ask, peer)
-        resolved = await _resolve(reads.net.public_address)
-        dropped, known = await _test_firewall(listeners)
-    public = reads.net.public_address if any(map(_is_of_router, resolved or ())) else ""
-    # Peers also dial a public name.
-    peers_public = next(iter(announced.values()), "" if is_ip_address(public) else public)
-    sides = {peer: _side(reads, peer, response.host) for peer, response in sorted(responses.items())}
-
-    def result_of(listener: Listener) -> PortResult:
-        dials = (
-            replace(side, outcome=outcome)
-            for peer, side in sides.items()
-            if side is not None and listener in dialled and _listens_at(listener, side)
-            if (outcome := _outcome(listener, request, responses[peer], is_translated=side.is_translated)) is not None
+    async def gather(self) -> Evidence:
+        """Run the tests, which takes at most about five seconds."""
+        listeners = list({(each.purpose, each.port): each for each in self._listeners()}.values())
+        dialled = [each for each in listeners if each.port.transport == "tcp" and not (each.is_loopback or each.is_asleep)]
+        own_ports = [each.port.number for each in dialled if each.purpose is Purpose.PEERS]
+        announced = _announced_peer_addresses(self.local)
+        # An announced port can only lead here if this node listens beyond loopback.
+        peer_ports = tuple(dict.fromkeys((own_ports[0], *announced, *own_ports))) if own_ports else ()
+        request = DialBackRequest(
+            peer_ports=peer_ports[:PEER_PORT_COUNT_MAX],
+            ports=tuple(each.port.number for each in dialled if each.purpose is not Purpose.PEERS)[:PORT_COUNT_MAX],
         )
-        return PortResult(
-            port=listener.port,
-            is_loopback=listener.is_loopback,
-            announced=peers_public if listener.purpose is Purpose.PEERS else public,
-            is_dropped=dropped.get(listener),
-            is_asleep=listener.is_asleep,
-            dials=tuple(dials),
-        )
+        testers, why_no_dials = self._choose_testers()
+        responses: dict[NodeId, DialBackResponse] = {}
+        refusals: list[str] = []
 
-    return Evidence(
-        results=tuple((listener.purpose, result_of(listener)) for listener in listeners),
-        known=replace(known, why_no_dials=min(refusals, default=why_no_dials)),
-        seen_at=frozenset(side.host for side in sides.values() if side is not None and not side.is_from_lan),
-        resolved=resolved,
-    )
+        async def ask(peer: NodeId) -> None:
+            try:
+                responses[peer] = await self.dial_backs.request(peer, request)
+            except FormationError as exc:
+                refusals.append(f"{self.local.node_name(peer)} did not test it: {exc.message}")
 
+        async with trio.open_nursery() as nursery:
+            for peer in testers:
+                nursery.start_soon(ask, peer)
+            resolved = await _resolve(self.net.public_address)
+            dropped, known = await _test_firewall(listeners)
+        public = self.net.public_address if any(map(_is_of_router, resolved or ())) else ""
+        # Peers also dial a public name.
+        peers_public = next(iter(announced.values()), "" if is_ip_address(public) else public)
+        sides = {peer: self._side(peer, response.host) for peer, response in sorted(responses.items())}
 
-def _listeners(reads: NodeQueries) -> Iterator[Listener]:
-    bound: dict[int, list[str]] = {}
-    routes = reads.dial_backs.routes
-    for address in routes.listening() if routes else ():
-        _, _, host, _, number, *_ = address.split("/")
-        bound.setdefault(int(number), []).append(host)
-    peers = [Listener(purpose=Purpose.PEERS, port=Port(port, "tcp"), hosts=tuple(hosts)) for port, hosts in bound.items()]
-    yield from peers
-    if not all(each.is_loopback for each in peers):
-        if reads.mesh.end is not None:
-            yield Listener(purpose=Purpose.MESH, port=Port(reads.mesh.end.port, "udp"))
-        if reads.settings.mdns:
-            yield Listener(purpose=Purpose.MDNS, port=MDNS)
-    ingress = reads.settings.ingress
-    claimed = [int(key) for key in reads.dns.zone.names.published if key.isdecimal()]
-    served = [port for port in claimed if is_allowed(port, ingress.port_ranges)]
-    for port in filter(None, (ingress.http_port, ingress.https_port, *served) if ingress.is_on else ()):
-        yield Listener(purpose=Purpose.INGRESS, port=Port(port, "tcp"), hosts=reads.net.listen_addresses)
-    yield from _published(reads)
-
-
-def _published(reads: NodeQueries) -> Iterator[Listener]:
-    """List the ports that this node forwards to other nodes, and those of its own running VMs."""
-    view, listening = reads.state.view, reads.net.listening
-    for status in reads.routed.statuses():
-        if not (status.is_here or status.problem):
-            vms = (view.vm(machine.identity) for machine in status.port.machines(reads.dns.zone.names))
-            yield Listener(
-                purpose=Purpose.PUBLISHED,
-                port=Port(status.port.port.host_port, status.port.port.transport),
-                hosts=tuple(filter(None, (listening.bound, listening.ipv6))),
-                is_asleep=any(vm is not None and reads.is_asleep(vm, vm.status.phase) for vm in vms),
+        def result_of(listener: Listener) -> PortResult:
+            dials = (
+                replace(side, outcome=outcome)
+                for peer, side in sides.items()
+                if side is not None and listener in dialled and _listens_at(listener, side)
+                if (outcome := _outcome(listener, request, responses[peer], is_translated=side.is_translated)) is not None
             )
-    for lease in reads.net.leases():
-        vm = view.vm(lease.vm_id)
-        # Dynamic ports and those of other accounts stay local on purpose.
-        is_kept_local = lease.bind_address == LOOPBACK != listening.bound
-        if vm is not None and vm.status.phase is VmPhase.RUNNING and not is_kept_local:
-            for each in lease.ports:
+            return PortResult(
+                port=listener.port,
+                is_loopback=listener.is_loopback,
+                announced=peers_public if listener.purpose is Purpose.PEERS else public,
+                is_dropped=dropped.get(listener),
+                is_asleep=listener.is_asleep,
+                dials=tuple(dials),
+            )
+
+        return Evidence(
+            results=tuple((listener.purpose, result_of(listener)) for listener in listeners),
+            known=replace(known, why_no_dials=min(refusals, default=why_no_dials)),
+            seen_at=frozenset(side.host for side in sides.values() if side is not None and not side.is_from_lan),
+            resolved=resolved,
+        )
+
+    def _listeners(self) -> Iterator[Listener]:
+        bound: dict[int, list[str]] = {}
+        routes = self.dial_backs.routes
+        for address in routes.listening() if routes else ():
+            _, _, host, _, number, *_ = address.split("/")
+            bound.setdefault(int(number), []).append(host)
+        peers = [Listener(purpose=Purpose.PEERS, port=Port(port, "tcp"), hosts=tuple(hosts)) for port, hosts in bound.items()]
+        yield from peers
+        if not all(each.is_loopback for each in peers):
+            if self.mesh.end is not None:
+                yield Listener(purpose=Purpose.MESH, port=Port(self.mesh.end.port, "udp"))
+            if self.local.settings.mdns:
+                yield Listener(purpose=Purpose.MDNS, port=MDNS)
+        ingress = self.local.settings.ingress
+        claimed = [int(key) for key in self.zone.names.published if key.isdecimal()]
+        served = [port for port in claimed if is_allowed(port, ingress.port_ranges)]
+        for port in filter(None, (ingress.http_port, ingress.https_port, *served) if ingress.is_on else ()):
+            yield Listener(purpose=Purpose.INGRESS, port=Port(port, "tcp"), hosts=self.net.listen_addresses)
+        yield from self._published()
+
+    def _published(self) -> Iterator[Listener]:
+        """List the ports that this node forwards to other nodes, and those of its own running VMs."""
+        view, listening = self.local.state.view, self.net.listening
+        for status in self.routed.statuses():
+            if not (status.is_here or status.problem):
+                vms = (view.vm(machine.identity) for machine in status.port.machines(self.zone.names))
                 yield Listener(
                     purpose=Purpose.PUBLISHED,
-                    port=Port(each.host_port, each.transport),
-                    hosts=(lease.bind_address,),
-                    is_asleep=reads.is_asleep(vm, VmPhase.RUNNING),
+                    port=Port(status.port.port.host_port, status.port.port.transport),
+                    hosts=tuple(filter(None, (listening.bound, listening.ipv6))),
+                    is_asleep=any(vm is not None and self.vm_views.is_asleep(vm, vm.status.phase) for vm in vms),
                 )
+        for lease in self.net.leases():
+            vm = view.vm(lease.vm_id)
+            # Dynamic ports and those of other accounts stay local on purpose.
+            is_kept_local = lease.bind_address == LOOPBACK != listening.bound
+            if vm is not None and vm.status.phase is VmPhase.RUNNING and not is_kept_local:
+                for each in lease.ports:
+                    yield Listener(
+                        purpose=Purpose.PUBLISHED,
+                        port=Port(each.host_port, each.transport),
+                        hosts=(lease.bind_address,),
+                        is_asleep=self.vm_views.is_asleep(vm, VmPhase.RUNNING),
+                    )
+
+    def _choose_testers(self) -> tuple[list[NodeId], str]:
+        """Return members on other machines with a direct connection, or else why there is none."""
+        view = self.local.state.view
+        members = [node for node in view.nodes() if node.node_id != self.local.node_id and view.may_write(node.node_id)]
+        direct = [
+            (node, host)
+            for node in members
+            if (host := direct_host(self.dial_backs.routes, NodeId(node.node_id))) and not has_address(host)
+        ]
+        able = [
+            (NodeId(node.node_id), host) for node, host in direct if release_of(node.version) >= release_of(DIAL_BACK_SINCE)
+        ]
+        if not able:
+            if direct:
+                return [], f"the peers are older than {DIAL_BACK_SINCE}"
+            return [], "no other machine has a direct connection" if members else "the cluster has no other node"
+        sides = ([peer for peer, host in able if (scope_of(host) == Scope.WORLD) is wanted] for wanted in (False, True))
+        return [peer for pair in zip_longest(*sides) for peer in pair if peer][:TESTER_COUNT_MAX], ""
+
+    def _side(self, peer: NodeId, host: str) -> Dial | None:
+        """Describe from where a peer dialled. Return None behind a NAT within the LAN, which says nothing of either side."""
+        is_own, is_public = has_address(host), scope_of(host) == Scope.WORLD
+        if not is_own and not is_public:
+            return None
+        is_neighbour = not is_public or peer in self.survey.topology().homes.get(self.local.node_id, ())
+        return Dial(
+            peer=self.local.node_name(peer),
+            host=host,
+            outcome=Outcome.SILENT,
+            is_from_lan=is_own and is_neighbour,
+            is_translated=not is_own,
+        )
 
 
-def _announced_peer_addresses(reads: NodeQueries) -> dict[int, str]:
+def _announced_peer_addresses(local: LocalNode) -> dict[int, str]:
     """Return the routers' addresses at which other nodes are told to find this one, by port."""
-    manifest, record = reads.manifest, reads.state.view.node(reads.node_id)
-    founding = (each for voter in manifest.voters if voter.node_id == reads.node_id for each in manifest.addresses_of(voter))
+    manifest, record = local.manifest, local.state.view.node(local.node_id)
+    founding = (each for voter in manifest.voters if voter.node_id == local.node_id for each in manifest.addresses_of(voter))
     found = {}
-    mapped = mapping.addresses if (mapping := reads.p2p.reachability().mapping) is not None else ()
-    for address in (*mapped, *founding, *(record.addresses if record else ()), *reads.p2p.own_addresses()):
+    mapped = mapping.addresses if (mapping := local.p2p.reachability().mapping) is not None else ()
+    for address in (*mapped, *founding, *(record.addresses if record else ()), *local.p2p.own_addresses()):
         if (end := endpoint_of(address)) is not None and _is_of_router(end[0]):
             found[end[1]] = end[0]
     return found
@@ -199,39 +252,6 @@ def _announced_peer_addresses(reads: NodeQueries) -> dict[int, str]:
 def _is_of_router(host: str) -> bool:
     """Whether an address leads here only if a router forwards it."""
     return scope_of(host) == Scope.WORLD and not has_address(host)
-
-
-def _choose_testers(reads: NodeQueries) -> tuple[list[NodeId], str]:
-    """Return members on other machines with a direct connection, or else why there is none."""
-    view = reads.state.view
-    members = [node for node in view.nodes() if node.node_id != reads.node_id and view.may_write(node.node_id)]
-    direct = [
-        (node, host)
-        for node in members
-        if (host := direct_host(reads.dial_backs.routes, NodeId(node.node_id))) and not has_address(host)
-    ]
-    able = [(NodeId(node.node_id), host) for node, host in direct if release_of(node.version) >= release_of(DIAL_BACK_SINCE)]
-    if not able:
-        if direct:
-            return [], f"the peers are older than {DIAL_BACK_SINCE}"
-        return [], "no other machine has a direct connection" if members else "the cluster has no other node"
-    sides = ([peer for peer, host in able if (scope_of(host) == Scope.WORLD) is wanted] for wanted in (False, True))
-    return [peer for pair in zip_longest(*sides) for peer in pair if peer][:TESTER_COUNT_MAX], ""
-
-
-def _side(reads: NodeQueries, peer: NodeId, host: str) -> Dial | None:
-    """Describe from where a peer dialled. Return None for a NAT inside a private network, which says nothing of either side."""
-    is_own, is_public = has_address(host), scope_of(host) == Scope.WORLD
-    if not is_own and not is_public:
-        return None
-    is_neighbour = not is_public or peer in reads.survey.topology().homes.get(reads.node_id, ())
-    return Dial(
-        peer=reads.node_name(peer),
-        host=host,
-        outcome=Outcome.SILENT,
-        is_from_lan=is_own and is_neighbour,
-        is_translated=not is_own,
-    )
 
 
 def _listens_at(listener: Listener, side: Dial) -> bool:

@@ -16,8 +16,9 @@ from formation.core.units import format_names
 from formation.net.config.firewall import TCP_PACKET_SIZE_MAX_BYTES
 from formation.net.config.plan import MTU
 from formation.net.linux.icmp import ping_through
+from formation.net.mesh import MeshService
 from formation.node.observability.doctor import Finding, Mark, ok
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 # A tunnel that is idle needs a handshake first. Ten requests of each size make a false alarm unlikely even at 20 % loss.
 FIRST_TIMEOUT_S, LATER_TIMEOUT_S, AGAIN_S = 3.0, 2.0, 0.2
@@ -53,9 +54,9 @@ class TunnelResult:
     """Whether both nodes have VMs."""
 
 
-async def probe_tunnel(reads: NodeQueries, node: NodeRecord) -> TunnelResult:
+async def probe_tunnel(local: LocalNode, mesh: MeshService, node: NodeRecord) -> TunnelResult:
     """Test one tunnel. This node must be on the mesh. Raises `HostError` if it cannot send."""
-    mesh, passage = reads.mesh, Passage.NOTHING
+    passage = Passage.NOTHING
     assert mesh.namespace is not None
     address = IPv6Address(mesh.node_address(node.node_id))
     with trio.move_on_after(FIRST_TIMEOUT_S) as scope:
@@ -63,22 +64,22 @@ async def probe_tunnel(reads: NodeQueries, node: NodeRecord) -> TunnelResult:
             await ping_through(mesh.namespace, address, size_bytes=size_bytes, again_s=AGAIN_S)
             passage, scope.deadline = proven, trio.current_time() + LATER_TIMEOUT_S
     report = mesh.paths.report(NodeId(node.node_id)) if mesh.paths is not None else None
-    relay = reads.node_name(report.way.meeting.relay) if report and report.way and report.way.meeting else ""
-    hosts = {vm.placement.node_id for vm in reads.state.view.vms() if vm.placement is not None}
-    return TunnelResult(name=node.name, passage=passage, relay=relay, is_used={reads.node_id, node.node_id} <= hosts)
+    relay = local.node_name(report.way.meeting.relay) if report and report.way and report.way.meeting else ""
+    hosts = {vm.placement.node_id for vm in local.state.view.vms() if vm.placement is not None}
+    return TunnelResult(name=node.name, passage=passage, relay=relay, is_used={local.node_id, node.node_id} <= hosts)
 
 
-async def probe_mesh(reads: NodeQueries) -> Finding:
+async def probe_mesh(local: LocalNode, mesh: MeshService) -> Finding:
     """Test the tunnels, those to connected nodes first. This node must be on the mesh."""
-    assert reads.mesh.end is not None
-    view, results, errors = reads.state.view, list[TunnelResult](), list[FormationError]()
-    others = [node for node in view.nodes() if node.mesh and node.node_id != reads.node_id and view.may_write(node.node_id)]
-    connected = {node.node_id for node in others if reads.liveness.is_live(NodeId(node.node_id))}
+    assert mesh.end is not None
+    view, results, errors = local.state.view, list[TunnelResult](), list[FormationError]()
+    others = [node for node in view.nodes() if node.mesh and node.node_id != local.node_id and view.may_write(node.node_id)]
+    connected = {node.node_id for node in others if local.liveness.is_live(NodeId(node.node_id))}
     tested = sorted(others, key=lambda node: node.node_id not in connected)[:TUNNEL_COUNT_MAX]
 
     async def probe(node: NodeRecord) -> None:
         try:
-            result = await probe_tunnel(reads, node)
+            result = await probe_tunnel(local, mesh, node)
         except FormationError as exc:
             errors.append(exc)
             return
@@ -92,7 +93,7 @@ async def probe_mesh(reads: NodeQueries) -> Finding:
     if errors and not results:
         return Finding(Mark.SKIP, f"not tested: {errors[0].message}", fix=errors[0].hint)
     untested = {node.name for node in others} - {result.name for result in results}
-    return mesh_finding(results, untested=sorted(untested), port=reads.mesh.end.port)
+    return mesh_finding(results, untested=sorted(untested), port=mesh.end.port)
 
 
 def mesh_finding(results: Sequence[TunnelResult], *, untested: Sequence[str], port: int) -> Finding:

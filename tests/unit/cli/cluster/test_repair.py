@@ -13,8 +13,9 @@ from formation.core.config import load_settings
 from formation.core.crypto.keys import write_key_file
 from formation.core.errors import FormationError, HostError
 from formation.core.manifest import read_manifest
+from formation.node.api.listeners import remove_stale_socket
 from formation.node.cluster.state_repair import check_store
-from formation.node.run import api_token, remove_stale_socket
+from formation.node.http.token import api_token
 from formation.node.settings import node_settings
 from formation.state.store.disk import DiskStore
 from tests.unit.cli.cluster.test_state import export_file

@@ -16,7 +16,7 @@ from formation.client.keystore import Keystore
 from formation.core.config import load_settings
 from formation.core.errors import UsageError
 from formation.core.manifest import read_draft, read_manifest
-from formation.node.run import api_token
+from formation.node.http.token import api_token
 from formation.p2p.libp2p.swarm_key import parse_network_key
 from tests.unit.cli.conftest import Run
 from tests.unit.cli.fake_node import FakeNode

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import structlog.testing
@@ -33,17 +33,14 @@ from formation.core.ids import vm_id_of
 from formation.core.intent import FUTURE_MS_MAX, SignedIntent
 from formation.core.spec import Desired, PortMap
 from formation.node import submit
-from formation.node.api.app import ApiParts, make_api
 from formation.node.http.problem import error_json, only_formation_error
 from formation.node.http.route import REQUEST_SIZE_MAX_BYTES
 from formation.node.http.sse import FOLLOWER_COUNT_MAX, KEEP_ALIVE_S
 from formation.node.proxy.log_reader import LOG_TAIL_LINES_MAX
 from formation.node.submit import EFFECT_TIMEOUT_S, INTENT_SIZE_MAX_BYTES
 from formation.pack.builder.image import BuildProgress
-from formation.pack.service import PackService
 from formation.state.change_feed import Feed, Level
 from formation.vmm import service as vmm_service
-from formation.vmm.service import VmmService
 from tests.unit.node.asgi import Answer, Client
 from tests.unit.node.nodes import (
     NO_IMAGE,
@@ -61,50 +58,20 @@ from tests.unit.node.nodes import (
 Clock = trio.abc.Clock
 
 
-class Broken:
-    """A service that raises on every attribute access."""
-
-    def __init__(self, error: Exception) -> None:
-        self._error = error
-
-    def __getattr__(self, name: str) -> Any:
-        raise self._error
+def with_broken_status(nodes: Nodes, error: Exception) -> Client:
+    nodes[0].survey.refresh = AsyncMock(side_effect=error)
+    return nodes.client()
 
 
-class BrokenBuild:
-    """An image service whose builds fail."""
-
-    def __init__(self, error: BaseException) -> None:
-        self._error = error
-
-    async def build_image(self, context_dir: Path, *, progress: Callable[[BuildProgress], None], **_: Any) -> None:
+def with_broken_builds(nodes: Nodes, error: Exception) -> Client:
+    async def build_image(context_dir: Path, *, progress: Callable[[BuildProgress], None], **_: Any) -> None:
         for n in range(1000):
             progress(BuildProgress(step="layer", text=str(n)))
         await trio.lowlevel.checkpoint()
-        raise self._error
+        raise error
 
-
-def client_with(nodes: Nodes, *, vmm: Any = None, pack: Any = None) -> Client:
-    """Return a client of node 0 with its VM or image service replaced."""
-    node = nodes[0]
-    if pack is not None:
-        pack.caches = node.pack.caches
-    reads = node.reads if vmm is None else dataclasses.replace(node.reads, vmm=cast("VmmService", vmm))
-    return Client(
-        make_api(
-            ApiParts(
-                reads=reads,
-                pack=cast("PackService", pack or node.pack),
-                attach=node.attach,
-                submitter=node.submitter,
-                cells=node.cells,
-                forward=node.forward,
-                relay=node.relay,
-                targets=node.targets,
-                key=node.key,
-            )
-        )
-    )
+    nodes[0].pack.build_image = build_image
+    return nodes.client()
 
 
 # --- reads -----------------------------------------------------------------------------------------------------------
@@ -217,7 +184,7 @@ async def test_each_error_has_its_status(
     error: type[FormationError], status: int, tmp_path: Path, autojump_clock: Clock
 ) -> None:
     async with running(tmp_path) as nodes:
-        answer = await client_with(nodes, vmm=Broken(error("so it is", hint="do that"))).get("/v1/status")
+        answer = await with_broken_status(nodes, error("so it is", hint="do that")).get("/v1/status")
         assert answer.status == status
         assert answer.error() == (status, error.code)
         assert (answer.json()["detail"], answer.json()["hint"]) == ("so it is", "do that")
@@ -232,7 +199,7 @@ def test_error_json_has_only_code_message_and_hint() -> None:
 @pytest.mark.slow
 async def test_an_internal_error_leaks_no_details(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path) as nodes:
-        answer = await client_with(nodes, vmm=Broken(RuntimeError("secret"))).get("/v1/status")
+        answer = await with_broken_status(nodes, RuntimeError("secret")).get("/v1/status")
         assert answer.error() == (500, "failed")
         assert b"secret" not in answer.body
         assert b"Traceback" not in answer.body
@@ -440,7 +407,7 @@ async def test_an_admitted_node_accepts_intents_and_runs_vms(tmp_path: Path, aut
         await nodes[0].state.append_event(NodeDismissed(), node_id, level=Level.FINAL)
         await nodes.create(image, "late")
         late = next(vm for vm in nodes[0].state.view.vms() if vm.spec.name == "late")
-        assert nodes[0].reads.vm(late)["reason"] == "no live node can run VMs"
+        assert nodes[0].vm_views.show(late)["reason"] == "no live node can run VMs"
 
 
 async def test_a_follower_forwards_intents_to_a_voter(tmp_path: Path, autojump_clock: Clock) -> None:
@@ -605,7 +572,7 @@ async def test_an_invalid_image_name_is_rejected_before_the_upload(tmp_path: Pat
 async def test_a_host_error_is_the_last_line_of_a_build(tmp_path: Path, autojump_clock: Clock) -> None:
     """A slow client may miss steps, but never the last line."""
     async with running(tmp_path) as nodes:
-        client = client_with(nodes, pack=BrokenBuild(HostError("the disk is full", hint="make room")))
+        client = with_broken_builds(nodes, HostError("the disk is full", hint="make room"))
         answer = await client.post("/v1/images/build", context())
         assert answer.lines()[-1] == {"error": {"code": "host", "message": "the disk is full", "hint": "make room"}}
         assert len(answer.lines()) < 1000
@@ -614,30 +581,15 @@ async def test_a_host_error_is_the_last_line_of_a_build(tmp_path: Path, autojump
 async def test_failing_to_store_a_context_is_a_host_error(tmp_path: Path, autojump_clock: Clock) -> None:
     """Here even its directory cannot be created."""
     async with running(tmp_path) as nodes:
-        settings = dataclasses.replace(nodes[0].settings, data_dir=tmp_path / "gone")
-        reads = dataclasses.replace(nodes[0].reads, settings=settings)
-        client = Client(
-            make_api(
-                ApiParts(
-                    reads=reads,
-                    pack=nodes[0].pack,
-                    attach=nodes[0].attach,
-                    submitter=nodes[0].submitter,
-                    cells=nodes[0].cells,
-                    forward=nodes[0].forward,
-                    relay=nodes[0].relay,
-                    targets=nodes[0].targets,
-                    key=nodes[0].key,
-                )
-            )
-        )
+        object.__setattr__(nodes[0].settings, "data_dir", tmp_path / "gone")
+        client = nodes.client()
         assert (await client.post("/v1/images/build", context())).lines()[-1]["error"]["code"] == "host"
 
 
 async def test_an_internal_error_aborts_the_build_response(tmp_path: Path, autojump_clock: Clock) -> None:
     """The body is left unterminated, so that a client cannot mistake it for a complete one. The log has the cause."""
     async with running(tmp_path) as nodes:
-        client = client_with(nodes, pack=BrokenBuild(RuntimeError("secret")))
+        client = with_broken_builds(nodes, RuntimeError("secret"))
         with structlog.testing.capture_logs() as logs:
             answer = await client.post("/v1/images/build", context())
         assert not answer.is_whole

@@ -47,7 +47,7 @@ async def test_a_laptop_joins_and_leaves(tmp_path: Path, capfd: pytest.CaptureFi
         assert "Next: sudo wg-quick up" in await laptop.run("net", "join", first, "-o", str(file))
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
         text = file.read_text()
-        assert f"Endpoint = 127.0.0.1:{nodes[0].mesh.end.port}\n" in text  # type: ignore[union-attr] # it is on the mesh
+        assert f"Endpoint = 127.0.0.1:{nodes[0].network.mesh.end.port}\n" in text  # type: ignore[union-attr] # it is on the mesh
         assert "through n0, never seen" in await shown()
         # The same device may repeat its request after a lost response, but another device may not.
         await laptop.run("net", "join", "-", "-o", str(file), stdin=first.encode())

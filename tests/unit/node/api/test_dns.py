@@ -20,7 +20,7 @@ OTHER = KeyPair(b"\x77" * 32)
 
 
 def names(nodes: Nodes, index: int = 0) -> set[str]:
-    return {each.name for each in nodes[index].dns.zone.names.listing()}
+    return {each.name for each in nodes[index].network.dns.zone.names.listing()}
 
 
 async def say(nodes: Nodes, event: Event, object_id: str, *, key: KeyPair = USER) -> None:
@@ -68,7 +68,7 @@ async def test_a_starting_feed_replaces_stale_names(tmp_path: Path, autojump_clo
         stale.put_claim("name", "gone.too", lease(ADA))
         async with trio.open_nursery() as nursery:
             await nursery.start(NamesFeed(stale, nodes[0].state).run)
-            assert stale.known() == nodes[0].dns.zone.names.known()
+            assert stale.known() == nodes[0].network.dns.zone.names.known()
             assert {each.name for each in stale.listing()} == names(nodes)
             nursery.cancel_scope.cancel()
 
@@ -81,6 +81,6 @@ async def test_the_api_rejects_invalid_queries_and_reports_label_owners(tmp_path
         for query in ("name=example.org", "name=", f"name=n0.node{SUFFIX}&type=OPT", f"name=n0.node{SUFFIX}&type=what"):
             assert (await client.get("/v1/dns/query", query)).error() == (400, "usage")
         await say(nodes, ClaimMade(ttl_ms=0), "handle/ada")
-        await eventually(lambda: nodes[0].dns.zone.names.account_at("ada") is not None)
+        await eventually(lambda: nodes[0].network.dns.zone.names.account_at("ada") is not None)
         assert (await client.get("/v1/dns/tops/ADA")).json() == {"is_reserved": False, "owner": USER.account_id}
         assert (await client.get("/v1/dns/tops/node")).json() == {"is_reserved": True, "owner": ""}

@@ -5,18 +5,17 @@ import os
 from dataclasses import replace
 
 from formation.node.http.caller import LOCAL, with_caller
-from formation.vmm.devices.folders.offers import FolderOffers
 from tests.unit.node.asgi import Client
-from tests.unit.node.nodes import USER, running
+from tests.unit.node.nodes import USER, Nodes, running
 
 
-async def test_only_the_operator_offers_and_withdraws_a_folder(tmp_path, autojump_clock):
+async def test_only_the_operator_offers_and_withdraws_a_folder(tmp_path, autojump_clock, monkeypatch):
+    monkeypatch.setattr(Nodes, "has_host_folders", True)
     for name in ("nodes", "offers", "photos"):
         (tmp_path / name).mkdir()
     photos = str(tmp_path / "photos")
     body = json.dumps({"path": photos, "account": USER.account_id}).encode()
     async with running(tmp_path / "nodes", voters=1, hosts=frozenset({0})) as nodes:
-        nodes[0].vmm.folders = FolderOffers(tmp_path / "offers")
         api, caller = nodes.api(0), replace(LOCAL, uid=os.geteuid())
         operator = Client(lambda scope, receive, send: api(with_caller(scope, caller), receive, send))
         assert (await nodes.client().post("/v1/folders", body)).error() == (403, "denied")

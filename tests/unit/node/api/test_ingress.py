@@ -31,7 +31,7 @@ async def test_the_first_account_to_claim_a_name_owns_it(tmp_path: Path, autojum
         assert await say(nodes, claimed, "ingress/shop.example.org", key=OTHER) == 409
 
         async def tables() -> list[list[tuple[str, str, bool]]]:
-            found = [(await nodes[index].ingress.orders()).table.hosts for index in (0, 3)]
+            found = [(await nodes[index].network.ingress.orders()).table.hosts for index in (0, 3)]
             return [
                 [(backend.vm_id, backend.node_id, backend.place is not None) for backend in route.backends]
                 for table in found

@@ -27,7 +27,7 @@ async def test_networks_follow_their_owners_intents_on_every_node(tmp_path: Path
     """A VM can attach only to an existing network. An association needs both accounts, and either can end it."""
     async with running(tmp_path, voters=4) as nodes:
         vm_id, _ = await nodes.boot()
-        followed: list[Networks] = [node.networks_feed.networks for node in map(nodes.__getitem__, range(4))]
+        followed: list[Networks] = [node.network.mesh.networks for node in map(nodes.__getitem__, range(4))]
         assert (await say(nodes, NetworkAttached(name="back"), vm_id)).error() == (404, "not_found")
         assert (await say(nodes, ValuePut(value=b""), f"{USER.account_id}/{network_key('back')}")).status == 202
         assert (await say(nodes, NetworkAttached(name="back"), vm_id)).status == 202

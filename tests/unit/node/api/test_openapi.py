@@ -104,9 +104,9 @@ async def test_no_request_breaks_a_node(tmp_path: Path, autojump_clock: Clock) -
     rng = random.Random(11)
     async with running(tmp_path) as nodes:
         await nodes.boot()
-        dashboard = Dashboard()
+        dashboard = nodes[0].dashboard
         dashboard.listen_with(_listen)
-        client = Client(nodes.api(0, dashboard))
+        client = Client(nodes.api())
         told = (await client.get("/v1/openapi.json")).json()
         parameters = {f"#/components/parameters/{name}": each for name, each in told["components"]["parameters"].items()}
         operations = [(path, method, each) for path, methods in told["paths"].items() for method, each in methods.items()]

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from formation import __version__
-from formation.node.dashboard.server import Dashboard
 from formation.node.http.caller import Caller, with_caller
+from formation.supervision import start_tasks
 from tests.unit.client.apps import bridge
 from tests.unit.client.apps.test_deployer import shop, user  # noqa: F401
 from tests.unit.node.asgi import Client
@@ -50,9 +50,8 @@ async def test_a_vm_on_another_node_has_a_history_until_that_node_is_lost(tmp_pa
         for node in nodes.running.values():
             await node.state.append_event(advertised(node, version=__version__), node.key.node_id)
         vm_id, _ = await nodes.boot()
-        dashboard = Dashboard()
-        nursery.start_soon(dashboard.history.run, nodes[1].reads)
-        client = Client(nodes.api(1, dashboard))
+        await start_tasks(nursery, [task for task in nodes[1].tasks() if task.name == "usage graphs"])
+        client = nodes.client(1)
         await trio.sleep(100)
         assert None not in (await client.get("/v1/overview")).json()["vm_use"][vm_id]["memory_bytes"][-2:]
         await nodes.stop(0)

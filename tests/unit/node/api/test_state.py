@@ -28,7 +28,6 @@ from formation.core.event import (
 from formation.core.grants import Role
 from formation.core.ids import node_id_of
 from formation.core.intent import sign_intent
-from formation.node.api.app import make_api
 from formation.state.change_feed import Level
 from formation.state.consensus.equivocation import make_equivocation
 from formation.state.consensus.messages import Kind, Vote, sign_vote
@@ -168,7 +167,7 @@ async def test_status_warns_of_a_clock_that_is_ahead(tmp_path: Path, autojump_cl
             warnings = (await get(nodes, "/v1/status"))["warnings"]
             assert any("clock or its author's is wrong" in warning["text"] for warning in warnings)
             assert (await get(nodes, "/v1/state"))["clock_ahead_ms"] > 500
-            nodes[1].clock.ahead_s = 0.0
+            nodes[1].local.clock.ahead_s = 0.0
             await trio.sleep(31)
             await eventually(lambda: nodes[0].state.status().clock_ahead_ms == 0)
             warnings = (await get(nodes, "/v1/status"))["warnings"]
@@ -257,7 +256,7 @@ async def test_an_invalid_committee_change_is_rejected(tmp_path: Path, autojump_
 async def test_only_a_voters_local_operator_can_change_membership(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     async with running(tmp_path, voters=1, observers=1) as nodes:
         node = nodes[0]
-        app = make_api(node)
+        app = node.make_api()
         remote = Client(from_elsewhere(app))
         request = json.dumps({"action": "admit", "node": nodes.keys[1].node_id}).encode()
         assert (await remote.post("/v1/voters", request)).error() == (403, "denied")

@@ -31,7 +31,7 @@ async def test_an_older_member_does_not_block_a_revocation(tmp_path: Path, versi
         await nodes.admit(1)
         assert (await issue(nodes)).status == 200
         await nodes.advertise(1, version="0.1.0")
-        assert any("feature level" in each["text"] for each in nodes[0].reads.status()["warnings"])
+        assert any("feature level" in each["text"] for each in nodes[0].status.summary()["warnings"])
         body = {"key": base64.b64encode(INVITATION.public_key).decode(), "voter": nodes.id(0), "is_revocation": True}
         assert (await nodes.client(0).post("/v1/invitations", json.dumps(body).encode())).status == 200
         with pytest.raises(DeniedError, match="revoked"):

@@ -95,12 +95,12 @@ async def test_members_dial_an_invited_server_until_it_is_dismissed(tmp_path: Pa
         for key in (INVITATION, THIEF):
             assert (await issue(nodes, key, dial=address)).status == 200
         await voter.state.append_event(InvitationRevoked(), THIEF.public_key.hex(), level=Level.FINAL)
-        assert (targets(voter.reads), targets(follower.reads)) == ([joining], [])
+        assert (targets(voter.local), targets(follower.local)) == ([joining], [])
         await join(nodes)
-        assert targets(voter.reads) == [member, joining]
-        await eventually(lambda: targets(follower.reads) == [member])
+        assert targets(voter.local) == [member, joining]
+        await eventually(lambda: targets(follower.local) == [member])
         assert (await nodes.client(0).post("/v1/voters", b'{"action": "dismiss", "node": "attic"}')).status == 200
-        assert targets(voter.reads) == []
+        assert targets(voter.local) == []
 
 
 async def test_a_join_without_a_quorum_says_so(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
@@ -174,7 +174,7 @@ async def invited_by_owner(folder: Path) -> AsyncIterator[Nodes]:
         for key, status in ((THIEF, 409), (INVITATION, 409), (OWN, 200)):
             deposit = OwnerKeyDeposit(key=key.public_key, account_key=USER.public_key, sealed=seal_owner_key(OWNER_KEY, key))
             assert (await nodes.client(0).post("/v1/invitations/owner-key", msgspec.json.encode(deposit))).status == status
-        nursery.start_soon(OwnerKeys(nodes[0].reads).run)
+        nursery.start_soon(OwnerKeys(nodes[0].local).run)
         yield nodes
         nursery.cancel_scope.cancel()
 

@@ -67,7 +67,7 @@ class Recovering(Cluster):
         return replace(super().advertisement(index, node), labels={"at": str(index)})
 
     def sign(self, *arguments, **options):
-        self.manifest = self[self.seen_by].manifest
+        self.manifest = self[self.seen_by].local.manifest
         return super().sign(*arguments, **options)
 
     async def ask(self, index, **request):
@@ -86,7 +86,7 @@ class Recovering(Cluster):
     async def recover(self, index, **request):
         done = await self.plan(index, confirm=(await self.plan(index, **request))["plan"], **request)
         await self.restart(index)
-        assert self[index].manifest.network_id.hex() == done["network_id"]
+        assert self[index].local.manifest.network_id.hex() == done["network_id"]
         return done
 
     async def restart(self, index):
@@ -101,7 +101,7 @@ class Recovering(Cluster):
         """Also wait until each node of the cluster knows the placement, since any of them may be the only survivor."""
         vm_id = await super().run_vm(name, **fields)
         seen = self[self.seen_by]
-        apart = {index for index, node in self.running.items() if node.manifest.network_id != seen.manifest.network_id}
+        apart = {index for index, node in self.running.items() if node.local.manifest.network_id != seen.manifest.network_id}
         await self.await_height(seen.state.status().height, without=apart | self.cut_off)
         return vm_id
 
@@ -109,7 +109,7 @@ class Recovering(Cluster):
         return await self.run_vm(name, require={"at": str(index)}, volumes=(DATA,), failover_s=0, **fields)
 
     def warnings(self, index):
-        return " ".join(warning["text"] for warning in self[index].reads.status()["warnings"])
+        return " ".join(warning["text"] for warning in self[index].status.summary()["warnings"])
 
     def value(self, index, key):
         found = self[index].state.view.value(USER.account_id, key)
@@ -161,7 +161,7 @@ async def test_the_last_voter_keeps_the_state_and_its_guests(tmp_path, autojump_
         old_intent = nodes.sign(ValuePut(value=b"old"), f"{USER.account_id}/replayed")
         await nodes.put("certified", level=Level.CERTIFIED)
         assert nodes[0].state.view.value(USER.account_id, "certified", Level.FINAL) is None
-        holder, address = nodes.holder(stranded), nodes[0].mesh.node_address(nodes.keys[0].node_id)
+        holder, address = nodes.holder(stranded), nodes[0].network.mesh.node_address(nodes.keys[0].node_id)
         await nodes.lose(1, 2)
         await nodes.restart(0)
 
@@ -176,7 +176,7 @@ async def test_the_last_voter_keeps_the_state_and_its_guests(tmp_path, autojump_
         assert nodes[0].state.view.grants(db) == ((OTHER.account_id, Role.VIEWER),)
         with pytest.raises(DeniedError):
             await nodes[0].state.append_intent(old_intent)
-        assert nodes[0].mesh.node_address(nodes.keys[0].node_id) == address
+        assert nodes[0].network.mesh.node_address(nodes.keys[0].node_id) == address
         new = await nodes.run_vm("new")
         assert nodes.record(new).placement.fence > fence
         await trio.sleep(400)
@@ -254,7 +254,7 @@ async def test_the_founder_takes_the_newest_state_from_a_non_voter(tmp_path, aut
         assert [nodes.value(0, "final"), nodes.value(0, "pending")] == [b"v", b"v"]
 
         await trio.sleep(30)
-        assert nodes[3].manifest.network_id == nodes.first.network_id
+        assert nodes[3].local.manifest.network_id == nodes.first.network_id
         assert nodes.holder(await nodes.run_vm("web")) == 0
         done = await nodes.recover(3)
         assert (done["action"], done["is_member"], done["changed_vms"]) == ("follow", True, [])
@@ -320,7 +320,7 @@ async def test_two_operators_at_once_found_one_cluster(tmp_path, autojump_clock)
         await trio.sleep(10)
         assert "have changed since the plan" in await nodes.refusal(other, confirm=plans[other]["plan"])
         await nodes.recover(other)
-        assert nodes[0].manifest.network_id == nodes[1].manifest.network_id
+        assert nodes[0].local.manifest.network_id == nodes[1].local.manifest.network_id
 
 
 async def test_successors_founded_apart_are_reported_and_must_be_chosen(tmp_path, autojump_clock):
@@ -333,7 +333,7 @@ async def test_successors_founded_apart_are_reported_and_must_be_chosen(tmp_path
         await nodes.boot_machines(0, 2)
         await eventually(lambda: "a separate successor runs on n1" in nodes.warnings(0))
         assert "n0, n1 run different successors" in await nodes.refusal(2)
-        assert (await nodes.recover(2, follow="n1"))["network_id"] == nodes[1].manifest.network_id.hex()
+        assert (await nodes.recover(2, follow="n1"))["network_id"] == nodes[1].local.manifest.network_id.hex()
 
 
 async def test_a_successor_is_recovered_again_and_a_late_node_skips_one(tmp_path, autojump_clock):
@@ -351,7 +351,7 @@ async def test_a_successor_is_recovered_again_and_a_late_node_skips_one(tmp_path
         await nodes.recover(2)
         await nodes.boot_machines(4)
         await nodes.recover(4)
-        assert (len(nodes[4].manifest.ancestors), nodes[4].manifest.mesh_id) == (2, nodes.first.network_id)
+        assert (len(nodes[4].local.manifest.ancestors), nodes[4].local.manifest.mesh_id) == (2, nodes.first.network_id)
         await nodes[2].state.append_event(NodeAdmitted(), nodes.keys[4].node_id, level=Level.FINAL)
         await nodes.settle(db)
         assert (nodes.rows(db), nodes.value(4, "first")) == ([row], b"v")
@@ -404,7 +404,7 @@ async def test_the_founder_does_not_claim_a_vm_that_may_have_run_elsewhere(tmp_p
         await set_cordon(1, Cordon.OPEN)
         await trio.sleep(20)
         assert nodes.holder(db) is None
-        assert "formation vm recover db" in nodes[1].reads.vm(nodes.record(db))["reason"]
+        assert "formation vm recover db" in nodes[1].vm_views.show(nodes.record(db))["reason"]
         if does_return:
             await nodes.boot_machines(2)
             await nodes.recover(2, follow="n1")

@@ -99,7 +99,7 @@ async def test_one_machine_loses_nothing_and_needs_no_command(tmp_path, kind):
         machine.start()
         assert (nodes.disks[0].journal, nodes.disks[0].buckets) == (before.journal, before.buckets)
         await machine.check_back()
-        (hint,) = (each["hint"] for each in nodes[0].reads.status()["warnings"] if "repaired" in each["text"])
+        (hint,) = (each["hint"] for each in nodes[0].status.summary()["warnings"] if "repaired" in each["text"])
         shutil.rmtree(re.search(r"remove (\S+),", hint)[1])
         assert "repaired" not in nodes.warnings(0)
         assert machine.repair().action is Action.NONE

@@ -284,7 +284,7 @@ async def test_the_relay_between_the_remaining_voters_keeps_its_vote(
         behind_nat, real = {nodes.id(1), nodes.id(2)}, readiness.direct_peers
         with monkeypatch.context() as patch:
             patch.setattr(
-                readiness, "direct_peers", lambda reads: real(reads) - (behind_nat if reads.node_id in behind_nat else set())
+                readiness, "direct_peers", lambda local: real(local) - (behind_nat if local.node_id in behind_nat else set())
             )
             assert (await nodes.post(0, action="propose", remove=["n1"], dry_run=True)).status == 200
             refused = await nodes.post(0, action="propose", remove=["n0"])

@@ -33,11 +33,11 @@ def free(tmp_path, monkeypatch):
 
 
 def warnings(node):
-    return " ".join(warning["text"] for warning in node.reads.status()["warnings"])
+    return " ".join(warning["text"] for warning in node.status.summary()["warnings"])
 
 
 def states(nodes, vm_id):
-    return {node.reads.copies(node.state.view.vm(vm_id)).state for node in nodes.running.values()}
+    return {node.vm_views.copies(node.state.view.vm(vm_id)).state for node in nodes.running.values()}
 
 
 @pytest.mark.parametrize("has_reserve", [True, pytest.param(False, marks=deep)])
@@ -93,7 +93,7 @@ async def test_an_idle_copy_is_current_only_while_its_runner_confirms_it(tmp_pat
             await nodes[home].submitter.write_event(CheckpointWanted(), "checkpoint")
         await trio.sleep(10)
         assert states(nodes, vm_id) == {"late"}
-        assert "cluster recover" not in str(nodes[home].reads.status()["warnings"])
+        assert "cluster recover" not in str(nodes[home].status.summary()["warnings"])
         nodes.disks[other].is_full = False
 
 

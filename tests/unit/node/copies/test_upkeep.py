@@ -44,7 +44,7 @@ async def test_new_holder_fetches_the_kept_points_before_the_old_one_drops_them(
         first, second = await two_points(vm, old)
         await trio.sleep(10)
         await vm.nodes[old].vmm.set_cordon(Cordon.DRAINING)
-        assert [(one["name"], one["point_count"]) for one in vm.nodes[old].reads.status()["sole_backups"]] == [("db", 2)]
+        assert [(one["name"], one["point_count"]) for one in vm.nodes[old].status.summary()["sole_backups"]] == [("db", 2)]
         await vm.nodes.kill(new)
         await vm.plan(new)
         await trio.sleep(30)
@@ -52,7 +52,7 @@ async def test_new_holder_fetches_the_kept_points_before_the_old_one_drops_them(
         await vm.nodes.boot_machines(new)
         await eventually(lambda: vm.held_by(new) == [1, 2] and not vm.held_by(old) and not vm.store(old).size_bytes())
         assert (vm.content_at(new, first), vm.content_at(new, second)) == (FIRST, SECOND)
-        assert vm.nodes[old].reads.status()["sole_backups"] == []
+        assert vm.nodes[old].status.summary()["sole_backups"] == []
 
 
 async def test_old_holder_keeps_points_that_its_successor_only_claims(tmp_path, autojump_clock):
@@ -139,7 +139,7 @@ async def test_only_what_the_final_state_removed_is_deleted(tmp_path, autojump_c
         assert all(list(folder.rglob(block.hex())) for folder in (unknown, uncatalogued))
 
         def warnings():
-            return [one for one in vm.nodes[holder].reads.status()["warnings"] if "no record" in one["text"]]
+            return [one for one in vm.nodes[holder].status.summary()["warnings"] if "no record" in one["text"]]
 
         (warning,) = warnings()
         assert (unknown.name in warning["text"], uncatalogued.name in warning["text"]) == (True, True)
@@ -224,7 +224,7 @@ async def test_draining_node_hands_over_the_backups_that_only_it_has(tmp_path, a
         await eventually(lambda: copied.head)
         await nodes.submit(PointNamed(number=copied.head.number, name="first"), copied.vm_id)
         (index,) = copied.indices(copied.head.holders)
-        assert nodes[index].reads.sole_backups()
+        assert nodes[index].status.summary()["sole_backups"]
         await nodes[index].vmm.set_cordon(Cordon.DRAINING)
         await nodes[index].state.append_event(nodes.advertisement(index, nodes[index]), nodes.keys[index].node_id)
-        await eventually(lambda: not nodes[index].reads.sole_backups(), 120)
+        await eventually(lambda: not nodes[index].status.summary()["sole_backups"], 120)

@@ -40,7 +40,7 @@ class Clients:
 
 
 def clients_of(nodes: Nodes, index: int = 0, *, taken: tuple[str, ...] = ()) -> Clients:
-    dashboard = Dashboard()
+    dashboard = nodes[index].dashboard
 
     async def listen(_: Dashboard, bind: str) -> str:
         await trio.lowlevel.checkpoint()
@@ -49,7 +49,7 @@ def clients_of(nodes: Nodes, index: int = 0, *, taken: tuple[str, ...] = ()) -> 
         return f"http://{bind}"
 
     dashboard.listen_with(listen)
-    api = nodes.api(index, dashboard)
+    api = nodes.api(index)
     return Clients(Client(api), Client(from_elsewhere(api)), Client(dashboard))
 
 

@@ -28,7 +28,7 @@ from formation.client.node import Client
 from formation.client.transport import discover_node, parse_address
 from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.core.errors import DeniedError, UsageError
-from formation.node.run import start_remote_api
+from formation.node.features.api import serve_remote_api
 from tests.unit.node import nodes as nodes_
 from tests.unit.node.nodes import OTHER, USER, Nodes, running
 from tests.unit.pack.images import HELLO
@@ -51,7 +51,8 @@ async def served(directory: Path, *, on_mesh: bool = False, **changes: Any) -> A
     async with running(directory, on_mesh=on_mesh) as nodes, trio.open_nursery() as services:
         node = nodes[0]
         settings = dataclasses.replace(node.settings, api_tcp="127.0.0.1:0", users=frozenset({OTHER.account_id}), **changes)
-        yield nodes, await start_remote_api(services, dataclasses.replace(node, settings=settings), nodes.api())
+        local = dataclasses.replace(node.local, settings=settings)
+        yield nodes, await services.start(serve_remote_api, local, node.key, nodes.api(), node.network.devices)
         services.cancel_scope.cancel()
 
 

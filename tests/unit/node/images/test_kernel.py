@@ -64,8 +64,8 @@ class Home(Cluster):
 
     def publish(self, index, number):
         """Make a node's next update bring this kernel."""
-        store = self[index].reads.kernels
-        store.update = lambda *_: add_update(store, number, checked_s=self[index].clock.now_ns() / NS_PER_S)
+        store = self[index].kernel_store
+        store.update = lambda *_: add_update(store, number, checked_s=self[index].local.clock.now_ns() / NS_PER_S)
 
     async def change(self, verb, index=0):
         (change,) = (await self.client(index).post(f"/v1/images/{verb}-kernel", b"")).lines()[-1]["result"]["changes"]
@@ -78,7 +78,7 @@ class Home(Cluster):
         await trio.sleep(5)
 
     def shown(self, vm_id, index=0):
-        return self[index].reads.vm(self.record(vm_id))
+        return self[index].vm_views.show(self.record(vm_id))
 
 
 @asynccontextmanager
@@ -97,9 +97,13 @@ async def test_a_vm_takes_the_update_at_its_next_start_and_a_rollback_undoes_tha
         nodes.publish(0, 100)
         assert await nodes.change("update") == ("6.1.99-1", "6.1.100-1", ["db"])
         assert [nodes.shown(vm_id)[key]["version"] for key in ("kernel", "next_kernel")] == ["6.1.99-1", "6.1.100-1"]
-        assert (await kernel_findings(nodes[0].reads))["running kernels"].fix == "formation vm restart db"
+        assert (
+            await kernel_findings(nodes[0].local, nodes[0].vmm.uses, nodes[0].vmm.kernels, nodes[0].kernel_store, runs_vms=True)
+        )["running kernels"].fix == "formation vm restart db"
         await nodes.restart(vm_id)
-        assert (await kernel_findings(nodes[0].reads))["running kernels"].mark is Mark.OK
+        assert (
+            await kernel_findings(nodes[0].local, nodes[0].vmm.uses, nodes[0].vmm.kernels, nodes[0].kernel_store, runs_vms=True)
+        )["running kernels"].mark is Mark.OK
         assert await nodes.change("rollback") == ("6.1.100-1", None, ["db"])
         await nodes.restart(vm_id)
         assert nodes.boots == ["6.1.99-1", "6.1.100-1", "6.1.99-1"]
@@ -109,7 +113,7 @@ async def test_a_vm_takes_the_update_at_its_next_start_and_a_rollback_undoes_tha
 async def test_a_vm_that_does_not_boot_with_an_update_gets_the_one_before(tmp_path, fault):
     async with home(tmp_path) as nodes:
         for number in (100, 101):
-            add_update(nodes[0].reads.kernels, number)
+            add_update(nodes[0].kernel_store, number)
         nodes.faults["6.1.101-1"] = fault
         vm_id = await nodes.submit(requested_vm())
         await eventually(lambda: "did not boot with 6.1.101-1" in nodes.shown(vm_id)["reason"], 600)
@@ -134,7 +138,7 @@ def requested_vm():
 )
 async def test_another_failure_is_not_blamed_on_the_kernel(tmp_path, fault, has_run, boots):
     async with home(tmp_path) as nodes:
-        add_update(nodes[0].reads.kernels, 100)
+        add_update(nodes[0].kernel_store, 100)
         faults = dict.fromkeys(("6.1.99-1", "6.1.100-1"), fault)
         nodes.faults.update({} if has_run else faults)
         vm_id = await nodes.submit(requested_vm())
@@ -163,7 +167,7 @@ async def test_the_kernel_of_a_sleeping_vm_is_known_after_a_node_restart(tmp_pat
 @variant
 async def test_status_reports_a_kernel_that_was_not_checked_for_a_month(tmp_path):
     def warnings():
-        return [one["hint"] for one in nodes[0].reads.status()["warnings"] if one.get("kind") == "kernel"]
+        return [one["hint"] for one in nodes[0].status.summary()["warnings"] if one.get("kind") == "kernel"]
 
     async with home(tmp_path) as nodes:
         vm_id = await nodes.run_vm()
@@ -171,7 +175,7 @@ async def test_status_reports_a_kernel_that_was_not_checked_for_a_month(tmp_path
         await trio.sleep(5)
         assert not warnings(), "the node is new"
         (key_file := nodes[0].settings.data_dir / KEY_FILE_NAME).touch()
-        os.utime(key_file, (0, nodes[0].clock.now_ns() / NS_PER_S - 32 * DAY_S))
+        os.utime(key_file, (0, nodes[0].local.clock.now_ns() / NS_PER_S - 32 * DAY_S))
         await nodes.kill(0)
         await nodes.boot_machines(0)
         await eventually(lambda: warnings() == ["formation kernel update"])
@@ -201,9 +205,9 @@ async def test_an_owner_may_update_another_node_and_do_nothing_else_there(tmp_pa
         assert await forward("update-kernel", OTHER) == DeniedError.code
         await claim(nodes[1], OTHER)
         assert await forward("prune", OTHER) == DeniedError.code
-        assert nodes[1].reads.kernels.newest(NATIVE.name) is None
+        assert nodes[1].kernel_store.newest(NATIVE.name) is None
         assert await forward("update-kernel", OTHER) is None
-        assert nodes[1].reads.kernels.newest(NATIVE.name).kernel.version == "6.1.100-1"
+        assert nodes[1].kernel_store.newest(NATIVE.name).kernel.version == "6.1.100-1"
 
 
 @pytest.mark.parametrize(

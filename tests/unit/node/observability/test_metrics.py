@@ -10,24 +10,14 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.ids import NodeId
-from formation.node.observability.metrics import (
-    COPY_AGE,
-    COPY_PROGRESS,
-    DISK_FREE,
-    DISK_STORED,
-    DISK_USED,
-    FAMILIES,
-    FDS,
-    RSS,
-    STARTED,
-    VM_CPU,
-    VM_MEMORY,
-    peers_by_score,
-    put_process,
-)
+from formation.node.features.copies import COPY_AGE, COPY_PROGRESS
+from formation.node.features.process import FDS, RSS, STARTED, put_process
+from formation.node.features.vms import DISK_FREE, DISK_STORED, DISK_USED, VM_CPU, VM_MEMORY
+from formation.node.observability.peer_metrics import peers_by_score
 from formation.node.observability.prometheus import CONTENT_TYPE, MetricSnapshot
 from formation.p2p.service import PeerScore
 from tests.unit.node.nodes import running
+from tests.unit.node.observability.families import FAMILIES
 
 DOCUMENT = Path(__file__).parents[4] / "docs/reference/metrics.md"
 _PAIR = r'[a-z_]+="(?:[^"\\\n]|\\[\\"n])*"'
@@ -100,7 +90,7 @@ def test_no_label_names_a_peer_an_account_or_a_vm() -> None:
 
 async def test_the_process_is_described() -> None:
     """The metrics have the standard `process_` names."""
-    snapshot = MetricSnapshot(FAMILIES)
+    snapshot = MetricSnapshot()
     put_process(snapshot)
     families = parse(snapshot.text())
     assert families[RSS.name][RSS.name] > 1 << 20
@@ -121,17 +111,11 @@ def test_peers_are_counted_by_range_of_score() -> None:
     assert peers_by_score(scores) == {"banned": 1, "-100 to -50": 1, "-50 to -10": 2, "-10 to 0": 1, "0": 1}
 
 
-def document_lines() -> list[str]:
-    rows = ["| name | kind | labels | |", "|---|---|---|---|"]
-    return rows + [
+def test_the_document_lists_every_metric() -> None:
+    assert sorted(re.findall(r"^\| `\w+` \| (?:counter|gauge|histogram) .*", DOCUMENT.read_text(), re.MULTILINE)) == sorted(
         f"| `{family.name}` | {family.kind} | {', '.join(f'`{label}`' for label in family.labels)} | {family.help} |"
         for family in FAMILIES
-    ]
-
-
-def test_the_document_lists_every_metric() -> None:
-    """To fix a failure, copy the table from the assertion message into docs/reference/metrics.md."""
-    assert "\n".join(document_lines()) in DOCUMENT.read_text(), "\n" + "\n".join(document_lines())
+    )
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ TIMES = Family("formation_times_seconds", "histogram", "Times.", ("what",))
 
 
 def test_the_page_follows_the_text_format() -> None:
-    page = MetricSnapshot([PLAIN, LABELLED, TIMES])
+    page = MetricSnapshot()
     histogram = Histogram((0.5, 1.0))
     histogram.note(0.25)
     histogram.note(7.0)
@@ -46,13 +46,13 @@ def test_the_page_follows_the_text_format() -> None:
     ("value", "text"), [(math.inf, "+Inf"), (-math.inf, "-Inf"), (math.nan, "NaN"), (True, "1.0"), (1e-9, "1e-09")]
 )
 def test_special_values_use_prometheus_notation(value: float, text: str) -> None:
-    page = MetricSnapshot([PLAIN])
+    page = MetricSnapshot()
     page.put(PLAIN, value)
     assert page.text().endswith(f"formation_plain {text}\n")
 
 
 def test_a_family_without_a_value_is_left_out() -> None:
-    assert MetricSnapshot([PLAIN]).text() == ""
+    assert MetricSnapshot().text() == ""
 
 
 @pytest.mark.slow

@@ -49,8 +49,7 @@ async def submit(nodes: Nodes, event: Any, vm_id: str) -> None:
 
 
 def shown(nodes: Nodes, vm_id: str, index: int) -> tuple[str, bool]:
-    reads = nodes[index].reads
-    vm = reads.vm(reads.find_vm(vm_id))
+    vm = nodes[index].vm_views.show(nodes[index].local.find_vm(vm_id))
     return vm["phase"], vm["status"]["is_asleep"]
 
 
@@ -63,7 +62,7 @@ async def test_a_vm_sleeps_and_wakes_through_any_node_without_a_quorum(tmp_path:
             vm = (await post(nodes, vm_id, action)).json()
             assert (vm["phase"], vm["status"]["is_asleep"]) == shown(nodes, vm_id, HOLDER) == ("running", is_asleep)
             await eventually(lambda: shown(nodes, vm_id, PEER) == shown(nodes, vm_id, HOLDER))
-            status = nodes[PEER].reads.status()
+            status = nodes[PEER].status.summary()
             assert (status["vms"], status["sleeping_count"]) == ({"running": 1}, is_asleep)
             assert f"formation_vms_sleeping {is_asleep:.1f}".encode() in (await nodes.client(PEER).get("/metrics")).body
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from formation.core.model.copies import BackupSet, CopyPolicy, CopyState, CopyStatus, CopySummary, Point, PointRef
 from formation.core.spec import Resources, VmPhase, VmStatus, VolumeSpec
-from formation.node.api.doctor import copies_finding
+from formation.node.features.copies import copies_finding
 from formation.node.queries.copies import summarise_copies
 from tests.unit.vmm.fakes import VM, record
 

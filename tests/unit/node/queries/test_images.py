@@ -32,7 +32,7 @@ async def test_a_name_resolves_to_its_newest_build(tmp_path: Path, autojump_cloc
     """Older builds are found by digest or by an unambiguous prefix."""
     async with running(tmp_path) as nodes:
         digests = await three_builds(nodes)
-        reads = ImageQueries(nodes[0].reads)
+        reads = ImageQueries(nodes[0].local)
         assert reads.find("site").digest == reads.find("site:latest").digest == digests[2]
         assert reads.find(digests[0]).digest == digests[0]
         assert reads.find(digests[1][7:20]).digest == digests[1]
@@ -51,7 +51,7 @@ async def test_tags_are_scoped_to_an_account(tmp_path: Path, autojump_clock: Clo
     """A tag without an account prefix belongs to the caller."""
     async with running(tmp_path) as nodes:
         digests = await three_builds(nodes)
-        reads = ImageQueries(nodes[0].reads)
+        reads = ImageQueries(nodes[0].local)
         for account, key, digest in ((ME, USER, digests[0]), (YOU, OTHER, digests[1])):
             intent = nodes.sign(ValuePut(value=digest.encode()), f"{account}/image/site:1.0", key=key)
             assert (await nodes.client().post("/v1/intents", intent.signed.raw)).status == 202
@@ -87,7 +87,7 @@ async def test_a_name_means_the_callers_own_build_first(tmp_path: Path, autojump
     """Others cannot change that by a newer build, by registering an older one again, or by recording the same digests."""
     async with running(tmp_path, voters=4) as nodes:
         old, mine, yours = await three_builds(nodes)
-        reads, third = ImageQueries(nodes[0].reads), KeyPair(b"t" * 32).account_id
+        reads, third = ImageQueries(nodes[0].local), KeyPair(b"t" * 32).account_id
         await record(nodes, USER, mine, old)
         await record(nodes, OTHER, yours, "junk", old, mine)
         await register(nodes, old, like=old)
@@ -109,7 +109,7 @@ async def test_a_name_means_the_callers_own_build_first(tmp_path: Path, autojump
 async def test_a_name_cannot_shadow_a_digest(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, voters=4) as nodes:
         digest = await nodes.build()
-        reads = ImageQueries(nodes[0].reads)
+        reads = ImageQueries(nodes[0].local)
         for index, name in enumerate((digest, digest[:19], digest[7:19], digest[7:13])):
             await register(nodes, f"sha256:{index:064}", like=digest, name=name)
         assert {reads.find(name, account=ME).digest for name in (digest, digest[:19], digest[7:19])} == {digest}
@@ -127,4 +127,4 @@ async def test_an_unrecorded_image_is_own_only_if_this_node_built_it(tmp_path: P
             assert (shown["digest"], shown["is_own"]) == (digest, is_own)
         await register(nodes, f"sha256:{0:064}", like=digest)
         with pytest.raises(ConflictError, match="several builders"):
-            ImageQueries(nodes[0].reads).find("site", account=ME)
+            ImageQueries(nodes[0].local).find("site", account=ME)

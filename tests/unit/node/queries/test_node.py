@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,8 @@ import trio
 from formation.core.event import VmClaimed, VmDesired
 from formation.core.model.workload.reasons import LAPSED_REASON
 from formation.core.spec import PLACEMENT_TTL_MS, Desired
-from formation.node.queries.node import UNKNOWN_AFTER_S
+from formation.node.queries.local import UNKNOWN_AFTER_S
+from formation.node.queries.members import show_node
 from formation.node.queries.tolerance import tolerance_of
 from formation.state.service import Level
 from tests.unit.node.nodes import NO_IMAGE, OTHER, Nodes, eventually, requested, running
@@ -26,7 +26,7 @@ async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, a
         await nodes.boot()
         await eventually(lambda: all(peer.linked for peer in nodes[0].p2p.peers()))
         await eventually(lambda: len(nodes[0].state.view.nodes()) == 4)
-        status = nodes[0].reads.status()
+        status = nodes[0].status.summary()
         assert set(status) == {
             "node",
             "network",
@@ -64,13 +64,15 @@ async def test_status_warns_of_offline_voters_and_a_missing_hypervisor(tmp_path:
     async with running(tmp_path, voters=4, started=3, hosts=frozenset()) as nodes:
         await eventually(lambda: sum(peer.linked for peer in nodes[0].p2p.peers()) == 2)
         # A witness is configured to have no hypervisor.
-        assert len(nodes[0].reads.status()["warnings"]) == 1
-        silent, host = replace(nodes[0].reads, settings=replace(nodes[0].settings, hypervisor="auto")).status()["warnings"]
+        assert len(nodes[0].status.summary()["warnings"]) == 1
+        object.__setattr__(nodes[0].settings, "hypervisor", "auto")
+        silent, host = nodes[0].status.summary()["warnings"]
+        object.__setattr__(nodes[0].settings, "hypervisor", "none")
         assert silent["text"] == "the voter n3 is offline"
         assert host == {"text": "this node cannot run VMs: none was asked for", "hint": "formation node --hypervisor auto"}
         await nodes.stop(2)
         await eventually(lambda: not nodes[0].state.status().has_quorum)
-        lost = nodes[0].reads.status()["warnings"][0]
+        lost = nodes[0].status.summary()["warnings"][0]
         assert lost["text"] == "no quorum: 2 of 4 voters are online, 3 are needed; writes are blocked"
         assert lost["hint"] == "restart these voters: n2, n3; if they are lost for good: formation cluster recover"
 
@@ -78,9 +80,9 @@ async def test_status_warns_of_offline_voters_and_a_missing_hypervisor(tmp_path:
 async def test_a_nodes_name_comes_from_its_advertisement_or_the_manifest(tmp_path: Path, autojump_clock: Clock) -> None:
     """An unknown node is shown by a prefix of its id."""
     async with running(tmp_path, voters=4, started=1) as nodes:
-        assert nodes[0].reads.node_name(nodes.keys[0].node_id) == "n0"
-        assert nodes[0].reads.node_name(nodes.keys[3].node_id) == "n3"
-        assert nodes[0].reads.node_name(OTHER.node_id) == OTHER.node_id[:12]
+        assert nodes[0].local.node_name(nodes.keys[0].node_id) == "n0"
+        assert nodes[0].local.node_name(nodes.keys[3].node_id) == "n3"
+        assert nodes[0].local.node_name(OTHER.node_id) == OTHER.node_id[:12]
 
 
 async def test_a_node_shows_the_resources_reserved_by_its_vms(tmp_path: Path, autojump_clock: Clock) -> None:
@@ -88,7 +90,7 @@ async def test_a_node_shows_the_resources_reserved_by_its_vms(tmp_path: Path, au
         image = await nodes.build()
         for name in ("one", "two"):
             await nodes.phase(await nodes.create(image, name), "running")
-        shown = nodes[0].reads.node(nodes[0].state.view.nodes()[0])
+        shown = show_node(nodes[0].local, nodes[0].vmm.reservations, nodes[0].state.view.nodes()[0])
         assert (shown["live"], shown["silent_s"], shown["vms"]) == (True, 0.0, 2)
         assert shown["promised"] == {"vcpus": 2, "memory_mib": 512, "disk_gib": 2, "gpus": {}, "pinned_cpus": 0}
 
@@ -96,7 +98,7 @@ async def test_a_node_shows_the_resources_reserved_by_its_vms(tmp_path: Path, au
 async def test_an_unplaced_vm_shows_the_allocators_reason(tmp_path: Path, autojump_clock: Clock) -> None:
     async with running(tmp_path, hosts=frozenset()) as nodes:
         await nodes.create(await nodes.build())
-        shown = nodes[0].reads.vm(nodes[0].state.view.vms()[0])
+        shown = nodes[0].vm_views.show(nodes[0].state.view.vms()[0])
         assert (shown["phase"], shown["node"]) == ("pending", "")
         assert shown["reason"]
 
@@ -108,17 +110,17 @@ async def test_a_vm_is_unknown_while_its_holder_is_unreachable(tmp_path: Path, a
         await nodes.start(nursery, 0, 1, 2, 3)
         vm_id, _ = await nodes.boot()
         await nodes.phase(vm_id, "running", 1)
-        shown = nodes[1].reads.vm(nodes[1].state.view.vms()[0])
+        shown = nodes[1].vm_views.show(nodes[1].state.view.vms()[0])
         assert (shown["node"], shown["reason"]) == ("n0", "")
         await nodes.stop(0)
         began = trio.current_time()
         await nodes.phase(vm_id, "unknown", 1)
         assert trio.current_time() - began == pytest.approx(UNKNOWN_AFTER_S, abs=1)
-        shown = nodes[1].reads.vm(nodes[1].state.view.vms()[0])
+        shown = nodes[1].vm_views.show(nodes[1].state.view.vms()[0])
         assert shown["reason"].startswith("its node n0 has been unreachable for ")
         node = nodes[1].state.view.node(nodes.keys[0].node_id)
         assert node is not None
-        assert not nodes[1].reads.node(node)["live"]
+        assert not show_node(nodes[1].local, nodes[1].vmm.reservations, node)["live"]
         await nodes.start(nursery, 0)
         await nodes.phase(vm_id, "running", 1)
         nursery.cancel_scope.cancel()
@@ -139,12 +141,12 @@ async def test_a_vm_whose_lease_expired_is_shown_as_placing(tmp_path: Path, auto
         await trio.sleep(PLACEMENT_TTL_MS / 1000 + 10)
         assert guest.has_ended
         for index in (0, 1):
-            shown = nodes[index].reads.vm(nodes[index].state.view.vms()[0])
+            shown = nodes[index].vm_views.show(nodes[index].state.view.vms()[0])
             assert (shown["phase"], shown["reason"], shown["node"]) == ("placing", LAPSED_REASON, "n0")
         await nodes.start(nursery, 2)
         for index in (0, 1):
             await nodes.phase(vm_id, "running", index)
-            shown = nodes[index].reads.vm(nodes[index].state.view.vms()[0])
+            shown = nodes[index].vm_views.show(nodes[index].state.view.vms()[0])
             assert shown["reason"] == ""
         assert nodes.worlds[0].processes[vm_id] is not guest
         nursery.cancel_scope.cancel()
@@ -158,7 +160,7 @@ async def test_a_stopped_vm_stays_stopped_without_its_holder(tmp_path: Path, aut
         await nodes.phase(vm_id, "stopped", 1)
         await nodes.stop(0)
         await trio.sleep(UNKNOWN_AFTER_S * 3)
-        assert nodes[1].reads.vm(nodes[1].state.view.vms()[0])["phase"] == "stopped"
+        assert nodes[1].vm_views.show(nodes[1].state.view.vms()[0])["phase"] == "stopped"
 
 
 async def test_a_start_that_an_offline_holder_missed_makes_the_vm_unknown(tmp_path: Path, autojump_clock: Clock) -> None:
@@ -181,7 +183,7 @@ async def test_a_vm_claimed_by_a_node_without_a_hypervisor_names_that_node(tmp_p
         vm_id = nodes[0].state.view.vms()[0].vm_id
         await nodes[3].state.append_event(VmClaimed(why="it fits", ttl_ms=60_000), vm_id, level=Level.FINAL)
         await eventually(lambda: nodes[0].state.view.claim(vm_id) is not None)
-        assert nodes[0].reads.vm(nodes[0].state.view.vms()[0])["node"] == "n3"
+        assert nodes[0].vm_views.show(nodes[0].state.view.vms()[0])["node"] == "n3"
 
 
 async def test_a_paused_guest_shows_before_its_status_is_stored(tmp_path, autojump_clock):
@@ -189,4 +191,4 @@ async def test_a_paused_guest_shows_before_its_status_is_stored(tmp_path, autoju
         vm_id, guest = await nodes.boot()
         record = nodes[0].state.view.vm(vm_id)
         guest.stall_reason = "its node's disk is full"
-        assert nodes[0].reads.vm(record)["reason"] == "the guest is paused: its node's disk is full"
+        assert nodes[0].vm_views.show(record)["reason"] == "the guest is paused: its node's disk is full"

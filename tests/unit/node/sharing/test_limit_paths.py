@@ -148,5 +148,5 @@ async def test_an_eviction_does_not_keep_the_node_from_stopping(tmp_path: Path, 
         vm_id = await nodes.request("web")
         await nodes.reach(vm_id, "attaching")
         with trio.move_on_after(1) as stopping:
-            await evict(nodes[0].reads, nodes.vm(vm_id), stop=False)
+            await evict(nodes[0].local, nodes[0].vmm, nodes.vm(vm_id), stop=False)
         assert stopping.cancelled_caught

@@ -31,9 +31,8 @@ from formation.core.event import (
 )
 from formation.core.spec import ROOT_DISK, Cordon, Desired, VmRecord, VolumeSpec
 from formation.core.units import GIB
-from formation.node.cluster.advertise import advertise_changes
 from formation.node.submit import level_of
-from formation.node.wiring import Node
+from formation.node.wiring.node import Node
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.service import SWEEP_S_MAX
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, requested, running
@@ -88,7 +87,7 @@ class Cluster(Nodes):
         return record
 
     def shown(self, vm_id: str) -> dict[str, Any]:
-        return self[1].reads.vm(self.vm(vm_id))
+        return self[1].vm_views.show(self.vm(vm_id))
 
     def desire(self, vm_id: str, desired: Desired, *, is_restart: bool = False) -> VmDesired:
         spec = self.vm(vm_id).spec
@@ -251,7 +250,7 @@ async def test_giving_a_vm_away_evades_no_limit(tmp_path: Path) -> None:
 
 async def test_a_policy_holds_beside_an_older_node_and_blocks_no_vm(tmp_path: Path) -> None:
     async with cluster(tmp_path, other_version="0.1.0") as nodes:
-        nodes.nursery.start_soon(advertise_changes, nodes[0].reads)
+        nodes.nursery.start_soon(nodes[0].advertiser.follow_changes)
         assert "needs version 0.2.0" in (await nodes.allow(USER.account_id, "deny"))["unpublished"]
         vm_ids = [await nodes.request(f"web{number}", require={}) for number in range(6)]
         assert any(nodes[0].vmm._places.is_in_the_way(nodes.vm(vm_id)) for vm_id in vm_ids)

@@ -133,7 +133,7 @@ async def test_a_vm_moves_only_to_named_nodes_and_says_why_it_stays(tmp_path: Pa
         await trio.sleep(10)
         assert (vmm.why.stay_reason(vm_id), vm_id in nodes.worlds[FIRST].processes) == ("the VM is restricted to n1", True)
         await submit(nodes, VmRestricted(only_on=ids(nodes, FIRST, SECOND)), vm_id)
-        await eventually(lambda: nodes[ENTRY].reads.vm(nodes[ENTRY].reads.find_vm(vm_id))["node"] == "n2")
+        await eventually(lambda: nodes[ENTRY].vm_views.show(nodes[ENTRY].local.find_vm(vm_id))["node"] == "n2")
         assert (await submit(nodes, VmRestricted(only_on=ids(nodes, SECOND)), vm_id)).status == 202
 
 

@@ -363,7 +363,7 @@ async def test_a_holder_keeps_its_place_through_a_reboot_but_not_for_ever(tmp_pa
 
         await nodes.submit(VmCopiesSet(policy=CopyPolicy(every_s=EVERY_S)), vm.vm_id)
         await nodes.cut_power(holder)
-        await eventually(lambda: not nodes[vm.runner].liveness.is_live(nodes.keys[holder].node_id))
+        await eventually(lambda: not nodes[vm.runner].local.liveness.is_live(nodes.keys[holder].node_id))
         await eventually(lambda: set(vm.indices(vm.head.holders)) - {holder, vm.runner}, 3 * EVERY_S)
         (successor,) = await vm.planned()
         assert await vm.content(successor) == disk.content

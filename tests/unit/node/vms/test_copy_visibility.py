@@ -6,7 +6,6 @@ import trio
 from formation.core.event import VmCopiesSet, VmDeleted, VmSubmitted
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import VolumeSpec
-from formation.node.api.doctor import node_checks
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, eventually
 from tests.unit.node.observability.test_metrics import parse
@@ -23,15 +22,15 @@ async def test_dead_holder_is_reported_until_it_returns(tmp_path, autojump_clock
         vm_id = await nodes.submit(REQUEST)
         await nodes.settle(vm_id)
         runner = nodes.holder(vm_id)
-        reads = nodes[runner].reads
+        node = nodes[runner]
 
         def shown():
-            return reads.vm(reads.state.view.vm(vm_id))["copies"]
+            return node.vm_views.show(node.state.view.vm(vm_id))["copies"]
 
         await eventually(lambda: shown()["state"] == "current")
         await trio.sleep(30)
         (name,) = shown()["holders"]
-        assert (shown()["state"], node_checks(reads)["copies"].mark) == ("current", "ok")
+        assert (shown()["state"], node.diagnostics.check()["copies"].mark) == ("current", "ok")
         metrics = parse((await nodes.client(runner).get("/metrics")).body.decode())
         age_s = metrics["formation_vm_copy_age_seconds"][
             f'formation_vm_copy_age_seconds{{holder="{name}",vm="db",vm_id="{vm_id}"}}'
@@ -39,10 +38,10 @@ async def test_dead_holder_is_reported_until_it_returns(tmp_path, autojump_clock
         assert age_s >= 30
         assert metrics["formation_vm_copies"]['formation_vm_copies{state="current"}'] == 1
 
-        holder = next(index for index, key in enumerate(nodes.keys) if reads.node_name(key.node_id) == name)
+        holder = next(index for index, key in enumerate(nodes.keys) if node.local.node_name(key.node_id) == name)
         await nodes.kill(holder)
         await eventually(lambda: shown()["state"] == "missing")
-        finding = node_checks(reads)["copies"]
+        finding = node.diagnostics.check()["copies"]
         assert (finding.mark, name in finding.text, name in finding.fix) == ("fail", True, True)
         await nodes.boot_machines(holder)
         await eventually(lambda: shown()["state"] == "current", 120)
@@ -52,10 +51,10 @@ async def test_cluster_of_one_warns_until_the_owner_accepts_it(tmp_path, autojum
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.submit(REQUEST)
         await eventually(lambda: (backups := nodes[0].state.view.backup_set(vm_id)) and backups.points)
-        finding = node_checks(nodes[0].reads)["copies"]
+        finding = nodes[0].diagnostics.check()["copies"]
         assert (finding.mark, finding.text) == ("warn", "db: no copy (the cluster has no other node)")
         await nodes.submit(VmCopiesSet(policy=CopyPolicy(count=0)), vm_id)
-        assert node_checks(nodes[0].reads)["copies"].mark == "ok"
+        assert nodes[0].diagnostics.check()["copies"].mark == "ok"
 
         await nodes.submit(VmDeleted(), vm_id)
         intent = nodes.sign(VmSubmitted(name="again", from_point=PointRef(vm_id, 99), **FIELDS))

@@ -34,7 +34,7 @@ async def test_a_vm_can_be_recovered_again_if_the_chosen_node_is_lost(tmp_path):
         await nodes.cut_power(lost)
         await nodes.submit(VmRecovered(node_id=nodes.keys[lost].node_id), vm_id)
         await trio.sleep(10)
-        assert "formation vm recover db" in nodes[home].reads.vm(nodes.record(vm_id))["reason"]
+        assert "formation vm recover db" in nodes[home].vm_views.show(nodes.record(vm_id))["reason"]
         explained = (await nodes.client(home).get(f"/v1/vms/{vm_id}/why")).json()
         assert (explained["next_node"], [node["fits"] for node in explained["nodes"]]) == ("", [True, True])
 

@@ -76,7 +76,7 @@ async def test_after_a_power_cut_vms_start_in_order_although_their_status_says_r
 
         await nodes.boot_machines(0)
         await trio.sleep(SOON_S)
-        shown = nodes[0].reads.vm(nodes.record(api))
+        shown = nodes[0].vm_views.show(nodes.record(api))
         assert (shown["phase"], shown["reason"]) == ("booting", "waiting for db to become healthy (its node is unreachable)")
 
         await nodes.boot_machines(1)
@@ -178,7 +178,7 @@ async def test_both_sides_of_a_swap_outlive_their_dns_answers(tmp_path, autojump
             await trio.sleep_until(began_s + TTL_MESH_S)
             assert not guest.has_ended
             for node in nodes.running.values():
-                live = node.dns.zone.names.live_siblings(USER.account_id, ("web",), "")
+                live = node.network.dns.zone.names.live_siblings(USER.account_id, ("web",), "")
                 assert [each.identity for each in live] == [staying]
             await eventually(lambda guest=guest: guest.has_ended, SOON_S)
         await nodes.kill(1)

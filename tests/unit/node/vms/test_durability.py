@@ -35,7 +35,6 @@ from formation.core.grants import Role
 from formation.core.model.sharing import Limits, SharingPolicy
 from formation.core.scaling import Scaling
 from formation.core.spec import Cordon, Desired, FailoverPolicy, VolumeSpec, WhenCutOff
-from formation.node.api.doctor import node_checks
 from formation.state.change_feed import Level
 from formation.vmm.guest.exit_reason import POWERED_OFF
 from tests.sim.machines import cluster
@@ -60,7 +59,7 @@ async def retained(nodes):
 
 
 def finding(nodes, name):
-    return node_checks(nodes[nodes.seen_by].reads)[name]
+    return nodes[nodes.seen_by].diagnostics.check()[name]
 
 
 async def restart(nodes, vm_id):
@@ -104,7 +103,7 @@ async def test_a_vm_without_failover_outlives_its_lease_and_gets_it_back(tmp_pat
         if not old:
             with pytest.raises(ConflictError, match="failover is off"):
                 await claim(nodes, thief, vm_id)
-        assert "formation vm recover db" in nodes[thief].reads.vm(nodes.record(vm_id))["reason"]
+        assert "formation vm recover db" in nodes[thief].vm_views.show(nodes.record(vm_id))["reason"]
         fence = nodes.record(vm_id).placement.fence
         await nodes.boot_machines(home)
         await eventually(lambda: nodes.record(vm_id).placement.fence > fence)

@@ -62,7 +62,7 @@ async def test_a_vm_that_may_not_have_the_file_does_not_boot(tmp_path, changes, 
 async def test_the_listing_of_older_nodes_is_still_sent_and_read(tmp_path, monkeypatch):
     async with cluster(tmp_path, voters=2) as nodes:
         await recover(nodes)
-        p2p, send = nodes[1].reads.p2p, nodes[1].reads.p2p.request
+        p2p, send = nodes[1].p2p, nodes[1].p2p.request
         old = await send(nodes.keys[0].node_id, disks.LIST_PROTOCOL, b"", response_size_max_bytes=disks.LIST_SIZE_MAX_BYTES)
         assert [each.id for each in decode(old, tuple[DiskSet, ...])] == [DISK_ID]
 

@@ -117,7 +117,7 @@ async def test_an_unreachable_copy_does_not_replace_the_originals(tmp_path):
         row, source, holder = nodes.write(vm_id), nodes.holder(vm_id), standby(nodes, vm_id)
         (target,) = {0, 1, 2} - {source, holder}
         await nodes.cut_power(holder)
-        await eventually(lambda: not nodes[source].reads.liveness.is_live(nodes.keys[holder].node_id))
+        await eventually(lambda: not nodes[source].local.liveness.is_live(nodes.keys[holder].node_id))
         with nodes[target].vmm.copies.copier.suspended(vm_id):
             await nodes[source].vmm.move_vm(vm_id, nodes.keys[target].node_id)
             await trio.sleep(SETTLE_S)

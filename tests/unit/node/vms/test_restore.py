@@ -123,7 +123,7 @@ def opens_head(nodes, vm_id, key):
 
 
 def reason(nodes, vm_id):
-    return nodes[nodes.seen_by].reads.vm(nodes.record(vm_id))["reason"]
+    return nodes[nodes.seen_by].vm_views.show(nodes.record(vm_id))["reason"]
 
 
 # --- restoring ---

@@ -47,7 +47,7 @@ async def cluster(folder, hosts, *, owners, runs_on=frozenset({0})):
     async with trio.open_nursery() as nursery:
         await nodes.start(nursery, 0, 1, 2)
         for index, key in enumerate(owners):
-            await nodes[index].reads.owners.claim(proof(nodes, index, key))
+            await nodes[index].owners.claim(proof(nodes, index, key))
         yield nodes, nursery
         nursery.cancel_scope.cancel()
 
@@ -94,10 +94,12 @@ async def test_ports_answer_on_the_owners_nodes_only(tmp_path, hosts):
     """The VM runs on a friend's node, which lets in only who proves to be the owner's."""
     async with cluster(tmp_path, hosts, owners=(OTHER, USER, OTHER)) as (nodes, nursery):
         for node in nodes.running.values():
-            nursery.start_soon(node.reads.routed.run)
+            nursery.start_soon(node.network.routed.run)
         vm_id = await deploy(nodes)
         await nursery.start(serve_guest, hosts[0])
-        await eventually(lambda: nodes[1].reads.routed.holds(("udp", PORT)) and nodes[1].reads.routed.backends(("udp", PORT)))
+        await eventually(
+            lambda: nodes[1].network.routed.holds(("udp", PORT)) and nodes[1].network.routed.backends(("udp", PORT))
+        )
         assert await ask(hosts[1], socket.SOCK_STREAM) == b"HELLO"
         for number in range(flows.STREAM_FLOW_COUNT_MAX * 3):
             assert await ask(hosts[1], socket.SOCK_DGRAM, b"flow %d" % number) == b"FLOW %d" % number
@@ -110,7 +112,7 @@ async def test_ports_answer_on_the_owners_nodes_only(tmp_path, hosts):
             (1, 53, proof(nodes, 1, USER)),
         ):
             with pytest.raises(FormationError, match="not published"):
-                async with nodes[caller].ingress.streams.connect_routed(
+                async with nodes[caller].network.ingress.streams.connect_routed(
                     nodes.keys[0].node_id, RoutedPort(vm_id, port, "tcp", ownership)
                 ):
                     pass
@@ -128,19 +130,19 @@ async def test_a_port_changes_hands_with_a_failover(tmp_path, hosts, autojump_cl
         lost = next(index for index in (0, 1) if vm_id in nodes.worlds[index].processes)
         successor = 1 - lost
         for index in (successor, 2):
-            nursery.start_soon(nodes[index].reads.routed.run)
-            await eventually(partial(nodes[index].reads.routed.holds, key))
+            nursery.start_soon(nodes[index].network.routed.run)
+            await eventually(partial(nodes[index].network.routed.holds, key))
         await nodes[successor].pack.resolve_image(
             nodes[2].state.view.vm(vm_id).spec.image, holders=[nodes.keys[0].node_id], progress=lambda _: None
         )
         await nodes.stop(lost)
 
         def leads_to():
-            return [(each.node_id, each.is_well) for each in nodes[2].reads.routed.backends(key)]
+            return [(each.node_id, each.is_well) for each in nodes[2].network.routed.backends(key)]
 
         await eventually(lambda: leads_to() == [(nodes.keys[successor].node_id, True)], timeout_s=120)
-        assert [nodes[index].reads.routed.holds(key) for index in (successor, 2)] == [False, True]
-        assert [(each.is_here, each.problem) for each in nodes[successor].reads.routed.statuses()] == [(True, "")] * 2
+        assert [nodes[index].network.routed.holds(key) for index in (successor, 2)] == [False, True]
+        assert [(each.is_here, each.problem) for each in nodes[successor].network.routed.statuses()] == [(True, "")] * 2
 
 
 async def test_a_friends_vm_cannot_take_a_port_that_leads_to_the_owners_app(tmp_path, hosts, autojump_clock):
@@ -148,16 +150,16 @@ async def test_a_friends_vm_cannot_take_a_port_that_leads_to_the_owners_app(tmp_
     async with cluster(tmp_path, hosts, owners=(USER, USER, OTHER), runs_on=frozenset({0, 1})) as (nodes, nursery):
         own = await deploy(nodes)
         router = next(nodes[index] for index in (0, 1) if own not in nodes.worlds[index].processes)
-        nursery.start_soon(router.reads.routed.run)
+        nursery.start_soon(router.network.routed.run)
         await trio.sleep(5)
 
         async def submit(event, vm_id="", account=OTHER):
             response = await nodes.client(2).post("/v1/intents", nodes.sign(event, vm_id, key=account).signed.raw)
             await trio.sleep(20)
-            assert router.reads.routed.holds(key)
-            return nodes[2].reads.vm(nodes[2].state.view.vm(response.json()["object_id"]))
+            assert router.network.routed.holds(key)
+            return nodes[2].vm_views.show(nodes[2].state.view.vm(response.json()["object_id"]))
 
-        image, there = router.state.view.vm(own).spec.image, {"node": router.reads.settings.name}
+        image, there = router.state.view.vm(own).spec.image, {"node": router.settings.name}
         new = await submit(requested(image, "new", publish=(TCP,)))
         assert (new["placement"], reason in new["reason"]) == (None, True)
         placed = await submit(requested(image, "placed", require=there))
@@ -181,7 +183,7 @@ async def test_a_migrating_vm_gets_its_port_only_once_it_runs_here(tmp_path, hos
 
     async with cluster(tmp_path, hosts, owners=(USER,) * 3) as (nodes, nursery):
         await deploy(nodes)
-        net, routed = nodes[1].net, nodes[1].reads.routed
+        net, routed = nodes[1].network.net, nodes[1].network.routed
         nursery.start_soon(routed.run)
         await eventually(partial(routed.holds, ("tcp", PORT)))
         lease = await net.attach_nic("vm-arriving", (TCP,), may_bind_later=True)

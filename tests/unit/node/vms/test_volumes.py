@@ -23,7 +23,6 @@ from formation.core.event.volumes import (
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import Desired, VolumeSpec
 from formation.node.api.disks import DiskPermit
-from formation.node.api.doctor import node_checks
 from formation.pack.guest import AGENT_PROGRAM
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, USER, advertised, eventually
@@ -102,7 +101,7 @@ async def test_a_detached_volume_is_charged_and_only_volume_remove_deletes_it(tm
         await released(nodes)
         disk_id = (await shown(nodes))["disk_id"]
         assert nodes[3].vmm.capacity.disk_gib == 99
-        checks = node_checks(nodes[3].reads)
+        checks = nodes[3].diagnostics.check()
         assert (checks["volumes"].mark, checks["volumes"].text.endswith(": data")) == ("warn", True)
         assert "named volumes: data" in (await nodes.client(3).post("/v1/leave", b'{"dry_run": true}')).body.decode()
         assert nodes[3].vmm.sharing.current.unused_disks[disk_id].account == USER.account_id

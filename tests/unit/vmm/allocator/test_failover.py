@@ -22,7 +22,7 @@ from formation.vmm.allocator.placement import LAPSE_MARGIN_MS
 from formation.vmm.allocator.scoring import weight
 from formation.vmm.lifecycle.image_prefetch import PREFETCH_PAUSE_S
 from formation.vmm.service import SWEEP_S_MAX
-from tests.unit.vmm.fakes import BIG, DIGEST, VM, FakeClock, FakeView, Rig, make_rig, record
+from tests.unit.vmm.fakes import BIG, DIGEST, VM, FakeClock, FakeView, Rig, make_rig, record, run_vmm
 
 NODES = ("n1", "n2", "n3")
 AFTER_S = 20
@@ -79,7 +79,7 @@ async def cluster(folder: Path, *, failover_s: int = AFTER_S, **fields) -> Async
         made.rigs[name] = make_rig(folder / name, hypervisor, node_id=name, view=view, live=sees)
     async with trio.open_nursery() as nursery:
         for rig in made.rigs.values():
-            await nursery.start(rig.service.run)
+            await nursery.start(run_vmm, rig.service)
         yield made
         nursery.cancel_scope.cancel()
 

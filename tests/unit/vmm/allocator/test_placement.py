@@ -14,7 +14,7 @@ import trio.testing
 from formation.core.spec import PortMap, Resources, VmRecord
 from formation.testing.host import FakeHost
 from formation.testing.hypervisor import FakeHypervisor
-from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record
+from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record, run_vmm
 
 NODES = ("n1", "n2", "n3", "n4")
 
@@ -27,7 +27,7 @@ async def settle(rigs: dict[str, Rig], view: FakeView, seconds: float = 120.0) -
     """Run all nodes for a while, and return the node of each running VM by VM id."""
     async with trio.open_nursery() as nursery:
         for rig in rigs.values():
-            await nursery.start(rig.service.run)
+            await nursery.start(run_vmm, rig.service)
         await trio.sleep(seconds)
         nursery.cancel_scope.cancel()
     running: dict[str, str] = {}

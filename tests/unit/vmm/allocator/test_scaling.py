@@ -18,7 +18,7 @@ from formation.core.spec import FAILOVER_S_DEFAULT, Desired, Placement, Resource
 from formation.testing.host import FakeHost
 from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.interface import Hypervisor
-from tests.unit.vmm.fakes import BIG, FakeClock, FakeView, Rig, make_rig, record
+from tests.unit.vmm.fakes import BIG, FakeClock, FakeView, Rig, make_rig, record, run_vmm
 
 pytestmark = pytest.mark.slow
 
@@ -95,7 +95,7 @@ async def cluster(folder: Path, policy: Scaling = POLICY, capacity: Resources = 
     nodes = Cluster(folder, policy, capacity, **changes)
     async with trio.open_nursery() as nursery:
         for rig in nodes.rigs.values():
-            await nursery.start(rig.service.run)
+            await nursery.start(run_vmm, rig.service)
         nursery.start_soon(nodes.live)
         yield nodes
         nursery.cancel_scope.cancel()
@@ -181,7 +181,7 @@ async def test_replica_marked_failed_by_a_lost_node_runs_again(tmp_path: Path, a
         records[vm_id] = msgspec.structs.replace(vm, placement=stolen, status=VmStatus(phase=VmPhase.FAILED))
     async with trio.open_nursery() as nursery:
         for rig in nodes.rigs.values():
-            await nursery.start(rig.service.run)
+            await nursery.start(run_vmm, rig.service)
         await trio.sleep(FAILOVER_S_DEFAULT + 120)
         assert sorted(nodes.running()) == [1]
         nursery.cancel_scope.cancel()

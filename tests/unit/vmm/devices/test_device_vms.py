@@ -14,7 +14,7 @@ from formation.core.spec import Desired, Resources, Restart
 from formation.testing.host import FakeHost
 from formation.testing.hypervisor import FakeHypervisor
 from tests.unit.vmm.devices.test_passthrough import devices
-from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record
+from tests.unit.vmm.fakes import FakeClock, FakeView, Rig, make_rig, record, run_vmm
 from tests.unit.vmm.host.fake_sysfs import FakeKernel, two_cards
 
 A, B, C = ("vm-" + letter * 16 for letter in "abc")
@@ -30,7 +30,7 @@ def node(folder: Path, kernel: FakeKernel, view: FakeView, world: FakeHost) -> R
 
 async def live(rig: Rig, seconds: float = 60.0) -> None:
     async with trio.open_nursery() as nursery:
-        await nursery.start(rig.service.run)
+        await nursery.start(run_vmm, rig.service)
         await trio.sleep(seconds)
         nursery.cancel_scope.cancel()
 
@@ -81,7 +81,7 @@ async def test_vm_with_a_gpu_cannot_migrate(tmp_path: Path, autojump_clock: trio
     view.vm_records = {A: record(A, gpus={"A100": 1})}
     rig = node(tmp_path, kernel, view, FakeHost())
     async with trio.open_nursery() as nursery:
-        await nursery.start(rig.service.run)
+        await nursery.start(run_vmm, rig.service)
         await trio.sleep(10)
         with pytest.raises(ConflictError, match=r"cannot migrate .*: the state of its GPU cannot be copied"):
             await rig.service.move_vm(A)
@@ -94,7 +94,7 @@ async def test_pinned_vm_has_exclusive_cpus(tmp_path: Path, autojump_clock: trio
     view.vm_records = {A: record(A, name="a")}
     rig = node(tmp_path, kernel, view, world)
     async with trio.open_nursery() as nursery:
-        await nursery.start(rig.service.run)
+        await nursery.start(run_vmm, rig.service)
         await trio.sleep(10)
         view.vm_records[B] = record(B, name="b", vcpus=4, cpu_pin=True, restart=Restart.NEVER)
         await trio.sleep(10)

@@ -18,7 +18,7 @@ from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.devices.shares import check_folder, labels_of_shares, parse_offered
 from formation.vmm.hypervisor.hardware import Share
 from tests.unit.vmm.devices.test_passthrough import devices
-from tests.unit.vmm.fakes import VM, FakeClock, FakeView, Rig, make_rig, record
+from tests.unit.vmm.fakes import VM, FakeClock, FakeView, Rig, make_rig, record, run_vmm
 from tests.unit.vmm.host.fake_sysfs import two_cards
 
 MEDIA = Share(name="media", path=Path("/srv/media"))
@@ -96,7 +96,7 @@ async def test_vm_is_placed_on_the_node_that_offers_its_shares(tmp_path: Path, a
     }
     async with trio.open_nursery() as nursery:
         for rig in rigs.values():
-            await nursery.start(rig.service.run)
+            await nursery.start(run_vmm, rig.service)
         await trio.sleep(30)
         assert view.vm_records[VM].status.phase is VmPhase.RUNNING
         (process,) = [vm for rig in rigs.values() for vm in rig.hypervisor.world.processes.values()]
@@ -122,7 +122,7 @@ async def test_vm_waits_if_no_node_offers_its_share(tmp_path: Path, autojump_clo
     view.vm_records = {VM: record(shares=(ShareSpec(name="scratch", path="/scratch", is_read_only=False),))}
     rig = node(tmp_path, view, "n1", MEDIA)
     async with trio.open_nursery() as nursery:
-        await nursery.start(rig.service.run)
+        await nursery.start(run_vmm, rig.service)
         await trio.sleep(30)
         assert rig.service.why.pending_reason(VM) == "no eligible node offers a share scratch"
         nursery.cancel_scope.cancel()

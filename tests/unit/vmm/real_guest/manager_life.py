@@ -16,7 +16,7 @@ from typing import Any
 import trio
 
 from formation.core.spec import Placement, PortMap
-from tests.unit.vmm.fakes import FakeImage, Rig, make_rig, record
+from tests.unit.vmm.fakes import FakeImage, Rig, make_rig, record, run_vmm
 from tests.unit.vmm.real_guest.node_life import VM, die_when, make_hypervisor
 
 # Each moment is a file that appears in the VM's directory, or a call and whether the kill comes before or after it.
@@ -90,7 +90,7 @@ async def main() -> None:
         die_at(rig.state, "append_event", moment[1], lambda event, _: event.verb == moment[0])
     request_vm(rig, port)
     async with trio.open_nursery() as nursery:
-        await nursery.start(rig.service.run)
+        await nursery.start(run_vmm, rig.service)
         while "vm.booted" not in rig.state.verbs():  # noqa: ASYNC110 - a process
             await trio.sleep(0.02)
         if moment[0] == "stop":

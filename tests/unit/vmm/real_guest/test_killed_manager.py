@@ -16,6 +16,7 @@ import trio
 from formation.vmm.disks.catalog import DiskCatalog, Entry
 from formation.vmm.hypervisor.detect import PROGRAM
 from formation.vmm.ledger import Ledger, LedgerEntry
+from tests.unit.vmm.fakes import run_vmm
 from tests.unit.vmm.machines import hypervisors_in
 from tests.unit.vmm.real_guest import manager_life
 from tests.unit.vmm.real_guest.inventory import Site
@@ -63,7 +64,7 @@ async def test_killed_node_continues_after_a_restart(site: Site, moment: str) ->
     else:
         request_vm(rig, site.port)
     async with trio.open_nursery() as nursery:
-        await nursery.start(rig.service.run)
+        await nursery.start(run_vmm, rig.service)
         if not is_deleted:
             await until(lambda: rig.service.statistics()["running"] == 1)
             assert len(hypervisors_in(folder)) == 1

@@ -31,7 +31,7 @@ SLICE_SIZE_BYTES = GIB
 
 async def verify_share(visit: Visit, repository: Repository, *, is_requested: bool) -> None:
     """Read the files that are due, and a sample of the others, as far as the target's limit allows."""
-    target, now_ms = visit.target, visit.reads.now_ms()
+    target, now_ms = visit.target, visit.local.now_ms()
     files = await visit.run(repository.files, now_ms)
     extra = sample(files, rereads=is_requested or target.access.location.startswith("/"))
     chosen = [*up_to(due_files(files, now_ms), SLICE_SIZE_BYTES), *up_to(extra, _spare_bytes(visit))]
@@ -40,14 +40,14 @@ async def verify_share(visit: Visit, repository: Repository, *, is_requested: bo
 
 async def verify_within_limit(visit: Visit, repository: Repository, files: Sequence[StoredFile]) -> None:
     """Read the first of these files, until the month's limit is reached."""
-    chosen = up_to(files, visit.target.allowance_bytes(visit.reads.now_ms()))
+    chosen = up_to(files, visit.target.allowance_bytes(visit.local.now_ms()))
     _count_download(visit, size_of(chosen))
     await _verify(visit, repository, chosen)
 
 
 async def verify_folder_share(visit: Visit, saved: Sequence[SavedFolder], *, is_requested: bool) -> None:
     """Read as much of the host folders' data as is due since the last time."""
-    target, now_ms = visit.target, visit.reads.now_ms()
+    target, now_ms = visit.target, visit.local.now_ms()
     due_ms = min(abs(now_ms - (target.folders_verified_ms or now_ms)), CYCLE_MS)
     size_bytes = target.folders_size_bytes
     if not size_bytes:
@@ -63,7 +63,7 @@ async def verify_folder_share(visit: Visit, saved: Sequence[SavedFolder], *, is_
 async def inspect_folders(visit: Visit, saved: Sequence[SavedFolder], share: float) -> int:
     """Find the damaged snapshots by reading a share of the data, and return the bytes read."""
     visit.report("verifying the folders at")
-    found = await verify_folders(visit.reads, visit.connection, visit.target, saved, share=share)
+    found = await verify_folders(visit.local, visit.connection, visit.target, saved, share=share)
     visit.damaged_snapshots = found.damaged
     visit.entry.update(folders_size_bytes=found.size_bytes)
     return found.read_bytes
@@ -71,7 +71,7 @@ async def inspect_folders(visit: Visit, saved: Sequence[SavedFolder], share: flo
 
 async def assess(visit: Visit, repository: Repository, app: str) -> list[BackupName]:
     """Note an app's health, and return the damaged ones of its retained backups. If the newest is one, a backup is due."""
-    entry, now_ms = visit.entry, visit.reads.now_ms()
+    entry, now_ms = visit.entry, visit.local.now_ms()
     retained, damaged = await visit.run(repository.retained, visit.target.schedule)
     files = await visit.run(repository.files, now_ms)
     before, now = set(visit.target.health.get(app, Health()).damaged_ms), {name.taken_ms for name in damaged}
@@ -119,7 +119,7 @@ async def check_target(visit: Visit, options: CheckTarget) -> list[CheckedBackup
 
 async def _check_app(visit: Visit, repository: Repository, options: CheckTarget, row: CheckedBackups) -> None:
     app, backups = row["app"], repository.backups()
-    files = await visit.run(repository.files, visit.reads.now_ms())
+    files = await visit.run(repository.files, visit.local.now_ms())
     await _verify(visit, repository, [file for file in sorted(files) if options.reads_data or parse_backup_name(file.name)])
     damaged = await visit.run(repository.damaged, backups)
     row["whole_count"], row["damaged_ms"] = len(backups) - len(damaged), [name.taken_ms for name in damaged]
@@ -143,14 +143,14 @@ async def _verify(visit: Visit, repository: Repository, files: Sequence[StoredFi
         visit.entry.status["done_bytes"] += size_bytes
 
     visit.report("verifying", 0, size_of(files))
-    await visit.run(repository.verify, files, visit.reads.now_ms(), advance)
+    await visit.run(repository.verify, files, visit.local.now_ms(), advance)
 
 
 def _spare_bytes(visit: Visit) -> float:
     """Return how much of the limit the monthly cycle does not need."""
-    return visit.target.allowance_bytes(visit.reads.now_ms()) - monthly_bytes(visit.target.size_bytes)
+    return visit.target.allowance_bytes(visit.local.now_ms()) - monthly_bytes(visit.target.size_bytes)
 
 
 def _count_download(visit: Visit, size_bytes: int) -> None:
-    month = month_of(visit.reads.now_ms())
+    month = month_of(visit.local.now_ms())
     visit.entry.update(downloads={month: visit.target.downloads.get(month, 0) + size_bytes})

@@ -28,7 +28,7 @@ from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.entry import Entry
 from formation.node.backups.targets.sources import Sources
 from formation.node.backups.targets.upkeep.visit import Visit
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
 
 PROTOCOL = "/formation/backup-repair/1"
 # One pack.
@@ -52,9 +52,11 @@ class ObjectRequest(msgspec.Struct, array_like=True, frozen=True, forbid_unknown
 class Repairs:
     """Both sides of the protocol. `find_entry` takes an account and the name of a target on this node."""
 
-    def __init__(self, reads: NodeQueries, sources: Sources, find_entry: Callable[[str, str], Entry]) -> None:
-        self._reads, self._sources, self._find_entry = reads, sources, find_entry
-        serve_jobs(reads, PROTOCOL, self._serve)
+    def __init__(self, local: LocalNode, sources: Sources, find_entry: Callable[[str, str], Entry]) -> None:
+        self._local = local
+        self._sources = sources
+        self._find_entry = find_entry
+        serve_jobs(local, PROTOCOL, self._serve)
 
     async def repair(self, visit: Visit, repository: Repository, damaged: Sequence[BackupName]) -> None:
         """Send what can be found of the parts that these backups of one app lack."""
@@ -62,8 +64,8 @@ class Repairs:
         visit.report("repairing")
         others: list[_Donor] = [
             partial(self._from_target, NodeId(node_id), ObjectRequest(target.account, name, damaged[0].app, ()))
-            for node_id, name in target_nodes(self._reads, target.account)
-            if (node_id, name) != (self._reads.node_id, target.name)
+            for node_id, name in target_nodes(self._local, target.account)
+            if (node_id, name) != (self._local.node_id, target.name)
         ]
         search = _Search(visit, packs)
 
@@ -81,7 +83,7 @@ class Repairs:
             await visit.run(repository.restore_record, name)
 
     async def _from_cluster(self, set_id: str, ids: Sequence[bytes]) -> Sequence[bytes]:
-        if self._reads.state.view.backup_set(set_id) is None:
+        if self._local.state.view.backup_set(set_id) is None:
             return []
         try:
             return list((await self._sources.objects(set_id, ids)).values())
@@ -92,21 +94,21 @@ class Repairs:
         return [data for key in ids for data in await self._from_cluster(set_id, [key])]
 
     async def _from_target(self, node_id: NodeId, template: ObjectRequest, ids: Sequence[bytes]) -> Sequence[bytes]:
-        reads, request = self._reads, msgspec.structs.replace(template, ids=tuple(ids))
+        local, request = self._local, msgspec.structs.replace(template, ids=tuple(ids))
         error = UnavailableError(f"target {request.target} is unreachable", hint="formation backup target list")
         with trio.move_on_after(REQUEST_TIMEOUT_S):
-            if node_id == reads.node_id:
+            if node_id == local.node_id:
                 return await self._read(request)
-            if reads.vmm.copies.context.is_live(node_id):
+            if local.is_live_member(node_id):
                 response = await request_job(
-                    reads, node_id, PROTOCOL, encode(request), size_max_bytes=RESPONSE_SIZE_MAX_BYTES, unreachable=error
+                    local, node_id, PROTOCOL, encode(request), size_max_bytes=RESPONSE_SIZE_MAX_BYTES, unreachable=error
                 )
                 return decode(response, tuple[bytes, ...])
         raise error
 
     async def _serve(self, caller: NodeId, raw: bytes) -> bytes:
         request = decode(raw, ObjectRequest)
-        if not self._reads.state.view.may_write(caller) or caller not in dict(target_nodes(self._reads, request.account)):
+        if not self._local.state.view.may_write(caller) or caller not in dict(target_nodes(self._local, request.account)):
             raise DeniedError("the cluster does not know this target", hint="run formation backup target add again")
         return encode(await self._read(request))
 

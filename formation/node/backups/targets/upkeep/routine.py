@@ -34,7 +34,7 @@ def is_sweep_due(target: Target, now_ms: int) -> bool:
 
 async def sweep(visit: Visit, repairs: Repairs) -> None:
     """Verify and repair the app that has waited longest, if any is due. Each takes a turn, so that backups get theirs."""
-    now_ms = visit.reads.now_ms()
+    now_ms = visit.local.now_ms()
     visit.entry.update(swept_ms=now_ms)
     await visit.begin()
     target = visit.target
@@ -57,13 +57,13 @@ async def verify_app(visit: Visit, app: str, *, is_requested: bool) -> None:
     async with _noting_failure(visit, app, "verified"), visit.repository(app) as repository:
         await verify_share(visit, repository, is_requested=is_requested)
         await assess(visit, repository, app)
-    if _is_behind(visit.target, visit.target.health.get(app, Health()), visit.reads.now_ms()):
+    if _is_behind(visit.target, visit.target.health.get(app, Health()), visit.local.now_ms()):
         visit.entry.update(swept_ms=0)
 
 
 async def repair_app(visit: Visit, app: str, repairs: Repairs, *, is_requested: bool) -> None:
     """Repair an app's damaged backups, unless that has failed lately."""
-    health, now_ms = visit.target.health.get(app, Health()), visit.reads.now_ms()
+    health, now_ms = visit.target.health.get(app, Health()), visit.local.now_ms()
     if not health.damaged_ms:
         return
     async with _noting_failure(visit, app, "repaired"):
@@ -100,7 +100,7 @@ async def _read_again(visit: Visit, repository: Repository) -> None:
     """What a loose cable has made unreadable needs no repair."""
     names, files = (
         await visit.run(repository.packs.index.damaged_packs),
-        await visit.run(repository.files, visit.reads.now_ms()),
+        await visit.run(repository.files, visit.local.now_ms()),
     )
     await verify_within_limit(visit, repository, up_to(sorted(file for file in files if file.name in names), SLICE_SIZE_BYTES))
 

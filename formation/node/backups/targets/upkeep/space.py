@@ -41,7 +41,7 @@ async def prune_snapshots(visit: Visit, *, is_urgent: bool) -> None:
     """Delete the host folders' snapshots that no record names."""
     saved, is_complete = await visit.saved_folders()
     if is_complete:
-        await prune_folders(visit.reads, visit.connection, visit.target, saved, is_urgent=is_urgent)
+        await prune_folders(visit.local, visit.connection, visit.target, saved, is_urgent=is_urgent)
 
 
 async def keep_reserve(visit: Visit) -> None:
@@ -129,7 +129,7 @@ class Shortage:
                 visit.report("making room at")
                 for name in (await visit.run(repository.expendable, schedule))[: max(1, counts[app] // 2)]:
                     await visit.run(repository.ledger.remove, name)
-                    visit.entry.update_health(app, given_up_ms=visit.reads.now_ms())
+                    visit.entry.update_health(app, given_up_ms=visit.local.now_ms())
                     self.has_given_up = True
                     counts[app] += 1
                 await visit.run(repository.prune, schedule, is_tight=True, holds=False, spared=spared.get(app, ()))
@@ -149,7 +149,7 @@ class Shortage:
 
     async def _verify_unread(self, repository: Repository) -> None:
         """Make sure that the backups which remain are whole."""
-        files = await self._visit.run(repository.files, self._visit.reads.now_ms())
+        files = await self._visit.run(repository.files, self._visit.local.now_ms())
         chosen = {*sample(files, rereads=True), *(file for file in files if not file.is_read)}
         await verify_within_limit(self._visit, repository, sorted(chosen, reverse=True))
 
@@ -164,7 +164,7 @@ async def _prune_apps(visit: Visit, spared: Mapping[str, Collection[str]]) -> li
     for app in visit.apps:
         visit.report(f"pruning {app} at")
         async with visit.repository(app) as repository:
-            count, before_bytes = len(repository.backups()), size_of(await visit.run(repository.files, visit.reads.now_ms()))
+            count, before_bytes = len(repository.backups()), size_of(await visit.run(repository.files, visit.local.now_ms()))
             await visit.run(repository.prune, visit.target.schedule, is_tight=True, spared=spared.get(app, ()))
             await assess(visit, repository, app)
             kept_count, size_bytes = len(repository.backups()), visit.target.health[app].size_bytes

@@ -19,7 +19,10 @@ from formation.core.errors import UnavailableError
 from formation.node.backups.targets.connection import Connection, index_path
 from formation.node.backups.targets.entry import Entry
 from formation.node.backups.targets.settings import Target
-from formation.node.queries.node import NodeQueries
+from formation.node.queries.local import LocalNode
+from formation.vmm.copies.service import Copies
+from formation.vmm.devices.folders.offers import FolderOffers
+from formation.vmm.disks.sets import DiskSets
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -32,7 +35,10 @@ DISK_COUNT_MAX = 8
 class Visit:
     """The caller has the entry's turn, and calls `begin` first and after an error."""
 
-    reads: NodeQueries
+    local: LocalNode
+    copies: Copies
+    disk_sets: DiskSets
+    host_folders: FolderOffers | None
     entry: Entry
     connection: Connection = field(init=False)
     listed: list[BackupName] = field(default_factory=list)
@@ -74,7 +80,7 @@ class Visit:
             raise
         if marker != self.target.disk:
             self._change_disk(marker)
-        self.entry.update(seen_ms=self.reads.now_ms())
+        self.entry.update(seen_ms=self.local.now_ms())
         self.listed = sorted(filter(None, map(parse_backup_name, files)))
         own = {name.app for name in self.listed if name.writer == self.target.key.writer}
         self.apps = sorted(own | await self.run(self._open_cache))
@@ -88,7 +94,7 @@ class Visit:
                 raise UnavailableError(f"the disk at {self.storage.location} was changed meanwhile", hint="try again")
             repository.damaged_snapshots = self.damaged_snapshots
             self.apps = sorted({*self.apps, app})
-            is_gone = self.reads.state.view.app(self.target.account, app) is None
+            is_gone = self.local.state.view.app(self.target.account, app) is None
             if is_gone and not any((name.app, name.writer) == (app, self.target.key.writer) for name in self.listed):
                 await self.run(_forget_if_emptied, repository)
             yield repository

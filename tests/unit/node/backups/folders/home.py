@@ -51,10 +51,9 @@ class Home:
         self.access = Access(location=str(self.usb))
         read_marker(self.storage, may_create=True)
         self.target = SimpleNamespace(id="usb", key=WriterKey.derive(USER, "attic"))
-        self.reads = SimpleNamespace(
+        self.local = SimpleNamespace(
             node_id="attic",
             settings=SimpleNamespace(data_dir=root / "data"),
-            vmm=SimpleNamespace(folders=self.offers),
             state=SimpleNamespace(view=SimpleNamespace(value=lambda *_: SimpleNamespace(value=INCLUDED))),
             now_ms=lambda: 1 << 40,
         )
@@ -82,7 +81,9 @@ class Home:
         release = AppRelease(number=1, created_ms=1, services=(ServiceRelease(name="web", spec=spec),))
         record = AppRecord(owner=self.account, name=app, releases=(release,))
         with self.connect() as connection:
-            folders, warnings = await save_folders(self.reads, connection, self.target, record, release, lambda *_: None)
+            folders, warnings = await save_folders(
+                self.local, self.offers, connection, self.target, record, release, lambda *_: None
+            )
         self.last = AppBackup(app=app, taken_ms=1, release=release, volumes=(), folders=folders, warnings=warnings)
         data, self._count = encode_record(self.last, self.target.key, [USER.public_key]), self._count + 1
         self.storage.write(f"backups/{BackupName(app, self.target.key.writer, self._count, 1, len(data))}", [data])
@@ -95,15 +96,15 @@ class Home:
         with self.connect() as connection:
             files = recorded_files(self.storage, saved.repository)
             service = FileService(connection=connection, files=files, may_write=False, report=lambda *_: None)
-            return await run_task(self.reads, task, service.respond, operator=operator)
+            return await run_task(self.local, self.offers, task, service.respond, operator=operator)
 
     async def verify(self, *saved, share=1.0):
         with self.connect() as connection:
-            return await verify_folders(self.reads, connection, self.target, saved, share=share)
+            return await verify_folders(self.local, connection, self.target, saved, share=share)
 
     async def prune(self, *saved, is_urgent=False):
         with self.connect() as connection:
-            await prune_folders(self.reads, connection, self.target, saved, is_urgent=is_urgent)
+            await prune_folders(self.local, connection, self.target, saved, is_urgent=is_urgent)
 
     def connect(self):
         return closing(Connection(self.access))

@@ -25,20 +25,19 @@ from formation.node.backups.folders import wire
 from formation.node.backups.folders.peers import run_task
 from formation.node.backups.folders.serving import FileService
 from formation.node.backups.targets.connection import Connection
-from formation.vmm.devices.folders.offers import FolderOffers
 from tests.unit.node.backups.folders.home import Home
-from tests.unit.node.nodes import USER, eventually, running
+from tests.unit.node.nodes import USER, Nodes, eventually, running
 
 
-async def test_another_node_needs_the_owners_consent_and_an_offer(tmp_path, autojump_clock):
+async def test_another_node_needs_the_owners_consent_and_an_offer(tmp_path, autojump_clock, monkeypatch):
+    monkeypatch.setattr(Nodes, "has_host_folders", True)
     async with running(tmp_path, voters=2, hosts=frozenset({0, 1})) as nodes:
-        caller, host = nodes[0].reads, nodes[1].reads
-        host.vmm.folders = FolderOffers(tmp_path)
-        await eventually(lambda: caller.vmm.copies.context.is_live(host.node_id))
+        caller, host = nodes[0].local, nodes[1].local
+        await eventually(lambda: caller.is_live_member(host.node_id))
 
         async def refusal(task, permit=b""):
             with pytest.raises(DeniedError) as raised:
-                await run_task(caller, task, None, permit=permit, operator=0)
+                await run_task(caller, None, task, None, permit=permit, operator=0)
             return raised.value.message
 
         async def put(key, value):

@@ -37,15 +37,15 @@ class Home(Cluster):
 
     def make(self, index):
         node = super().make(index)
-        node.reads.notifier.send = self._receive
-        node.reads.problems.add_source(lambda: self.local_problems if index == 0 else ())
+        node.notifier.send = self._receive
+        node.diagnostics.problems.add_source(lambda: self.local_problems if index == 0 else ())
         return node
 
     async def _run(self, index, *, task_status):
         async with trio.open_nursery() as nursery:
             await nursery.start(super()._run, index)
-            nursery.start_soon(self[index].reads.owners.run)
-            nursery.start_soon(self[index].reads.notifier.run)
+            nursery.start_soon(self[index].owners.run)
+            nursery.start_soon(self[index].notifier.run)
             task_status.started()
             await self._ended[index].wait()
             nursery.cancel_scope.cancel()
@@ -120,15 +120,15 @@ async def test_a_node_that_cannot_write_still_reports(tmp_path):
         nodes.local_problems += [TROUBLE, Problem(kind="theirs", text="private", hint="", account=OTHER.account_id)]
         assert await nodes.messages(150) == ["Problem: n0: trouble\nHint: fix it\n\nFormation node n0, cluster test"]
         with pytest.raises(HostError):
-            await nodes[0].reads.notifier.add(ACCOUNT, Destination(url=URL + "2"))
-        assert len(nodes[0].reads.notifier.destinations(ACCOUNT)) == 1
+            await nodes[0].notifier.add(ACCOUNT, Destination(url=URL + "2"))
+        assert len(nodes[0].notifier.destinations(ACCOUNT)) == 1
 
 
 async def test_an_undelivered_message_survives_a_restart(tmp_path):
     async with home(tmp_path, 1) as nodes:
         nodes.local_problems, nodes.error = [TROUBLE], "refused"
         (attempt,) = await nodes.messages(100)
-        assert "notify" in [one.get("kind") for one in nodes[0].reads.status()["warnings"]]
+        assert "notify" in [one.get("kind") for one in nodes[0].status.summary()["warnings"]]
         await nodes.kill(0)
         nodes.error = ""
         await nodes.boot_machines(0)
@@ -146,13 +146,13 @@ async def test_retries_end(tmp_path, monkeypatch):
 async def test_a_node_that_was_away_learns_of_changes(tmp_path):
     async with home(tmp_path, 2) as nodes:
         await nodes.kill(1)
-        own, heartbeat = nodes[0].reads.notifier, Destination(url="http://monitor.invalid", is_heartbeat=True)
+        own, heartbeat = nodes[0].notifier, Destination(url="http://monitor.invalid", is_heartbeat=True)
         await own.remove(ACCOUNT, own.find(ACCOUNT, URL))
         await own.add(ACCOUNT, heartbeat)
-        assert nodes[0].reads.owners.nodes_behind(ACCOUNT) == [nodes.keys[1].node_id]
+        assert nodes[0].owners.nodes_behind(ACCOUNT) == [nodes.keys[1].node_id]
         await nodes.boot_machines(1)
         await trio.sleep(55)
-        assert list(nodes[1].reads.notifier.destinations(ACCOUNT).values()) == [heartbeat]
+        assert list(nodes[1].notifier.destinations(ACCOUNT).values()) == [heartbeat]
         assert [call.url for call in nodes.calls] == [heartbeat.url] * 2
 
 
@@ -163,13 +163,13 @@ async def test_the_node_of_a_friend_neither_gets_nor_calls_the_urls(tmp_path):
             wrong = encode(Exchange(ownership=sign_ownership(key, account=ACCOUNT, node_id=node_id), entries=()))
             with pytest.raises(DeniedError):
                 await nodes[1].p2p.request(own_id, PROTOCOL, wrong, response_size_max_bytes=4096)
-            assert nodes[0].reads.owners.owners_of(friend_id, [sign_ownership(key, account=ACCOUNT, node_id=node_id)]) == set()
-        assert nodes[1].reads.owners.owners_of(own_id, nodes[0].reads.owners.ownerships()) == {ACCOUNT}
-        assert nodes[1].reads.owners.owners_of(NodeId("stranger"), ()) is None
+            assert nodes[0].owners.owners_of(friend_id, [sign_ownership(key, account=ACCOUNT, node_id=node_id)]) == set()
+        assert nodes[1].owners.owners_of(own_id, nodes[0].owners.ownerships()) == {ACCOUNT}
+        assert nodes[1].owners.owners_of(NodeId("stranger"), ()) is None
         body = msgspec.json.encode(sign_ownership(USER, account=ACCOUNT, node_id=friend_id))
         remote = RouteRequest(path={}, query={}, body=body, is_local=False, is_admin=True, account_id=ACCOUNT, chunks=None)
         with pytest.raises(DeniedError, match="only for its owners"):
-            await OwnerApi(nodes[1].reads).post_owner(remote)
+            await OwnerApi(nodes[1].local, nodes[1].owners, nodes[1].notifier).post_owner(remote)
         assert ACCOUNT not in (tmp_path / "n1" / FILE_NAME).read_text()
 
 
@@ -179,14 +179,14 @@ async def test_the_hint_for_a_damaged_file_brings_the_settings_back(tmp_path):
         (path := tmp_path / "n1" / FILE_NAME).write_text("{")
         await nodes.boot_machines(1)
         await trio.sleep(10)
-        assert "move the file away" in str(nodes[1].reads.status()["warnings"])
+        assert "move the file away" in str(nodes[1].status.summary()["warnings"])
         assert path.read_text() == "{"
         path.rename(tmp_path / "damaged")
         await nodes.kill(1)
         await nodes.boot_machines(1)
         await trio.sleep(3)
         await claim(nodes[1])
-        assert list(nodes[1].reads.notifier.destinations(ACCOUNT).values()) == [Destination(url=URL)]
+        assert list(nodes[1].notifier.destinations(ACCOUNT).values()) == [Destination(url=URL)]
 
 
 async def test_an_owner_lists_tests_and_removes_a_destination(tmp_path):

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from formation.api.dns import GET_INGRESS, IngressStatus, ShownPublication
 from formation.net.ingress.routing_table import Published, is_allowed
+from formation.net.ingress.service import IngressService
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.queries.node import Handlers
 
 
-class IngressApi(Handlers):
+class IngressApi:
     """Handler for the ingress route."""
+
+    def __init__(self, ingress: IngressService) -> None:
+        self._ingress = ingress
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -17,7 +20,7 @@ class IngressApi(Handlers):
 
     async def get_ingress(self, _: RouteRequest) -> IngressStatus:
         """List the published hostnames and ports with their health, and this node's ingress configuration."""
-        ingress = self._reads.ingress
+        ingress = self._ingress
         return {
             "is_ingress": ingress.settings.is_on,
             "http_port": ingress.settings.http_port,
@@ -45,7 +48,7 @@ class IngressApi(Handlers):
 
     def _local_problem(self, key: str) -> str:
         """Return why this ingress node does not serve a published TCP port, or "" if there is no problem."""
-        ingress = self._reads.ingress
+        ingress = self._ingress
         if not key.isdigit() or not ingress.settings.is_on:
             return ""
         if not is_allowed(int(key), ingress.settings.port_ranges):

@@ -1,0 +1,40 @@
+"""Backups of apps and host folders to places outside the cluster, and their restores."""
+
+from __future__ import annotations
+
+from formation.node.backups.folder_api import FolderTaskApi
+from formation.node.backups.folders.peers import serve_folder_tasks
+from formation.node.backups.imports import PointImports
+from formation.node.backups.targets.api import TargetApi
+from formation.node.backups.targets.restore_api import RestoreApi
+from formation.node.backups.targets.service import BackupTargets
+from formation.node.feature import Feature
+from formation.node.queries.local import LocalNode
+from formation.pack.service import PackService
+from formation.supervision import Task
+from formation.vmm.copies.service import Copies
+from formation.vmm.devices.folders.offers import FolderOffers
+from formation.vmm.disks.sets import DiskSets
+
+
+def backup_targets_feature(
+    local: LocalNode,
+    targets: BackupTargets,
+    copies: Copies,
+    disk_sets: DiskSets,
+    host_folders: FolderOffers | None,
+    pack: PackService,
+    imports: PointImports,
+) -> Feature:
+    """Declare the feature."""
+    serve_folder_tasks(local, host_folders)
+    return Feature(
+        name="backup targets",
+        tasks=[Task("backups", targets.run)],
+        routes=[
+            *TargetApi(local, targets).routes(),
+            *RestoreApi(local, copies, disk_sets, pack, imports, targets).routes(),
+            *FolderTaskApi(local, host_folders, targets).routes(),
+        ],
+        problems=[targets.problems],
+    )

@@ -1,0 +1,1 @@
+"""Constructs a node: its adapters, the services that features share, and the features themselves."""

@@ -1,0 +1,67 @@
+"""The list of a node's features, for production and for the simulator."""
+
+from __future__ import annotations
+
+from formation.node.api.diagnostics import DiagnosticsApi
+from formation.node.api.overview import OverviewApi
+from formation.node.apps.ingress import IngressApi
+from formation.node.apps.ports import PortsApi
+from formation.node.backups.imports import PointImports
+from formation.node.feature import Feature
+from formation.node.features.apps import apps_feature
+from formation.node.features.backup_targets import backup_targets_feature
+from formation.node.features.copies import copies_feature
+from formation.node.features.dashboard import dashboard_feature
+from formation.node.features.disks import disks_feature
+from formation.node.features.dns import dns_feature
+from formation.node.features.guests import guests_feature
+from formation.node.features.images import images_feature
+from formation.node.features.ingress import ingress_feature
+from formation.node.features.membership import membership_feature
+from formation.node.features.mesh import mesh_feature
+from formation.node.features.notifications import notifications_feature
+from formation.node.features.peers import peers_feature
+from formation.node.features.process import process_feature
+from formation.node.features.scaling import scaling_feature
+from formation.node.features.sharing import sharing_feature
+from formation.node.features.sleep import sleep_feature
+from formation.node.features.state import state_feature
+from formation.node.features.storage import storage_feature
+from formation.node.features.vms import vms_feature
+from formation.node.observability.doctor import examine_host
+from formation.node.observability.network.evidence import PortTests
+from formation.node.wiring.node import Node
+
+
+def list_features(node: Node) -> list[Feature]:
+    """Return the features in the order in which they start. Problems are listed in this order too, with causes first."""
+    local, key, pack, vmm, network, owners = node.local, node.key, node.pack, node.vmm, node.network, node.owners
+    vm_views, survey, advertiser, submitter = node.vm_views, node.survey, node.advertiser, node.submitter
+    zone, mesh, net, ingress, routed = network.dns.zone, network.mesh, network.net, network.ingress, network.routed
+    imports = PointImports(local, vmm.copies, pack, submitter)
+    ingress_api, ports_api = IngressApi(ingress), PortsApi(local, net, routed, network.local_names)
+    port_tests = PortTests(local, vm_views, zone, net, mesh, routed, survey, node.dial_backs)
+    overview = OverviewApi(local, vm_views, vmm.folders, node.status, ingress_api, ports_api, node.targets)
+    reports = DiagnosticsApi(node.diagnostics, node.status, lambda: examine_host(node.settings, vmm.capabilities))
+    return [
+        process_feature(local, node.faults, reports, node.forward),
+        storage_feature(local, vmm, vmm.conditions),
+        peers_feature(local, mesh),
+        state_feature(local, vmm.conditions, node.cells, submitter, owners),
+        images_feature(local, key, pack, submitter, node.relay, node.kernel_store, vmm),
+        dns_feature(local, network.dns, mesh, network.rotation),
+        mesh_feature(local, mesh, net, network.devices, zone, vm_views, survey, advertiser),
+        vms_feature(local, vmm, node.dispatch, vm_views, zone, submitter, advertiser),
+        guests_feature(local, key, node.attach, vmm.secrets),
+        sleep_feature(local, vm_views, vmm.guests),
+        scaling_feature(vmm.scaler),
+        disks_feature(local, vmm.disks, vm_views, vmm.uses),
+        copies_feature(local, vmm.copies, vmm.disks, pack, imports, vm_views),
+        backup_targets_feature(local, node.targets, vmm.copies, vmm.disks, vmm.folders, pack, imports),
+        membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks),
+        sharing_feature(local, vmm, advertiser),
+        ingress_feature(local, ingress, ingress_api, network.rotation),
+        apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests),
+        notifications_feature(local, owners, node.notifier),
+        dashboard_feature(local, node.dashboard, overview, vmm.uses),
+    ]
