@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from formation.api.node import ShownNode
 from formation.api.records import VmRecordJson
+from formation.releases import release_of
 
 if TYPE_CHECKING:
     from formation.core.event import VmDesired, VmRequested, VmUpdated
@@ -156,8 +157,6 @@ def random_name(image_name: str) -> str:
 
 def nodes_older_than(level: str, nodes: Iterable[ShownNode]) -> list[str]:
     """Return the names of the members that keep the cluster below a feature level."""
-    from formation.core.event.base import release_of
-
     return sorted(
         node["name"]
         for node in nodes

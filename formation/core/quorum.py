@@ -11,9 +11,6 @@ Safety depends on f alone. Progress needs q correct voters, so Byzantine voters 
 
 from __future__ import annotations
 
-ANY_SIZE_SINCE = "0.2.0"
-"""The first version that accepts committees of every size."""
-
 
 def byzantine_count_max(voter_count: int) -> int:
     """Return f, the number of voters that may lie without breaking safety. Any f+1 voters include a correct one."""
@@ -31,5 +28,5 @@ def offline_count_max(voter_count: int) -> int:
 
 
 def is_legacy_size(voter_count: int) -> bool:
-    """Whether versions before ANY_SIZE_SINCE accept a committee of this size: 1, 4, 7 and so on."""
+    """Whether versions without `Capability.ANY_COMMITTEE_SIZE` accept a committee of this size: 1, 4, 7 and so on."""
     return voter_count % 3 == 1

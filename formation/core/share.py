@@ -18,17 +18,18 @@ import msgspec
 from formation.core.errors import UsageError
 from formation.core.ids import check_label
 from formation.core.model.guest_path import check_guest_path
+from formation.releases import Capability
 
 # Each share needs a guest device and a host process.
 SHARE_COUNT_MAX = 8
 # The length limit of a virtio-fs tag.
 SHARE_NAME_LENGTH_MAX = 36
 SHARE_LABEL_PREFIX = "share-"
-NESTING_SINCE = "0.3.0"
-"""The first release that accepts a volume inside a host folder."""
 NODE_ID_LABEL = "node-id"
 """A label that every node has. A service with a host folder requires it."""
 _FOLDER_NAME = re.compile(r"folder-[0-9a-f]{24}")
+NESTING_SINCE = Capability.NESTED_VOLUMES.since
+"""This module is public, so it keeps the name that release 0.3.0 had."""
 
 
 class ShareSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -59,7 +60,7 @@ def share_label(name: str, owner: str) -> str:
 
 
 def has_volume_inside(shares: Sequence[ShareSpec], volume_paths: Iterable[str]) -> bool:
-    """Whether a volume lies within a share's mount point, which needs `NESTING_SINCE`."""
+    """Whether a volume lies within a share's mount point, which needs `Capability.NESTED_VOLUMES`."""
     return any(path.startswith(f"{share.path}/") for path in volume_paths for share in shares)
 
 

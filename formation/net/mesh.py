@@ -28,7 +28,6 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.crypto.keys import KeyPair, read_key_file, write_key_file
 from formation.core.crypto.wireguard_key import prove_tunnel, public_of, tunnel_secret
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
-from formation.core.event.base import release_of
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.os_errors import host_errors
 from formation.core.ids import NetworkId, NodeId
@@ -45,6 +44,7 @@ from formation.net.nat.peer import PeerEnd
 from formation.net.nat.service import PathService
 from formation.net.wireguard.device import Peer, PortTakenError
 from formation.p2p.transport import TaskStatus
+from formation.releases import Capability
 from formation.supervision import supervise
 
 log = structlog.get_logger(__name__)
@@ -60,8 +60,6 @@ SWEEP_S = 20.0
 # The delay after a failure, which usually means a busy machine.
 RETRY_S = 2.0
 _REMOVE_DEADLINE_S = 4.0
-# The first release whose firewall admits the ingress of other nodes.
-_INGRESS_RELEASE = (0, 2, 0)
 _KEY_FILE, _NEXT_KEY_FILE, _PORT_FILE = "tunnel.key", "tunnel-next.key", "tunnel.port"
 
 
@@ -277,7 +275,7 @@ class MeshService:
             peers = []
         heard_ms_min = self.clock.now_ns() // NS_PER_MS - SILENT_MS
         live = (node for node, peer in peers if peer is not None and peer.heard_ms > heard_ms_min)
-        return frozenset((self.node_id, *(node.node_id for node in live if release_of(node.version) >= _INGRESS_RELEASE)))
+        return frozenset((self.node_id, *(node.node_id for node in live if Capability.MESH_INGRESS.is_in(node.version))))
 
     @property
     def namespace(self) -> Path | None:

@@ -19,7 +19,6 @@ from formation.core.clock import hlc_ms
 from formation.core.errors import ConflictError
 from formation.core.event import Event, RecordKind
 from formation.core.event.apps import AppEvent
-from formation.core.event.base import release_of
 from formation.core.event.jobs import JOB_WRITER
 from formation.core.event.pins import Pin
 from formation.core.event.sharing import SHARING_WRITER
@@ -42,6 +41,7 @@ from formation.core.spec import (
     VmStatus,
 )
 from formation.core.spec.image_variants import with_architectures
+from formation.releases import release_of
 from formation.state.change_feed import Level
 from formation.state.crdt import Fields, follows
 from formation.state.log.block import ValidatedOp

@@ -25,7 +25,6 @@ import trio
 
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
-from formation.core.event.base import release_of
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.formats import FORMAT, DamagedFileError, check_format, damaged, read_bytes
 from formation.core.files.os_errors import CHECK_SPACE, host_errors
@@ -33,6 +32,7 @@ from formation.core.ids import Digest, NodeId, check_digest, digest_of
 from formation.core.model.secret import FILE_MARKER, SECRETS_SIZE_MAX_BYTES, Secrets, parse_secrets, split_stored
 from formation.core.spec import VmRecord
 from formation.p2p.kad.wire import secrets_key
+from formation.releases import Capability
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import StateView, Streams
 from formation.vmm.secret_uses import Use, digests_of, find_uses, holder_of, is_entitled, rank_spares, restrictions_of
@@ -56,8 +56,6 @@ COPY_PAUSE_S = 10.0
 USE_WAIT_S, USE_POLL_S = 1.0, 0.1
 # Above this a node accepts no more copies, so that other accounts cannot fill its disk. It still fetches what it must run.
 COPIES_SIZE_MAX_BYTES = 1024 * 1024 * 1024
-# An older node accepts a copy only from the holder of the VM's lease.
-_COPIES_SINCE = release_of("0.2.0")
 _FIX = "start a node that has another copy of the secrets; before you recreate the VM, save it: formation disk export"
 
 log = structlog.get_logger(__name__)
@@ -251,7 +249,7 @@ class SecretStore:
 
     def _is_old(self, node_id: str) -> bool:
         node = self._view().node(node_id)
-        return node is not None and release_of(node.version) < _COPIES_SINCE
+        return node is not None and not Capability.SECRET_COPIES.is_in(node.version)
 
     async def _owner_of(self, digest: Digest) -> str | None:
         if digest not in self._owners:

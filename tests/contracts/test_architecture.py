@@ -214,3 +214,13 @@ def test_no_object_keeps_the_view() -> None:
     assert kept_views("self._view = reads.state.view\nself._a, self._view = a, state.view\nview = state.view") == [1, 2]
     suspects = sources_matching(r"state\s*\.view\b(?!\.)")
     assert {name: lines for name, source in suspects if (lines := kept_views(source))} == {}
+
+
+# Besides the table, these define the package's version, the events, the feature levels and the protocols for joining.
+NAMING_RELEASES = ("releases", "__init__", "core/event/", "state/machine/members/features", "node/cluster/join_wire")
+RELEASE_LITERAL = r'"0\.[1-9]\d*\.0"|\(0, [1-9], 0\)'
+
+
+def test_older_releases_are_known_only_by_their_capabilities() -> None:
+    assert "releases" in dict(found := sources_matching(RELEASE_LITERAL))
+    assert [name for name, _ in found if not name.startswith(NAMING_RELEASES)] == []

@@ -21,10 +21,10 @@ from formation.core.event import (
     event_body,
     parse_event,
 )
-from formation.core.event.base import release_of
 from formation.core.model.workload.guest import BoundMount, GuestOptions
 from formation.core.model.workload.sizing import Sizing
 from formation.core.spec import VmSpec, definition_of
+from formation.releases import release_of
 
 FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "c34dcdf9c57527f2"}
 """Digest of the events that each version introduced. Never change the entry of a released version."""

@@ -18,7 +18,8 @@ from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.client.vm_request import nodes_older_than
 from formation.core.errors import ConflictError, NotFoundError, UsageError
-from formation.core.model.ingress import REDIRECT_SINCE, Publication, choose_redirect, publication_in, why_not_published
+from formation.core.model.ingress import Publication, choose_redirect, publication_in, why_not_published
+from formation.releases import Capability
 
 _HTTP_PORT = 80
 _POLL_COUNT, _POLL_PAUSE_S = 10, 0.1
@@ -158,9 +159,9 @@ def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None) -> bo
     if not choose_redirect(key, to, asked=asked, before=before):
         return False
     nodes = cli.client.fetch(LIST_NODES)
-    older = nodes_older_than(REDIRECT_SINCE, nodes)
+    older = nodes_older_than(Capability.HTTPS_REDIRECT.since, nodes)
     if older and asked:
-        message = f"--https-redirect needs version {REDIRECT_SINCE} on all nodes; older: {', '.join(older)}"
+        message = f"--https-redirect needs version {Capability.HTTPS_REDIRECT.since} on all nodes; older: {', '.join(older)}"
         raise ConflictError(message, hint="upgrade those nodes, or leave the option out")
     return not older
 

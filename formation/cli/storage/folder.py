@@ -15,6 +15,7 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.core.errors import NotFoundError, UsageError
+from formation.releases import Capability
 
 if TYPE_CHECKING:
     from formation.client.backups.folders import AppFolder
@@ -136,7 +137,6 @@ def back_up_folder(
 def warn_of_left_out(cli: Cli, app: str = "") -> None:
     """Name the host folders of one app, or of the account, that no backup gets."""
     from formation.backup.folders.choice import include_command
-    from formation.client.backups.folders import SINCE
 
     for row in _app_folders(cli, app):
         if not row["is_included"]:
@@ -144,7 +144,10 @@ def warn_of_left_out(cli: Cli, app: str = "") -> None:
                 f"{row['path']} is left out of the backups of {row['app']}; to include it: {include_command(row['path'])}"
             )
         elif not row["has_target"]:
-            cli.out.warn(f"{row['path']} is not backed up until a node of version {SINCE} or later has a backup target")
+            cli.out.warn(
+                f"{row['path']} is not backed up until a node of version {Capability.FOLDER_BACKUPS.since} "
+                "or later has a backup target"
+            )
 
 
 def _app_folders(cli: Cli, app: str) -> list[AppFolder]:

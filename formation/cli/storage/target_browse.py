@@ -31,9 +31,7 @@ from formation.client.vm_request import nodes_older_than
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.share import is_folder
-
-# An earlier node cannot serve single objects. Its backups are also points of the cluster.
-_NODE_VERSION_MIN = "0.4.0"
+from formation.releases import Capability
 
 
 class Place(NamedTuple):
@@ -119,7 +117,9 @@ def newer_at_targets(
     if names_point or not app:
         return None
     targets = backups_of(cli).targets
-    if nodes_older_than(_NODE_VERSION_MIN, [row for row in cli.client.fetch(LIST_NODES) if row["node_id"] == targets.node_id]):
+    if nodes_older_than(
+        Capability.TARGET_BROWSING.since, [row for row in cli.client.fetch(LIST_NODES) if row["node_id"] == targets.node_id]
+    ):
         return None
     best, best_ms = None, than_ms if is_in_point else 0
     last_ms = {row["name"]: row["apps"][app]["done_ms"] for row in targets.list() if app in row["apps"]}

@@ -30,13 +30,13 @@ from formation.client.vms.condition import app_of, is_standby, label_of, schedul
 from formation.core.errors import EXIT_PENDING, ConflictError
 from formation.core.model.workload.sleep import SLEEPING
 from formation.core.units import parse_duration_s
+from formation.releases import Capability
 
 if TYPE_CHECKING:
     from formation.core.event import VmDeleted, VmDesired
 
 # The log may come from another node. After this long, that node is taken to be unreachable.
 _LOG_TIMEOUT_S = 30.0
-_RETAINING_SINCE = "0.3.0"
 RETAINED_TEXT = "Its disks are retained, because --yes was not given: formation disk list"
 
 LIST_EXAMPLES = (
@@ -280,7 +280,7 @@ def can_retain_disks(cli: Cli) -> bool:
     """Whether every member can retain a deleted VM's disks, which a script gets unless it confirms their loss."""
     from formation.client.vm_request import nodes_older_than
 
-    return not nodes_older_than(_RETAINING_SINCE, cli.client.fetch(LIST_NODES))
+    return not nodes_older_than(Capability.RETAINING_DELETION.since, cli.client.fetch(LIST_NODES))
 
 
 def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, timeout: str, is_restart: bool = False) -> int:

@@ -27,8 +27,8 @@ from formation.client.volumes import TRANSFER_NAME
 from formation.core.errors import NotFoundError
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.runs import has_completed
-from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import VmPhase, VmRecord
+from formation.releases import Capability
 
 
 class Session(Account):
@@ -57,7 +57,7 @@ class Session(Account):
                 row["key"]: ObservedRoute(is_own=row["owner"] == self.owner, to=publication_in(row["note"])) for row in claims
             },
             node_labels={row["node_id"]: labels_of(row) for row in nodes},
-            nodes_without_sizing=tuple(nodes_older_than(SIZING_SINCE, nodes)),
+            nodes_without_sizing=tuple(nodes_older_than(Capability.SIZING.since, nodes)),
             are_ports_routed=ports["is_routing"],
             foreign_ports=dict.fromkeys(ports["foreign_ports"], ports["name"]),
         )

@@ -19,12 +19,11 @@ from formation.client.node import Client
 from formation.client.vm_request import nodes_older_than
 from formation.core.app import AppRecord, release_in_use
 from formation.core.errors import NotFoundError
+from formation.releases import Capability
 
 if TYPE_CHECKING:
     from formation.backup.folders.messages import FolderRequest, FolderResult
     from formation.client.backups.files import OnProgress
-
-SINCE = "0.4.0"
 
 
 class AppFolder(TypedDict):
@@ -49,7 +48,10 @@ def has_folder_target(api: Client, owner: str) -> bool:
     """Whether an account has a target on a node whose version backs up folders."""
     rows = api.fetch(LIST_VALUES, query={"account": owner, "prefix": entries.KEY_PREFIX, "level": "certified"})
     node_ids = {entries.split_target_key(row["key"])[0] for row in rows if row["text"] is not None}
-    return any(node["node_id"] in node_ids and not nodes_older_than(SINCE, [node]) for node in api.fetch(LIST_NODES))
+    return any(
+        node["node_id"] in node_ids and not nodes_older_than(Capability.FOLDER_BACKUPS.since, [node])
+        for node in api.fetch(LIST_NODES)
+    )
 
 
 def choose_folder(account: Account, share: str, *, is_included: bool) -> None:

@@ -12,11 +12,10 @@ from formation.api.image_jobs import ImageJob, KernelChanges
 from formation.api.node import GET_STATUS, ShownNode
 from formation.client.images.session import ImageSession, OnLine, ProgressLine, ignore_line
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
-from formation.core.event.base import release_of
 from formation.core.model.images.kernel import KernelChange, NodeKernel
+from formation.releases import Capability
 
 _KernelJob = Operation[ImageJob[KernelChanges]]
-_SINCE = "0.3.0"
 
 
 def change_kernels(
@@ -44,8 +43,11 @@ def change_kernels(
 
 
 def _change(session: ImageSession, job: _KernelJob, node: ShownNode, on_line: OnLine) -> tuple[KernelChange, ...]:
-    if release_of(node["version"]) < release_of(_SINCE):
-        raise UnavailableError(f"it runs Formation {node['version']}", hint=f"upgrade it to {_SINCE} or later, then try again")
+    if not Capability.KERNEL_UPDATES.is_in(node["version"]):
+        raise UnavailableError(
+            f"it runs Formation {node['version']}",
+            hint=f"upgrade it to {Capability.KERNEL_UPDATES.since} or later, then try again",
+        )
     if session.node_id and not node["live"]:
         raise UnavailableError("it is offline", hint="try again when it is back")
     for line in session.lines(job, {}):

@@ -34,7 +34,8 @@ from formation.core.ids import check_label
 from formation.core.linux.architecture import AMD64, find_architecture
 from formation.core.model.build_context import ContextItem
 from formation.core.model.images.builds import BUILDS_KEY_PREFIX, with_build
-from formation.core.spec.architectures import ARCHITECTURES_SINCE, MACHINE_LABEL
+from formation.core.spec.architectures import MACHINE_LABEL
+from formation.releases import Capability
 
 FORMFILE_NAME = "Formfile"
 # Enough providers to find one that is online.
@@ -276,12 +277,12 @@ def _platform_query(session: ImageSession) -> dict[str, str]:
     """A node of version 0.2.0 rejects the parameter, and makes only amd64 images."""
     (architecture,), nodes = session.needs.allowed, session.nodes()
     node = next((each for each in nodes if each["node_id"] == session.node_id), None) or session.api.fetch(GET_STATUS)["node"]
-    if not nodes_older_than(ARCHITECTURES_SINCE, [cast("ShownNode", node)]):
+    if not nodes_older_than(Capability.ARCHITECTURES.since, [cast("ShownNode", node)]):
         return {"platform": f"linux/{architecture}"}
     if architecture != AMD64.name:
         raise UsageError(
             f"cannot make an image for linux/{architecture} on {node['name']}, which runs Formation {node['version']}",
-            hint=f"upgrade that node to {ARCHITECTURES_SINCE} or later",
+            hint=f"upgrade that node to {Capability.ARCHITECTURES.since} or later",
         )
     return {}
 

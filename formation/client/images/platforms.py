@@ -20,8 +20,9 @@ from formation.core.model.images.platform import parse_platform
 from formation.core.model.restriction import permits
 from formation.core.share import NODE_ID_LABEL, ShareSpec, is_folder, lacking_share
 from formation.core.spec import Cordon
-from formation.core.spec.architectures import ARCHITECTURES_SINCE, offered_architecture
+from formation.core.spec.architectures import offered_architecture
 from formation.core.units import format_names
+from formation.releases import Capability
 
 _NAMED_COUNT_MAX = 4
 
@@ -120,7 +121,7 @@ class Choice:
 def choose(nodes: Sequence[ShownNode], here: str, needs: Needs) -> Choice:
     """Return the architectures that suit. `nodes` are the API's records, and `here` is the id of the connected one."""
     hosts = [node for node in nodes if node["hypervisor"] and offer_of(node)]
-    if nodes_older_than(ARCHITECTURES_SINCE, nodes):
+    if nodes_older_than(Capability.ARCHITECTURES.since, nodes):
         hosts = [node for node in hosts if offer_of(node) == AMD64.name] or hosts
     permitted = [node for node in hosts if _is_permitted(node, needs)]
     # If no node meets the constraints, it is for placement to say so.

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from formation.api.node import ShownNode
 from formation.client.vm_request import nodes_older_than
 from formation.core.event import VmRequested
-from formation.core.model.workload.sizing import SIZING_SINCE
+from formation.releases import Capability
 
 UNSTATED_DISK_GIB = 1
 """An image records this if it has no `DISK`."""
@@ -17,5 +17,5 @@ UNSTATED_DISK_GIB = 1
 
 def with_growing_root(request: VmRequested, nodes: Iterable[ShownNode]) -> VmRequested:
     """Return a request whose root disk grows, unless its image states a size. Call it if the user has stated none."""
-    is_fixed = request.disk_gib != UNSTATED_DISK_GIB or nodes_older_than(SIZING_SINCE, nodes)
+    is_fixed = request.disk_gib != UNSTATED_DISK_GIB or nodes_older_than(Capability.SIZING.since, nodes)
     return request if is_fixed else replace(request, is_root_growing=True)

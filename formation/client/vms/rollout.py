@@ -22,9 +22,10 @@ from formation.client.vms.lookup import find_replicas
 from formation.client.vms.waiting import watch_vm
 from formation.core.errors import DeniedError, FormationError, QuorumError
 from formation.core.event import ValuePut, VmScaled
-from formation.core.model.activity import ROLLOUT_SINCE, Activity, rollout_key
+from formation.core.model.activity import Activity, rollout_key
 from formation.core.scaling import Scaling
 from formation.core.units import format_duration
+from formation.releases import Capability
 
 # A node claims a needed replica within a few seconds, unless none has capacity for it.
 PLACEMENT_WAIT_S_MAX = 20.0
@@ -112,7 +113,10 @@ class ServiceRollout:
     def _keep_two(self, first: ShownVm, *, for_s: float) -> bool:
         """Make the nodes run two replicas for this long, even if this process is killed. Return whether they will."""
         account = self.account
-        if not nodes_older_than(ROLLOUT_SINCE, account.api.fetch(LIST_NODES)) and first["owner"] == account.account_id:
+        if (
+            not nodes_older_than(Capability.ROLLOUT_RECORDS.since, account.api.fetch(LIST_NODES))
+            and first["owner"] == account.account_id
+        ):
             value = msgspec.json.encode(Activity(until_ms=now_ms() + round(for_s * 1000) if for_s else 0))
             account.submit(ValuePut(value=value), f"{first['owner']}/{rollout_key(service_name(first))}")
             return True

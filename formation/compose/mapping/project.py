@@ -28,8 +28,8 @@ from formation.core.errors import UsageError
 from formation.core.model.workload.guest import GuestOptions, check_guest_options
 from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.private import PrivateConfig, check_private
-from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import VmSpec, check_vm_spec
+from formation.releases import Capability
 
 _SERVICE_NAME_LENGTH_MAX = 63
 # The deployer fills these in.
@@ -62,7 +62,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
         for step in _STEPS:
             step(draft)
         if history.older_nodes and ("bound" in draft.guest or draft.folders):
-            message = f"its mounts need version {SIZING_SINCE} on all nodes, which {history.older_nodes[0]} lacks"
+            message = f"its mounts need version {Capability.SIZING.since} on all nodes, which {history.older_nodes[0]} lacks"
             draft.error(draft.at("volumes"), message, "upgrade it; formation node list shows the versions")
     check_networks_of_app(list(drafts.values()))
     check_ports_of_app(list(drafts.values()))

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from enum import Enum, StrEnum, auto
 from typing import Annotated, ClassVar
 
 import msgspec
 
 from formation.core.grants import Role
-from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import VmPhase
+from formation.releases import Capability
 
 # A lease below 2 s would expire between renewals. No renewable lease needs more than a month.
 TTL_MS_MIN = 2_000
 TTL_MS_MAX = 31 * 24 * 3600 * 1000
-_RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 TtlMs = Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]
 """A duration in milliseconds of consensus time."""
@@ -114,7 +112,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     @property
     def needed_release(self) -> str:
         """The oldest release that can decode this event. It is newer than `since` if a later field is set."""
-        return self.since if all(value is msgspec.UNSET for value in self.later_fields) else SIZING_SINCE
+        return self.since if all(value is msgspec.UNSET for value in self.later_fields) else Capability.SIZING.since
 
     @property
     def later_fields(self) -> tuple[object, ...]:
@@ -132,9 +130,3 @@ class VmChange(Event, frozen=True, kw_only=True):
     writer: ClassVar[Writer] = Writer.ACCOUNT
     role: ClassVar[Role | None] = Role.MANAGER
     is_delegable: ClassVar[bool] = True
-
-
-def release_of(version: str) -> tuple[int, ...]:
-    """Parse `1.2.3` or `1.2.3+local` as (1, 2, 3). An invalid version gives (), which is older than any."""
-    found = _RELEASE.match(version)
-    return tuple(map(int, found.groups())) if found else ()

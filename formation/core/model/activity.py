@@ -10,8 +10,6 @@ import msgspec
 KEY_PREFIX = "activity/"
 # Clients renew an entry far more often, so a later expiry comes from a wrong clock.
 LEFT_MS_MAX = 3_600_000
-ROLLOUT_SINCE = "0.3.0"
-"""The first version whose nodes read `rollout_key`."""
 
 
 class Activity(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,8 +16,6 @@ from formation.core.ids import check_label
 
 HOSTNAME_LENGTH_MAX = 253
 PORT_MAX = 65_535
-REDIRECT_SINCE = "0.3.0"
-"""An older node would not serve a hostname that has `redirect=https`, so clients write it only from this feature level."""
 # Each option occurs at most once and in this order, so a publication has only one encoding.
 _NOTE = re.compile(r"to=([a-z0-9-]+)(?::([0-9]+))?(?: tls=([0-9]+))?( proxy=2)?( redirect=https)?", re.ASCII)
 

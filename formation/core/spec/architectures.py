@@ -22,7 +22,6 @@ from formation.core.linux.architecture import AMD64, ARCHITECTURES, ARM64
 from formation.core.spec.kept_data import keeps_data
 from formation.core.spec.records import Definition, VmSpec
 
-ARCHITECTURES_SINCE = "0.3.0"
 ARCHITECTURE_LABEL = "vm-arch"
 """The node label that names the architecture of the VMs that the node offers to run."""
 MACHINE_LABEL = "arch"

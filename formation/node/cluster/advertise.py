@@ -13,10 +13,11 @@ from formation.core.errors import DeniedError, FormationError, QuorumError, Unav
 from formation.core.event import Ipv4RangeProposed, NodeAdvertised
 from formation.core.linux.architecture import AMD64
 from formation.core.share import SHARE_LABEL_PREFIX
-from formation.core.spec.architectures import ARCHITECTURES_SINCE, MACHINE_LABEL, with_offer
+from formation.core.spec.architectures import MACHINE_LABEL, with_offer
 from formation.net.mesh import MeshService
 from formation.node.queries.ipv4 import hidden_networks
 from formation.node.queries.local import LocalNode
+from formation.releases import Capability
 from formation.state.change_feed import Level
 from formation.state.machine.addresses import OBJECT_ID as RANGE_ID
 from formation.vmm.service import VmmService
@@ -47,8 +48,8 @@ class Advertiser:
     def hypervisor(self) -> str:
         """The hypervisor to publish. Version 0.2.0 would send amd64 VMs to any node that has one."""
         features = self._local.state.replica.state.features
-        is_understood = self._local.settings.architecture is AMD64 or features.has(ARCHITECTURES_SINCE)
-        return self._vmm.hypervisor_name if is_understood or not features.older_than(ARCHITECTURES_SINCE) else ""
+        is_understood = self._local.settings.architecture is AMD64 or features.has(Capability.ARCHITECTURES.since)
+        return self._vmm.hypervisor_name if is_understood or not features.older_than(Capability.ARCHITECTURES.since) else ""
 
     async def advertise(self) -> None:
         """Publish this node's record if it differs from the one in the replicated state."""

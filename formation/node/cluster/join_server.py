@@ -13,7 +13,6 @@ import trio
 
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError, UnavailableError
-from formation.core.event.base import release_of
 from formation.core.event.invitation import redeem_statement
 from formation.core.ids import NodeId, node_id_of
 from formation.core.units import format_duration
@@ -23,6 +22,7 @@ from formation.node.cluster.join_wire import JoinRequest, JoinResponse
 from formation.node.queries.local import LocalNode
 from formation.p2p.discovery.service import refusal_hint
 from formation.p2p.limits.rate import Rate
+from formation.releases import release_of
 from formation.state.change_feed import Level
 from formation.state.machine.members.invitations import Invitation, Status
 

@@ -14,7 +14,6 @@ import trio
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.errors import ConflictError, DeniedError, FormationError, QuorumError
 from formation.core.event import CommitteeProposed, Event, Topic
-from formation.core.event.base import release_of
 from formation.core.event.state import Seat
 from formation.core.event.voters import APPROVAL_OBJECT_ID, LEVEL_OBJECT_ID, LevelRaised, Motion, VoterApproved
 from formation.core.ids import NodeId, public_key_of_node
@@ -22,6 +21,7 @@ from formation.node.cluster.advertise import UNKNOWN_MEMBER_WAIT_S
 from formation.node.cluster.approvals import PendingChange, admins_decisions, in_turn, open_invitations, pending_changes
 from formation.node.cluster.readiness import Obstacle, addresses_of, find_obstacle, online_voters, serve_reports
 from formation.node.queries.local import LocalNode
+from formation.releases import release_of
 from formation.state.change_feed import ChangeFilter, Level
 from formation.state.machine.members.approvals import seats_after
 from formation.state.machine.members.features import NEWEST_LEVEL, RECORDED_LEVELS, UPGRADE_HINT, needs_version

@@ -12,7 +12,6 @@ from formation.core.failover import EMPTY_DISKS, reports_empty_disks
 from formation.core.model.copies import is_automatic
 from formation.core.model.workload.reasons import reports_unusable_disk
 from formation.core.spec import VmPhase, VmRecord
-from formation.core.spec.architectures import ARCHITECTURES_SINCE
 from formation.core.spec.kept_data import is_disposable
 from formation.net.dns.zone import Zone
 from formation.node.api.placement import PlacementApi
@@ -30,6 +29,7 @@ from formation.node.queries.local import LocalNode
 from formation.node.queries.problems import vm_problems
 from formation.node.queries.vms import VmViews
 from formation.node.submit import IntentSubmitter
+from formation.releases import Capability
 from formation.state.machine.members.features import describe_names
 from formation.state.service import Level
 from formation.supervision import Service, Task
@@ -99,9 +99,9 @@ def _vms(local: LocalNode, vm_views: VmViews) -> Iterator[Problem]:
 def _advice(local: LocalNode, vmm: VmmService, advertiser: Advertiser) -> Iterator[Trouble]:
     can = vmm.capabilities
     if can.name and not advertiser.hypervisor:
-        names = describe_names(local.state.replica.state.features.older_than(ARCHITECTURES_SINCE).values())
+        names = describe_names(local.state.replica.state.features.older_than(Capability.ARCHITECTURES.since).values())
         text = f"this {local.settings.architecture} node takes no new VMs while other members are older: {names}"
-        yield Trouble(text=text, hint=f"upgrade them to version {ARCHITECTURES_SINCE}")
+        yield Trouble(text=text, hint=f"upgrade them to version {Capability.ARCHITECTURES.since}")
     if not can.name and local.settings.hypervisor != "none":
         yield Trouble(text=f"this node cannot run VMs: {can.why}", hint=can.hint)
     elif can.name and (warning := sandbox_warning()):

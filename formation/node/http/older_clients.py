@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from formation.core.event.base import release_of
-from formation.core.model.workload.sizing import SIZING_SINCE
+from formation.releases import Capability
 
 VERSION_HEADER = "Formation-Version"
 _GROWTH_FIELDS = ("is_growing", "is_root_growing")
@@ -24,7 +23,7 @@ _LATER_FIELDS = {
 
 def is_older_client(version: str) -> bool:
     """Whether a client lacks those fields. The version is empty if the client sent none."""
-    return release_of(version) < release_of(SIZING_SINCE)
+    return not Capability.SIZING.is_in(version)
 
 
 def for_client(answer: Any, version: str) -> Any:

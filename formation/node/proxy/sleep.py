@@ -16,7 +16,6 @@ import trio
 from formation.api.vms import SLEEP_VM, WAKE_VM, ShownVm
 from formation.core.errors import ConflictError, DecodeError, UnavailableError
 from formation.core.event import VmSlept
-from formation.core.event.base import release_of
 from formation.core.ids import NodeId
 from formation.core.spec import VmRecord
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
@@ -24,6 +23,7 @@ from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, read_permit_body,
 from formation.node.proxy.relay import find_holder
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
+from formation.releases import release_of
 from formation.vmm.lifecycle.sleeper import REQUEST_S_MAX
 from formation.vmm.service.guest_access import GuestAccess
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 import msgspec
 
 from formation.api.vms import Service, ShownVm
-from formation.core.event.base import release_of
 from formation.core.event.pins import Pin
 from formation.core.ids import NodeId
 from formation.core.linux.architecture import AMD64
@@ -29,9 +28,10 @@ from formation.node.queries.copies import summarise_copies
 from formation.node.queries.full_disks import full_disks
 from formation.node.queries.local import UNKNOWN_AFTER_S, LocalNode
 from formation.node.queries.standby import missing_standby, sole_image
+from formation.releases import Capability
 from formation.state.service import Level
 from formation.vmm.allocator.reservations import parked_at
-from formation.vmm.service.conditions import CONDITIONS_SINCE, Conditions
+from formation.vmm.service.conditions import Conditions
 from formation.vmm.service.explanations import Explanations
 from formation.vmm.service.guest_access import GuestAccess
 from formation.vmm.service.use import Uses
@@ -153,7 +153,7 @@ class VmViews:
         """Return the state of a VM's copies."""
         view, has_quorum = self.local.state.view, record.spec.copies is None or self.local.state.status().has_quorum
         runner = view.node(record.placement.node_id) if record.placement else None
-        if runner is None or release_of(runner.version) < release_of(CONDITIONS_SINCE):
+        if runner is None or not Capability.NODE_REPORTS.is_in(runner.version):
             # The disks of an unplaced VM do not change. An older runner only reports falling behind, which needs a quorum.
             is_confirmed = has_quorum
         else:

@@ -5,9 +5,8 @@ from __future__ import annotations
 # These bound what a joining node replays after the snapshot, and the time between checkpoints of an active cluster.
 CHECKPOINT_OP_COUNT = 50_000
 CHECKPOINT_INTERVAL_MS = 60_000
-# From this feature level on, lease renewals are not counted, because a checkpoint costs more disk writes than five of them.
+# With `IDLE_CHECKPOINTS`, lease renewals are not counted, because a checkpoint costs more disk writes than five of them.
 # They cause one after the longer interval, or at a multiple of the height count: a quarter of the heights that peers keep.
-CHECKPOINT_IDLE_SINCE = "0.3.0"
 CHECKPOINT_IDLE_INTERVAL_MS = 3_600_000
 CHECKPOINT_IDLE_HEIGHT_COUNT = 1_024
 # Minimum interval for operator-requested checkpoints. Storing one blocks a node's commits for some tenths of a second.

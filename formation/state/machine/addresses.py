@@ -33,6 +33,7 @@ from formation.core.event import Ipv4Configured, Ipv4RangeProposed, RecordKind
 from formation.core.ids import public_key_of_node
 from formation.core.model.ipv4_range import parse_ipv4_range
 from formation.core.model.vm_networks import DEVICE_INFIX, device_id_at
+from formation.releases import Capability
 from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.members.features import Features
@@ -45,7 +46,6 @@ _RANGE, _VOTE, _ADDRESS = "range", "vote/", "address/"
 _NODE = RecordKind.NODE.value
 # Some programs reject addresses that end in .0 or .255.
 _SKIPPED = (0, 255)
-_DEVICES_SINCE = "0.3.0"
 
 
 class Assignment(NamedTuple):
@@ -131,7 +131,11 @@ class Addresses:
 
     def follow_value(self, value_id: str, *, node_id: str = "") -> None:
         """Assign or free a device's address, if this value is its entry. `node_id` has written the change."""
-        if self.range is None or not self._features.has(_DEVICES_SINCE) or (owner := device_id_at(value_id)) is None:
+        if (
+            self.range is None
+            or not self._features.has(Capability.DEVICE_ADDRESSES.since)
+            or (owner := device_id_at(value_id)) is None
+        ):
             return
         cell = self._objects.find(VALUE, value_id)
         if cell is None or cell.value is None or not cell.value.is_present:

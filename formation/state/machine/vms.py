@@ -33,16 +33,16 @@ from formation.core.model.copies import PointRef
 from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.sharing import OPEN_POLICY, Sharing
 from formation.core.model.workload.trial import Revert
-from formation.core.share import NESTING_SINCE, has_volume_inside
+from formation.core.share import has_volume_inside
 from formation.core.spec import PLACEMENT_TTL_MS, NodeRecord
 from formation.core.spec.architectures import (
-    ARCHITECTURES_SINCE,
     architectures_of,
     offered_architecture,
     placed_as,
     running_architecture,
     why_cannot_run,
 )
+from formation.releases import Capability
 from formation.state.crdt import Fields
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
@@ -138,7 +138,7 @@ class VmRules:
     def _void_architecture(self, cell: ObjectState, node_id: str, *, with_disks: bool = False) -> str:
         """Return why a node cannot run the VM, or "". Its latest holder keeps it, whatever that offers to new VMs."""
         is_holder, labels = cell.placed is not None and cell.placed[0] == node_id, self._labels_of(node_id)
-        if is_holder or labels is None or "" not in cell.fields or not self.has_level(ARCHITECTURES_SINCE):
+        if is_holder or labels is None or "" not in cell.fields or not self.has_level(Capability.ARCHITECTURES.since):
             return ""
         spec = read_spec(cell.fields[""])
         why = why_cannot_run((running_architecture(spec),) if with_disks else architectures_of(spec), labels)
@@ -267,7 +267,9 @@ class VmRules:
             after = with_default_policy(before, changed_spec(before, event), is_upgraded=self.is_upgraded)
         except FormationError as exc:
             return exc.message
-        if has_volume_inside(after.shares, (volume.path for volume in after.volumes)) and not self.has_level(NESTING_SINCE):
+        if has_volume_inside(after.shares, (volume.path for volume in after.volumes)) and not self.has_level(
+            Capability.NESTED_VOLUMES.since
+        ):
             return "a volume inside a host folder needs version 0.3.0 on all nodes"
         if (op.account != cell.owner or not op.digest) and (void := void_for_manager(before, after)):
             return void

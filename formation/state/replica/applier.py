@@ -6,8 +6,8 @@ from collections import deque
 from dataclasses import dataclass
 
 from formation.core.event import ClaimRenewed
+from formation.releases import Capability
 from formation.state.change_feed import Level, Row
-from formation.state.checkpoint.schedule import CHECKPOINT_IDLE_SINCE
 from formation.state.consensus import effects as spine_effects
 from formation.state.consensus.equivocation import parse_equivocation
 from formation.state.consensus.finality_proof import FinalChain
@@ -132,7 +132,7 @@ class Applier:
             if block.block.kind in ORDERED_KINDS or any(verdicts):
                 verdict_pairs = zip(judged, verdicts, strict=True)
                 decided.extend((op, void) for op, void in verdict_pairs if op.is_ordered or (void and not op.void))
-            if block.block.kind in ORDERED_KINDS and self._state.features.has(CHECKPOINT_IDLE_SINCE):
+            if block.block.kind in ORDERED_KINDS and self._state.features.has(Capability.IDLE_CHECKPOINTS.since):
                 self._state.checkpoint_op_count += sum(map(_renews_placements, judged))
             lane_id_, seq = LaneId(block.block.lane), block.block.seq
             self.positions.note(lane_id_, seq, height=proposal.height, first_index=index - len(verdicts), verdicts=verdicts)

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 from formation.core.codec import decode, encode
 from formation.core.errors import DecodeError
-from formation.state.checkpoint.schedule import CHECKPOINT_IDLE_SINCE, is_checkpoint_due, is_idle_checkpoint_due
+from formation.releases import Capability
+from formation.state.checkpoint.schedule import is_checkpoint_due, is_idle_checkpoint_due
 from formation.state.checkpoint.tree import SnapshotHead, StateTree
 from formation.state.consensus.finality_proof import parse_final_chain
 from formation.state.consensus.messages import (
@@ -77,7 +78,7 @@ class Checkpoints:
         state = self.state
         is_due = is_handover or state.is_checkpoint_wanted
         if not is_due and is_idle_checkpoint_due(state.height, spine_ms=state.time_ms, checkpoint_ms=state.checkpoint_time_ms):
-            is_due = state.features.has(CHECKPOINT_IDLE_SINCE)
+            is_due = state.features.has(Capability.IDLE_CHECKPOINTS.since)
         if not is_due and not is_checkpoint_due(
             state.op_count - state.checkpoint_op_count, spine_ms=state.time_ms, checkpoint_ms=state.checkpoint_time_ms
         ):

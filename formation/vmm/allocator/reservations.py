@@ -10,12 +10,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import NamedTuple
 
 import msgspec
 
-from formation.core.event.base import release_of
 from formation.core.ids import NodeId
 from formation.core.model.sharing import OPEN_POLICY, Sharing
 from formation.core.model.workload.sizing import MILLIS_PER_CPU
@@ -23,6 +21,7 @@ from formation.core.model.workload.sleep import is_sleeping
 from formation.core.spec import NodeRecord, Resources, VmPhase, VmRecord, VmSpec, cpu_millis_of, with_cpu_millis
 from formation.core.spec.kept_data import is_disposable
 from formation.core.units import MIB, format_size
+from formation.releases import Capability
 from formation.vmm.allocator.limits import (
     NO_USAGE,
     Usage,
@@ -36,11 +35,6 @@ from formation.vmm.allocator.scoring import NOTHING, add, describe_shortfall, fi
 from formation.vmm.allocator.volumes import without_stored
 from formation.vmm.dependencies import State, StateView
 from formation.vmm.runtime_state import RuntimeState
-
-# The first release whose nodes check the capacity when a stopped VM starts.
-_CHECKS_STARTS_SINCE = (0, 2, 0)
-# More versions than one cluster runs at a time.
-_VERSION_COUNT_MAX = 64
 
 
 class Holding(NamedTuple):
@@ -235,7 +229,7 @@ class Reservations:
 
     def _is_old(self, node_id: str) -> bool:
         node = None if node_id == self.node_id else self.state.view.node(node_id)
-        return node is not None and _is_old_version(node.version)
+        return node is not None and Capability.CHECKED_STARTS.is_absent_from(node.version)
 
     def _totals(self) -> _Totals:
         """Return totals over all VMs, cached per view because there may be thousands of pending VMs."""
@@ -290,8 +284,3 @@ def _share(resources: Resources, percent: int) -> Resources:
     step = 1 if millis % MILLIS_PER_CPU else MILLIS_PER_CPU
     smaller = msgspec.structs.replace(resources, memory_mib=resources.memory_mib * percent // 100)
     return with_cpu_millis(smaller, millis * percent // 100 // step * step)
-
-
-@lru_cache(maxsize=_VERSION_COUNT_MAX)
-def _is_old_version(version: str) -> bool:
-    return () < release_of(version) < _CHECKS_STARTS_SINCE

@@ -13,15 +13,14 @@ import trio
 
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event import ImageReady, NetLeased, VmBooted, VmCreated, VmFitted, VmScheduled
-from formation.core.event.base import release_of
 from formation.core.ids import Digest, NodeId
 from formation.core.model.sharing import GROWTH_REJECTED, is_growth_rejected
-from formation.core.model.workload.sizing import SIZING_SINCE
 from formation.core.spec import Resources, Snapshot, VmRecord, VmSpec
 from formation.core.spec.architectures import running_architecture, running_image
 from formation.core.units import MIB
 from formation.pack.guest.own_init import has_own_init
 from formation.pack.pull.resolver import PullProgress
+from formation.releases import Capability
 from formation.vmm.allocator.scoring import NOTHING, disk_only, larger
 from formation.vmm.dependencies import Image, Pack, State
 from formation.vmm.devices.boot_request import boot_digest, boot_request
@@ -413,8 +412,8 @@ class Provisioner:
 
 def _has_older_host(state: State) -> bool:
     """Whether a member runs VMs with a version before 0.3.0."""
-    versions = (release_of(node.version) for node in state.view.nodes() if node.hypervisor)
-    return any(() < version < release_of(SIZING_SINCE) for version in versions) and not state.view.has_level(SIZING_SINCE)
+    versions = (node.version for node in state.view.nodes() if node.hypervisor)
+    return any(map(Capability.SIZING.is_absent_from, versions)) and not state.view.has_level(Capability.SIZING.since)
 
 
 async def _saved_memory_mib(vm: BootedVm | None, spec: VmSpec, had: Resources) -> int:

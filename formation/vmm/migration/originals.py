@@ -18,22 +18,16 @@ import trio
 
 from formation.core.codec import decode, encode
 from formation.core.errors import FormationError
-from formation.core.event.base import release_of
 from formation.core.failover import DISKS_RETAINED, is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.copies import is_automatic
 from formation.core.spec import Placement
+from formation.releases import Capability
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.disks.catalog import DiskReceipt
 from formation.vmm.disks.retained import Origin, disk_sizes_gib
 from formation.vmm.disks.retention import Retention
-from formation.vmm.migration.wire import (
-    FRAME_SIZE_MAX_BYTES,
-    RECEIPT_PROTOCOL,
-    RECEIPT_SINCE,
-    RECEIPT_SIZE_MAX_BYTES,
-    PlacementRef,
-)
+from formation.vmm.migration.wire import FRAME_SIZE_MAX_BYTES, RECEIPT_PROTOCOL, RECEIPT_SIZE_MAX_BYTES, PlacementRef
 
 log = structlog.get_logger(__name__)
 
@@ -92,7 +86,7 @@ class MovedOriginals:
             return True
         if (receipt := await self._request(origin.vm_id, placement)) is None:
             target = view.node(placement.node_id)
-            return False if target is not None and release_of(target.version) < release_of(RECEIPT_SINCE) else None
+            return False if target is not None and not Capability.MOVE_RECEIPTS.is_in(target.version) else None
         disks = await trio.to_thread.run_sync(disk_sizes_gib, self._retention.folders.path(disk_id))
         if (receipt.fence, receipt.point) != (origin.moved_at, origin.moved_as) or disks.keys() - set(receipt.disks):
             return False

@@ -18,7 +18,6 @@ PROTOCOL = "/formation/migrate/1"
 DATA_PROTOCOL = "/formation/migrate-data/1"
 ASK_PROTOCOL = "/formation/migrated/1"
 RECEIPT_PROTOCOL = "/formation/disk-receipt/1"
-RECEIPT_SINCE = "0.3.0"
 # A fence, a point and the names of a VM's disks.
 RECEIPT_SIZE_MAX_BYTES = 4096
 MOVING_TO = "it moves to "

@@ -19,12 +19,11 @@ from formation.core.files.space import FULL_END_FACTOR, Space, describe_disk, he
 from formation.core.ids import NodeId
 from formation.core.model.sharing import AMOUNT_MAX
 from formation.vmm.dependencies import State, Streams
-from formation.vmm.service.reports import REPORTS_SINCE, Reports
+from formation.vmm.service.reports import Reports
 
 log = structlog.get_logger(__name__)
 
 PROTOCOL = "/formation/condition/1"
-CONDITIONS_SINCE = REPORTS_SINCE
 POLL_S = 2.0
 # More VMs than a node can run.
 VM_COUNT_MAX = 4096

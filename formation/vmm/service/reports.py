@@ -18,13 +18,12 @@ import trio
 
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError
-from formation.core.event.base import release_of
 from formation.core.ids import NodeId
+from formation.releases import Capability
 from formation.vmm.dependencies import State, Streams
 
 log = structlog.get_logger(__name__)
 
-REPORTS_SINCE = "0.3.0"
 # Delivers the changes that were too small to be news.
 REPEAT_S = 300.0
 # One repetition may be lost.
@@ -89,7 +88,7 @@ class Reports(Generic[T]):
         """Start sending the report to the members that need it, longest waiting first. Call this regularly."""
         for node_id in [one for one in self._received if self.of(one) is self._empty]:
             self._forget(node_id)
-        nodes = (node for node in self._state.view.nodes() if release_of(node.version) >= release_of(REPORTS_SINCE))
+        nodes = (node for node in self._state.view.nodes() if Capability.NODE_REPORTS.is_in(node.version))
         members = (NodeId(node.node_id) for node in nodes if node.node_id != self._node_id)
         self._sent = {one: self._sent.get(one) or _Sent() for one in members}
         due = sorted((sent.at_s, one) for one, sent in self._sent.items() if self._is_live(one) and self._is_due(sent, report))

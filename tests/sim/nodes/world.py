@@ -14,7 +14,7 @@ from formation.core.errors import HostError
 from formation.core.event import ImageBuilt, ImageHeld, NodeAdmitted
 from formation.core.linux.architecture import ARM64
 from formation.core.spec import Resources
-from formation.core.spec.architectures import ARCHITECTURES_SINCE
+from formation.releases import Capability
 from formation.state.change_feed import Level
 from formation.supervision import start_tasks
 from formation.vmm.hypervisor.interface import DISK_FULL_REASON
@@ -74,7 +74,7 @@ class World(Cluster):
             await node.state.append_event(ImageHeld(), IMAGE)
         self._nursery.start_soon(self._tick)
         if self.plan.arm:
-            await eventually(lambda: self[0].state.view.has_level(ARCHITECTURES_SINCE))
+            await eventually(lambda: self[0].state.view.has_level(Capability.ARCHITECTURES.since))
             await self[0].state.append_event(msgspec.structs.replace(built, architecture=ARM64.name), IMAGES[ARM64.name])
             for node in self.running.values():
                 await node.state.append_event(ImageHeld(), IMAGES[ARM64.name])

@@ -15,7 +15,6 @@ from formation.core.app import AppRecord
 from formation.core.clock import COUNTER_BITS, Clock
 from formation.core.errors import ConflictError, FormationError, UnavailableError
 from formation.core.event import ClaimReleased, ClaimRenewed, ClaimTransferred, Event, NodeSharingSet, OpClass, VmClaimed
-from formation.core.event.base import release_of
 from formation.core.event.pins import Pin
 from formation.core.event.vm_status import HolderEvent
 from formation.core.failover import HANDED_OVER
@@ -38,6 +37,7 @@ from formation.net.service import NetService
 from formation.p2p.router.rpc import RequestHandler
 from formation.p2p.transport import ByteStream, StreamHandler
 from formation.pack.manifest import ImageManifest
+from formation.releases import release_of
 from formation.state.change_feed import Level
 from formation.state.machine.claims import Claims, stop_after_ms
 from formation.state.status import StateStatus, VoterStatus

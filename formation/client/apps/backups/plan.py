@@ -51,10 +51,10 @@ from formation.core.model.secret import encode_secrets, parse_secrets
 from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
 from formation.core.spec import Cordon
 from formation.core.spec.architectures import architecture_field, architecture_of, image_fields, suits
+from formation.releases import Capability
 
 TARGET_FAILURES = (NotFoundError, DecodeError, UnavailableError, HostError)
 """What a damaged, absent or silent target causes."""
-_SALVAGE_VERSION = "0.4.0"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,9 +141,9 @@ def plan_restore(
         raise UsageError("the restore of a volume keeps the present images", hint="omit --platform or --volume")
     if volumes and folder_mode == "overwrite":
         raise UsageError("the restore of a volume leaves host folders alone", hint="omit --folders or --volume")
-    if salvages and nodes_older_than(_SALVAGE_VERSION, session.nodes()):
+    if salvages and nodes_older_than(Capability.SALVAGE.since, session.nodes()):
         raise ConflictError(
-            f"--salvage needs version {_SALVAGE_VERSION} on all nodes", hint="formation node list shows their versions"
+            f"--salvage needs version {Capability.SALVAGE.since} on all nodes", hint="formation node list shows their versions"
         )
     wanted = Wanted(until_ms=parse_at(at, now_ms()), machine=machine, volumes=volumes, needs_folders=folder_mode == "overwrite")
     request = digest_of(repr((at, source_text(source), *filter(None, (machine, sorted(volumes))))).encode())

@@ -15,11 +15,11 @@ from formation.client.backups.jobs import await_line, start_job
 from formation.client.intents import Account
 from formation.client.vm_request import nodes_older_than
 from formation.core.units import format_names
+from formation.releases import Capability
 
 if TYPE_CHECKING:
     from formation.client.backups.files import OnProgress
 
-ONE_MOMENT_VERSION = "0.4.0"
 _NAMED_COUNT_MAX = 4
 
 
@@ -29,7 +29,7 @@ def take_points(session: Session, vm_ids: Sequence[str], on_progress: OnProgress
     if len(vm_ids) > 1:
         # A first point may take hours and several captures, for which the other VMs should not wait.
         _take_in_turn(session, account, vm_ids, on_progress)
-    if older := nodes_older_than(ONE_MOMENT_VERSION, session.nodes()):
+    if older := nodes_older_than(Capability.COMMON_CAPTURE.since, session.nodes()):
         taken = _take_in_turn(session, account, vm_ids, on_progress)
         if len(vm_ids) > 1:
             names = format_names(older, count_max=_NAMED_COUNT_MAX)

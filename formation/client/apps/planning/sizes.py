@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from formation.client.apps.planning.observed import Observed
 from formation.core.app import ServiceRelease
 from formation.core.model.workload.guest import GuestOptions
-from formation.core.model.workload.sizing import FIXED, SIZING_SINCE
+from formation.core.model.workload.sizing import FIXED
 from formation.core.spec import ROOT_DISK, VmSpec
 from formation.core.units import format_names
+from formation.releases import Capability
 
 # Version 0.2.0 gave one of these to a service without a limit, depending on its image.
 _FORMER_DEFAULTS_MIB = (512, 1024, 2048, 4096)
@@ -39,10 +40,12 @@ def with_usable_sizes(
         if observed.nodes_without_sizing and (guest := service.spec.guest) and guest.ulimits:
             guest = replace(guest, ulimits=UNSET)
             service = replace(service, spec=replace(service.spec, guest=None if guest == GuestOptions() else guest))
-            notes.append(f"the ulimits of {written.name} do not apply until all nodes run version {SIZING_SINCE}")
+            notes.append(f"the ulimits of {written.name} do not apply until all nodes run version {Capability.SIZING.since}")
         if observed.nodes_without_sizing:
             if any(route.redirects is True for route in service.routes):
-                notes.append(f"https_redirect of {written.name} does not apply until all nodes run version {SIZING_SINCE}")
+                notes.append(
+                    f"https_redirect of {written.name} does not apply until all nodes run version {Capability.SIZING.since}"
+                )
             service = replace(service, routes=tuple(replace(route, redirects=UNSET) for route in service.routes))
         kept = None if has is None else _with_fixed_size(service.spec, has)
         if observed.nodes_without_sizing:
@@ -57,7 +60,9 @@ def with_usable_sizes(
     names = format_names(fixed, count_max=_NAMED_COUNT_MAX)
     if older := observed.nodes_without_sizing:
         nodes = format_names(older, count_max=_NAMED_COUNT_MAX)
-        notes.append(f"the size of {names} is fixed until {nodes} runs version {SIZING_SINCE}; x-formation.memory sets it")
+        notes.append(
+            f"the size of {names} is fixed until {nodes} runs version {Capability.SIZING.since}; x-formation.memory sets it"
+        )
     else:
         notes.append(f"the size of {names} stays fixed; to let it follow the file and its use: formation up --force-recreate")
     return found, notes

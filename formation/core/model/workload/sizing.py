@@ -11,8 +11,6 @@ from typing import Annotated
 
 import msgspec
 
-SIZING_SINCE = "0.3.0"
-"""The feature level from which a spec may have a `Sizing`, or a growing disk."""
 MILLIS_PER_CPU = 1000
 # The smallest limit that Docker accepts, and that the kernel can enforce in a period of 100 ms.
 CPU_LIMIT_MILLIS_MIN = 10

@@ -12,16 +12,16 @@ import trio
 
 from formation.backup.objects import object_id
 from formation.core.errors import ConflictError, FormationError, RemoteFault, UnavailableError, error_from_code
-from formation.core.event.base import release_of
 from formation.core.ids import NodeId, is_vm_id
 from formation.core.spec import VmRecord, VmSpec
 from formation.node.backups.capture.barrier import Barrier
-from formation.node.backups.capture.link import FIRST_VERSION, PROTOCOL, Link
+from formation.node.backups.capture.link import PROTOCOL, Link
 from formation.node.backups.capture.messages import Failure, Offered, PagesWanted, Reached, Reply, Result, Task, decode_message
 from formation.node.backups.capture.worker import perform
 from formation.node.queries.local import LocalNode
 from formation.p2p.router.handlers import CallerGoneError
 from formation.p2p.wire.rpc import printable
+from formation.releases import Capability
 from formation.vmm.copies.runner.captures import Step
 from formation.vmm.copies.service import Copies
 from formation.vmm.disks.sets import DiskSets
@@ -61,7 +61,7 @@ class Assignment:
 def takes_tasks(local: LocalNode, node_id: str) -> bool:
     """Whether a node's version performs tasks."""
     node = local.state.view.node(node_id)
-    return node_id == local.node_id or node is None or release_of(node.version) >= release_of(FIRST_VERSION)
+    return node_id == local.node_id or node is None or Capability.COMMON_CAPTURE.is_in(node.version)
 
 
 def node_of(local: LocalNode, vm_id: str) -> str:

@@ -24,7 +24,6 @@ from formation.p2p.transport import ByteStream
 T = TypeVar("T")
 
 PROTOCOL = "/formation/backup-capture/1"
-FIRST_VERSION = "0.4.0"
 
 
 class Link:

@@ -32,13 +32,13 @@ from formation.node.backups.capture.coordinator import (
     takes_tasks,
     warnings_of,
 )
-from formation.node.backups.capture.link import FIRST_VERSION
 from formation.node.backups.capture.messages import Base, Result, Task, Tree
 from formation.node.backups.capture.subjects import last_user
 from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.points import try_points
 from formation.node.backups.targets.sources import Sources
 from formation.node.queries.local import LocalNode
+from formation.releases import Capability
 from formation.vmm.copies.holder import POINT_SIZE_FACTOR_MAX, point_size_max_bytes
 from formation.vmm.copies.service import Copies
 from formation.vmm.disks.sets import DiskSets
@@ -191,7 +191,7 @@ class Volumes:
     def _has_readable_file(self, volume: VolumeRecord) -> bool:
         local, node_id = self.local, NodeId(volume.node_id)
         # An older node cannot restore a tree without a root disk.
-        if not local.state.view.has_level(FIRST_VERSION):
+        if not local.state.view.has_level(Capability.COMMON_CAPTURE.since):
             return False
         if not volume.disk_id or not node_id or last_user(local, volume) is None:
             return False

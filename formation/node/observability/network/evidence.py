@@ -10,7 +10,6 @@ from itertools import zip_longest
 import trio
 
 from formation.core.errors import FormationError
-from formation.core.event.base import release_of
 from formation.core.ids import NodeId
 from formation.core.linux.host_addresses import has_address
 from formation.core.linux.resolver import is_ip_address, resolve
@@ -27,7 +26,6 @@ from formation.net.service import NetService
 from formation.node.observability.network.ports import Circumstances, Dial, PortResult
 from formation.node.queries.local import LocalNode
 from formation.node.queries.probes.dial_back import (
-    DIAL_BACK_SINCE,
     PEER_PORT_COUNT_MAX,
     PORT_COUNT_MAX,
     DialBackRequest,
@@ -39,6 +37,7 @@ from formation.node.queries.probes.dial_back import (
 from formation.node.queries.probes.survey import Survey
 from formation.node.queries.vms import VmViews
 from formation.p2p.wire.multiaddrs import Scope, endpoint_of, ip_of, scope_of
+from formation.releases import Capability
 
 # Two on the LAN and two outside, so that one peer's own firewall is not blamed on this node.
 TESTER_COUNT_MAX = 4
@@ -212,12 +211,10 @@ class PortTests:
             for node in members
             if (host := direct_host(self.dial_backs.routes, NodeId(node.node_id))) and not has_address(host)
         ]
-        able = [
-            (NodeId(node.node_id), host) for node, host in direct if release_of(node.version) >= release_of(DIAL_BACK_SINCE)
-        ]
+        able = [(NodeId(node.node_id), host) for node, host in direct if Capability.DIAL_BACK.is_in(node.version)]
         if not able:
             if direct:
-                return [], f"the peers are older than {DIAL_BACK_SINCE}"
+                return [], f"the peers are older than {Capability.DIAL_BACK.since}"
             return [], "no other machine has a direct connection" if members else "the cluster has no other node"
         sides = ([peer for peer, host in able if (scope_of(host) == Scope.WORLD) is wanted] for wanted in (False, True))
         return [peer for pair in zip_longest(*sides) for peer in pair if peer][:TESTER_COUNT_MAX], ""

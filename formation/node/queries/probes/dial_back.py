@@ -25,7 +25,6 @@ from formation.p2p.service import P2pService
 from formation.p2p.wire.multiaddrs import Scope, address_of, ip_of, scope_of
 
 PROTOCOL = "/formation/dial-back/1"
-DIAL_BACK_SINCE = "0.3.0"
 # More than a home node publishes, and too few for a scan: at these rates, all ports of one address would take three hours.
 PORT_COUNT_MAX = 32
 PEER_PORT_COUNT_MAX = 3

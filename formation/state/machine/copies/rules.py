@@ -32,6 +32,7 @@ from formation.core.event.copies import BackupEvent, Receipt, box_id, import_set
 from formation.core.model.copies import IMPORTED_POINT_NAME, NO_COPIES, BackupSet, Point, PointRef, SealedKeys
 from formation.core.model.restriction import permits
 from formation.core.spec import VmSpec
+from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
 from formation.state.machine.claims import Claims, Lease
@@ -49,7 +50,6 @@ NODE_BOXES_SIZE_MAX_BYTES = 32 * 1024
 BOXES_SIZE_MAX_BYTES = 160 * 1024
 # Four times the volumes that a VM can have at once. Those that left it last are remembered.
 FORMER_VOLUME_COUNT_MAX = 32
-HISTORY_SINCE = "0.4.0"
 NOT_THE_RUNNER = "not the holder of the placement under this fence"
 NOT_A_HOLDER = "not a holder of this backup set"
 KEYS_FULL = "the backup set has no space for more sealed keys until its owner seals them again"
@@ -132,7 +132,7 @@ class CopyRules:
 
     def follow_detachment(self, vm_id: str, volume_id: str) -> None:
         """Record that the points which a VM has so far belong to the history of a named volume."""
-        if (backups := self.sets.get(vm_id)) is not None and self.has_level(HISTORY_SINCE):
+        if (backups := self.sets.get(vm_id)) is not None and self.has_level(Capability.VOLUME_HISTORY.since):
             former = (backups.former_volumes or {}) | {volume_id: backups.last_number}
             newest = sorted(former.items(), key=lambda item: (item[1], item[0]))[-FORMER_VOLUME_COUNT_MAX:]
             self.sets.force(replace(backups, former_volumes=dict(newest)))

@@ -17,9 +17,9 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from formation.core.event import Event, RecordKind
-from formation.core.event.base import release_of
 from formation.core.event.voters import LEVEL_OBJECT_ID, LevelRaised
 from formation.core.ids import node_id_of
+from formation.releases import release_of
 from formation.state.consensus.membership import CommitteeState
 from formation.state.machine.object_table import ObjectTable
 from formation.state.machine.writers import Writers

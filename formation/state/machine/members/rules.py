@@ -14,6 +14,7 @@ from formation.core.event import (
 from formation.core.event.invitation import InvitationEvent, InvitationRedeemed
 from formation.core.event.voters import NodeLeft, VoterApproved
 from formation.core.ids import node_id_of, public_key_of_node
+from formation.releases import Capability
 from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import (
     ValidatedOp,
@@ -26,8 +27,6 @@ from formation.state.machine.members.invitations import Invitations
 from formation.state.machine.members.size_gate import SizeGate
 from formation.state.machine.object_table import ObjectTable
 from formation.state.machine.writers import BANNED_VOID, Writers
-
-_STRICT_DISMISSAL_SINCE = "0.3.0"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +83,7 @@ class MemberRules:
 
     def _is_admitted_by_leaver(self, op: ValidatedOp) -> bool:
         """Whether the admitting voter's removal is decided. It could otherwise undo its dismissal before the handover."""
-        if self.committee.decision is None or not self.features.has(_STRICT_DISMISSAL_SINCE):
+        if self.committee.decision is None or not self.features.has(Capability.STRICT_DISMISSAL.since):
             return False
         host = op.node_id
         if isinstance(op.event, InvitationRedeemed) and (invitation := self.invitations.issued.get(op.event.invitation.hex())):
@@ -96,7 +95,7 @@ class MemberRules:
         if self.committee.decision is None:
             return ""
         dismissed, intents = self.approvals.settle(height=height, now_ms=now_ms)
-        if dismissed and self.features.has(_STRICT_DISMISSAL_SINCE):
+        if dismissed and self.features.has(Capability.STRICT_DISMISSAL.since):
             in_use = self.in_use()
             invited = self.invitations.members
             for voter in list(map(node_id_of, dismissed)):

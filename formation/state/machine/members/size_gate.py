@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from formation.core.errors import DecodeError
 from formation.core.event import AccountImported, CellRecorded, CommitteeProposed, Event, RootNamed
-from formation.core.event.base import release_of
 from formation.core.manifest import parse_manifest
-from formation.core.quorum import ANY_SIZE_SINCE, is_legacy_size
+from formation.core.quorum import is_legacy_size
+from formation.releases import Capability, release_of
 from formation.state.consensus.links import following_committee, parse_link
 from formation.state.consensus.membership import CommitteeState
 from formation.state.machine.members.features import Features, describe_names
@@ -60,11 +60,12 @@ class SizeGate:
             if self._writers.is_banned(key) or (has_upgraded and key not in new):
                 continue
             if (node := self._features.advertised(key)) is not None:
-                if node.release < release_of(ANY_SIZE_SINCE):
+                if node.release < release_of(Capability.ANY_COMMITTEE_SIZE.since):
                     older.add(node.name)
             elif key in involved and key in seat_names:
                 older.add(seat_names[key])
-        return f"{what} needs version {ANY_SIZE_SINCE} on all nodes; older or unknown: {describe_names(older)}" if older else ""
+        since = Capability.ANY_COMMITTEE_SIZE.since
+        return f"{what} needs version {since} on all nodes; older or unknown: {describe_names(older)}" if older else ""
 
 
 def _new_feature(event: CellRecorded | RootNamed | AccountImported) -> str:

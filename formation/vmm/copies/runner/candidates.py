@@ -9,19 +9,18 @@ from dataclasses import dataclass
 import trio
 
 from formation.core.errors import FormationError, UnavailableError
-from formation.core.event.base import release_of
 from formation.core.failover import is_eligible
 from formation.core.ids import NodeId
 from formation.core.model.copies import Point
 from formation.core.model.restriction import permits
 from formation.core.spec import Cordon, NodeRecord, VmRecord, cpu_millis_of
 from formation.core.units import GIB
+from formation.releases import Capability
 from formation.vmm.copies.choice import Candidate, away_limit_s, choose_holders, domains_of, uncopied_limit_s
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.disks.growth import grown_size
 from formation.vmm.guest.exit_reason import printable
 
-HOLDER_VERSION_MIN = "0.2.0"
 # 1, 2, 4, … 60 s between requests to a node that fails.
 RETRY_PAUSE_S_MIN = 1.0
 RETRY_PAUSE_S_MAX = 60.0
@@ -162,8 +161,8 @@ class Candidates:
     ) -> Candidate:
         spec, free = record.spec, self._context.free(NodeId(node.node_id))
         policy = self._context.state.view.sharing(node.node_id).policy
-        if release_of(node.version) < release_of(HOLDER_VERSION_MIN) and not self._context.state.view.has_level(
-            HOLDER_VERSION_MIN
+        if not Capability.DISK_COPIES.is_in(node.version) and not self._context.state.view.has_level(
+            Capability.DISK_COPIES.since
         ):
             problem = "runs an older version"
         elif policy.limits_of(record.owner) is None:

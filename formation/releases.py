@@ -1,0 +1,66 @@
+"""What each release added that older nodes and clients lack.
+
+Code that must treat an older release differently names a capability here, and never a version. Events state their own release,
+in `Event.since`. Check a capability in one of three ways:
+
+- of one node or client, with `is_in` and its version;
+- of a replicated rule, with `has_level` and `since`, because all members must change together;
+- in a client, with `nodes_older_than` and `since`.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import Enum
+from functools import lru_cache
+
+# A cluster and its clients run fewer versions than this at a time.
+_VERSION_COUNT_MAX = 64
+_RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
+
+
+@lru_cache(maxsize=_VERSION_COUNT_MAX)
+def release_of(version: str) -> tuple[int, ...]:
+    """Parse `1.2.3` or `1.2.3+local` as (1, 2, 3). An invalid version gives (), which is older than any."""
+    found = _RELEASE.match(version)
+    return tuple(map(int, found.groups())) if found else ()
+
+
+class Capability(Enum):
+    """Each member has the first release that offers it, and its meaning."""
+
+    ANY_COMMITTEE_SIZE = "0.2.0", "A committee may have any size."
+    CHECKED_STARTS = "0.2.0", "A node checks its capacity when a stopped VM starts."
+    DISK_COPIES = "0.2.0", "A node holds copies of other nodes' disks."
+    MESH_INGRESS = "0.2.0", "A node's firewall admits the ingress of other nodes."
+    SECRET_COPIES = "0.2.0", "A node accepts a copy of secrets from others than the VM's lease holder."
+    ARCHITECTURES = "0.3.0", "Images, VMs and nodes have an architecture."
+    DEVICE_ADDRESSES = "0.3.0", "Devices get IPv4 addresses on the mesh."
+    DIAL_BACK = "0.3.0", "A node tests another member's ports on request."
+    HTTPS_REDIRECT = "0.3.0", "An ingress serves a hostname that has `redirect=https`."
+    IDLE_CHECKPOINTS = "0.3.0", "Lease renewals do not count towards the next checkpoint."
+    KERNEL_UPDATES = "0.3.0", "A node updates its guests' kernel."
+    MOVE_RECEIPTS = "0.3.0", "The target of a move confirms that it has the VM's disks."
+    NESTED_VOLUMES = "0.3.0", "A volume may lie inside a host folder."
+    NODE_REPORTS = "0.3.0", "Nodes send each other their condition and their VMs' use."
+    RETAINING_DELETION = "0.3.0", "A node can retain a deleted VM's disks."
+    ROLLOUT_RECORDS = "0.3.0", "A node reads which rollouts are in progress."
+    SIZING = "0.3.0", "A VM may have a reservation, a ceiling and growing disks."
+    STRICT_DISMISSAL = "0.3.0", "A voter that is being removed cannot undo that through the nodes it admits."
+    COMMON_CAPTURE = "0.4.0", "Nodes capture all of an app's volumes at one moment."
+    FOLDER_BACKUPS = "0.4.0", "A node backs up host folders to its targets."
+    SALVAGE = "0.4.0", "A node restores what is intact of a damaged backup."
+    TARGET_BROWSING = "0.4.0", "A node serves single objects of its targets."
+    VOLUME_HISTORY = "0.4.0", "A volume's points keep their retention after it has left its VM."
+
+    def __init__(self, since: str, _meaning: str) -> None:
+        self.since = since
+        self._release = release_of(since)
+
+    def is_in(self, version: str) -> bool:
+        """Whether a node or client of this version has the capability. One with an invalid version has none."""
+        return release_of(version) >= self._release
+
+    def is_absent_from(self, version: str) -> bool:
+        """Whether this version is known to lack the capability, which an invalid one is not."""
+        return () < release_of(version) < self._release
