@@ -11,12 +11,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-import structlog
 import trio
 
-from formation.supervision import contain, report_fault
+from formation.supervision import contain, contained, report_fault
 
-log = structlog.get_logger(__name__)
+_TASK = "VM reconciliation"
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -54,10 +53,11 @@ class Workers:
     def schedule(self, vm_id: str) -> None:
         """Schedule a reconciliation of a VM."""
         self._dirty.add(vm_id)
-        self.interrupt(vm_id)
+        with contained(_TASK):
+            self.interrupt(vm_id)
         if self._nursery is not None and vm_id not in self._working:
             self._working.add(vm_id)
-            self._nursery.start_soon(self._work, vm_id)
+            self._nursery.start_soon(contain, _TASK, self._work, vm_id)
 
     def schedule_in(self, vm_id: str, in_s: float) -> None:
         """Schedule a reconciliation in `in_s` seconds."""
@@ -85,7 +85,7 @@ class Workers:
         except Exception as exc:  # noqa: BLE001 - supervision boundary
             self.fault_count += 1
             exc.add_note(f"The VM was {vm_id}.")
-            report_fault("VM reconciliation", exc)
+            report_fault(_TASK, exc)
             self.rest(vm_id)
         finally:
             self._working.discard(vm_id)
