@@ -20,10 +20,15 @@ def main(module, run_seed, mutations):
     parser.add_argument("--logs", action="store_true", help="add the nodes' logs to traces")
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=10, help="number of seeds")
+    parser.add_argument("--step", type=int, default=1, help="10 runs only the seeds with the same last digit")
     parser.add_argument("--keep-going", action="store_true", help="print one line for each failure, and continue")
     parser.add_argument("--mutation", choices=list(mutations), help="break this rule of the product")
     options = parser.parse_args()
-    seeds = range(options.first_seed, options.first_seed + options.seeds) if options.seed is None else [options.seed]
+    seeds = (
+        range(options.first_seed, options.first_seed + options.seeds * options.step, options.step)
+        if options.seed is None
+        else [options.seed]
+    )
     began_s, failed_count = time.process_time(), 0
     for seed in seeds:
         try:

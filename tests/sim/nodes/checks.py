@@ -152,7 +152,8 @@ class Checks:
 
     def _is_away(self, index):
         world = self._world
-        return bool(index not in world.running or world.cut_off or index in world.filled or world.ahead_s[index])
+        is_impaired = index in world.filled or index in world.starved or world.ahead_s[index]
+        return bool(index not in world.running or world.cut_off or is_impaired)
 
     # --- at each tick ---
 
@@ -213,6 +214,9 @@ class Checks:
     def _false_claims(self, node, record):
         if record.placement is None:
             return
+        # A starved node can neither send nor read reports in time.
+        if {node.key.node_id, record.placement.node_id} & {self._world.node_ids[index] for index in self._world.starved}:
+            return
         host = self._world.worlds[self._world.node_ids.index(record.placement.node_id)]
         process, shown = host.processes.get(record.vm_id), node.vm_views.show(record)
         phase = shown["phase"] if node.state.status().has_quorum else ""
@@ -256,6 +260,22 @@ class Checks:
             )
             if vms and not (is_up and self.served_s.get(service, -math.inf) > since_s):
                 yield service
+
+    async def check_copying(self):
+        """Each running VM with copies must get a new point, if another machine can hold it."""
+        world = self._world
+
+        def newest_points():
+            view = world[min(world.running)].state.view
+            sets = filter(None, (view.backup_set(vm.vm_id) for vm in world.processes("db") if vm.model.is_healthy))
+            return {one.points[-1].root for one in sets if one.points}
+
+        before = newest_points()
+        with trio.move_on_after(REPAIR_S_MAX):
+            while before and len(world.running) > 1 and not newest_points() - before:  # noqa: ASYNC110 - no event
+                await trio.sleep(1)
+            return
+        self.fail("repairs", f"the database got no new copy within {REPAIR_S_MAX:.0f} s")
 
     async def check_repair(self, set_id):
         """After damage, a VM with copies must get a whole one, and no node may stay listed for a point that it lacks."""

@@ -120,7 +120,10 @@ class Terminal:
             self._apis[hypervisor] = self._world.client(self._index)
         token = RUNNING_AS.set(hypervisor)
         try:
-            with trio.move_on_after(request.extensions["timeout"]["read"] or math.inf) as hypervisor.request_scope:
+            with (
+                trio.move_on_after(request.extensions["timeout"]["read"] or math.inf) as hypervisor.request_scope,
+                hypervisor.node.faults.collecting(),
+            ):
                 response = await self._apis[hypervisor].request(
                     request.method, url.path, query=url.query.decode(), body=request.read(), headers=dict(request.headers)
                 )

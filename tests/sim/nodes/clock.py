@@ -1,6 +1,7 @@
 """A virtual clock and a sleep that cost a fraction of trio's own. Timers are most of what idle nodes do."""
 
 import math
+import random
 
 import trio
 
@@ -21,6 +22,20 @@ class JumpingClock(trio.abc.Clock):
             return math.inf
         self._now_s = max(self._now_s, deadline)
         return 0
+
+
+class TickingClock(JumpingClock):
+    """Time passes between any two reads: usually a microsecond, and sometimes as long as a garbage collection takes."""
+
+    STEP_S, PAUSE_S, PAUSE_CHANCE = 1e-6, 0.02, 0.001
+
+    def __init__(self, seed):
+        super().__init__()
+        self._random = random.Random(f"ticks {seed}").random
+
+    def current_time(self):
+        self._now_s += self.PAUSE_S if self._random() < self.PAUSE_CHANCE else self.STEP_S
+        return self._now_s
 
 
 class _Timer:

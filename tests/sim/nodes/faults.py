@@ -7,6 +7,8 @@ import trio
 from formation.core.errors import NotFoundError
 from tests.sim.nodes.hypervisor import KILLED
 from tests.sim.nodes.plan import SERVICE_FAULTS
+from tests.sim.nodes.starvation import Starvation
+from tests.sim.nodes.task_errors import VITAL, raise_in, waiting_tasks
 
 # A fault that waits for events begins after this time without them.
 EVENT_WAIT_S = 8.0
@@ -83,6 +85,22 @@ class Faults:
         yield
         world.filled.discard(index)
         world.disks[index].is_full = False
+
+    async def starve(self, index):
+        world = self._world
+        starvation = world.starved[index] = Starvation(world.hypervisors[index], world.rng)
+        world._nursery.start_soon(starvation.run)
+        yield
+        world.starved.pop(index).scope.cancel()
+
+    async def fail_task(self, index):
+        """An error hits a supervised task, and preferably one that is doing something for a VM."""
+        world = self._world
+        tasks = waiting_tasks(world, index) if index in world.running else {}
+        if keys := [key for key in tasks if key[0] != VITAL]:
+            (key,) = world.rng.choices(keys, [20 if "Workers._work" in place else 1 for _, place in keys])
+            world.trace(f"an error is raised in {key}: {raise_in(tasks[key])}")
+        yield
 
     async def damage_copy(self):
         """In some runs, damage an object of the newest point of a running VM, and let a reader meet it."""

@@ -165,6 +165,8 @@ class Hypervisor(FakeHypervisor):
         self.cluster, self.index, self.clock = cluster, index, clock
         self.node = None
         self.is_killed = False
+        self.may_end = False
+        """An error was injected into a vital service."""
         self._connected = set()
         self.request_scope = trio.CancelScope()
         """Of the API request in progress."""

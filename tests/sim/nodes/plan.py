@@ -16,6 +16,7 @@ CLUSTER_FAULTS = ("partition", "partition", "kill_others", "cut_power", "destroy
 # The longest outlasts a lease with the default failover.
 LENGTHS_S = {1: 20, 8: 30, 35: 35, 70: 12, 180: 2, 330: 1}
 RACE_COUNT = 5
+TASK_ERROR_COUNT = 12
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +58,9 @@ class Plan:
     """A member, and the old version that it advertises."""
     arm: tuple[int, ...] = ()
     """The machines that offer arm64. Each architecture has two, so that the loss of one strands nothing."""
+    has_ticking_clock: bool = False
+    run_s_max: float = 4000
+    """This is far longer than all faults, timeouts and checks of a drawn plan."""
 
 
 def draw_plan(seed):
@@ -75,7 +79,15 @@ def draw_plan(seed):
     if seed % 10 == 8:
         clock_rng = random.Random(f"clock {seed}")
         episodes.insert(-1, _draw_episode(clock_rng, clock_rng.choice(ACTIONS), ["jump_clock"]))
+    mode_rng = random.Random(f"modes {seed}")
+    if seed % 10 == 6:
+        for name in ("db", "web"):
+            services[name]["x-formation"]["failover"] = "30s"
+        episodes.insert(-1, _draw_starvation(mode_rng))
+    if seed % 10 == 7:
+        episodes.insert(-1, _draw_task_errors(mode_rng, actions))
     return Plan(
+        has_ticking_clock=seed % 4 == 2,
         seed=seed,
         node_count=node_count,
         voter_count=voter_count,
@@ -87,6 +99,16 @@ def draw_plan(seed):
         arm=(2, 3) * (node_count == 4 and seed % 4 != 2),
         sync_slowdown=_weighted(rng, {1: 1, 5: 7}),
     )
+
+
+def _draw_starvation(rng):
+    episode = _draw_episode(rng, rng.choice(("", "", "update")), ["starve"])
+    return replace(episode, faults=(replace(episode.faults[0], length_s=rng.choice((120, 120, 300))),))
+
+
+def _draw_task_errors(rng, actions):
+    episode = _draw_episode(rng, rng.choice(actions), ["fail_task"] * TASK_ERROR_COUNT)
+    return replace(episode, faults=tuple(replace(fault, length_s=1) for fault in episode.faults))
 
 
 def _draw_liar(rng, node_count):

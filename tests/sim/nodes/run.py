@@ -2,6 +2,7 @@
 
 import gc
 import hashlib
+import sys
 import traceback
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,11 +10,12 @@ from tempfile import TemporaryDirectory
 
 import trio
 
+from formation import supervision
 from formation.net.routed import service as routed
 from formation.state.sync import service as sync
 from tests.runner.virtual_time import virtual_time
 from tests.sim.nodes.app_backups import back_up_and_restore, fake_images
-from tests.sim.nodes.clock import JumpingClock
+from tests.sim.nodes.clock import JumpingClock, TickingClock
 from tests.sim.nodes.damaged_store import maybe_damage_store
 from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.first_machine import maybe_lose_first
@@ -24,11 +26,10 @@ from tests.sim.nodes.plan import Plan
 from tests.sim.nodes.runaway import maybe_run_away
 from tests.sim.nodes.stale_survivor import maybe_recover_from_stale_state
 from tests.sim.nodes.system import RUNNING_AS, simulated_system
+from tests.sim.nodes.task_errors import is_injected
 from tests.sim.nodes.user import User
 from tests.sim.nodes.world import World
 
-# Far longer than all faults, timeouts and checks of a plan.
-RUN_S_MAX = 4000
 # Lets the nodes notice the last fault, and act on the last command.
 SETTLE_S = 6
 
@@ -68,11 +69,12 @@ class Result:
 
 def run(plan, mutation=None, *, play=None):
     """Return the `Result`. `mutation` is called with a `MonkeyPatch`, and `play` replaces the plan's episodes."""
+    clock = TickingClock(plan.seed) if plan.has_ticking_clock else JumpingClock()
     # Everything that a run allocates stays in the youngest generation, and is collected once.
     gc.disable()
     try:
         with TemporaryDirectory(prefix="sim-", dir="/dev/shm") as directory, virtual_time(plan.seed):
-            return trio.run(_run, plan, mutation, Path(directory), play or _play, clock=JumpingClock())
+            return trio.run(_run, plan, mutation, Path(directory), play or _play, clock=clock)
     finally:
         gc.enable()
 
@@ -82,13 +84,18 @@ async def _run(plan, mutation, directory, play):
 
     def on_log(level, fields):
         if (hypervisor := RUNNING_AS.get()) is not None and not hypervisor.is_killed:
+            error = sys.exception() if fields.get("exc_info") is True else fields.get("exc_info")
             trace(f"    n{hypervisor.index} {level} {fields.pop('event')} {fields}", is_log=True)
-            if fields.get("exc_info"):
-                world.checks.fail("crash", f"n{hypervisor.index} logged an unexpected exception: {traceback.format_exc()}")
+            if error is not None and not is_injected(error):
+                text = "".join(traceback.format_exception(error))
+                world.checks.fail("crash", f"n{hypervisor.index} logged an unexpected exception: {text}")
 
     with simulated_system(on_log) as patch:
         patch.setattr(sync, "INTERVAL_S", sync.INTERVAL_S * plan.sync_slowdown)
         patch.setattr(routed, "bound_ports", lambda *_, **__: set())
+        # `on_log` sees every fault, and tells the injected ones from the others.
+        patch.setattr(supervision, "LOG_INTERVAL_S", 0)
+        patch.delenv(supervision.FAULT_FILE_VARIABLE, raising=False)
         fake_images(patch)
         if mutation is not None:
             mutation(patch)
@@ -96,7 +103,7 @@ async def _run(plan, mutation, directory, play):
             world = World(directory, nursery, plan, trace)
             world.checks.watch_points(patch)
             nursery.start_soon(play, world, User(world, patch))
-            with trio.move_on_after(RUN_S_MAX) as limit:
+            with trio.move_on_after(plan.run_s_max) as limit:
                 await world.checks.ended.wait()
             if limit.cancelled_caught:
                 world.checks.fail("crash", "a command or a node hangs")
@@ -126,6 +133,8 @@ async def _play(world, user):
     await user.reopen()
     await user.replace_destroyed()
     await world.checks.check_return()
+    if any(fault.kind in ("starve", "fail_task") for episode in world.plan.episodes for fault in episode.faults):
+        await world.checks.check_copying()
     await maybe_cut_off_pinned(world, user)
     await maybe_run_away(world)
     await maybe_damage_store(world, user)

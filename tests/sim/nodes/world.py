@@ -26,6 +26,7 @@ from tests.sim.nodes.liar import advertise_old_version
 from tests.sim.nodes.memory_hog import host_memory
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.system import RUNNING_AS, Transport
+from tests.sim.nodes.task_errors import is_injected
 from tests.unit.node.nodes import USER, eventually
 
 IMAGE = "sha256:" + "1" * 64
@@ -49,6 +50,8 @@ class World(Cluster):
         self.node_ids = [key.node_id for key in self.keys]
         self.down = set(range(plan.node_count))
         self.destroyed = set()
+        self.starved = {}
+        """By machine, the `Starvation` in force."""
         self.filled = set()
         """The machines with a full disk. Those whose `disks` are full too have used up their reserve."""
         self.storage_rng = random.Random(f"storage {plan.seed}")
@@ -103,7 +106,11 @@ class World(Cluster):
                     if self.hypervisors[index].is_killed:
                         break
                     is_host_error = BaseExceptionGroup("", [exc]).split(HostError)[1] is None
-                    if index in self.running or not (is_host_error and self.disks[index].is_full):
+                    if self.hypervisors[index].may_end and is_injected(exc):
+                        self.trace(f"n{index} ends itself")
+                        self.running.pop(index, None)
+                        self.network.kill(self.node_ids[index])
+                    elif index in self.running or not (is_host_error and self.disks[index].is_full):
                         self.checks.fail("crash", f"n{index} crashed: {traceback.format_exc()}")
                 await trio.sleep(RESTART_DELAY_S)
         self._ended[index].set()
@@ -124,6 +131,8 @@ class World(Cluster):
             self.down.add(index)
             self.running.pop(index, None)
             self.hypervisors[index].kill()
+            if index in self.starved:
+                self.starved[index].scope.cancel()
             disk = self.disks[index]
             self.disks[index], disk.is_full = replace(disk.copy(), is_full=disk.is_full), False
             shutil.copytree(self.folder / f"n{index}", self.folder / f"killed{index}")

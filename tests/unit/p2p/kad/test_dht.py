@@ -17,6 +17,7 @@ from formation.p2p.score import Offence
 from formation.p2p.service import P2pService
 from formation.p2p.transport import ByteStream
 from formation.testing.transport import LoopbackNetwork, address_of
+from tests.sim.nodes.clock import TickingClock
 from tests.unit.p2p.test_service import running, until
 
 IDS = [KeyPair(index.to_bytes(32, "big")).node_id for index in range(1, 60)]
@@ -200,3 +201,18 @@ async def test_a_mismatched_response_is_an_offence(autojump_clock: MockClock) ->
         await until(lambda: a.score_of(IDS[2]).offence_count > 0)
         assert IDS[2] not in table(a)
         await until(lambda: IDS[1] in table(a))
+
+
+@pytest.mark.slow
+def test_a_key_may_become_due_between_two_reads_of_the_clock() -> None:
+    async def announce():
+        a, b = make(network := LoopbackNetwork(1), 0), make(network, 1, 0)
+        async with running(a, b):
+            for number in range(100):
+                a.provide(role_key(f"role{number}"))
+            await trio.sleep(120)
+            assert b.kad_statistics().record_count == 100
+
+    clock = TickingClock(1)
+    clock.STEP_S = 0.0005
+    trio.run(announce, clock=clock)
