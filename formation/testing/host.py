@@ -65,6 +65,8 @@ class FakeHost:
     """(VM id, disk) -> what its guest has written."""
     size_bytes: int = 1024 * GIB
     """Of the host's file system."""
+    processor: str = ""
+    """The CPU model. A running guest can continue only on the same one."""
 
     def disk_space(self, vm_id: str, name: str) -> DiskSpace:
         """Measure a disk."""
@@ -234,6 +236,11 @@ class FakeVm:
             raise ConflictError(f"snapshot {folder.name} already exists", hint="choose another name")
         disks = dict(self._world.disks[self.vm_id])
         self._world.snapshots[folder] = FakeSnapshot(disks=disks, size=self.size, memory=self.memory)
+
+    async def describe_needs(self) -> bytes:
+        """See `BootedVm`."""
+        await self._check()
+        return self._world.processor.encode()
 
     async def send(self, open_channel: OpenChannel, *, is_seeded: bool = False) -> int:
         """See `BootedVm`."""

@@ -228,6 +228,11 @@ class FakeHypervisor:
             vm.report_ready()
         return vm
 
+    async def find_mismatch(self, hypervisor: str, needs: bytes) -> str:
+        """See `Hypervisor`."""
+        await trio.lowlevel.checkpoint()
+        return "" if needs == self.world.processor.encode() else "it needs the CPU that it ran on"
+
     async def receive_vm(self, request: BootRequest) -> FakeArrival:
         """See `Hypervisor`."""
         await trio.lowlevel.checkpoint()
