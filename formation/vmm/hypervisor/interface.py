@@ -43,6 +43,7 @@ ACPI_STOP_DEADLINE_S = 5.0
 KILL_DEADLINE_S = 15.0
 
 DISK_FULL_REASON = "its node's disk is full"
+UNKNOWN_NEEDS = "its description is invalid, or comes from a later version of Formation"
 
 MAINTENANCE_MARK = "m-"
 """Starts the recipe of a guest that was booted without its service, so that adoption and migration keep that fact."""
@@ -130,6 +131,8 @@ class BootRequest:
     """The number of the job's run, whose output is also kept in a `RunLog`; 0: the VM is not a job."""
     hypervisor: str = ""
     """The `Capabilities.name` on which a migrating guest runs."""
+    is_processor_checked: bool = False
+    """Whether `Hypervisor.find_mismatch` has accepted a migrating guest, whose CPU then need not equal this host's."""
     has_copies: bool = False
     """Whether its disks will be captured at intervals, which may decide the hypervisor."""
     may_sleep: bool = False
@@ -275,6 +278,9 @@ class BootedVm(Protocol):
         A failed call leaves no files.
         """
 
+    async def describe_needs(self) -> bytes:
+        """Return what the guest needs of another host, for `Hypervisor.find_mismatch` there."""
+
     async def send(self, open_channel: OpenChannel, *, is_seeded: bool = False) -> int:
         """Send the running guest to an `Arrival`, and leave it paused here. Needs MIGRATE.
 
@@ -321,6 +327,14 @@ class Hypervisor(Protocol):
           ConflictError: the VM is already running.
           PortLostError: a reserved port is taken; reserve the ports again.
           HostError: the start failed, and left nothing behind.
+        """
+
+    async def find_mismatch(self, hypervisor: str, needs: bytes) -> str:
+        """Return why a running guest could not continue on this host; empty if no reason is known. Raises `HostError`.
+
+        Args:
+          hypervisor: the `Capabilities.name` on which the guest runs.
+          needs: another node's untrusted result of `BootedVm.describe_needs`.
         """
 
     async def receive_vm(self, request: BootRequest) -> Arrival:

@@ -113,10 +113,16 @@ class MixedHypervisor:
             return False
         return not any(snapshot.has_memory for snapshot in await trio.to_thread.run_sync(self.snapshots, folder.vm_id))
 
+    async def find_mismatch(self, hypervisor: str, needs: bytes) -> str:
+        """See `Hypervisor`."""
+        return await self._drivers[self._kind_named(hypervisor)].find_mismatch(hypervisor, needs)
+
+    def _kind_named(self, name: str) -> str:
+        return next((kind for kind in self._usable if self._drivers[kind].capabilities.name == name), self._usable[0])
+
     async def receive_vm(self, request: BootRequest) -> Arrival:
         """Prepare to receive a guest on the hypervisor that it runs on."""
-        kind = next((one for one in self._usable if self._drivers[one].capabilities.name == request.hypervisor), None)
-        kind = kind or self._usable[0]
+        kind = self._kind_named(request.hypervisor)
         return _RecordedArrival(await self._drivers[kind].receive_vm(request), VmDirectory(self._root, request.vm_id), kind)
 
     async def adopt_vm(self, vm_id: str) -> BootedVm | None:

@@ -118,4 +118,4 @@ class SleepingVm(ABC):
     async def _reject(self, *_: object, **__: object) -> NoReturn:
         raise ConflictError(f"{self.vm_id} is sleeping", hint="wake it with: formation vm wake")
 
-    pause = resume = resize = grow_disk = add_disk = remove_disk = move_ports = snapshot = send = _reject
+    pause = resume = resize = grow_disk = add_disk = remove_disk = move_ports = snapshot = describe_needs = send = _reject

@@ -28,7 +28,7 @@ from formation.core.linux.syscalls import CLONE_NEWUSER
 from formation.net.config.plan import MTU
 from formation.vmm.hypervisor.cloud_hypervisor.config import EVENTS_PIPE, mesh_config, program_arguments, vm_config
 from formation.vmm.hypervisor.cloud_hypervisor.console import make_serial_port
-from formation.vmm.hypervisor.cloud_hypervisor.migrate import CloudHypervisorArrival
+from formation.vmm.hypervisor.cloud_hypervisor.migrate import CloudHypervisorArrival, find_mismatch
 from formation.vmm.hypervisor.cloud_hypervisor.snapshot import (
     bring_memory,
     check_machine,
@@ -70,6 +70,10 @@ class CloudHypervisor(ProcessHypervisor[CloudHypervisorVm]):
                     f"a published port was taken by another process:{port}", hint="publish another port"
                 ) from exc
             raise
+
+    async def find_mismatch(self, hypervisor: str, needs: bytes) -> str:
+        """See `Hypervisor`."""
+        return await trio.to_thread.run_sync(find_mismatch, needs, self.capabilities)
 
     async def receive_vm(self, request: BootRequest) -> Arrival:
         """See `Hypervisor`."""

@@ -24,10 +24,10 @@ from formation.core.errors import ConflictError
 from formation.core.files.os_errors import CHECK_SPACE, host_errors
 from formation.core.units import MIB
 from formation.p2p.transport import ByteStream
-from formation.vmm.host.processor import processor_digest
+from formation.vmm.host.processor import Processor, processor_digest, read_processor
 from formation.vmm.hypervisor.cloud_hypervisor.config import MEMORY_STEP_MIB, TRAITS
 from formation.vmm.hypervisor.cloud_hypervisor.snapshot import HYPERVISOR_FILES, MACHINE_SIZE_MAX_BYTES, read_machine
-from formation.vmm.hypervisor.interface import Capabilities, OpenChannel
+from formation.vmm.hypervisor.interface import UNKNOWN_NEEDS, Capabilities, OpenChannel
 from formation.vmm.hypervisor.process.file_sync import FileSender, receive_round
 from formation.vmm.hypervisor.process.jail import NODE_FOLDER
 from formation.vmm.hypervisor.process.layout import disk_file
@@ -48,6 +48,7 @@ MOVING_FOLDER = f"{NODE_FOLDER}/moving"
 # About 30 KB per vCPU.
 _STATE_SIZE_MAX_BYTES = 64 * MIB
 _ROUND_COUNT = 2
+_OTHER_PROCESSOR = "the guest needs the CPU model and flags that it ran on, but the target node has another CPU"
 
 V = TypeVar("V", bound=MutableVm)
 
@@ -61,6 +62,40 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """Disk name -> size in bytes. Disks are sent in this order, after the snapshot files."""
     processor: str = ""
     """See `processor_of`."""
+
+
+class Needs(msgspec.Struct, frozen=True, kw_only=True):
+    """What a running guest needs of its next host."""
+
+    version: Annotated[int, msgspec.Meta(ge=0, lt=1 << 16)]
+    processor: Processor
+
+
+def read_needs(can: Capabilities) -> bytes:
+    """See `BootedVm.describe_needs`. A guest that has outlived its program's file fits no version. Blocks."""
+    version = version_of(can) if can.version else 0
+    return msgspec.json.encode(Needs(version=version, processor=read_processor(can.architecture)))
+
+
+def find_mismatch(data: bytes, can: Capabilities) -> str:
+    """See `Hypervisor.find_mismatch`. Blocks."""
+    try:
+        needs = msgspec.json.decode(data, type=Needs)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return UNKNOWN_NEEDS
+    own = read_processor(can.architecture)
+    if TRAITS[can.architecture].checks_processor:
+        # Cloud Hypervisor decides only once it has the whole guest, so this rules out the clear cases.
+        has_processor = own.has_instructions_of(needs.processor)
+    else:
+        has_processor = own.digest == needs.processor.digest
+    return _mismatch(needs.version, can, has_processor=has_processor)
+
+
+def _mismatch(version: int, can: Capabilities, *, has_processor: bool) -> str:
+    if version != version_of(can):
+        return f"the guest runs on Cloud Hypervisor {version}, but the target node has {can.version}"
+    return "" if has_processor else _OTHER_PROCESSOR
 
 
 def processor_of(can: Capabilities) -> str:
@@ -155,12 +190,8 @@ class CloudHypervisorArrival(ProcessArrival[V, Path]):
                 f"the source node sent an invalid machine description: {exc}",
                 hint="run the same Formation version on both nodes",
             ) from exc
-        if shape.version != version_of(self._can):
-            text = f"the guest runs on Cloud Hypervisor {shape.version}, but the target node has {self._can.version}"
-            raise ConflictError(text, hint="start the VM without its saved memory: stop it, then start it")
-        if shape.processor != processor_of(self._can):
-            text = "the guest needs the CPU model and flags that it ran on, but the target node has another CPU"
-            raise ConflictError(text, hint="start the VM without its saved memory: stop it, then start it")
+        if mismatch := _mismatch(shape.version, self._can, has_processor=shape.processor == processor_of(self._can)):
+            raise ConflictError(mismatch, hint="start the VM without its saved memory: stop it, then start it")
         check_disks(shape.disks, self._request)
         return shape
 

@@ -45,7 +45,14 @@ from formation.vmm.hypervisor.cloud_hypervisor.config import (
     disk_config,
 )
 from formation.vmm.hypervisor.cloud_hypervisor.console import hang_up, open_input, open_output
-from formation.vmm.hypervisor.cloud_hypervisor.migrate import Shape, drop_moving, processor_of, send_guest, version_of
+from formation.vmm.hypervisor.cloud_hypervisor.migrate import (
+    Shape,
+    drop_moving,
+    processor_of,
+    read_needs,
+    send_guest,
+    version_of,
+)
 from formation.vmm.hypervisor.cloud_hypervisor.resize import read_info, read_size, resize
 from formation.vmm.hypervisor.cloud_hypervisor.snapshot import (
     begin_memory,
@@ -305,6 +312,10 @@ class CloudHypervisorVm(MutableVm):
         await self.let_run()
         await drop_moving(self._folder)
         await trio.to_thread.run_sync(drop_memory, self._folder)
+
+    async def describe_needs(self) -> bytes:
+        """See `BootedVm`."""
+        return await trio.to_thread.run_sync(read_needs, self.capabilities)
 
     async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None], *, is_seeded: bool) -> None:
         shape = Shape(

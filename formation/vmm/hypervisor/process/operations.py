@@ -214,6 +214,10 @@ class MutableVm(VmProcess, ABC):
             await self._end_capture()
             await self._unplug_disk(name)
 
+    @abstractmethod
+    async def describe_needs(self) -> bytes:
+        """See `BootedVm`."""
+
     async def send(self, open_channel: OpenChannel, *, is_seeded: bool = False) -> int:
         """See `BootedVm`."""
         async with self._changing(Feature.MIGRATE):

@@ -53,7 +53,7 @@ from formation.vmm.hypervisor.qemu.snapshot import load_memory, read_snapshot_sh
 from formation.vmm.hypervisor.qemu.templates.handoff import hand_off
 from formation.vmm.hypervisor.qemu.templates.maker import TemplateMaker
 from formation.vmm.hypervisor.qemu.templates.store import TEMPLATES_FOLDER, Templates
-from formation.vmm.hypervisor.qemu.topology import Shape, architecture_of, check_shape, volumes_of
+from formation.vmm.hypervisor.qemu.topology import Shape, architecture_of, check_shape, find_mismatch, volumes_of
 from formation.vmm.hypervisor.qemu.transfer import close_fdsets
 from formation.vmm.hypervisor.qemu.vm import QemuVm
 from formation.vmm.hypervisor.sleeping import SavedGuest, SleepingVm, UnusableMemoryError
@@ -304,6 +304,12 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
 
     def _started_ms(self, request: BootRequest) -> int:
         return request.sleeping.started_ms if isinstance(request, WakeRequest) else super()._started_ms(request)
+
+    async def find_mismatch(self, hypervisor: str, needs: bytes) -> str:
+        """See `Hypervisor`."""
+        program, can = self._runner(self.capabilities.architecture)
+        versions = await trio.to_thread.run_sync(machine_versions, program, BOARDS[can.architecture])
+        return await trio.to_thread.run_sync(find_mismatch, needs, can, versions)
 
     async def receive_vm(self, request: BootRequest) -> QemuArrival:
         """See `Hypervisor`."""

@@ -17,9 +17,9 @@ from formation.core.ids import check_label
 from formation.core.linux.architecture import AMD64, ARCHITECTURES, Architecture
 from formation.core.spec import VOLUME_NAME_LENGTH_MAX
 from formation.core.units import GIB, MIB
-from formation.vmm.host.processor import interrupt_controller, processor_digest
+from formation.vmm.host.processor import Processor, interrupt_controller, read_processor
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
-from formation.vmm.hypervisor.interface import BootRequest, Capabilities
+from formation.vmm.hypervisor.interface import UNKNOWN_NEEDS, BootRequest, Capabilities
 from formation.vmm.hypervisor.qemu.arguments import EXTRAS, MESH_NIC
 from formation.vmm.hypervisor.qemu.boards import BOARDS, DISK_SLOT_COUNT_MAX
 from formation.vmm.hypervisor.qemu.disks import list_disks, slots_of
@@ -81,6 +81,29 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """Whether the VM has a mesh interface."""
 
 
+class Needs(msgspec.Struct, frozen=True, kw_only=True):
+    """What a running guest needs of its next host."""
+
+    host: HostShape
+    processor: Processor
+
+
+async def read_needs(qmp: QmpConnection, can: Capabilities) -> bytes:
+    """See `BootedVm.describe_needs`."""
+    return msgspec.json.encode(Needs(host=await _read_host(qmp, can), processor=_processor(can)))
+
+
+def find_mismatch(data: bytes, can: Capabilities, versions: Sequence[str]) -> str:
+    """See `Hypervisor.find_mismatch`. Blocks."""
+    try:
+        needs = msgspec.json.decode(data, type=Needs)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return UNKNOWN_NEEDS
+    has_processor = _processor(can).can_replace(needs.processor)
+    mismatch = _host_mismatch(needs.host, can, versions, has_processor=has_processor, node="that node")
+    return mismatch and f"it needs {mismatch}"
+
+
 async def read_shape(qmp: QmpConnection, can: Capabilities) -> Shape:
     """Read the shape of a running VM. Raises `HostError`."""
     size = await read_size(qmp)
@@ -139,7 +162,8 @@ def check_shape(shape: Shape, request: BootRequest, can: Capabilities, *, versio
             f"{what} is of an {shape.host.architecture} machine, but the VM's image is for {request.architecture}",
             hint="use an image of the same architecture",
         )
-    if mismatch := _host_mismatch(shape.host, can, versions):
+    has_processor = request.is_processor_checked or shape.host.processor == _processor(can).digest
+    if mismatch := _host_mismatch(shape.host, can, versions, has_processor=has_processor):
         raise ConflictError(f"{what} needs {mismatch}", hint="use a node with the same hardware and QEMU")
     memory_mib = shape.memory_mib + shape.added_memory_mib
     if shape.vcpus > request.vcpus or memory_mib > request.memory_mib:
@@ -167,7 +191,7 @@ async def _read_host(qmp: QmpConnection, can: Capabilities) -> HostShape:
         layout=LAYOUT,
         version=version,
         accelerator=can.accelerator,
-        processor=_processor(can),
+        processor=_processor(can).digest,
         release=None if is_implied else qmp.release,
         hides_nesting=can.accelerator == "kvm" and await _hides_nesting(qmp, can.architecture),
         architecture=can.architecture.name,
@@ -180,23 +204,23 @@ async def _hides_nesting(qmp: QmpConnection, architecture: Architecture) -> bool
     return all([await qmp.execute("qom-get", {"path": _FIRST_CPU, "property": name}) is not True for name in names])
 
 
-def _host_mismatch(host: HostShape, can: Capabilities, versions: Sequence[str]) -> str:
+def _host_mismatch(
+    host: HostShape, can: Capabilities, versions: Sequence[str], *, has_processor: bool, node: str = "this node"
+) -> str:
     """Describe what the guest needs and this host lacks; empty if there is nothing."""
     if host.layout != LAYOUT:
         return f"machine layout {host.layout}, but this version of Formation has layout {LAYOUT}"
     if host.accelerator != can.accelerator:
-        return f"QEMU with {host.accelerator[:40]}, but this node has QEMU with {can.accelerator}"
+        return f"QEMU with {host.accelerator[:40]}, but {node} has QEMU with {can.accelerator}"
     if host.version not in versions:
-        return (
-            f"the machine type {BOARDS[can.architecture].prefix}{host.version[:40]}, which this node's QEMU {can.version} lacks"
-        )
+        return f"the machine type {BOARDS[can.architecture].prefix}{host.version[:40]}, which {node}'s QEMU {can.version} lacks"
     if host.interrupts != (interrupts := _interrupts(can)):
-        return f"the interrupt controller that it ran on ({host.interrupts[:40]}), but this node has another ({interrupts})"
-    if host.processor != _processor(can):
-        return "the CPU model and flags that it ran on, but this node has another CPU, microcode or kernel"
+        return f"the interrupt controller that it ran on ({host.interrupts[:40]}), but {node} has another ({interrupts})"
+    if not has_processor:
+        return f"the CPU model and flags that it ran on, but {node} has another CPU, microcode or kernel"
     release = host.release or _release_of(host.version)
     if not host.is_emulated and release > _release_of(can.version):
-        return f"the CPU features of QEMU {release[0]}.{release[1]} or later, but this node has QEMU {can.version}"
+        return f"the CPU features of QEMU {release[0]}.{release[1]} or later, but {node} has QEMU {can.version}"
     return ""
 
 
@@ -206,8 +230,8 @@ def _release_of(version: str) -> tuple[int, int]:
     return (int(found[1]), int(found[2])) if found else (0, 0)
 
 
-def _processor(can: Capabilities) -> str:
-    return processor_digest(can.architecture) if can.accelerator == "kvm" else ""
+def _processor(can: Capabilities) -> Processor:
+    return read_processor(can.architecture) if can.accelerator == "kvm" else Processor()
 
 
 def _interrupts(can: Capabilities) -> str:

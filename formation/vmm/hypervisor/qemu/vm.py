@@ -52,7 +52,7 @@ from formation.vmm.hypervisor.qemu.sleep import (
     write_memory,
 )
 from formation.vmm.hypervisor.qemu.snapshot import write_snapshot
-from formation.vmm.hypervisor.qemu.topology import Shape, read_shape
+from formation.vmm.hypervisor.qemu.topology import Shape, read_needs, read_shape
 from formation.vmm.hypervisor.qemu.transfer import close_fdsets, end_transfer
 from formation.vmm.hypervisor.sleeping import InUseError, SavedGuest
 
@@ -297,6 +297,11 @@ class QemuVm(MutableVm):
         with trio.move_on_after(BUFFER_S_MAX):
             await self.agent.wait_handshake()
         await release_traffic(self.control)
+
+    async def describe_needs(self) -> bytes:
+        """See `BootedVm`."""
+        self.check()
+        return await read_needs(self.control, self.capabilities)
 
     async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None], *, is_seeded: bool) -> None:
         shape = await read_shape(self.control, self.capabilities)

@@ -34,6 +34,7 @@ from formation.vmm.guest.exit_reason import POWERED_OFF
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.cloud_hypervisor.api import BusyError, VmmApi
 from formation.vmm.hypervisor.cloud_hypervisor.config import API_SOCKET, TRAITS, probe_arguments, restored_config, vm_config
+from formation.vmm.hypervisor.cloud_hypervisor.migrate import find_mismatch, read_needs
 from formation.vmm.hypervisor.cloud_hypervisor.wire import VmConfig
 from formation.vmm.hypervisor.hardware import Share, Size, Volume
 from formation.vmm.hypervisor.interface import PortLostError, StopHow
@@ -503,3 +504,20 @@ async def test_arm64_guest_has_no_acpi_hot_plug_and_stays_with_its_cpu_model(tmp
         finally:
             await here.remove_vm(VM)
         nursery.cancel_scope.cancel()
+
+
+def test_only_a_clearly_unfit_host_is_ruled_out_before_a_transfer(tmp_path: Path, monkeypatch) -> None:
+    def use(vendor: str, model: int, flags: str) -> None:
+        (tmp_path / "cpuinfo").write_text(f"vendor_id : {vendor}\nmodel : {model}\nflags : {flags}\n")
+
+    monkeypatch.setattr("formation.vmm.host.processor.PROC", tmp_path)
+    use("GenuineIntel", 94, "pti avx2")
+    needs = read_needs(CLOUD)
+    assert "target node has 99.0" in find_mismatch(needs, replace(CLOUD, version="99.0"))
+    assert "invalid" in find_mismatch(needs[1:], CLOUD)
+    use("GenuineIntel", 151, "avx2 sha_ni")
+    assert not find_mismatch(needs, CLOUD)
+    use("GenuineIntel", 42, "pti")
+    assert "another CPU" in find_mismatch(needs, CLOUD)
+    use("AuthenticAMD", 94, "pti avx2")
+    assert "another CPU" in find_mismatch(needs, CLOUD)

@@ -14,7 +14,7 @@ from formation.core.errors import ConflictError
 from formation.core.linux.architecture import ARM64
 from formation.testing.host import FakeHost
 from formation.vmm.hypervisor.qemu.driver import _takeover
-from formation.vmm.hypervisor.qemu.topology import Shape, check_shape, parse_shape, read_shape
+from formation.vmm.hypervisor.qemu.topology import Shape, check_shape, find_mismatch, parse_shape, read_needs, read_shape
 from tests.unit.vmm.machines import TCG, Bench
 
 KVM = replace(TCG, accelerator="kvm")
@@ -115,3 +115,41 @@ def test_shape_must_fit_a_known_machine(architecture: str, slot: int) -> None:
     assert parse("arm64", 8).host.architecture == "arm64"
     with pytest.raises(ConflictError, match="unsupported machine"):
         parse(architecture, slot)
+
+
+SKYLAKE = "vendor_id\t: GenuineIntel\ncpu family\t: 6\nmodel\t\t: 94\nstepping\t: 3\nflags\t\t: fpu avx2\n"
+
+
+@pytest.mark.parametrize(
+    ("there", "fits"),
+    [
+        (SKYLAKE, True),
+        (SKYLAKE.replace("avx2", "avx2 flush_l1d"), True),
+        (SKYLAKE.replace("avx2", "avx2 pti").replace(": 3", ": 2"), False),
+        (SKYLAKE.replace(" avx2", ""), False),
+        (SKYLAKE.replace("94", "158"), False),
+    ],
+    ids=["same", "one more flag", "other stepping", "one flag less", "other model"],
+)
+async def test_running_guest_fits_its_cpu_model_with_more_flags(there: str, fits: bool, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("formation.vmm.host.processor.PROC", tmp_path)
+    (tmp_path / "cpuinfo").write_text(SKYLAKE)
+    qemu, can = Qemu((7, 2), "7.2"), replace(KVM, version="7.2.22")
+    shape, needs = await read_shape(qemu, can), await read_needs(qemu, can)
+    (tmp_path / "cpuinfo").write_text(there)
+    mismatch = find_mismatch(needs, can, ("7.2",))
+    if fits:
+        assert not mismatch
+        request = replace(Bench("qemu", tmp_path, FakeHost()).request(), is_processor_checked=True)
+        check_shape(shape, request, can, versions=("7.2",), what="it")
+    else:
+        assert "another CPU" in mismatch
+
+
+async def test_other_mismatches_are_found_before_a_transfer() -> None:
+    needs = await read_needs(Qemu((8, 2), "7.2"), KVM)
+    assert "QEMU 8.2 or later" in find_mismatch(needs, replace(KVM, version="7.2.22"), ("7.2",))
+    assert "QEMU with kvm" in find_mismatch(needs, TCG, ("7.2",))
+    assert "machine type" in find_mismatch(needs, KVM, ("12.0",))
+    for invalid in (b"", needs[:-1], needs.replace(b"kvm", b"\xff"), b'{"x":' + b"[" * 16_000):
+        assert "invalid" in find_mismatch(invalid, KVM, ("7.2",))
