@@ -26,6 +26,7 @@ EVICTED_BY = "evicted by the operator of "
 NO_ROOM_FOR_OWNER = "its new owner has no room for it on this node: "
 OVER_RESERVATION = "over its reservation: "
 FETCHING = "fetching its image: "
+WITH_RESTART = " with a restart: "
 IN_MAINTENANCE = "in maintenance: the service is not running"
 
 
@@ -116,6 +117,11 @@ def reports_kill_for_memory(text: str) -> bool:
 def reports_fetching(text: str) -> bool:
     """Whether any part of a status reason gives the progress of the image's download."""
     return FETCHING in text
+
+
+def reports_move_with_restart(text: str) -> bool:
+    """Whether a status reason says that a drain moves the VM without its memory."""
+    return WITH_RESTART in text
 
 
 def reports_arrival(text: str) -> bool:
