@@ -1,7 +1,8 @@
 """Eviction rules: which VMs may leave their node, and how.
 
-A drain live-migrates a VM with its memory and disks. Only a VM with no data to lose may be stopped and started elsewhere
-instead. `migration_blocker` names what ties a VM to its node.
+A drain live-migrates a VM with its memory and disks. If no node can take the running guest, it is shut down and boots from its
+disks on another node. Only a VM with no data to lose gets new disks instead. `migration_blocker` names what ties a
+running guest to its node.
 """
 
 from __future__ import annotations
@@ -37,6 +38,20 @@ def may_begin_elsewhere(record: VmRecord) -> bool:
     )
 
 
+def may_restart_to_move(record: VmRecord) -> bool:
+    """Whether a drain may shut a guest down to move its disks. A job's run or a repair in maintenance would be cut short."""
+    spec = record.spec
+    is_tied = bool(spec.snapshots or spec.shares)
+    is_busy = spec.job is not None or spec.is_in_maintenance
+    return shall_run(record) and not (is_tied or is_busy or may_begin_elsewhere(record))
+
+
+def stopped_move_hint(name: str, *, to: str = "") -> str:
+    """Return the commands that move a VM whose guest cannot migrate."""
+    migrate = f"formation vm migrate {name} --to {to}" if to else f"formation vm migrate {name}"
+    return f"to move it with a restart: formation vm stop {name} && {migrate}; formation vm start {name}"
+
+
 def outlives_holder(record: VmRecord, *, is_member: bool) -> bool:
     """Whether a VM starts on another node when its own is lost.
 
@@ -64,7 +79,7 @@ def migration_blocker(spec: VmSpec) -> tuple[str, str]:
             f"formation vm snapshot remove {spec.name} {spec.snapshots[0].name}",
         )
     if spec.gpus:
-        return "the state of its GPU cannot be copied", "stop the VM first"
+        return "the state of its GPU cannot be copied", stopped_move_hint(spec.name)
     if spec.shares:
         return "it uses a shared directory of its node", "stop the VM first"
     return "", ""

@@ -34,7 +34,7 @@ class Goal(StrEnum):
     LEFT = "left"
     """This node released the VM, and no other node has claimed it yet."""
     MOVING = "moving"
-    """The VM should be live-migrated to another node."""
+    """The VM should move to another node with its disks, and with its memory if that is possible."""
     UNDECIDED = "undecided"
     """The VM is on two nodes because of a migration, and this node does not know yet which one holds it."""
     SPARE = "spare"
@@ -159,7 +159,7 @@ def _step_when_awake(goal: Goal, seen: Observed) -> Step | None:
         return Step.REAP
     if seen.must_abort:
         return Step.ABORT
-    if seen.is_stopping and goal in (Goal.RUNNING, Goal.PAUSED):
+    if seen.is_stopping and goal in (Goal.RUNNING, Goal.PAUSED, Goal.MOVING):
         return Step.STOP
     if seen.has_come and goal in _HOLDING_GOALS:
         return Step.TAKE

@@ -58,7 +58,7 @@ from formation.vmm.disks.catalog import DiskReceipt
 from formation.vmm.disks.retained import DiskSet
 from formation.vmm.hypervisor.cloud_hypervisor.wire import EventDecoder, causes_of
 from formation.vmm.hypervisor.qemu.qmp import QmpCodec
-from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
+from formation.vmm.migration.wire import Channel, GuestCheck, Offer, PlacementRef, Seed, TransferDone
 from formation.vmm.service.conditions import Condition
 from formation.vmm.service.use import UseReport
 from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
@@ -235,6 +235,7 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "hold update": (struct_of(HoldUpdate), (encode(HoldUpdate(1, 2, Receipt("n", True, bytes(64)))),)),
     "migration's end": (struct_of(TransferDone), (encode(TransferDone(5, 4)),)),
     "disk receipt": (struct_of(DiskReceipt), (encode(DiskReceipt(fence=(7, 2), point=PointRef("s", 3), disks=("root",))),)),
+    "migration's check": (struct_of(GuestCheck), (encode(GuestCheck(_HOLD, "qemu/kvm", b"{}")),)),
     "migration's seed": (struct_of(Seed), (encode(Seed(7)),)),
     "migration's channel": (struct_of(Channel), (encode(Channel(bytes(16), "main")),)),
     "migration's wish": (struct_of(MigratePermit), (encode(MigratePermit(from_node="a", to_node="b")),)),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +12,13 @@ import pytest
 import trio
 from trio.abc import Clock
 
+from formation import __version__
 from formation.core.codec import encode
-from formation.core.errors import ConflictError, FormationError
+from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.event import ClaimMade, Event, VmDeleted, VmDesired, VmScaled, VmUpdated
 from formation.core.health import HealthCheck
 from formation.core.ids import vm_id_of
+from formation.core.model.workload.reasons import POWERED_OFF, reports_move_with_restart
 from formation.core.scaling import Scaling
 from formation.core.spec import Cordon, Desired, PortMap, Restart, VolumeSpec
 from formation.net.rotation.announcer import NON_MEMBER_WAIT_S_MAX
@@ -27,7 +30,10 @@ from formation.state.change_feed import Level
 from formation.testing.guest_agent import FakeProgram
 from formation.testing.host import FakeVm
 from formation.vmm.lifecycle.traffic import DRAIN_S_MAX, SHORT_DRAIN_S_MAX
-from tests.unit.node.nodes import NO_IMAGE, Nodes, eventually, requested
+from tests.runner.tiers import sweep
+from tests.sim.machines import cluster
+from tests.unit.node.nodes import NO_IMAGE, Nodes, advertised, eventually, requested
+from tests.unit.node.vms.test_restore import DATA, backups, copied_vm
 from tests.unit.vmm.fakes import FakePack
 
 pytestmark = pytest.mark.slow
@@ -66,6 +72,9 @@ class Shop(Nodes):
         if index == INGRESS:
             node.network.rotation.ingress = self.requests = Requests()
         return node
+
+    def advertisement(self, index: int, node: Node) -> Event:
+        return advertised(node, version=__version__)
 
     def guest(self, number: int = 0) -> FakeVm:
         return self.worlds[HOLDER].processes[self.ids[number]]
@@ -341,3 +350,232 @@ async def test_a_node_drain_moves_one_replica_at_a_time(tmp_path: Path, autojump
             while len(nodes.worlds[TARGET].processes) < 3 or not all(map(nodes.is_live, range(3))):
                 assert sum(nodes.is_live(number, at=HOLDER) for number in range(3)) >= 2
                 await trio.sleep(0.005)
+
+
+@pytest.mark.deep("faults")
+async def test_requests_finish_before_a_restart_and_replicas_restart_one_at_a_time(tmp_path, autojump_clock):
+    async with shop(tmp_path, volumes=(DATA,)) as nodes:
+        nodes.worlds[TARGET].processor = "another"
+        await nodes[HOLDER].vmm.set_cordon(Cordon.DRAINING)
+        await trio.sleep(DRAIN_S_MAX / 2)
+        assert len(nodes.worlds[HOLDER].processes) == 2
+        nodes.requests.finished.set()
+        with trio.fail_after(120):
+            while len(nodes.worlds[TARGET].processes) < 2:
+                assert any(nodes.is_live(number, at=HOLDER) for number in range(2))
+                await trio.sleep(0.005)
+
+
+class UnlikeMachines:
+    """A VM with data in a cluster whose machines all have different CPUs. Its guest writes a last row as it shuts down."""
+
+    SHUTDOWN_S = 5.0
+
+    def __init__(self, nodes, vm_id):
+        self.nodes, self.vm_id, self.source = nodes, vm_id, nodes.holder(vm_id)
+        for index, world in enumerate(nodes.worlds):
+            world.processor = f"model {index}"
+        self.others = [index for index in nodes.running if index != self.source]
+        self.rows = [nodes.write(vm_id)]
+        self.guest = nodes.worlds[self.source].processes[vm_id]
+        self.guest.memory, self.guest.stop = "warm", self._stop
+        self.is_stopping = False
+
+    async def _stop(self, *, ask_guest):
+        assert ask_guest or self.guest.is_paused or self.guest.has_ended, "the guest was killed"
+        if not ask_guest:
+            self.guest.crash("killed")
+        elif not self.is_stopping:
+            self.is_stopping = True
+            # The shutdown continues if the node dies.
+            self.nodes._nursery.start_soon(self._power_off)
+        await self.guest.wait_exit()
+
+    async def _power_off(self):
+        await trio.sleep(self.SHUTDOWN_S)
+        if not self.guest.has_ended:
+            self.rows.append(self.nodes.write(self.vm_id))
+            self.guest.crash(POWERED_OFF)
+
+    @property
+    def vmm(self):
+        return self.nodes[self.source].vmm
+
+    @property
+    def reason(self):
+        return self.nodes[self.source].state.view.vm(self.vm_id, Level.OBSERVED).status.reason
+
+    def point_count(self):
+        found = backups(self.nodes, self.vm_id)
+        return found.last_number if found else 0
+
+    async def reach(self, moment):
+        with trio.fail_after(60):
+            while not MOMENTS[moment](self):  # noqa: ASYNC110 - some moments last for one message
+                await trio.sleep(0.001)
+
+    async def runs_with_its_data(self):
+        """Wait until the VM runs, and return its guest."""
+        await self.nodes.settle(self.vm_id, 300)
+        assert self.nodes.rows(self.vm_id) == self.rows
+        return self.nodes.worlds[self.nodes.holder(self.vm_id)].processes[self.vm_id]
+
+    async def runs_elsewhere(self):
+        await eventually(lambda: self.nodes.holder(self.vm_id) != self.source, 300)
+        return await self.runs_with_its_data()
+
+
+MOMENTS = {
+    "shutting down": lambda on: on.is_stopping,
+    "announced": lambda on: reports_move_with_restart(on.reason),
+    "first point": lambda on: on.point_count() >= 1,
+    "down": lambda on: on.guest.has_ended,
+    "last point": lambda on: on.point_count() >= 2,
+    "handing over": lambda on: on.vmm.copies.context.ledger.get(on.vm_id).goes_to,
+    "handed over": lambda on: on.nodes.holder(on.vm_id) != on.source,
+}
+
+
+@asynccontextmanager
+async def unlike_machines(folder, *, restart=Restart.NEVER, **fields):
+    async with cluster(folder) as nodes:
+        yield UnlikeMachines(nodes, await nodes.run_vm(failover_s=0, volumes=(DATA,), restart=restart, **fields))
+
+
+async def test_a_drain_restarts_a_guest_on_another_cpu_and_a_migration_does_not(tmp_path, autojump_clock):
+    async with unlike_machines(tmp_path) as on:
+        with pytest.raises(ConflictError, match="cannot take the running guest: it needs the CPU") as caught:
+            await on.vmm.move_vm(on.vm_id)
+        assert "formation vm stop db && formation vm migrate db; formation vm start db" in caught.value.hint
+        assert await on.runs_with_its_data() is on.guest
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await on.reach("shutting down")
+        assert "with a restart" in on.reason
+        assert not on.vmm.why.stay_reason(on.vm_id)
+        assert (await on.runs_elsewhere()).memory == ""
+        assert len(on.rows) == 2
+        assert not any(on.nodes[index].vmm.copies.context.hypervisor.arriving for index in on.others)
+        await eventually(lambda: not on.nodes.retained_rows())
+
+
+@pytest.mark.parametrize("number", sweep([2, 0, 1], "faults"))
+async def test_a_drain_prefers_the_node_on_which_the_guest_keeps_running(tmp_path, autojump_clock, number):
+    async with unlike_machines(tmp_path) as on:
+        on.nodes.worlds[on.others[number]].processor = on.nodes.worlds[on.source].processor
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        assert (await on.runs_elsewhere()).memory == "warm"
+        assert on.nodes.holder(on.vm_id) == on.others[number]
+
+
+@pytest.mark.parametrize("cause", sweep(["old targets", "accelerator", "no migration"], "faults"))
+async def test_a_drain_restarts_a_guest_whatever_prevents_its_migration(tmp_path, autojump_clock, cause):
+    async def reject(*_, **__):
+        rejected.append(cause)
+        raise HostError("the target node rejected the guest")
+
+    rejected = []
+    async with unlike_machines(tmp_path) as on:
+        if cause == "old targets":
+            on.guest.send = reject
+            for index in on.others:
+                on.nodes.versions[index] = "0.3.0"
+                await on.nodes.kill(index)
+                await on.nodes.boot_machines(index)
+            await trio.sleep(10)
+        else:
+            change = {"name": "fake/kvm"} if cause == "accelerator" else {"features": frozenset()}
+            on.guest.capabilities = replace(on.guest.capabilities, **change)
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        assert (await on.runs_elsewhere()).memory == ""
+        assert len(rejected) == (len(on.others) if cause == "old targets" else 0)
+
+
+@pytest.mark.parametrize("moment", sweep(list(MOMENTS), "faults"))
+@pytest.mark.parametrize("fault", sweep(["kill", "cut_power"], "faults"))
+@pytest.mark.parametrize("victim", ["source", "target"])
+async def test_a_move_with_a_restart_survives_the_death_of_either_node(tmp_path, autojump_clock, victim, fault, moment):
+    """A node returns only if it may hold the lease. Otherwise the VM must do without it."""
+    # A guest that loses its power before it is asked to stop has crashed, so its restart policy decides.
+    crashes = (victim, fault) == ("source", "cut_power") and moment in ("announced", "first point")
+    async with unlike_machines(tmp_path, restart=Restart.ON_FAILURE if crashes else Restart.NEVER) as on:
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await on.reach("announced")
+        (target,) = (index for index in on.others if f"to n{index} " in on.reason)
+        await on.reach(moment)
+        dead = on.source if victim == "source" else target
+        await getattr(on.nodes, fault)(dead)
+        await trio.sleep(SOON_S)
+        if on.nodes.holder(on.vm_id) == dead or moment == "handing over":
+            await on.nodes.boot_machines(dead)
+        await on.runs_elsewhere()
+
+
+@pytest.mark.parametrize("moment", sweep(["shutting down", "announced", "down"], "faults"))
+async def test_a_vm_runs_on_its_node_again_after_an_uncordon(tmp_path, autojump_clock, moment):
+    async with unlike_machines(tmp_path) as on:
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await on.reach(moment)
+        await on.vmm.set_cordon(Cordon.OPEN)
+        await trio.sleep(2 * on.SHUTDOWN_S)
+        assert (await on.runs_with_its_data() is on.guest) == (moment == "announced")
+        assert on.nodes.holder(on.vm_id) == on.source
+
+
+@pytest.mark.deep("faults")
+async def test_a_vm_boots_again_if_the_quorum_is_lost_during_its_shutdown(tmp_path, autojump_clock):
+    async with unlike_machines(tmp_path) as on:
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await on.reach("shutting down")
+        await on.nodes.kill(*on.others)
+        await eventually(lambda: on.guest.has_ended and on.nodes.runs_on(on.vm_id) == [on.source], 60)
+        assert on.nodes.rows(on.vm_id) == on.rows
+
+
+@pytest.mark.deep("faults")
+async def test_a_vm_with_copies_and_failover_restarts_with_its_last_write(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        on = UnlikeMachines(nodes, await copied_vm(nodes, every_s=60))
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await on.runs_elsewhere()
+        await eventually(lambda: not nodes.retained_rows(), 120)
+
+
+@pytest.mark.deep("faults")
+async def test_a_sleeping_guest_is_woken_and_shut_down_for_its_move(tmp_path, autojump_clock):
+    async with unlike_machines(tmp_path, publish=(PortMap(80, "tcp", 0),)) as on:
+        del on.guest.stop
+        await on.vmm.guests.sleep_vm(on.vm_id)
+        assert on.vm_id in on.nodes.worlds[on.source].saved
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await on.reach("announced")
+        woken = on.nodes.worlds[on.source].processes[on.vm_id]
+        await on.runs_elsewhere()
+        assert await woken.wait_exit() == POWERED_OFF
+
+
+@pytest.mark.deep("faults")
+async def test_a_guest_keeps_running_if_its_target_could_not_boot_it(tmp_path, autojump_clock):
+    async def fail(*_, **__):
+        raise HostError("nobody has the image")
+
+    async with unlike_machines(tmp_path) as on:
+        for index in on.others:
+            on.nodes[index].pack.resolve_image = fail
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await eventually(lambda: "nobody has the image" in on.vmm.why.stay_reason(on.vm_id))
+        assert await on.runs_with_its_data() is on.guest
+
+
+@pytest.mark.deep("faults")
+async def test_the_target_reserves_capacity_while_the_guest_is_down(tmp_path, autojump_clock):
+    async with unlike_machines(tmp_path) as on:
+
+        def reserved():
+            promises = (on.nodes[index].vmm.reservations.promises().get(on.nodes.keys[index].node_id) for index in on.others)
+            return [one.memory_mib for one in promises if one and one.memory_mib]
+
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await on.reach("shutting down")
+        assert reserved() == [on.guest.request.memory_mib]
+        await on.vmm.set_cordon(Cordon.OPEN)
+        await eventually(lambda: not reserved(), 90)

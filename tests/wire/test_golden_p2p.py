@@ -50,7 +50,7 @@ from formation.vmm.copies.keys import KeyRequest
 from formation.vmm.copies.objects.wire import HoldRequest, HoldUpdate, Open
 from formation.vmm.disks.catalog import DiskReceipt
 from formation.vmm.disks.retained import DiskSet
-from formation.vmm.migration.wire import Channel, Offer, PlacementRef, Seed, TransferDone
+from formation.vmm.migration.wire import Channel, GuestCheck, Offer, PlacementRef, Seed, TransferDone
 from formation.vmm.service.conditions import Condition
 from formation.vmm.service.use import UseReport
 from tests.wire.cddl import is_valid_for
@@ -184,6 +184,7 @@ GOLDEN = {
         encode(DiskReceipt(fence=(7, 2), point=PointRef("s", 3), disks=("root",))),
         "a365" + b"disks".hex() + "8164" + b"root".hex() + "65" + b"fence".hex() + "82070265" + b"point".hex() + "82617303",
     ),
+    "migrate_check": (encode(GuestCheck(PlacementRef("vm", 7, 2), "qemu", b"{}")), "838362766d07026471656d75427b7d"),
     "migrate_seed": (encode(Seed(7)), "8107"),
     "migrate_channel": (encode(Channel(b"t" * 16, "memory")), "82" + "50" + (b"t" * 16).hex() + "66" + b"memory".hex()),
     "hold": (encode(PlacementRef("vm-" + "a" * 16, 7, 2)), "83" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "07" + "02"),

@@ -7,7 +7,7 @@ its `Reservations` in progress), so that concurrent requests do not reserve the 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -48,7 +48,7 @@ from formation.vmm.allocator.volumes import volume_blocker, volume_rejections, w
 from formation.vmm.dependencies import State, node_name
 from formation.vmm.devices.ceiling import ceiling_of
 from formation.vmm.disks.growth import grown_size
-from formation.vmm.eviction import is_idle, may_begin_elsewhere, outlives_holder, shall_run
+from formation.vmm.eviction import is_idle, may_begin_elsewhere, outlives_holder, shall_run, stopped_move_hint
 from formation.vmm.hypervisor.hardware import Size
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.vm_directory import write_durably
@@ -213,10 +213,15 @@ class Placer:
             decision = Decision(node_id=None, why=why)
         return decision, verdicts(spec.reserved(needs), nodes=nodes, promises=promises, wants=wants)
 
-    def pick(self, record: VmRecord, to: str) -> NodeRecord:
-        """Choose a migration target: node `to`, or the allocator's choice if `to` is empty. Raises `ConflictError`."""
+    def pick(self, record: VmRecord, to: str, *, without: Collection[str] = (), restarts: bool = False) -> NodeRecord:
+        """Choose a migration target: node `to`, or the allocator's choice if `to` is empty. Raises `ConflictError`.
+
+        Args:
+          without: the ids of the nodes that cannot take the guest.
+          restarts: the guest is shut down first, so only its disks have to suit the target.
+        """
         name = record.spec.name
-        others = {n.node_id: n for n in self.live_nodes() if n.node_id != self.node_id}
+        others = {n.node_id: n for n in self.live_nodes() if n.node_id != self.node_id and n.node_id not in without}
         if to == self.node_id:
             raise ConflictError(f"{name} is already on that node", hint="see where VMs run with: formation vm list")
         if to and not permits(record.spec.only_on, to):
@@ -232,17 +237,17 @@ class Placer:
         # A guest cannot migrate between different hypervisors or accelerators.
         runtime = self.runtimes.get(record.vm_id)
         used = (self.hypervisor if runtime is None or runtime.vm is None else runtime.vm).capabilities.name
-        is_stopped = is_idle(record)
+        is_stopped = restarts or is_idle(record)
         alike = [n for n in candidates if is_stopped or used in (n.hypervisor, n.labels.get(OTHER_HYPERVISOR_LABEL))]
         if not alike and not is_stopped:
             raise ConflictError(
                 f"no {'such' if to else 'other live'} node uses the same hypervisor ({used})",
-                hint=f"stop it first: formation vm stop {name}",
+                hint=stopped_move_hint(name, to=to and others[to].name),
             )
         needs, promises = migrating_size(record), self._promises(record.vm_id)
         wants = self._wants(record.vm_id, record.owner, record.spec, nodes=alike, needs=needs)
         reserved = record.spec.reserved(needs)
-        if runtime is not None and (vm := runtime.live_vm) is not None and record.spec.sizing:
+        if runtime is not None and (vm := runtime.live_vm) is not None and record.spec.sizing and not restarts:
             # A running guest brings its ceiling, and the memory that it has borrowed.
             wants = replace(wants, rejections={**self._lower_ceilings(record, alike), **wants.rejections})
             with suppress(FormationError):

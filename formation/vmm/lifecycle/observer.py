@@ -24,7 +24,7 @@ from formation.vmm.allocator.placement import Placer
 from formation.vmm.dependencies import State
 from formation.vmm.devices.boot_request import boot_digest
 from formation.vmm.disks.retention import Retention
-from formation.vmm.eviction import is_idle, may_begin_elsewhere, migration_blocker
+from formation.vmm.eviction import is_idle, may_begin_elsewhere
 from formation.vmm.guest.health import Health
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
@@ -148,9 +148,7 @@ class VmObserver:
         if may_run and self.is_spare(record):
             return Goal.SPARE
         is_leaving = self.placer.is_leaving(record) and not has_come
-        if may_run and holds and (is_leaving or self.migration.is_requested(vm_id)) and self._can_move(record):
-            return Goal.MOVING
-        if may_run and holds and not (has_process or has_come) and self._moves_stopped(record):
+        if may_run and holds and self._shall_move(record, is_leaving=is_leaving):
             return Goal.MOVING
         if is_leaving and may_begin_elsewhere(record) and not self._moves_soon(record):
             return Goal.LEAVING if holds else Goal.LEFT
@@ -194,6 +192,20 @@ class VmObserver:
         is_stale = (is_parked or record.spec.recovery is not None) and self.is_held(vm_id)
         return Goal.CLAIM if is_next and not is_stale else Goal.UNPLACED
 
+    def _shall_move(self, record: VmRecord, *, is_leaving: bool) -> bool:
+        vm_id = record.vm_id
+        if self.migration.is_restarting(vm_id):
+            return self._continues_restart(record)
+        if self.runtime(vm_id).vm is None:
+            return not self.arrivals.has_come(vm_id) and self._moves_stopped(record)
+        return (is_leaving or self.migration.is_requested(vm_id)) and self._can_move(record)
+
+    def _continues_restart(self, record: VmRecord) -> bool:
+        """Whether a move with a restart is still wanted. A guest that ends by itself is left to its restart policy."""
+        guest = self.runtime(record.vm_id).guest
+        has_failed = isinstance(guest, Failing | Stopping | Ended) and guest.end.cause is not Cause.REQUESTED
+        return self.placer.cordon is Cordon.DRAINING and self.migration.may_restart(record) and not has_failed
+
     def _can_move(self, record: VmRecord) -> bool:
         vm = self.runtime(record.vm_id).vm
         # An outdated VM restarts first, because the target would assume that it matches the current spec.
@@ -221,7 +233,7 @@ class VmObserver:
         if is_retrying(record.status):
             return False
         has_run_here = record.status.boot_ms > 0 and record.vm_id in self.hypervisor.inventory()
-        return has_run_here and not migration_blocker(record.spec)[0] and not self.migration.why_not(record.vm_id)
+        return has_run_here and not self.migration.why_not(record.vm_id)
 
     def is_held(self, vm_id: str) -> bool:
         """Whether the VM may have resources on this node."""

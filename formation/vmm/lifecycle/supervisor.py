@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import FormationError, HostError
-from formation.core.model.workload.reasons import Reason, parse_reason
+from formation.core.model.workload.reasons import Reason, parse_reason, reports_move_with_restart
 from formation.core.model.workload.runs import TIMEOUT_EXIT_STATUS
 from formation.core.share import is_folder
 from formation.core.spec import Desired, VmPhase, VmRecord
@@ -110,7 +110,14 @@ class ProcessSupervisor:
             runtime.post(Saved(vm, self._adopted_service(record, vm)))
         else:
             runtime.post(Started(vm, self._adopted_service(record, vm)))
+            if self._was_stopping_to_move(vm_id):
+                # Otherwise its end would look like the guest's own choice, after which the VM stays down.
+                runtime.post(Signal.STOP_BEGAN)
             self._context.workers.spawn(supervise, "guest monitoring", self._watch, vm)
+
+    def _was_stopping_to_move(self, vm_id: str) -> bool:
+        shown = self._state.view.vm(vm_id, Level.OBSERVED)
+        return shown is not None and shown.status.phase is VmPhase.STOPPING and reports_move_with_restart(shown.status.reason)
 
     def _adopted_service(self, record: VmRecord | None, vm: BootedVm) -> Service:
         passed_boot_ms = self._observer.retention.catalog.get(vm.vm_id).passed_boot_ms

@@ -92,7 +92,7 @@ class Step(StrEnum):
     RELEASE = "release", Trait.NONE
     """Release the lease, so that another node can claim the VM at once."""
     MOVE = "move", Trait.DRAINS | Trait.KEEPS_RUNNING
-    """Send the VM to another node, until it is paused on both."""
+    """Send the VM to another node, until it is paused on both, or is down and both have its disks."""
     SETTLE = "settle", Trait.NONE
     """Transfer the lease, or find out which node holds it."""
     TAKE = "take", Trait.STUBBORN

@@ -24,6 +24,7 @@ and `LedgerEntry.comes_from` before the target has any files. The target syncs i
 the downtime.
 5. A migration is requested by a permit, not by a spec field, because such a field would move the VM back after a failover. Only
 the holder can start one, and other nodes forward the request to it.
+6. A requested migration never restarts the guest. A drain does if no node can take the guest running (`send_with_restart`).
 
 The cause of a failure goes to the requester and into the VM's status. A draining node retries a few times, and then keeps the
 VM unless it is disposable. `MovedOriginals` deletes the original disks once the target has confirmed its copy.
@@ -31,7 +32,7 @@ VM unless it is disposable. `MovedOriginals` deletes the original disks once the
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -45,7 +46,9 @@ from formation.core.errors import ConflictError, FormationError, HostError, Quor
 from formation.core.event import VmBooted, VmMoving
 from formation.core.failover import is_handed_over
 from formation.core.ids import NodeId
+from formation.core.model.copies import PointRef
 from formation.core.model.restriction import permits
+from formation.core.model.workload.reasons import WITH_RESTART
 from formation.core.spec import NodeRecord, VmPhase, VmRecord
 from formation.p2p.router.framing import request_on, send_frame
 from formation.p2p.router.handlers import CallerGoneError, run_while
@@ -54,11 +57,13 @@ from formation.state.change_feed import Level
 from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.disks.retention import Handover
-from formation.vmm.eviction import migration_blocker
+from formation.vmm.eviction import may_restart_to_move, migration_blocker, stopped_move_hint
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.migration.choice import NoLiveTargetError, Pick, choose_live_target
+from formation.vmm.migration.restart import send_with_restart
 from formation.vmm.migration.seeding import give_keys, keep_giving_keys, request_seed
 from formation.vmm.migration.stall_detector import MonitoredStream, StallDetector
 from formation.vmm.migration.stopped import send_disks, stopped_move_blocker
@@ -67,6 +72,7 @@ from formation.vmm.migration.wire import (
     DATA_PROTOCOL,
     FRAME_SIZE_MAX_BYTES,
     MOVING_TO,
+    PREPARE_TIMEOUT_S,
     PROTOCOL,
     Channel,
     Offer,
@@ -79,8 +85,6 @@ log = structlog.get_logger(__name__)
 
 # More concurrent migrations would only share the bandwidth and lengthen each downtime.
 SEND_COUNT_MAX = 2
-# The target may have to fetch the image first: its own limit for that, plus a margin.
-PREPARE_TIMEOUT_S = 630.0
 # The guest is paused meanwhile. A round trip takes at most a second, so after this the target is presumed lost.
 ACK_TIMEOUT_S = 5.0
 # Limit without traffic in either direction. A broken connection is normally detected sooner.
@@ -95,6 +99,20 @@ GO_ON_S_MAX = 10.0
 RESTRICTION_POLL_S = 0.1
 # Attempts per VM during a drain.
 TRY_COUNT_MAX = 3
+
+ShutDown = Callable[[str], Awaitable[None]]
+"""Durably reports that the VM is stopping for the given reason, and shuts its guest down."""
+
+
+class _TransferError(HostError):
+    """A hypervisor has rejected or failed the transfer of a guest, although both nodes are up."""
+
+
+class _TooLongError(ConflictError):
+    """A guest changes its memory or its disks faster than they can be sent."""
+
+
+_LIVE_ONLY_ERRORS = (_TransferError, _TooLongError)
 
 
 @dataclass(slots=True)
@@ -120,13 +138,16 @@ class Migration:
     leases: Leases
     copies: Copies
     secrets: SecretStore
-    pick: Callable[[VmRecord, str], NodeRecord]
-    """Returns the target with the given id, or the allocator's choice for an empty id; raises ConflictError."""
+    pick: Pick
 
     def __post_init__(self) -> None:
         self._limiter = trio.CapacityLimiter(SEND_COUNT_MAX)
         self._requests: dict[str, _Request] = {}
         self._sending: set[str] = set()
+        self._restarting: set[str] = set()
+        """The VMs among `_sending` that move without their memory."""
+        self._rejections: dict[str, dict[str, str]] = {}
+        """VM id -> node id -> why the live migration to that node has failed in this drain."""
         self._unseeded: set[str] = set()
         """The VMs whose next attempt sends the disks in full, because a hypervisor failed the last one, which had a seed."""
         self._promised: dict[str, Handover] = {}
@@ -163,17 +184,28 @@ class Migration:
         """Whether a migration of the VM is requested or in progress."""
         return vm_id in self._requests or vm_id in self._sending
 
+    def is_restarting(self, vm_id: str) -> bool:
+        """Whether the VM is being moved with a restart, so that its guest may be down."""
+        return vm_id in self._restarting
+
     def is_able(self, record: VmRecord, vm: BootedVm) -> bool:
-        """Whether the VM is in a state in which a migration can be attempted."""
+        """Whether the VM is in a state in which a move can be attempted."""
         is_running = not vm.has_ended and vm.boot_ms is not None
-        return is_running and not migration_blocker(record.spec)[0] and not self.why_not(record.vm_id)
+        return is_running and not self.why_not(record.vm_id)
 
     def why_not(self, vm_id: str) -> str:
-        """Return why the hypervisor cannot migrate, or why this VM is no longer retried; empty otherwise."""
-        can = self.hypervisor.capabilities
-        if Feature.MIGRATE not in can.features:
-            return f"{can.name} does not support live migration"
+        """Return why a running VM can move neither live nor with a restart, or is no longer retried; empty otherwise."""
+        record, can = self.state.view.vm(vm_id), self.hypervisor.capabilities
+        if record is not None and not self.may_restart(record):
+            if why := migration_blocker(record.spec)[0]:
+                return why
+            if Feature.MIGRATE not in can.features:
+                return f"{can.name} does not support live migration"
         return self._last_failure(vm_id)
+
+    def may_restart(self, record: VmRecord) -> bool:
+        """Whether a drain may move a running VM with a restart."""
+        return may_restart_to_move(record) and not stopped_move_blocker(record, self.state.view)[0]
 
     def why_not_stopped(self, record: VmRecord) -> str:
         """Return why a stopped VM cannot be moved, or is no longer retried; empty otherwise."""
@@ -186,6 +218,7 @@ class Migration:
     def reset_failures(self) -> None:
         """Forget earlier failures, after a new request from the operator."""
         self._failures.clear()
+        self._rejections.clear()
 
     def is_undecided(self, vm_id: str) -> bool:
         """Whether a VM that this node appears to hold may have been transferred."""
@@ -209,34 +242,30 @@ class Migration:
 
     # --- steps ---
 
-    async def send(self, record: VmRecord, vm: BootedVm | None) -> None:
-        """Send a VM until it is paused on both nodes, or a stopped VM's disks; call `settle` next. On an error it stays."""
+    async def send(self, record: VmRecord, vm: BootedVm | None, *, shut_down: ShutDown) -> None:
+        """Send a VM until it is paused on both nodes, or send only its disks; call `settle` next. On an error it stays."""
         vm_id = record.vm_id
         request = self._requests.get(vm_id)
         failure: FormationError | None = None
         self._sending.add(vm_id)
         try:
             async with self._limiter:
-                began_s = trio.current_time()
-                to = self.pick(record, request.to if request is not None else "")
-                await self.secrets.hand_over(record, NodeId(to.node_id))
                 if vm is None:
-                    await self._send_stopped(record, to)
+                    to = self.pick(record, request.to if request is not None else "")
+                    await self._send_disks(record, to, partial(send_disks, self.copies, record, to))
+                elif request is None:
+                    await self._drain(record, vm, shut_down)
                 else:
-                    # A later point could need a key that the target has not been given.
-                    with trio.fail_after(MOVE_S_MAX), self.copies.copier.suspended(vm_id):
-                        await self._send_to(record, vm, to, began_s)
-        except trio.TooSlowError as exc:
-            failure = ConflictError(
-                f"the migration took longer than {MOVE_S_MAX / 3600:.0f} h", hint="stop the VM and start it on the other node"
-            )
-            raise failure from exc
+                    to = await choose_live_target(self.streams, self.pick, record, vm, to=request.to, rejections={})
+                    await self._send_live(record, vm, to)
         except FormationError as exc:
             failure = exc
             raise
         finally:
             self._sending.discard(vm_id)
-            if failure is not None:
+            # A drain has other ways left after these errors: another node, or a restart.
+            has_other_way = isinstance(failure, _LIVE_ONLY_ERRORS) or (request and isinstance(failure, NoLiveTargetError))
+            if failure is not None and not has_other_way:
                 count = self._failures.get(vm_id, (0, ""))[0] + 1 if failure.retryable else TRY_COUNT_MAX
                 self._failures[vm_id] = count, failure.message
             if vm_id not in self._promised:
@@ -245,25 +274,69 @@ class Migration:
                 )
                 self.refuse(vm_id, failure or meanwhile)
 
-    async def _send_stopped(self, record: VmRecord, to: NodeRecord) -> None:
+    async def _drain(self, record: VmRecord, vm: BootedVm, shut_down: ShutDown) -> None:
+        """Send a guest to a node on which it can continue, or else move the VM with a restart."""
+        vm_id, rejections = record.vm_id, self._rejections.setdefault(record.vm_id, {})
+        try:
+            to = await choose_live_target(self.streams, self.pick, record, vm, to="", rejections=rejections)
+        except NoLiveTargetError as exc:
+            if not self.may_restart(record):
+                raise
+            await self._send_with_restart(record, shut_down, why=exc.message)
+            return
+        try:
+            await self._send_live(record, vm, to)
+        except _LIVE_ONLY_ERRORS as exc:
+            if vm_id not in self._unseeded:
+                rejections[to.node_id] = f"the live migration to {to.name} failed: {exc.message}"
+            raise
+
+    async def _send_with_restart(self, record: VmRecord, shut_down: ShutDown, *, why: str) -> None:
+        to = self.pick(record, "", restarts=True)
+        reason = f"{MOVING_TO}{to.name}{WITH_RESTART}{why}"
+        send = partial(send_with_restart, self.copies, self.streams, record, to, shut_down=partial(shut_down, reason))
+        log.info("vm.moves_with_restart", vm_id=record.vm_id, to=to.node_id, reason=why)
+        self._restarting.add(record.vm_id)
+        try:
+            await self.state.append_event(self._departure(record, to, reason), record.vm_id)
+            await self._send_disks(record, to, send)
+        except trio.TooSlowError as exc:
+            hint = stopped_move_hint(record.spec.name)
+            raise ConflictError(f"the last changes to its disks did not reach {to.name} in time", hint=hint) from exc
+        finally:
+            self._restarting.discard(record.vm_id)
+
+    async def _send_live(self, record: VmRecord, vm: BootedVm, to: NodeRecord) -> None:
+        began_s = trio.current_time()
+        await self.secrets.hand_over(record, NodeId(to.node_id))
+        try:
+            # A later point could need a key that the target has not been given.
+            with trio.fail_after(MOVE_S_MAX), self.copies.copier.suspended(record.vm_id):
+                await self._send_to(record, vm, to, began_s)
+        except trio.TooSlowError as exc:
+            hint = stopped_move_hint(record.spec.name, to=to.name)
+            raise _TooLongError(f"the migration took longer than {MOVE_S_MAX / 3600:.0f} h", hint=hint) from exc
+
+    async def _send_disks(self, record: VmRecord, to: NodeRecord, send: Callable[[], Awaitable[PointRef | None]]) -> None:
+        await self.secrets.hand_over(record, NodeId(to.node_id))
         vm_id, held = record.vm_id, self.ledger.get(record.vm_id)
         assert record.placement is not None
         log.info("vm.moves", vm_id=vm_id, to=to.node_id)
         held = held or LedgerEntry(name=record.spec.name, trace_id=record.trace_id)
         held = msgspec.structs.replace(held, fence=record.placement.fence)
         await self.ledger.add(vm_id, held)
-        point = await send_disks(self.copies, record, to)
+        point = await send()
         with trio.CancelScope(shield=True):
             await self.ledger.add(vm_id, msgspec.structs.replace(held, goes_to=to.node_id))
             self._promised[vm_id] = Handover(to=NodeId(to.node_id), point=point)
 
-    def _departure(self, record: VmRecord, to: NodeRecord) -> VmMoving | VmBooted:
+    def _departure(self, record: VmRecord, to: NodeRecord, reason: str) -> VmMoving | VmBooted:
         """Return the status during a migration. It tells the target whether the service has been healthy in this boot."""
         shown = (self.state.view.vm(record.vm_id, Level.OBSERVED) or record).status
         trace_id, generation = record.trace_id, record.spec.generation
         if (record.spec.health is not None or record.spec.is_in_maintenance) and shown.phase is not VmPhase.RUNNING:
             return VmBooted(trace_id=trace_id, generation=generation, reason=shown.reason)
-        return VmMoving(trace_id=trace_id, generation=generation, reason=MOVING_TO + to.name, to_node=to.node_id)
+        return VmMoving(trace_id=trace_id, generation=generation, reason=reason, to_node=to.node_id)
 
     async def _send_to(self, record: VmRecord, vm: BootedVm, to: NodeRecord, began_s: float) -> None:
         vm_id, to_id, held = record.vm_id, NodeId(to.node_id), self.ledger.get(record.vm_id)
@@ -271,7 +344,7 @@ class Migration:
         assert held is not None
         log.info("vm.moves", vm_id=vm_id, to=to_id)
         # This is durable on return, so the current lane is known after a restart (rule 2).
-        await self.state.append_event(self._departure(record, to), vm_id)
+        await self.state.append_event(self._departure(record, to, MOVING_TO + to.name), vm_id)
         stream = await self.streams.open_stream(to_id, PROTOCOL)
         try:
             offer = Offer(PlacementRef(vm_id, *record.placement.fence), vm.generation, vm.capabilities.name, vm.recipe)
@@ -282,7 +355,9 @@ class Migration:
             except HostError as exc:
                 if await _is_gone(stream):
                     raise UnavailableError("lost the connection to the target node", hint="formation status") from exc
-                raise
+                if exc.retryable:
+                    raise
+                raise _TransferError(exc.message, hint=stopped_move_hint(record.spec.name, to=to.name)) from exc
             whole = TransferDone(took_ms=int((trio.current_time() - began_s) * 1000), stood_ms=stood_ms)
             await request_on(stream, encode(whole), timeout_s=ACK_TIMEOUT_S)
             self._promised[vm_id] = Handover(to=to_id)
@@ -389,6 +464,7 @@ class Migration:
         if self._holder_of(vm_id) != to:
             return False
         self._failures.pop(vm_id, None)
+        self._rejections.pop(vm_id, None)
         request = self._requests.pop(vm_id, None)
         if request is not None:
             request.went_to = to

@@ -26,13 +26,18 @@ def stopped_move_blocker(record: VmRecord, view: StateView) -> tuple[str, str]:
 
 
 async def send_disks(copies: Copies, record: VmRecord, to: NodeRecord) -> PointRef | None:
-    """Give a node a point of a stopped VM's disks, if it has any, and the keys. Returns the point. Raises `FormationError`."""
+    """Report the move of a stopped VM, send its disks, and return their point. Raises `FormationError`."""
     vm_id, context = record.vm_id, copies.context
     await context.check_disks(record)
     # This is durable on return, as a lease transfer requires.
     event = VmStopped(trace_id=record.trace_id, generation=record.spec.generation, reason=MOVING_TO + to.name)
     await context.state.append_event(event, vm_id)
-    has_files = vm_id in context.hypervisor.inventory()
-    point = await copies.copier.copy_now(vm_id, also_to=NodeId(to.node_id)) if has_files else None
-    await copies.keys.hand_over(vm_id, NodeId(to.node_id))
+    return await send_point(copies, vm_id, NodeId(to.node_id))
+
+
+async def send_point(copies: Copies, vm_id: str, to: NodeId) -> PointRef | None:
+    """Give a node a point of a VM's present disks, if it has any, and the keys. Raises `FormationError`."""
+    has_files = vm_id in copies.context.hypervisor.inventory()
+    point = await copies.copier.copy_now(vm_id, also_to=to) if has_files else None
+    await copies.keys.hand_over(vm_id, to)
     return point

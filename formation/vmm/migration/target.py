@@ -22,9 +22,8 @@ import trio
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, UnavailableError
-from formation.core.ids import Digest, NodeId
+from formation.core.ids import NodeId
 from formation.core.spec import Desired, Placement, Resources, VmRecord
-from formation.core.spec.architectures import running_image
 from formation.net.service import NetService
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame
@@ -35,10 +34,11 @@ from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import Pack, State, Streams
 from formation.vmm.devices.boot_request import boot_digest, boot_request
 from formation.vmm.devices.ceiling import ceiling_of
-from formation.vmm.hypervisor.hardware import Feature
-from formation.vmm.hypervisor.interface import Arrival, BootedVm, Hypervisor, need_feature
+from formation.vmm.eviction import stopped_move_hint
+from formation.vmm.hypervisor.interface import Arrival, BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.migration.preflight import FRAME_TIMEOUT_S, Preflight, hypervisor_mismatch
 from formation.vmm.migration.seeding import SEED_CHANNEL, serve_seed
 from formation.vmm.migration.source import MOVE_S_MAX, STALL_S_MAX
 from formation.vmm.migration.stall_detector import MonitoredStream, StallDetector
@@ -63,13 +63,6 @@ ARRIVAL_PER_PEER_MAX = 2
 OFFER_COUNT_MAX = 64
 # One channel for memory, and one per disk.
 CHANNEL_COUNT_MAX = 32
-# The first frame is sent as soon as a stream opens.
-FRAME_TIMEOUT_S = 10.0
-# How long the source waits while the download of the image makes no progress.
-FETCH_S_MAX = 600.0
-# A node whose state lags by more than this is partitioned, and should not receive a VM.
-VIEW_WAIT_S = 5.0
-VIEW_POLL_S = 0.1
 # The lease transfer normally becomes final much sooner, in one consensus round.
 ASK_AFTER_S = 2.0
 ASK_TIMEOUT_S = 5.0
@@ -133,12 +126,21 @@ class MigrationTarget:
         self._offers = Slots(count_max=OFFER_COUNT_MAX, per_peer_max=ARRIVAL_COUNT_MAX)
         self._slots = Slots(count_max=ARRIVAL_COUNT_MAX, per_peer_max=ARRIVAL_PER_PEER_MAX)
         self._channels = Slots(count_max=ARRIVAL_COUNT_MAX * CHANNEL_COUNT_MAX, per_peer_max=CHANNEL_COUNT_MAX)
+        self._preflight = Preflight(
+            node_id=self.node_id,
+            state=self.state,
+            pack=self.pack,
+            streams=self.streams,
+            hypervisor=self.hypervisor,
+            check_room=self._check_room,
+        )
         self.streams.serve_stream(PROTOCOL, self._serve)
         self.streams.serve_stream(DATA_PROTOCOL, self._serve_channel, is_bulk=True)
 
     def promised(self) -> Iterator[tuple[str, Resources]]:
         """Yield (VM id, reserved resources) for each incoming VM."""
-        return ((vm_id, coming.record.spec.resources) for vm_id, coming in self._coming.items())
+        records = (*self._preflight.reserved(), *(coming.record for coming in self._coming.values()))
+        return ((record.vm_id, record.spec.resources) for record in records)
 
     def is_receiving(self, vm_id: str) -> bool:
         """Whether the VM is being transferred, or has just arrived and its lease transfer is expected."""
@@ -267,7 +269,7 @@ class MigrationTarget:
             with self._offers.take(caller):
                 with trio.fail_after(FRAME_TIMEOUT_S):
                     offer = decode(await receive_frame(stream, size_max_bytes=FRAME_SIZE_MAX_BYTES), Offer)
-                record = await self._find(caller, offer.hold)
+                record = await self._preflight.find(caller, offer.hold)
             with self._slots.take(caller):
                 self._check(record, offer)
                 await self._receive(caller, record, offer, stream)
@@ -278,33 +280,18 @@ class MigrationTarget:
         except trio.TooSlowError:
             log.info("vm.not_received", holder=caller, reason="timed out waiting for the migration offer")
 
-    async def _find(self, caller: NodeId, hold: PlacementRef) -> VmRecord:
-        """Return the VM once this node's state shows the caller as its lease holder."""
-        with trio.move_on_after(VIEW_WAIT_S):
-            while True:
-                record = self.state.view.vm(hold.vm_id)
-                if record is not None and hold.is_of(record, caller):
-                    return record
-                await trio.sleep(VIEW_POLL_S)
-        raise DeniedError(
-            "the target node does not see the source node as the VM's lease holder",
-            hint="check for a quorum with: formation status",
-        )
-
     def _check(self, record: VmRecord, offer: Offer) -> None:
-        can = self.hypervisor.capabilities
-        need_feature(can, Feature.MIGRATE)
-        if not offer.hypervisor or offer.hypervisor not in (can.name, can.other):
-            raise ConflictError(
-                f"the VM runs on {offer.hypervisor}, but the target node uses {can.name}",
-                hint="stop the VM and start it on the target node",
-            )
+        if mismatch := hypervisor_mismatch(offer.hypervisor, self.hypervisor.capabilities):
+            raise ConflictError(mismatch, hint=stopped_move_hint(record.spec.name))
         if offer.recipe not in ("", boot_digest(record.spec)):
             raise UnavailableError(
                 "the VM must first restart to apply a new image or settings", hint="try again after the restart"
             )
         if record.spec.desired is not Desired.RUNNING:
             raise ConflictError("the VM's desired state is not running", hint="formation vm start")
+        self._check_room(record)
+
+    def _check_room(self, record: VmRecord) -> None:
         if record.vm_id in self._coming or record.vm_id in self.ledger or record.vm_id in self.hypervisor.inventory():
             raise UnavailableError("the target node is still removing old files of this VM", hint="try again in a moment")
         if lack := self.lack(record):
@@ -342,24 +329,18 @@ class MigrationTarget:
         assert placement is not None
         held = LedgerEntry(name=record.spec.name, trace_id=record.trace_id, fence=placement.fence, comes_from=coming.holder)
         await self.ledger.add(vm_id, held)
-        known = self.state.view.image(running_image(record.spec))
-        holders = [NodeId(node_id) for node_id in (known.holders if known is not None else ()) if node_id != self.node_id]
-
-        def on_progress(_: object) -> None:
-            patience.deadline = trio.current_time() + FETCH_S_MAX
-
-        try:
-            with trio.fail_after(FETCH_S_MAX) as patience:
-                image = await self.pack.resolve_image(Digest(running_image(record.spec)), holders=holders, progress=on_progress)
-        except trio.TooSlowError as exc:
-            raise UnavailableError(
-                f"the target node could not fetch the image: no progress for {FETCH_S_MAX:.0f} s", hint="try again"
-            ) from exc
+        image = await self._preflight.fetch_image(record)
         can_move_ports = offer.hypervisor.startswith("qemu/")
         nic = await self.net.attach_nic(vm_id, record.spec.publish, record.spec.local_ports, may_bind_later=can_move_ports)
         ceiling = ceiling_of(record.spec, record.owner, self.state.view.sharing(self.node_id).policy, offer=None)
         request = boot_request(record, image=image, nic=nic, runs_until_s=trio.current_time() + MOVE_S_MAX, ceiling=ceiling)
-        came_as = replace(request, generation=offer.generation, boot_ms=record.status.boot_ms, hypervisor=offer.hypervisor)
+        came_as = replace(
+            request,
+            generation=offer.generation,
+            boot_ms=record.status.boot_ms,
+            hypervisor=offer.hypervisor,
+            is_processor_checked=self._preflight.has_checked(offer.hold),
+        )
         coming.arrival = await self.hypervisor.receive_vm(came_as)
         log.info("vm.comes", vm_id=vm_id, holder=coming.holder)
 

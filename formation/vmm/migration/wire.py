@@ -2,7 +2,8 @@
 
 On `/formation/migrate/1` the source sends two requests, each answered by a status byte and a frame. Each
 `/formation/migrate-data/1` stream carries one hypervisor channel: a `Channel` frame, then raw bytes in both directions.
-`/formation/migrated/1` and `/formation/disk-receipt/1` are single requests.
+`/formation/migrated/1` and `/formation/disk-receipt/1` are single requests. `/formation/migrate-check/1` and
+`/formation/migrate-reserve/1` each take one request in the form of `/formation/migrate/1`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,14 @@ PROTOCOL = "/formation/migrate/1"
 DATA_PROTOCOL = "/formation/migrate-data/1"
 ASK_PROTOCOL = "/formation/migrated/1"
 RECEIPT_PROTOCOL = "/formation/disk-receipt/1"
+CHECK_PROTOCOL = "/formation/migrate-check/1"
+RESERVE_PROTOCOL = "/formation/migrate-reserve/1"
+# The flags of a recent CPU take 3 KiB.
+PREFLIGHT_SIZE_MAX_BYTES = 16 * 1024
+# How long a target keeps capacity for a VM after a request. It covers several lost renewals, or the transfer of the lease.
+RESERVATION_S = 60.0
+# The target may have to fetch the image first: its own limit for that, plus a margin.
+PREPARE_TIMEOUT_S = 630.0
 # A fence, a point and the names of a VM's disks.
 RECEIPT_SIZE_MAX_BYTES = 4096
 MOVING_TO = "it moves to "
@@ -47,6 +56,15 @@ class PlacementRef(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
         if placement is None or not placement.expires_ms:
             return False
         return (placement.node_id, placement.fence) == (node_id, (self.height, self.index))
+
+
+class GuestCheck(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Asks whether a running guest could continue on the target. The response says why not in UTF-8, or is empty."""
+
+    hold: PlacementRef
+    hypervisor: Annotated[str, msgspec.Meta(max_length=64)]
+    needs: bytes
+    """The result of `BootedVm.describe_needs`."""
 
 
 class Offer(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

@@ -17,6 +17,7 @@ from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.machine.states import Present, Service
 from formation.vmm.machine.status import Notice, derive_status, new_service
 from formation.vmm.machine.transition import Started
+from formation.vmm.migration.source import ShutDown
 from formation.vmm.plan import Goal, ReportedStatus
 from formation.vmm.runtime_state import RETRY_PAUSE_S_MIN
 
@@ -61,13 +62,13 @@ class Handover:
                 "the new lease has already expired by this host's clock", hint="synchronize the nodes' clocks with NTP"
             )
 
-    async def move(self, record: VmRecord) -> None:
+    async def move(self, record: VmRecord, *, shut_down: ShutDown) -> None:
         """Send the VM to another node."""
         runtime = self._observer.runtime(record.vm_id)
         # Whatever the outcome, the status must be reported again.
         runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
         try:
-            await self._migration.send(record, runtime.live_vm)
+            await self._migration.send(record, runtime.live_vm, shut_down=shut_down)
         except FormationError as exc:
             runtime.notices[Notice.MIGRATION] = f"migration failed: {exc.message}"
             raise

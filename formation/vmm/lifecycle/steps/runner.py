@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import assert_never
 
 import trio
@@ -150,7 +151,7 @@ class StepRunner:
                 await context.reporter.report(VmPaused(**status_fields(record)), vm_id)
                 context.observer.runtime(vm_id).note_reported(ReportedStatus.PAUSED, generation=record.spec.generation)
             case Step.MOVE:
-                await self._handover.move(record)
+                await self._handover.move(record, shut_down=partial(self.stopper.stop_to_move, record))
             case Step.SETTLE:
                 await self._handover.settle(record)
             case Step.TAKE:

@@ -7,7 +7,7 @@ import math
 import structlog
 import trio
 
-from formation.core.errors import FormationError
+from formation.core.errors import FormationError, UnavailableError
 from formation.core.event import VmParked, VmStopping
 from formation.core.model.workload.reasons import SPARE_REASON
 from formation.core.spec import VmRecord
@@ -59,6 +59,14 @@ class Stopper:
     async def stop(self, record: VmRecord) -> None:
         """Report the stop, and shut the guest down."""
         await self._context.reporter.report(VmStopping(**status_fields(record)), record.vm_id)
+        await self._end_gracefully(record)
+
+    async def stop_to_move(self, record: VmRecord, reason: str) -> None:
+        """Drain a guest that has served during its move so far, and shut it down unless the node's drain has ended."""
+        await self._traffic.drain(record.vm_id)
+        if self._observer.goal(record.vm_id) is not Goal.MOVING:
+            raise UnavailableError("the move is no longer wanted", hint="formation vm show")
+        await self._context.reporter.report(VmStopping(**status_fields(record), reason=reason), record.vm_id)
         await self._end_gracefully(record)
 
     async def park(self, record: VmRecord) -> None:
