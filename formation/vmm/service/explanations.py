@@ -12,7 +12,7 @@ from formation.vmm.allocator.autoscaler import Scaler
 from formation.vmm.allocator.replicas import ScalingDecision
 from formation.vmm.allocator.scoring import Decision, Verdict, describe_shortfall, disk_only, fits, larger
 from formation.vmm.dependencies import node_name
-from formation.vmm.eviction import is_idle, may_begin_elsewhere, migration_blocker, shall_run
+from formation.vmm.eviction import is_idle, may_begin_elsewhere, shall_run
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.machine.status import is_retrying
 from formation.vmm.plan import Goal, ReportedStatus
@@ -134,7 +134,7 @@ class Explanations:
             return self._stopped_stay_reason(record)
         if may_begin_elsewhere(record) and not record.spec.snapshots:
             return ""
-        return migration_blocker(record.spec)[0] or self._migration.why_not(vm_id)
+        return self._migration.why_not(vm_id)
 
     def _stopped_stay_reason(self, record: VmRecord) -> str:
         if record.spec.shares:
