@@ -59,6 +59,8 @@ _CLUSTER_SETTINGS = ("node.bootstrap", "node.network_key")
 # A node notices a departure within a second, and then stops within eight.
 _STOP_WAIT_S = 60.0
 _POLL_S = 0.2
+# The original disks of a moved VM count as retained until its new node has confirmed them, and has made a copy if one is due.
+_RECEIPT_WAIT_S = 120.0
 # Images named in one warning.
 _NAMED_COUNT_MAX = 10
 
@@ -179,14 +181,16 @@ def _leave(cli: Cli, node: LeavingNode, *, timeout_s: float) -> bool:
         cli.client.post(PLAN_VOTERS, body=removal | {"dry_run": True})
     if node["may_write"]:
         deadline_s = time.monotonic() + timeout_s
-        _, staying = drain(cli, timeout_s=timeout_s)
+        moved_count, staying = drain(cli, timeout_s=timeout_s)
         if staying:
             raise ConflictError(
                 f"these VMs would be stranded on this node: {', '.join(sorted(staying))}",
-                hint="fix the cause (a stopped VM moves once it is started), or save (formation disk export) and delete them; "
+                hint="fix the cause, or save (formation disk export) and delete them; "
                 "to stay in the cluster: formation uncordon",
             )
         _hand_over_backups(cli, deadline_s=deadline_s)
+        if moved_count:
+            _wait_for_receipts(cli, deadline_s=min(deadline_s, time.monotonic() + _RECEIPT_WAIT_S))
     if node["is_voter"]:
         # The drain may have left retained disks.
         cli.client.post(LEAVE_CLUSTER, body={"dry_run": True})
@@ -203,6 +207,15 @@ def _leave(cli: Cli, node: LeavingNode, *, timeout_s: float) -> bool:
     # The next committee orders this write, which proves that it no longer depends on this node.
     cli.client.post(LEAVE_CLUSTER, body={})
     return True
+
+
+def _wait_for_receipts(cli: Cli, *, deadline_s: float) -> None:
+    """Give the node time to delete the originals of the VMs that have moved. The next step reports what still remains."""
+    while time.monotonic() < deadline_s:
+        with suppress(ConflictError):
+            cli.client.post(LEAVE_CLUSTER, body={"dry_run": True})
+            return
+        time.sleep(_POLL_S)
 
 
 def _hand_over_backups(cli: Cli, *, deadline_s: float) -> None:

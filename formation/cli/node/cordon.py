@@ -12,6 +12,8 @@ from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.client.vms.condition import node_id_of
 from formation.core.errors import ConflictError, NotFoundError, QuorumError
+from formation.core.failover import HANDED_OVER
+from formation.core.model.workload.reasons import reports_move_with_restart
 from formation.core.units import format_duration, format_names, parse_duration_s
 
 CORDON_EXAMPLES = ("formation cordon             accept no new VMs; existing ones stay",)
@@ -26,6 +28,8 @@ _POLL_S = 1.0
 _CHOICE_WAIT_S = 30.0
 # Backups named in one warning.
 _NAMED_COUNT_MAX = 10
+# The phases between the shutdown of a guest and its boot on another node.
+_DOWN_PHASES = ("stopping", "placing", "fetching", "attaching")
 
 
 @command(root, "cordon", examples=CORDON_EXAMPLES, output=False)
@@ -50,9 +54,10 @@ def uncordon_node(cli: Cli) -> None:
 def drain_node(cli: Cli, timeout: Timeout = "10m") -> None:
     """Move all VMs off this node.
 
-    Cordons the node and migrates its running and stopped VMs with their disks. A VM leaves only when another node has room. One
-    that cannot migrate stays with its data; the command then gives the reason and fails. Only a replica without volumes is
-    stopped and started elsewhere instead. Backups that only this node holds are copied to another node, or named in a warning.
+    Cordons the node and migrates its running and stopped VMs with their disks. A VM leaves only when another node has room. If
+    no node can take a guest while it runs, as between different CPUs, it is shut down, moved and started again. A VM that
+    cannot move stays with its data; the command then gives the reason and fails. Backups that only this node holds are copied
+    to another node, or named in a warning.
     """
     timeout_s = parse_duration_s(timeout, what="--timeout")
     name, deadline_s = cli.client.fetch(GET_STATUS)["node"]["name"], time.monotonic() + timeout_s
@@ -75,25 +80,77 @@ def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
     from formation.client.polling import poll
 
     node = cli.client.fetch(GET_STATUS)["node"]
+    progress = _DrainProgress(cli, node["id"], cli.client.fetch(LIST_VMS))
     cli.client.post(SET_CORDON, body={"cordon": "draining"})
-    reported: set[str] = set()
-    for vms in poll(lambda: _vms_of(cli, node["id"]), timeout_s=timeout_s):
-        if not (moving := [vm["spec"]["name"] for vm in vms if not vm["stays"]]):
+    for vms in poll(lambda: cli.client.fetch(LIST_VMS), timeout_s=timeout_s):
+        progress.report(vms)
+        moving = [vm["spec"]["name"] for vm in vms if node_id_of(vm) == node["id"] and not vm["stays"]]
+        starting = [vm["spec"]["name"] for vm in vms if progress.is_starting_elsewhere(vm)]
+        if not (moving or starting):
             break
-        for label in moving:
-            if label not in reported:
-                reported.add(label)
-                cli.out.remark(f"{label} is moving")
     else:
+        what = f"remain on {node['name']}" if moving else "have not started on their new nodes"
+        names = moving or starting
         raise QuorumError(
-            f"VMs remain on {node['name']} after {format_duration(timeout_s)}: {', '.join(moving)}",
-            hint=f"formation vm why {moving[0]}   or undo the drain: formation uncordon",
+            f"VMs {what} after {format_duration(timeout_s)}: {', '.join(names)}",
+            hint=f"formation vm why {names[0]}   or undo the drain: formation uncordon",
         )
-    staying = {vm["spec"]["name"]: vm["stays"] for vm in vms}
-    moved_count = len(reported - staying.keys())
+    staying = {vm["spec"]["name"]: vm["stays"] for vm in vms if vm["stays"]}
     for label, why in staying.items():
         cli.out.remark(f"{label} stays: {why}")
-    return moved_count, staying
+    progress.check_started(vms)
+    return len(progress.moving - {vm["vm_id"] for vm in vms if vm["stays"]}), staying
+
+
+class _DrainProgress:
+    """Tells the user once of each VM that moves, and of each that restarts for it."""
+
+    def __init__(self, cli: Cli, node_id: str, before: list[ShownVm]) -> None:
+        self.moving: set[str] = set()
+        self._cli, self._node_id = cli, node_id
+        self._phases_before = {vm["vm_id"]: vm["phase"] for vm in before if node_id_of(vm) == node_id}
+        self._restarting: set[str] = set()
+
+    def report(self, vms: list[ShownVm]) -> None:
+        """Print what is new."""
+        for vm in vms:
+            vm_id, name = vm["vm_id"], vm["spec"]["name"]
+            if vm["stays"] or not (vm_id in self._phases_before or node_id_of(vm) == self._node_id):
+                continue
+            if vm_id not in self.moving:
+                self.moving.add(vm_id)
+                self._cli.out.remark(f"{name} is moving")
+            if vm_id not in self._restarting and (text := self._describe_restart(vm)):
+                self._restarting.add(vm_id)
+                self._cli.out.remark(f"{name}: {text}")
+
+    def _describe_restart(self, vm: ShownVm) -> str:
+        if reports_move_with_restart(vm["reason"]):
+            return vm["reason"]
+        # The reason may have come and gone between two polls.
+        has_moved = vm["placement"] is not None and vm["placement"]["why"] == HANDED_OVER and node_id_of(vm) != self._node_id
+        is_down = vm["phase"] in (*_DOWN_PHASES, "booting") and vm["spec"]["desired"] == "running"
+        was_up = self._phases_before.get(vm["vm_id"]) == "running"
+        return f"it restarts on {vm['node']}" if has_moved and is_down and was_up else ""
+
+    def is_starting_elsewhere(self, vm: ShownVm) -> bool:
+        """Whether a VM that was shut down for its move is not yet as far as it was before."""
+        if vm["vm_id"] not in self._restarting or node_id_of(vm) == self._node_id:
+            return False
+        return vm["phase"] in (*_DOWN_PHASES, "booting", "unknown") and not self._was_never_healthy(vm)
+
+    def _was_never_healthy(self, vm: ShownVm) -> bool:
+        return vm["phase"] == self._phases_before.get(vm["vm_id"]) == "booting"
+
+    def check_started(self, vms: list[ShownVm]) -> None:
+        """Raise `ConflictError` if a VM has failed after it was shut down for its move."""
+        for vm in vms:
+            if vm["vm_id"] in self._restarting and vm["phase"] == "failed":
+                name = vm["spec"]["name"]
+                raise ConflictError(
+                    f"{name} has its disks on {vm['node']}, but did not start there: {vm['reason']}",
+                    hint=f"fix the cause, then: formation vm start {name}",
+                )
 
 
 def hand_over_backups(cli: Cli, *, deadline_s: float) -> list[SoleBackup]:
@@ -124,8 +181,3 @@ def _volumes(cli: Cli) -> list[ShownVolume]:
         return cli.client.fetch(LIST_VOLUMES)
     except NotFoundError:
         return []  # The node runs version 0.1.0.
-
-
-def _vms_of(cli: Cli, node_id: str) -> list[ShownVm]:
-    vms = cli.client.fetch(LIST_VMS)
-    return [vm for vm in vms if node_id_of(vm) == node_id or vm["stays"]]

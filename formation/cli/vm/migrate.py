@@ -46,8 +46,8 @@ def migrate_vm(
     """Move a VM to another node.
 
     A running VM moves with its memory and disks, and the guest does not reboot. Published ports move to the new node's address,
-    which closes connections through them. Both nodes need the same hypervisor, unless the VM is stopped. If the migration
-    fails, the VM stays where it is.
+    which closes connections through them. Both nodes need the same hypervisor and CPU model, unless the VM is stopped. If the
+    migration fails, the VM stays where it is.
     """
     from formation.client.polling import SHORT_INTERVAL_S
     from formation.client.vms.waiting import watch_vm
