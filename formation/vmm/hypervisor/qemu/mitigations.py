@@ -19,11 +19,11 @@ _SWITCHES = {
 }
 
 
-def needless_mitigations(directory: Path = VULNERABILITIES) -> tuple[str, ...]:
+def needless_mitigations() -> tuple[str, ...]:
     """Return the kernel arguments for the flaws that the host's kernel has ruled out."""
     found = []
     for flaw, switch in _SWITCHES.items():
         with suppress(OSError):
-            if (directory / flaw).read_text().strip() == "Not affected":
+            if (VULNERABILITIES / flaw).read_text().strip() == "Not affected":
                 found.append(switch)
     return tuple(found)

@@ -16,6 +16,7 @@ from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
 from formation.vmm.hypervisor.qemu.arguments import BALLOON, Machine, qemu_arguments
 from formation.vmm.hypervisor.qemu.boards import BOARDS
 from formation.vmm.hypervisor.qemu.machine_types import machine_versions
+from formation.vmm.hypervisor.qemu.mitigations import needless_mitigations
 from formation.vmm.hypervisor.qemu.sleep import write_stream
 from formation.vmm.hypervisor.qemu.templates.handoff import WAITING, expect
 from formation.vmm.hypervisor.qemu.vm import QemuVm
@@ -63,6 +64,7 @@ class TemplateMaker(ProcessHypervisor[QemuVm]):
                 version=machine_versions(program, BOARDS[request.architecture])[0],
                 has_disk=False,
                 extras=(BALLOON,),
+                needless_mitigations=needless_mitigations(),
             )
         )
 
