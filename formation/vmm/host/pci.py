@@ -26,6 +26,8 @@ SYSFS = Path("/sys")
 NAME_FILES = (Path("/usr/share/misc/pci.ids"), Path("/usr/share/hwdata/pci.ids"))
 # modprobe reads only a few files; if it takes this long, the hardware is hung.
 _LOAD_DEADLINE_S = 30.0
+# The system unit denies loading modules. The fix is part of the message, because a VM's status has no hint.
+_LOAD_FIX = f"on the host, run modprobe {VFIO_DRIVER}, and list it in /etc/modules-load.d/vfio.conf"
 
 
 def write_attribute(path: Path, text: str) -> None:
@@ -46,10 +48,16 @@ def load_vfio() -> None:
             env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
         )
     except (OSError, subprocess.TimeoutExpired) as exc:
-        raise HostError(f"cannot load {VFIO_DRIVER}: {exc}", hint="run the node on the host, not in a container") from exc
+        raise _load_error(str(exc)) from exc
     if done.returncode:
-        text = done.stderr.decode(errors="replace").strip()[-200:]
-        raise HostError(f"cannot load {VFIO_DRIVER}: {text}", hint="run the node as root, on a kernel that has this module")
+        raise _load_error(done.stderr.decode(errors="replace").strip()[-200:])
+
+
+def _load_error(cause: str) -> HostError:
+    return HostError(
+        f"cannot load {VFIO_DRIVER}: {cause}; {_LOAD_FIX}",
+        hint="a node in a system service or a container may not load modules",
+    )
 
 
 @dataclass(eq=False, repr=False)

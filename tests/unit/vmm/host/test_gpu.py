@@ -1,12 +1,13 @@
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from formation.core.errors import HostError, UsageError
 from formation.vmm.host.gpu import choose_gpus, count_models, find_gpus, model_of, parse_gpu_selectors, read_names
-from formation.vmm.host.pci import PciBus, product_names
+from formation.vmm.host.pci import PciBus, load_vfio, product_names
 from tests.unit.vmm.host.fake_sysfs import FakeKernel, two_cards
 
 NAMES = {"10de:2b85": "GB202 [GeForce RTX 5090]", "10de:20b0": "GA100 [A100 SXM4 40GB]"}
@@ -152,3 +153,10 @@ def test_module_and_bind_failures_are_reported(tmp_path: Path) -> None:
     with pytest.raises(HostError, match=r"cannot bind 0000:01:00\.0 to ast: No such device"):
         bus.give_back("0000:01:00.0", driver="ast", override="x")
     assert PciBus(tmp_path / "none").devices() == ()
+
+
+def test_a_node_that_may_not_load_vfio_says_how_to_load_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    denied = subprocess.CompletedProcess((), 1, stderr=b"modprobe: ERROR: could not insert 'vfio_pci': Operation not permitted")
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: denied)
+    with pytest.raises(HostError, match=r"not permitted; on the host, run modprobe vfio-pci, .*modules-load\.d"):
+        load_vfio()
