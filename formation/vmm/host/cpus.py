@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from formation.vmm.host.numa import Cpu, CpuShare, parse_cpu_list
 SYSFS = Path("/sys")
 # A thread created during one pass is pinned in the next, and its children inherit the affinity.
 _ROUND_COUNT_MAX = 4
+# The release with "KVM: arm64: Normalize cache configuration" (7af0c2534f4c).
+_MIXED_CORES_SINCE = (6, 3)
 
 
 def read_cpus(root: Path = SYSFS, *, usable: Collection[int] | None = None) -> tuple[Cpu, ...]:
@@ -33,6 +36,28 @@ def read_cpus(root: Path = SYSFS, *, usable: Collection[int] | None = None) -> t
         )
         for number in numbers
     )
+
+
+def cpus_for_kvm(usable: Collection[int], *, release: str, root: Path = SYSFS) -> frozenset[int]:
+    """Return those of the CPUs between which a hypervisor may move under this release of Linux.
+
+    On an Arm host with big and little cores, an older KVM shows the cache registers of whichever core a thread is on, and
+    rejects them on the other kind (QEMU issue 1595). The result is then the kind with the greatest total capacity.
+    """
+    if tuple(map(int, re.findall(r"\d+", release)[:2])) >= _MIXED_CORES_SINCE:
+        return frozenset(usable)
+    kinds: dict[str, dict[int, int]] = {}
+    for number in sorted(usable):
+        folder, capacity = root / "devices" / "system" / "cpu" / f"cpu{number}", 1
+        try:
+            kind = (folder / "regs" / "identification" / "midr_el1").read_text()
+        except OSError:
+            return frozenset(usable)  # Only Arm has this register.
+        with contextlib.suppress(OSError, ValueError):
+            capacity = int((folder / "cpu_capacity").read_text())
+        kinds.setdefault(kind, {})[number] = capacity
+    # Big cores usually have the higher numbers.
+    return frozenset(max(kinds.values(), key=lambda cores: (sum(cores.values()), max(cores))))
 
 
 def bind_threads(pid: int, vcpu_threads: Mapping[int, int], share: CpuShare) -> None:

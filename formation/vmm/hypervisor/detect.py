@@ -22,13 +22,15 @@ import trio
 
 from formation.core.clock import SystemClock
 from formation.core.errors import HostError
-from formation.core.linux.architecture import ARCHITECTURES, HOST, NATIVE, Architecture
+from formation.core.linux.architecture import AMD64, ARCHITECTURES, ARM64, HOST, NATIVE, Architecture
 from formation.core.linux.packages import find_program, install_hint
+from formation.vmm.host.cpus import bind_threads, cpus_for_kvm
+from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.cloud_hypervisor.config import TRAITS, probe_arguments
 from formation.vmm.hypervisor.cloud_hypervisor.wire import VERSION_MIN, is_supported
 from formation.vmm.hypervisor.hardware import NO_QUOTA, Quota
 from formation.vmm.hypervisor.interface import Capabilities, Hypervisor
-from formation.vmm.hypervisor.kvm_probe import KERNEL_FILE, probe_kvm
+from formation.vmm.hypervisor.kvm_probe import KERNEL_FILE, KVM_DEVICE, probe_kvm
 from formation.vmm.hypervisor.missing import MissingHypervisor
 from formation.vmm.hypervisor.mixed import CLOUD_HYPERVISOR, QEMU, MixedHypervisor, kind_of_process
 from formation.vmm.hypervisor.process.jail import find_jail
@@ -42,12 +44,16 @@ log = structlog.get_logger(__name__)
 PROGRAM = NATIVE.qemu_program
 CLOUD_HYPERVISOR_ENV = "FORMATION_CLOUD_HYPERVISOR"
 """Path of the binary, if it is not in PATH."""
-CLOUD_HYPERVISOR_HINT = f"install version {VERSION_MIN} or later in PATH, or set ${CLOUD_HYPERVISOR_ENV} to its path"
+CLOUD_HYPERVISOR_HINT = (
+    f"install version {VERSION_MIN} or later as an executable in PATH, or set ${CLOUD_HYPERVISOR_ENV} to its path"
+)
 # QEMU responds in 30 ms, but first loads about 50 libraries. That is slow on a busy disk, as just after a host boots.
 VERSION_DEADLINE_S = 120.0
 READY_DEADLINE_S = {"kvm": 60.0, "tcg": 120.0}
 """Boot deadline. Linux boots in 1 s under KVM and in 5 to 20 s under TCG, or longer on a busy host."""
 
+# The names under which Cloud Hypervisor publishes its releases.
+_RELEASE_FILES = {AMD64: "cloud-hypervisor-static", ARM64: "cloud-hypervisor-static-aarch64"}
 _QEMU_PROBE_FILE = "accelerator.json"
 _CLOUD_HYPERVISOR_PROBE_FILE = "accelerator-cloud-hypervisor.json"
 
@@ -112,6 +118,8 @@ async def examine_hypervisor(
 async def _choose(kind: str, wanted: _Wanted) -> Hypervisor:
     if kind == "none":
         return MissingHypervisor("chosen by the node's settings", hint="formation node --hypervisor auto")
+    if wanted.accelerator != "tcg" and os.access(KVM_DEVICE, os.R_OK | os.W_OK):
+        await trio.to_thread.run_sync(_keep_to_cpus_for_kvm)
     drivers: dict[str, Hypervisor] = {}
     errors: dict[str, HostError] = {}
     for one, examine in {CLOUD_HYPERVISOR: _cloud_hypervisor, QEMU: _qemu}.items():
@@ -140,6 +148,20 @@ async def _choose(kind: str, wanted: _Wanted) -> Hypervisor:
             drivers[running] = await adopting_driver(running, wanted.folder, wanted.quota)
     unusable = {one: exc.message for one, exc in errors.items()}
     return MixedHypervisor(wanted.folder, drivers, usable or (QEMU,), unusable=unusable)
+
+
+def _keep_to_cpus_for_kvm() -> None:
+    """Restrict this process, so that the probes, templates and VMs inherit that, and dedicated CPUs are chosen within it."""
+    usable = os.sched_getaffinity(0)
+    cpus = cpus_for_kvm(usable, release=os.uname().release)
+    if cpus == usable:
+        return
+    try:
+        bind_threads(os.getpid(), {}, CpuShare(others=cpus))
+    except OSError as exc:
+        log.warning("node.cpus_not_bound", error=exc.strerror)
+    else:
+        log.info("node.cpus_restricted", cpus=sorted(cpus), why="before Linux 6.3, KVM cannot mix big and little cores")
 
 
 def _has_only_other_qemu(wanted: _Wanted) -> bool:
@@ -221,7 +243,8 @@ def find_qemu(architecture: Architecture = NATIVE) -> tuple[Path, str]:
 
 def find_cloud_hypervisor() -> tuple[Path, str]:
     """Return Cloud Hypervisor's path and version. Blocks. Raises `HostError` if it is missing, broken or too old."""
-    found = shutil.which(os.environ.get(CLOUD_HYPERVISOR_ENV) or CLOUD_HYPERVISOR)
+    named = os.environ.get(CLOUD_HYPERVISOR_ENV)
+    found = shutil.which(named) if named else shutil.which(CLOUD_HYPERVISOR) or shutil.which(_RELEASE_FILES[NATIVE])
     if found is None:
         raise HostError("Cloud Hypervisor is not installed", hint=CLOUD_HYPERVISOR_HINT)
     version = _version(Path(found), hint=CLOUD_HYPERVISOR_HINT)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from formation.vmm.host.cpus import bind_threads, read_cpus
+from formation.vmm.host.cpus import bind_threads, cpus_for_kvm, read_cpus
 from formation.vmm.host.numa import Cpu, CpuShare, choose_cpus, memory_node_of, parse_cpu_list
 
 # Two sockets of two cores of two threads each, numbered as Linux does: siblings are four apart.
@@ -70,3 +70,17 @@ def test_threads_are_bound_to_their_cpus() -> None:
             child.kill()
     with pytest.raises(OSError, match="No such file"):
         bind_threads(child.pid, {}, CpuShare(others=frozenset(usable)))
+
+
+def test_an_old_kvm_gets_one_kind_of_core(tmp_path: Path) -> None:
+    """An RK3588 has four Cortex-A55 and four Cortex-A76."""
+    every = set(range(8))
+    assert cpus_for_kvm(every, release="6.1.0-37-amd64", root=tmp_path) == every
+    for number, (midr, capacity) in enumerate([("0x412fd050", 414)] * 4 + [("0x414fd0b0", 1024)] * 4):
+        folder = tmp_path / f"devices/system/cpu/cpu{number}"
+        (folder / "regs/identification").mkdir(parents=True)
+        (folder / "regs/identification/midr_el1").write_text(f"{midr}\n")
+        (folder / "cpu_capacity").write_text(f"{capacity}\n")
+    assert cpus_for_kvm(every, release="5.10.160-rockchip", root=tmp_path) == {4, 5, 6, 7}
+    assert cpus_for_kvm({0, 1, 2, 3, 4}, release="6.1.75", root=tmp_path) == {0, 1, 2, 3}
+    assert cpus_for_kvm(every, release="6.12.9", root=tmp_path) == every

@@ -12,7 +12,14 @@ import trio
 from formation.core.errors import HostError
 from formation.core.linux.architecture import AMD64, ARM64, Architecture
 from formation.testing.host import FakeHost
-from formation.vmm.hypervisor.detect import CLOUD_HYPERVISOR_ENV, PROGRAM, choose_hypervisor, qemu_probe, unused_hypervisors
+from formation.vmm.hypervisor.detect import (
+    CLOUD_HYPERVISOR_ENV,
+    PROGRAM,
+    choose_hypervisor,
+    find_cloud_hypervisor,
+    qemu_probe,
+    unused_hypervisors,
+)
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Capabilities
 from formation.vmm.hypervisor.kvm_probe import EMULATED, KERNEL_FILE, PROBE_DEADLINE_S, PROBE_GUESTS, probe_kvm
@@ -237,3 +244,12 @@ def test_probe_guest_prints_and_exits_under_emulation(architecture: Architecture
         argv, cwd=tmp_path, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_DEADLINE_S, check=True
     )
     assert done.stdout == PROBE_TEXT
+
+
+def test_cloud_hypervisor_is_found_under_the_name_of_its_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv(CLOUD_HYPERVISOR_ENV, raising=False)
+    for name in ("cloud-hypervisor-static", "cloud-hypervisor-static-aarch64"):
+        (tmp_path / name).write_text("#!/bin/sh\necho cloud-hypervisor v53.0\n")
+        (tmp_path / name).chmod(0o755)
+    assert find_cloud_hypervisor()[1] == "53.0"
