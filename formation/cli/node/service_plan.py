@@ -22,6 +22,7 @@ PRIVATE_FILE = f"{NODE_UNIT}.d/formation-proxies.env"
 """Every user can read a unit's own variables, and a proxy's URL may contain a password."""
 FILES = (*UNITS, *units.MOUNTS_FILES, PRIVATE_FILE)
 SYSTEM_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
+_CLOUD_HYPERVISOR_NAMES = ("cloud-hypervisor", "cloud-hypervisor-static", "cloud-hypervisor-static-aarch64")
 
 # These decide which node is meant, so the service gets exactly those of the command.
 _NODE_VARIABLES = (
@@ -119,7 +120,7 @@ def _environment(earlier: dict[str, str]) -> dict[str, str]:
     kept = {name: str(Path(value).expanduser().absolute()) for name, value in paths.items() if value}
     kept |= {name: known[name] for name in _OTHER_VARIABLES if known.get(name)}
     search = os.pathsep.join(filter(None, (os.environ.get("PATH"), earlier.get("PATH"))))
-    found = (shutil.which(name, path=search) for name in (*PROGRAMS, "cloud-hypervisor"))
+    found = (shutil.which(name, path=search) for name in (*PROGRAMS, *_CLOUD_HYPERVISOR_NAMES))
     own = dict.fromkeys(os.path.dirname(os.path.abspath(path)) for path in found if path)
     return kept | {"PATH": os.pathsep.join((*(each for each in own if each not in SYSTEM_PATH), *SYSTEM_PATH))}
 
