@@ -16,7 +16,7 @@ import msgspec
 import structlog
 import trio
 
-from formation.core.clock import Clock
+from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError
 from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import StarvedError, raise_if_starved
@@ -44,6 +44,7 @@ from formation.vmm.hypervisor.interface import (
 )
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.layout import AGENT_SOCKET
+from formation.vmm.hypervisor.process.reset_cause import kernel_lines, reset_cause
 from formation.vmm.hypervisor.process.sockets import connect_unix
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
 
@@ -281,11 +282,25 @@ class VmProcess:
             )
             if was_asked:
                 self._exit_reason = "the VM was shut down because its lease was about to expire"
+            elif self._shutdown_reason in ("guest-reset", "guest-panic"):
+                self._log_reset()
             log.info("vm.process_ended", vm_id=self.vm_id, reason=self._exit_reason)
             self._exited.set()
             self._readiness.end(self._exit_reason)
         self.console.close()
         self._process.close()
+
+    def _log_reset(self) -> None:
+        log.warning(
+            "vm.guest_reset",
+            vm_id=self.vm_id,
+            cause=reset_cause(self._serial_tail),
+            age_ms=self._clock.now_ns() // NS_PER_MS - self.started_ms,
+            was_ready=self.boot_ms is not None,
+            kernel=kernel_lines(self._serial_tail),
+            hypervisor=self.capabilities.name,
+            hypervisor_error=last_line(self._stderr.decode(errors="replace")),
+        )
 
     async def _read_stderr(self, stream: trio.lowlevel.FdStream) -> None:
         async with stream:
