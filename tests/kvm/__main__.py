@@ -22,7 +22,7 @@ from tests.cache import CACHE
 from tests.e2e.conftest import Commands
 from tests.kvm import outer
 from tests.kvm.lab import ONE_VOTER
-from tests.kvm.run import IMAGE_FILE
+from tests.kvm.run import CONTROL_BEGINS, CONTROL_FAILED_STATUS, CONTROL_PASSED_STATUS, IMAGE_FILE
 
 SUITES = ("qemu", "cloud-hypervisor", "auto")
 # Several times what a suite takes under emulation.
@@ -30,6 +30,10 @@ SUITE_TIMEOUT_S = 3600.0
 # Only a frozen or crashed emulated machine gets another attempt. A failed step never does.
 ATTEMPT_COUNT_MAX = 2
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
+_EVIDENCE = {
+    CONTROL_PASSED_STATUS: "; the same kernel runs under plain QEMU, so suspect Formation",
+    CONTROL_FAILED_STATUS: "; the same kernel fails under plain QEMU too, so this machine is at fault",
+}
 
 report = partial(print, flush=True)
 
@@ -68,14 +72,38 @@ def main() -> int:
     return 1 if any(result.startswith("FAILED") for result in results.values()) else 0
 
 
-def verdict(run_suite: Callable[[], int]) -> str:
-    """Run a suite, and once more if the emulated machine fails."""
+def verdict(run_suite: Callable[..., int]) -> str:
+    """Run a suite, and once more if the emulated machine fails. `run_suite` takes further flags for `tests.kvm.run`."""
     for attempt in range(1, ATTEMPT_COUNT_MAX + 1):
         try:
-            return "FAILED" if run_suite() else "passed"
+            status = run_suite()
         except outer.OuterFailed as exc:
             report(f"attempt {attempt} of {ATTEMPT_COUNT_MAX}: {exc}")
-    return "FAILED: the emulated machine did not finish"
+        else:
+            return "FAILED" + _EVIDENCE.get(status, "") if status else "passed"
+    try:
+        status = run_suite("--only-control")
+    except outer.OuterFailed as exc:
+        report(f"control: {exc}")
+        status = CONTROL_FAILED_STATUS
+    return "FAILED: the emulated machine did not finish" + _EVIDENCE.get(status, "")
+
+
+def follow_suite(run: Callable[..., int]) -> int:
+    """Return the status of `run(report=…)`. A machine that fails during the control has failed it, and gets no retry."""
+    lines: list[str] = []
+
+    def record(line: str) -> None:
+        lines.append(line)
+        report(line)
+
+    try:
+        return run(report=record)
+    except outer.OuterFailed as exc:
+        if CONTROL_BEGINS not in lines:
+            raise
+        report(f"control: {exc}")
+        return CONTROL_FAILED_STATUS
 
 
 def _run_here(command: tuple[str, ...]) -> int:
@@ -91,12 +119,16 @@ def _run_here(command: tuple[str, ...]) -> int:
         suite.wait()
 
 
-def _run_inside(tree: Path, command: tuple[str, ...], out: Path, cloud_hypervisor: Path | None) -> int:
+def _run_inside(tree: Path, command: tuple[str, ...], out: Path, cloud_hypervisor: Path | None, *flags: str) -> int:
     env = {"PATH": _PATH, "HOME": "/root", "LC_ALL": "C.UTF-8"}
     if cloud_hypervisor:
         env[CLOUD_HYPERVISOR_ENV] = str(cloud_hypervisor)
     readable = [cloud_hypervisor.parent] if cloud_hypervisor else []
-    return outer.run_inside(tree, command, env=env, readable=readable, writable=out, timeout_s=SUITE_TIMEOUT_S, report=report)
+    if (log := out / "outer.log").exists():
+        # It may say why the previous machine failed.
+        log.rename(out / f"outer-{len(list(out.glob('outer*.log')))}.log")
+    run = partial(outer.run_inside, tree, (*command, *flags), env=env, readable=readable, writable=out)
+    return follow_suite(partial(run, timeout_s=SUITE_TIMEOUT_S))
 
 
 def build_image(file: Path, *flags: str) -> None:
@@ -109,8 +141,10 @@ def build_image(file: Path, *flags: str) -> None:
 
 def print_logs(out: Path) -> None:
     for path in sorted(out.glob("*.log")):
-        lines = path.read_text(errors="replace").splitlines()[-15:]
-        report("\n".join((f"--- the end of {path.name}", *(line[:300] for line in lines))))
+        lines = path.read_text(errors="replace").splitlines()
+        for line in (line for line in lines if "vm.guest_reset" in line):
+            report(f"--- a reset in {path.name}\n{line}")
+        report("\n".join((f"--- the end of {path.name}", *(line[:300] for line in lines[-15:]))))
 
 
 def _parse() -> argparse.Namespace:

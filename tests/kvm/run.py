@@ -10,10 +10,14 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.kvm.control import run_control
 from tests.kvm.lab import Lab, open_lab
 from tests.kvm.suites import AUTO, LIFE_CYCLE, SETUP, Step
 
 IMAGE_FILE = "witness.tar"
+CONTROL_FAILED_STATUS, CONTROL_PASSED_STATUS = 3, 4
+"""The exit statuses after a failed suite."""
+CONTROL_BEGINS = "control: running the same kernel under plain QEMU"
 
 
 def run_steps(lab: Lab, suite: str, *, setup: Sequence[tuple[str, Step]], steps: Sequence[tuple[str, Step]]) -> bool:
@@ -42,7 +46,16 @@ def main() -> int:
     parser.add_argument("--out", type=Path, required=True, help=f"has {IMAGE_FILE}, and gets the logs")
     parser.add_argument("--accelerator", required=True)
     parser.add_argument("--slow", action="store_true")
+    parser.add_argument("--only-control", action="store_true")
     options = parser.parse_args()
+    if not options.only_control and _run_suite(options):
+        return 0
+    print(CONTROL_BEGINS, flush=True)
+    has_passed = run_control(options.out / IMAGE_FILE, options.out, accelerator=options.accelerator)
+    return CONTROL_PASSED_STATUS if has_passed else CONTROL_FAILED_STATUS
+
+
+def _run_suite(options: argparse.Namespace) -> bool:
     is_auto = options.suite == "auto"
     with open_lab(
         hypervisor="qemu" if is_auto else options.suite,
@@ -51,7 +64,7 @@ def main() -> int:
         logs=options.out,
         is_slow=options.slow,
     ) as lab:
-        return 0 if run_steps(lab, options.suite, setup=SETUP, steps=AUTO if is_auto else LIFE_CYCLE) else 1
+        return run_steps(lab, options.suite, setup=SETUP, steps=AUTO if is_auto else LIFE_CYCLE)
 
 
 if __name__ == "__main__":

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from formation.client.facts import Finished
 from tests.kvm import outer
-from tests.kvm.__main__ import verdict
-from tests.kvm.run import run_steps
+from tests.kvm.__main__ import build_image, follow_suite, verdict
+from tests.kvm.control import run_control
+from tests.kvm.run import CONTROL_BEGINS, run_steps
 from tests.kvm.suites import check_kvm, check_log
 
 LOG = b"".join(f"A {number:090}\n".encode() for number in range(1, 11))
@@ -62,18 +65,34 @@ def test_every_step_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
         ([b"outer: alive\r\nouter: exit 0\r\n"], "passed"),
         ([b"outer: exit 1\r\n"], "FAILED"),
         ([b"", b"outer: exit 0\r\n"], "passed"),
-        ([b"", b""], "FAILED: the emulated machine did not finish"),
+        ([b"outer: exit 4\r\n"], "FAILED; .* suspect Formation"),
+        ([b"outer: exit 3\r\n"], "FAILED; .* this machine is at fault"),
+        ([CONTROL_BEGINS.encode() + b"\r\n"], "FAILED; .* this machine is at fault"),
+        ([b"", b"", b""], "FAILED: the emulated machine did not finish; .* this machine is at fault"),
+        ([b"", b"", b"outer: exit 4\r\n"], "FAILED: the emulated machine did not finish; .* suspect Formation"),
     ],
 )
 def test_only_a_failure_of_the_emulated_machine_is_retried(outputs: list[bytes], expected: str) -> None:
     attempts = iter(outputs)
 
-    def run_suite() -> int:
+    def run_suite(*_: str) -> int:
         reader, writer = os.pipe()
         os.write(writer, next(attempts))
         os.close(writer)
         with open(reader, "rb") as output:
-            return outer.follow(output.fileno(), timeout_s=60, report=pytest.fail)
+            return follow_suite(partial(outer.follow, output.fileno(), timeout_s=60))
 
-    assert verdict(run_suite) == expected
+    assert re.fullmatch(expected, verdict(run_suite))
     assert not list(attempts)
+
+
+@pytest.mark.vm
+@pytest.mark.deep("vms")
+@pytest.mark.timeout(900)
+def test_the_control_tells_a_sound_guest_from_one_that_resets(tmp_path, monkeypatch, capsys) -> None:
+    build_image(tmp_path / "image.tar")
+    control = partial(run_control, tmp_path / "image.tar", tmp_path, accelerator="tcg", boot_count=1, work_s=2)
+    assert control(), (tmp_path / "control-1.log").read_text()
+    monkeypatch.setattr("tests.kvm.control._INIT", "#!/base/bin/busybox sh\n/base/bin/busybox reboot -f\n")
+    assert not control()
+    assert "the guest reset itself" in capsys.readouterr().out
