@@ -57,7 +57,8 @@ def cpus_for_kvm(usable: Collection[int], *, release: str, root: Path = SYSFS) -
             capacity = int((folder / "cpu_capacity").read_text())
         kinds.setdefault(kind, {})[number] = capacity
     # Big cores usually have the higher numbers.
-    return frozenset(max(kinds.values(), key=lambda cores: (sum(cores.values()), max(cores))))
+    strongest = max(kinds.values(), key=lambda cores: (sum(cores.values()), max(cores)))
+    return frozenset(strongest)
 
 
 def bind_threads(pid: int, vcpu_threads: Mapping[int, int], share: CpuShare) -> None:
