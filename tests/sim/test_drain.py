@@ -579,3 +579,15 @@ async def test_the_target_reserves_capacity_while_the_guest_is_down(tmp_path, au
         assert reserved() == [on.guest.request.memory_mib]
         await on.vmm.set_cordon(Cordon.OPEN)
         await eventually(lambda: not reserved(), 90)
+
+
+async def test_a_restarted_node_does_not_take_the_shutdown_for_the_guests_own_choice(tmp_path, autojump_clock):
+    async with unlike_machines(tmp_path) as on:
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await on.reach("shutting down")
+        await on.nodes.kill(on.source)
+        await on.nodes.boot_machines(on.source)
+        await on.vmm.set_cordon(Cordon.OPEN)
+        assert not on.guest.has_ended
+        await on.guest.wait_exit()
+        assert await on.runs_with_its_data() is not on.guest
