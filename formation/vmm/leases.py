@@ -91,8 +91,6 @@ class Leases:
     """Requests a reconciliation of a VM whose lease expired or was regained."""
     extend: Callable[[str, float], object]
     """Receives each VM's new deadline, on trio's clock."""
-    is_released: Callable[[str], bool] = lambda _: False
-    """Whether this node gave up a VM's lease on purpose."""
 
     def __post_init__(self) -> None:
         self.is_indispensable = False
@@ -113,10 +111,14 @@ class Leases:
         self._renew_wanted = trio.Event()
         self._deadlines_changed = trio.Event()
 
-    async def run(self) -> None:
-        """Renew the leases and watch their deadlines until cancelled."""
+    async def run(self, is_released: Callable[[str], bool]) -> None:
+        """Renew the leases and watch their deadlines until cancelled.
+
+        Args:
+          is_released: tells whether this node gave up a VM's lease on purpose.
+        """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(supervise, "lease renewal", self._renew_loop)
+            nursery.start_soon(supervise, "lease renewal", self._renew_loop, is_released)
             nursery.start_soon(supervise, "lease expiry", self._watch_loop)
 
     def refresh(self) -> None:
@@ -328,7 +330,7 @@ class Leases:
             for vm, _ in self._ours():
                 self.schedule(vm.vm_id)
 
-    async def _renew_loop(self) -> None:
+    async def _renew_loop(self, is_released: Callable[[str], bool]) -> None:
         failed_count = 0
         while True:
             self._renew_wanted = trio.Event()
@@ -336,7 +338,7 @@ class Leases:
             ttls_ms = [lease_ttl_ms(vm.spec) for vm, placement in self._ours() if placement.expires_ms]
             interval_s = min(ttls_ms, default=PLACEMENT_TTL_MS) / 1000 / RENEWAL_COUNT
             is_renewed = not ttls_ms or await self._renew(interval_s)
-            failed_count = 0 if await self._claim_expired() and is_renewed else failed_count + 1
+            failed_count = 0 if await self._claim_expired(is_released) and is_renewed else failed_count + 1
             if failed_count:
                 pause_s = RENEW_PAUSE_S_MIN * 2 ** min(failed_count - 1, 8)
                 await trio.sleep(min(pause_s, RENEW_PAUSE_S_MAX, interval_s))
@@ -357,13 +359,13 @@ class Leases:
             self._count_granted(vm.vm_id, sent)
         return True
 
-    async def _claim_expired(self) -> bool:
+    async def _claim_expired(self, is_released: Callable[[str], bool]) -> bool:
         """Reclaim the expired leases of VMs that keep running. Returns False if that must be retried."""
         for vm_id in [vm.vm_id for vm, placement in self._ours() if not placement.expires_ms]:
             vm = self.state.view.vm(vm_id)
             if vm is None or vm.placement is None or vm.placement.node_id != self.node_id:
                 continue
-            if self._keeps_running(vm) and not self.is_released(vm_id):
+            if self._keeps_running(vm) and not is_released(vm_id):
                 try:
                     await self.claim(vm_id, why=vm.placement.why)
                 except FormationError as exc:

@@ -118,7 +118,7 @@ def test_a_guest_is_fenced_while_the_tasks_of_its_lease_keep_failing():
     async def story(world, _, index):
         (guest,) = world.processes()
         tasks = [task for (_, place), task in waiting_tasks(world, index).items() if place.startswith(Leases.__name__)]
-        leases = world[index].vmm._leases
+        leases = world[index].vmm.context.leases
         leases._tidy = leases._shutdown_at_s = fail
         assert [raise_in(task) for task in tasks] == [True, True]
         world.partition(index)

@@ -63,7 +63,7 @@ class Advertiser:
             name=settings.name,
             addresses=self._local.p2p.local_addresses(),
             public_address=self._local.public_address(),
-            capacity=self._vmm.capacity,
+            capacity=self._vmm.capacity.current,
             hypervisor=self.hypervisor,
             version=__version__,
             cordon=self._vmm.cordon,
@@ -94,7 +94,7 @@ class Advertiser:
                     what="this node's addresses or capacity changed",
                     addresses=self._local.p2p.local_addresses(),
                     public_address=self._local.public_address(),
-                    capacity=self._vmm.capacity,
+                    capacity=self._vmm.capacity.current,
                     hypervisor=self.hypervisor,
                     cordon=self._vmm.advertised_cordon,
                 )

@@ -9,14 +9,14 @@ from formation.node.queries.local import LocalNode
 from formation.node.queries.storage import storage_problems
 from formation.node.sharing.space import claim_free_space
 from formation.supervision import Task
-from formation.vmm.service import VmmService
+from formation.vmm.service.capacity import Capacity
 from formation.vmm.service.conditions import Conditions
 
 
-def storage_feature(local: LocalNode, vmm: VmmService, conditions: Conditions) -> Feature:
+def storage_feature(local: LocalNode, capacity: Capacity, conditions: Conditions) -> Feature:
     """Declare the feature."""
     return Feature(
         name="storage",
-        host_tasks=[Task("disk reserve", partial(claim_free_space, local.settings, vmm))],
+        host_tasks=[Task("disk reserve", partial(claim_free_space, local.settings, capacity))],
         problems=[partial(storage_problems, local, conditions)],
     )

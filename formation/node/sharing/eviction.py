@@ -70,7 +70,7 @@ async def evict(local: LocalNode, vmm: VmmService, vm: VmRecord, *, stop: bool) 
     log.info("vm.evicted", vm_id=vm_id, holder=holder)
     if holder != local.node_id:
         return result("moved", holder)
-    if not await _wait(lambda: not vmm.uses_disks(vm_id), STOP_WAIT_S):
+    if not await _wait(lambda: not vmm.disk_users.uses_disks(vm_id), STOP_WAIT_S):
         return result("stopping", holder)
     await _wait(lambda: (now := local.state.view.vm(vm_id)) is None or not vmm.reservations.held(now).vcpus, REPORT_WAIT_S)
     return result("stopped", holder)
@@ -88,7 +88,7 @@ async def _migrate(local: LocalNode, vmm: VmmService, vm_id: str) -> str:
         if vm is None or vm.placement is None:
             return True
         if is_idle(vm):
-            is_down = vm.status.phase in (VmPhase.STOPPED, VmPhase.FAILED) and not vmm.uses_disks(vm_id)
+            is_down = vm.status.phase in (VmPhase.STOPPED, VmPhase.FAILED) and not vmm.disk_users.uses_disks(vm_id)
             return is_down and vm.status.revision == vm.spec.revision
         return not shall_run(vm) or vm.status.phase is VmPhase.RUNNING
 

@@ -12,14 +12,14 @@ from formation.core.files.reserve import Reserve
 from formation.core.files.space import headroom_bytes
 from formation.node.settings import NodeSettings, offered_capacity
 from formation.state.store.wal import SEGMENT_SIZE_BYTES
-from formation.vmm.service import VmmService
+from formation.vmm.service.capacity import Capacity
 
 log = structlog.get_logger(__name__)
 
 POLL_S = 10.0
 
 
-async def claim_free_space(settings: NodeSettings, vmm: VmmService) -> None:
+async def claim_free_space(settings: NodeSettings, capacity: Capacity) -> None:
     """Run until cancelled. The default capacity follows the free space at start, when the disk may have been full."""
     fill = partial(Reserve(settings.data_dir).fill, segment_size_bytes=SEGMENT_SIZE_BYTES)
     failure, is_first = "", True
@@ -27,8 +27,8 @@ async def claim_free_space(settings: NodeSettings, vmm: VmmService) -> None:
         try:
             if headroom_bytes(settings.data_dir) >= SEGMENT_SIZE_BYTES:
                 await trio.to_thread.run_sync(fill)
-            vmm.raise_disk_capacity(
-                offered_capacity(settings, stored_bytes=await vmm.stored_bytes()).disk_gib, is_first=is_first
+            capacity.raise_disk_offer(
+                offered_capacity(settings, stored_bytes=await capacity.stored_bytes()).disk_gib, is_first=is_first
             )
             is_first = False
         except (OSError, HostError) as exc:

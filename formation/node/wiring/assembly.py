@@ -44,7 +44,8 @@ from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.host.memory import HostMemory, read_host_memory
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.qemu.templates.store import TEMPLATES_FOLDER
-from formation.vmm.service import VmmService
+from formation.vmm.service.assembly import build_vmm
+from formation.vmm.service.basis import Basis
 
 
 def assemble(
@@ -85,26 +86,28 @@ def assemble(
     names = network.dns.zone.names
     kernels = KernelStore(settings.data_dir / "kernels", cache_dir=settings.cache_dir, mirror=settings.debian_mirror)
     pack.caches.add([Cache(name="guest kernel", directory=kernels.directory, idle_max_s=None)])
-    vmm = VmmService(
-        node_id=key.node_id,
-        state=state,
-        pack=pack,
-        net=net,
-        streams=p2p,
-        hypervisor=hypervisor,
-        sleep_reserved_percent=settings.sleep_reserved_percent,
-        copy_rate_bytes_per_s=settings.copy_mbit * 1_000_000 // 8,
-        data_dir=settings.data_dir / "vms",
-        capacity=capacity,
-        is_live=local.is_live_member,
-        clock=clock,
-        rng=rng,
-        host_devices=host_devices,
-        read_host_memory=read_host_memory,
-        names=names,
-        announcer=network.rotation.announcer,
-        key=key,
-        kernels=kernels,
+    vmm = build_vmm(
+        Basis(
+            node_id=key.node_id,
+            state=state,
+            pack=pack,
+            net=net,
+            streams=p2p,
+            hypervisor=hypervisor,
+            sleep_reserved_percent=settings.sleep_reserved_percent,
+            copy_rate_bytes_per_s=settings.copy_mbit * 1_000_000 // 8,
+            data_dir=settings.data_dir / "vms",
+            capacity=capacity,
+            is_live=local.is_live_member,
+            clock=clock,
+            rng=rng,
+            host_devices=host_devices,
+            read_host_memory=read_host_memory,
+            names=names,
+            announcer=network.rotation.announcer,
+            key=key,
+            kernels=kernels,
+        )
     )
     # The hypervisor's driver limits and evicts them, because only it knows when one is being made or cloned.
     pack.caches.add([Cache(name="VM templates", directory=settings.data_dir / "vms" / TEMPLATES_FOLDER, idle_max_s=None)])

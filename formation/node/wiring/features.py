@@ -45,7 +45,7 @@ def list_features(node: Node) -> list[Feature]:
     reports = DiagnosticsApi(node.diagnostics, node.status, lambda: examine_host(node.settings, vmm.capabilities))
     return [
         process_feature(local, node.faults, reports, node.forward),
-        storage_feature(local, vmm, vmm.conditions),
+        storage_feature(local, vmm.capacity, vmm.conditions),
         peers_feature(local, mesh),
         state_feature(local, vmm.conditions, node.cells, submitter, owners),
         images_feature(local, key, pack, submitter, node.relay, node.kernel_store, vmm),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from heapq import nlargest
 from pathlib import Path
 
@@ -42,6 +42,10 @@ class LocalSharing:
     def is_published(self) -> bool:
         """Whether other nodes can know the policy."""
         return self._state.view.sharing(self._node_id).policy == self.current.policy
+
+    def evicted(self) -> Collection[str]:
+        """Return the ids of the VMs that the operator has evicted."""
+        return self.current.policy.evicted
 
     async def update(self, change: Callable[[SharingPolicy], SharingPolicy]) -> None:
         """Change the policy durably. On `HostError` the previous one stays in force."""

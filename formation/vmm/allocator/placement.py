@@ -11,8 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -21,7 +20,6 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError
 from formation.core.event.pins import Pin
 from formation.core.failover import UNKNOWN_PLACEMENT, could_host, failover_source, failover_why
-from formation.core.files.formats import damaged, read_bytes
 from formation.core.ids import NodeId
 from formation.core.model.copies import is_automatic
 from formation.core.model.restore_choice import is_lost_with
@@ -32,6 +30,7 @@ from formation.core.spec.kept_data import is_disposable, keeps_data
 from formation.core.units import MIB
 from formation.net.config.ports import routed_conflict
 from formation.vmm.allocator.absence import Absence
+from formation.vmm.allocator.cordon import LocalCordon
 from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
 from formation.vmm.allocator.reservations import Reservations, migrating_size, parked_at
@@ -51,9 +50,8 @@ from formation.vmm.disks.growth import grown_size
 from formation.vmm.eviction import is_idle, may_begin_elsewhere, outlives_holder, shall_run, stopped_move_hint
 from formation.vmm.hypervisor.hardware import Size
 from formation.vmm.hypervisor.interface import Hypervisor
-from formation.vmm.hypervisor.process.vm_directory import write_durably
 from formation.vmm.machine.states import Asleep, Booting, Running
-from formation.vmm.migration.target import MigrationTarget
+from formation.vmm.migration.moves import Moves
 from formation.vmm.runtime_state import RuntimeState
 
 # Margin past a lease's end, because the local clock may be ahead of consensus time by the voters' clock skew.
@@ -64,7 +62,6 @@ ABSENCE_SAMPLE_S = 1.0
 STRANDED_LAG_S_MAX = 120
 OTHER_HYPERVISOR_LABEL = "other-hypervisor"
 """The node label that advertises `Capabilities.other`."""
-_CORDON_FILE = "cordon"
 
 
 class _Totals(NamedTuple):
@@ -75,32 +72,37 @@ class _Totals(NamedTuple):
     """Nodes that hold a VM, or the disks of a standby replica."""
 
 
+class NodeConditions(Protocol):
+    """What nodes report about themselves outside the replicated state."""
+
+    def is_full(self, node_id: str) -> bool:
+        """Whether a node's disk is full."""
+
+    def why_closed(self, node_id: str) -> str:
+        """Return why a node takes no new VM now; empty if it does."""
+
+    def routed_ports(self, node_id: str) -> Mapping[str, str]:
+        """Return the ports that a node forwards to apps, with their owners. No other account's VM gets them."""
+
+    def borrowed_mib(self, node_id: str) -> int:
+        """Return the memory that a node's VMs use beyond their reservations."""
+
+
 @dataclass(eq=False, repr=False, kw_only=True)
 class Placer:
     """Makes placement and failover decisions on this node."""
 
     node_id: NodeId
     state: State
-    data_dir: Path
-    """Where the cordon state is stored."""
     hypervisor: Hypervisor
     runtimes: Mapping[str, RuntimeState]
     """The in-memory state by VM id."""
     reservations: Reservations
-    arrivals: Callable[[], MigrationTarget]
-    """Returns the `MigrationTarget`; a callable, because the two depend on each other."""
+    moves: Moves
+    local_cordon: LocalCordon
+    conditions: NodeConditions
     is_live: Callable[[NodeId], bool]
     """Whether another node is reachable from this one."""
-    is_full: Callable[[str], bool]
-    """Whether a node's disk is full."""
-    why_closed: Callable[[str], str]
-    """Why a node takes no new VM now; empty if it does."""
-    routed_ports: Callable[[str], Mapping[str, str]]
-    """The ports that a node forwards to apps, with their owners. No other account's VM gets them."""
-    borrowed_mib: Callable[[str], int]
-    """The memory that a node's VMs use beyond their reservations."""
-    is_needed: Callable[[VmRecord], bool]
-    """False for a replica that its service does not need."""
     clock: Clock
 
     def __post_init__(self) -> None:
@@ -108,18 +110,15 @@ class Placer:
         self._absence = Absence()
         self._stalls = Absence()
         """By the id of a local VM that the full disk keeps down."""
-        self._cordon_path = self.data_dir / _CORDON_FILE
-        self.cordon = _read_cordon(self._cordon_path)
-        """Whether this node accepts new VMs. Change it with `set_cordon`."""
 
-    async def set_cordon(self, cordon: Cordon) -> None:
-        """Set the cordon state durably. On `HostError` nothing has changed."""
-        await trio.to_thread.run_sync(write_durably, self._cordon_path, cordon.encode())
-        self.cordon = cordon
+    @property
+    def cordon(self) -> Cordon:
+        """Whether this node accepts new VMs."""
+        return self.local_cordon.current()
 
     def choose(self, record: VmRecord) -> str | None:
         """Return why this node should claim the VM; None if it should not."""
-        if not self.hypervisor.capabilities.name or not self.is_needed(record):
+        if not self.hypervisor.capabilities.name:
             return None
         decision = self.decide(record)
         if decision.node_id != self.node_id:
@@ -374,6 +373,10 @@ class Placer:
         # A holder with a full disk keeps renewing the lease of a VM that still works.
         return not self._can_host(placement.node_id) and self.failover_in_s(record) <= 0
 
+    def may_take_over(self, record: VmRecord) -> bool:
+        """Whether a VM is placed on another node, and may start elsewhere now."""
+        return record.placement is not None and record.placement.node_id != self.node_id and self.is_lost(record)
+
     def live_nodes(self) -> list[NodeRecord]:
         """Return the reachable nodes, with this node's current cordon state."""
         live = [node for node in self.state.view.nodes() if self.is_up(node.node_id)]
@@ -384,13 +387,13 @@ class Placer:
         return node_id == self.node_id or self.is_live(NodeId(node_id))
 
     def _can_host(self, node_id: str) -> bool:
-        return self.is_up(node_id) and not self.is_full(node_id)
+        return self.is_up(node_id) and not self.conditions.is_full(node_id)
 
     def _promises(self, vm_id: str) -> dict[str, Resources]:
         """Return what the other VMs reserve on each node, plus the memory that they use beyond that."""
         promises = self.reservations.promises(but=vm_id)
         for node_id, promised in promises.items():
-            if borrowed_mib := self.borrowed_mib(node_id):
+            if borrowed_mib := self.conditions.borrowed_mib(node_id):
                 promises[node_id] = msgspec.structs.replace(promised, memory_mib=promised.memory_mib + borrowed_mib)
         return promises
 
@@ -407,7 +410,7 @@ class Placer:
     def _placed_or_pending(self) -> Iterator[VmRecord]:
         """Yield the VMs that are placed, or that this node is claiming or receiving."""
         yield from self._totals().placed
-        for vm_id in {*self.runtimes, *(vm_id for vm_id, _ in self.arrivals().promised())}:
+        for vm_id in {*self.runtimes, *(vm_id for vm_id, _ in self.moves.promised())}:
             record = self.state.view.vm(vm_id)
             if record is not None and record.placement is None:
                 yield record
@@ -433,12 +436,14 @@ class Placer:
             if vm.vm_id == vm_id:
                 continue
             runtime = self.runtimes.get(vm.vm_id)
-            is_claimed = (runtime is not None and runtime.claim_needs is not None) or self.arrivals().is_receiving(vm.vm_id)
+            is_claimed = (runtime is not None and runtime.claim_needs is not None) or self.moves.is_receiving(vm.vm_id)
             node_id = self.node_id if is_claimed else vm.placement.node_id if vm.placement is not None else None
             if node_id is None:
                 continue
             # A VM does not reserve a port that its node has refused it.
-            grantable = (port for port in ports if not routed_conflict(self.routed_ports(node_id), vm.owner, (port,)))
+            grantable = (
+                port for port in ports if not routed_conflict(self.conditions.routed_ports(node_id), vm.owner, (port,))
+            )
             if shared_port(ports, vm) and (port := shared_port(list(grantable), vm)):
                 taken_ports[node_id] = port
             if vm.owner != owner:
@@ -460,8 +465,12 @@ class Placer:
             copy_ranks=copy_ranks(start_points_of(self.state.view, vm_id) or ()),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
             | volume_rejections(self.state.view, owner, spec, nodes)
-            | {node.node_id: why for node in nodes if (why := routed_conflict(self.routed_ports(node.node_id), owner, ports))}
-            | {node.node_id: why for node in nodes if (why := self.why_closed(node.node_id))},
+            | {
+                node.node_id: why
+                for node in nodes
+                if (why := routed_conflict(self.conditions.routed_ports(node.node_id), owner, ports))
+            }
+            | {node.node_id: why for node in nodes if (why := self.conditions.why_closed(node.node_id))},
         )
 
     def _where_disks_are(self, vm_id: str) -> dict[str, str]:
@@ -489,11 +498,3 @@ class Placer:
         holder = source and source.placement and self.state.view.node(source.placement.node_id)
         # Without a source, the clone is placed anywhere and reports the failure from there.
         return {"node": holder.name} if holder else {}
-
-
-def _read_cordon(path: Path) -> Cordon:
-    data = read_bytes(path)
-    try:
-        return Cordon.OPEN if data is None else Cordon(data.decode())
-    except ValueError as exc:
-        raise damaged(path, "unknown cordon state", fix="remove the file to uncordon this node") from exc

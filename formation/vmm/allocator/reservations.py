@@ -8,14 +8,14 @@ one. No method awaits, so a caller that checks and then reserves cannot be overt
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgspec
 
 from formation.core.ids import NodeId
-from formation.core.model.sharing import OPEN_POLICY, Sharing
+from formation.core.model.sharing import AMOUNT_MAX, OPEN_POLICY, Sharing, UnusedDisk
 from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.model.workload.sleep import is_sleeping
 from formation.core.spec import NodeRecord, Resources, VmPhase, VmRecord, VmSpec, cpu_millis_of, with_cpu_millis
@@ -31,9 +31,15 @@ from formation.vmm.allocator.limits import (
     snapshot_mib_of,
     usage_of,
 )
+from formation.vmm.allocator.local_sharing import LocalSharing
 from formation.vmm.allocator.scoring import NOTHING, add, describe_shortfall, fits, free_of, larger, less, promised
 from formation.vmm.allocator.volumes import without_stored
+from formation.vmm.copies.stores import Stores
 from formation.vmm.dependencies import State, StateView
+from formation.vmm.disks.sets import DiskSets
+from formation.vmm.host.memory import MemoryState
+from formation.vmm.ledger import Ledger
+from formation.vmm.migration.moves import Moves
 from formation.vmm.runtime_state import RuntimeState
 
 
@@ -66,19 +72,44 @@ class Reservations:
     node_id: NodeId
     state: State
     runtimes: Mapping[str, RuntimeState]
-    incoming: Callable[[], Iterable[tuple[str, Resources]]]
-    """Yields (VM id, resources) for each incoming migration."""
-    own_sharing: Callable[[], Sharing]
-    """Returns this node's policy and unused disks, which may not be published yet."""
-    is_exhausted: Callable[[], bool]
-    """Whether the host is low on memory, and no VM can give any back."""
+    ledger: Ledger
+    moves: Moves
+    memory: MemoryState
+    local_sharing: LocalSharing
+    disks: DiskSets
+    stores: Stores
 
     def __post_init__(self) -> None:
         self._cached: _Totals | None = None
+        self._charged_vms: tuple[VmRecord, ...] | None = None
+        """These are the records for which the unused disks were last counted."""
 
     def sharing(self, node_id: str) -> Sharing:
         """Return a node's sharing policy and unused disks."""
-        return self.own_sharing() if node_id == self.node_id else self.state.view.sharing(node_id)
+        if node_id != self.node_id:
+            return self.state.view.sharing(node_id)
+        # A transfer to another account counts as soon as the state shows it.
+        if self.state.view.vms() is not self._charged_vms:
+            self.count_unused_disks()
+        return self.local_sharing.current
+
+    def count_unused_disks(self) -> None:
+        """Charge the stored copies, the retained disks and those of transferred VMs to their accounts."""
+        view = self.state.view
+        self._charged_vms = view.vms()
+        records = filter(None, map(view.vm, self.ledger.vm_ids()))
+        transferred = {vm.vm_id: charge for vm in records if (charge := self.transfer_charge(vm))}
+        self.local_sharing.set_unused_disks(self.stores.charges() | self.disks.charges() | transferred)
+
+    def transfer_charge(self, record: VmRecord) -> UnusedDisk | None:
+        """Return the disk space of a transferred VM that still counts against its previous owner."""
+        entry = self.disks.retention.catalog.get(record.vm_id)
+        # The catalog may not have seen the transfer yet.
+        account = entry.charged_to or entry.owner
+        if account in ("", record.owner):
+            return None
+        usage = usage_of(self.held(record), snapshot_mib=self.snapshot_mib(record))
+        return UnusedDisk(account, min(usage.disk_mib, AMOUNT_MAX))
 
     def held(self, record: VmRecord) -> Resources:
         """Return what a VM holds on the node where it is placed."""
@@ -172,7 +203,7 @@ class Reservations:
 
     def must_wait_for_memory(self, record: VmRecord) -> bool:
         """Whether a VM may not get a process now. One whose owner has reserved memory for it always may."""
-        return record.spec.reserves_least and self.is_exhausted()
+        return record.spec.reserves_least and self.memory.is_exhausted
 
     def wake_shortfall(self, vm_id: str) -> str:
         """Return why a sleeping VM does not fit beside this node's other VMs that are awake; empty if it does.
@@ -212,7 +243,7 @@ class Reservations:
     def _corrections(self, but: str) -> Iterator[tuple[Holding, Holding]]:
         """Yield (counted in the totals, actual) for the VMs of which this node knows more than the state shows."""
         view, holdings = self.state.view, self._totals().holdings
-        incoming = dict(self.incoming())
+        incoming = dict(self.moves.promised())
         for vm_id, needs in ({key: runtime.claim_needs for key, runtime in self.runtimes.items()} | incoming).items():
             record, counted = view.vm(vm_id), holdings.get(vm_id)
             if vm_id == but or record is None:

@@ -7,12 +7,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-import trio
-
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId
-from formation.core.model.sharing import Sharing
 from formation.core.spec import Cordon, Resources, VmRecord
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.hypervisor.interface import Hypervisor
@@ -25,35 +22,39 @@ COPIES_FOLDER = "copies"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CopyContext:
-    """The node's identity and services. The functions may be called only once the node is built."""
+class StoreContext:
+    """The stores need only this. They come first, because their size decides the node's free capacity."""
 
     node_id: NodeId
-    key: KeyPair
     folder: Path
     """The directory of the object stores. It may not exist yet."""
     state: State
+    clock: Clock
+
+    def now_ms(self) -> int:
+        """Return the wall clock, in milliseconds since the Unix epoch."""
+        return self.clock.now_ns() // NS_PER_MS
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CopyContext(StoreContext):
+    """The other parts also need these services."""
+
+    key: KeyPair
     streams: Streams
     hypervisor: Hypervisor
     ledger: Ledger
     secrets: SecretStore
     runtimes: Mapping[str, RuntimeState]
-    clock: Clock
     rng: random.Random
     is_live: Callable[[NodeId], bool]
     """Whether another node is a member and is reachable."""
-    sharing: Callable[[], Sharing]
-    """This node's current sharing policy, which may not be published yet."""
     free: Callable[[NodeId], Resources]
     """A node's capacity less what its VMs have reserved."""
-    cordon: Callable[[], Cordon] = lambda: Cordon.OPEN
-    disk_violation: Callable[[str, int], str] = lambda _account, _growth_mib: ""
+    cordon: Callable[[], Cordon]
+    disk_violation: Callable[[str, int], str]
     """Why this node's sharing policy does not let an account store this many more MiB; empty if it does."""
-    check_disks: Callable[[VmRecord], Awaitable[None]] = lambda _record: trio.lowlevel.checkpoint()  # noqa: ASYNC105
+    check_disks: Callable[[VmRecord], Awaitable[None]]
     """Raises `HostError` if one of a local VM's disks is missing or damaged."""
     rate_bytes_per_s: int = 0
     """The bandwidth limit of background transfers in each direction; 0: unlimited."""
-
-    def now_ms(self) -> int:
-        """Return the wall clock, in milliseconds since the Unix epoch."""
-        return self.clock.now_ns() // NS_PER_MS

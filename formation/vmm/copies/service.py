@@ -18,10 +18,10 @@ from formation.vmm.copies.upkeep.service import Upkeep
 class Copies:
     """Takes points of the local VMs, and holds and restores the points of any VM."""
 
-    def __init__(self, context: CopyContext) -> None:
+    def __init__(self, context: CopyContext, stores: Stores) -> None:
         self.context = context
         self.keys = Keys(context)
-        self.stores = Stores(context)
+        self.stores = stores
         self.transfer = Transfer(context, self.stores)
         self.holder = Holder(context, self.stores, self.transfer, local_keys=self.keys.local)
         self.restorer = Restorer(context, stores=self.stores, transfer=self.transfer, keys=self.keys)

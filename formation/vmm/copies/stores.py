@@ -31,7 +31,7 @@ from formation.core.model.copies import BackupSet
 from formation.core.model.sharing import UnusedDisk
 from formation.core.units import GIB, MIB, format_size
 from formation.state.change_feed import Level
-from formation.vmm.copies.context import CopyContext
+from formation.vmm.copies.context import StoreContext
 from formation.vmm.copies.keeping import Catalog, is_abandoned, updated
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 
@@ -141,7 +141,7 @@ class Holding:
 class Stores:
     """The object stores in `vms/copies`."""
 
-    def __init__(self, context: CopyContext) -> None:
+    def __init__(self, context: StoreContext) -> None:
         self._context = context
         self._holdings: dict[str, Holding] = {}
         self._scans = trio.CapacityLimiter(SCAN_COUNT_MAX)

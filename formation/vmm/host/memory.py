@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +26,18 @@ class HostMemory(NamedTuple):
     total_mib: int
     available_mib: int
     """Free, or cache that the kernel can drop."""
+
+
+@dataclass(slots=True)
+class MemoryState:
+    """The latest conclusions from the host's memory and that of its VMs."""
+
+    is_low: bool = False
+    """Whether the host has too little memory left for a new VM."""
+    is_exhausted: bool = False
+    """The host is low on memory, and no VM is far enough above its reservation to give some back."""
+    borrowed_mib: int = 0
+    """What the VMs use beyond their reservations."""
 
 
 def read_host_memory(root: Path = Path("/")) -> HostMemory | None:

@@ -15,7 +15,7 @@ import msgspec
 
 from formation.core.errors import ConflictError, UnavailableError
 from formation.core.ids import NodeId
-from formation.core.model.sharing import AMOUNT_MAX, GROWTH_REJECTED, UnusedDisk
+from formation.core.model.sharing import GROWTH_REJECTED
 from formation.core.model.workload.reasons import NO_ROOM_FOR_OWNER
 from formation.core.spec import ROOT_DISK, Resources, VmPhase, VmRecord, VmSpec
 from formation.core.units import MIB
@@ -48,8 +48,7 @@ class Admission:
     reservations: Reservations
     ledger: Ledger
     runtimes: dict[str, RuntimeState]
-    catalog: Callable[[], DiskCatalog]
-    """Returns the disk catalog; a callable, because its owner depends on this class."""
+    catalog: DiskCatalog
     measure: Callable[[str], Awaitable[int]]
     """Returns the bytes that a VM's disks take, without its snapshots."""
     measure_disks: Callable[[str], Mapping[str, DiskSpace]] = lambda _: {}
@@ -68,7 +67,7 @@ class Admission:
     def grant(self, record: VmRecord, needs: Resources) -> str:
         """Reserve `needs` for a VM. Returns why that is not possible; empty if it is reserved."""
         # Files that are already here need no permission.
-        sizes = {} if self.catalog().get(record.vm_id).has_overrun else disk_sizes_gib(self.ledger.folder / record.vm_id)
+        sizes = {} if self.catalog.get(record.vm_id).has_overrun else disk_sizes_gib(self.ledger.folder / record.vm_id)
         on_disk_gib = charged_gib(record.spec, sizes, self._loads(record))
         had = larger(self.granted(record), msgspec.structs.replace(NOTHING, disk_gib=on_disk_gib))
         shortfall = self.reservations.shortfall(record, had=had, needs=needs)
@@ -116,7 +115,7 @@ class Admission:
           incoming: a snapshot or a retained set whose disks the VM is about to get. They may be of a larger VM.
           more_bytes: the data on growing disks that are about to be restored, by name.
         """
-        spec, removed = record.spec, self.catalog().get(record.vm_id).volumes.removed
+        spec, removed = record.spec, self.catalog.get(record.vm_id).volumes.removed
         sizes = Counter(spec.disk_sizes_gib)
         own = disk_sizes_gib(self.ledger.folder / record.vm_id)
         sizes |= Counter({name: size_gib for name, size_gib in own.items() if name not in removed})
@@ -188,7 +187,7 @@ class Admission:
         Until the VM fits, it may not run, and its disks also count against the previous owner. Otherwise an account could
         exceed its limit by giving VMs away to accounts that it has created.
         """
-        runtime, entry = self._runtime(record), self.catalog().get(record.vm_id)
+        runtime, entry = self._runtime(record), self.catalog.get(record.vm_id)
         runtime.owner_violation = ""
         if not entry.charged_to or record.placement is None or record.placement.node_id != self.node_id:
             return
@@ -196,17 +195,7 @@ class Admission:
         if not self.is_evicted(record.vm_id):
             runtime.owner_violation = self._violation(record, had=NO_USAGE, needs=needs)
             if not runtime.owner_violation:
-                await self.catalog().put(record.vm_id, msgspec.structs.replace(entry, charged_to=""))
-
-    def transfer_charge(self, record: VmRecord) -> UnusedDisk | None:
-        """Return the disk space of a transferred VM that still counts against its previous owner."""
-        entry = self.catalog().get(record.vm_id)
-        # The catalog may not have seen the transfer yet.
-        account = entry.charged_to or entry.owner
-        if account in ("", record.owner):
-            return None
-        usage = usage_of(self.reservations.held(record), snapshot_mib=self.reservations.snapshot_mib(record))
-        return UnusedDisk(account, min(usage.disk_mib, AMOUNT_MAX))
+                await self.catalog.put(record.vm_id, msgspec.structs.replace(entry, charged_to=""))
 
     def is_evicted(self, vm_id: str) -> bool:
         """Whether this node's operator has evicted a VM."""

@@ -7,7 +7,6 @@ be observed again is kept in the VM's `RuntimeState`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass
 
 import trio
@@ -20,6 +19,7 @@ from formation.core.model.workload.runs import due_tick
 from formation.core.spec import Cordon, Desired, Placement, VmPhase, VmRecord, VmSpec
 from formation.net.service import NetService
 from formation.state.change_feed import Level
+from formation.vmm.allocator.autoscaler import Scaler
 from formation.vmm.allocator.placement import Placer
 from formation.vmm.dependencies import State
 from formation.vmm.devices.boot_request import boot_digest
@@ -33,8 +33,8 @@ from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.machine.restart import Cause, decide_restart
 from formation.vmm.machine.states import Asleep, Booting, Ended, Failing, Present, Running, Stopping
 from formation.vmm.machine.status import derive_status, is_retrying
+from formation.vmm.migration.moves import Moves
 from formation.vmm.migration.source import Migration
-from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal, Observed, ReportedStatus
 from formation.vmm.runtime_state import RuntimeState
 from formation.vmm.start_order import has_ever_run
@@ -62,24 +62,16 @@ class VmObserver:
     ledger: Ledger
     leases: Leases
     migration: Migration
-    arrivals: MigrationTarget
+    moves: Moves
+    retention: Retention
     runtimes: dict[str, RuntimeState]
     """The in-memory state by VM id."""
     placer: Placer
+    scaler: Scaler
     admission: Admission
-    is_spare: Callable[[VmRecord], bool]
-    """Whether a VM's service has enough replicas without it."""
     clock: Clock
 
     def __post_init__(self) -> None:
-        self.retention = Retention(
-            node_id=self.node_id,
-            state=self.state,
-            hypervisor=self.hypervisor,
-            ledger=self.ledger,
-            is_unused_copy=self.arrivals.is_unused_copy,
-            moved_to=self.migration.moved_to,
-        )
         self._level_since_s = math.inf
         self._reported_gone: set[str] = set()
         """Deleted VMs whose `vm.gone` event is not final yet."""
@@ -115,10 +107,10 @@ class VmObserver:
         if record.placement is None:
             return self._unplaced_goal(vm_id, record)
         if record.placement.node_id != self.node_id:
-            if self.arrivals.is_awaited(vm_id, record.placement):
+            if self.moves.is_awaited(vm_id, record.placement):
                 return Goal.UNDECIDED
             # Leftovers from an earlier placement are cleared first, and never become the VM's disks.
-            is_ours_next = not self.is_held(vm_id) and self.placer.is_lost(record) and self.placer.choose(record) is not None
+            is_ours_next = not self.is_held(vm_id) and self.placer.is_lost(record) and self.claim_reason(record) is not None
             return Goal.CLAIM if is_ours_next else Goal.ELSEWHERE
         held, recovery = self.ledger.get(vm_id), record.spec.recovery
         if held is not None and recovery is not None and held.fence < recovery.fence:
@@ -127,6 +119,14 @@ class VmObserver:
         if held is not None and self._has_been_away(held, vm_id, record.placement):
             return Goal.ELSEWHERE
         return self._held_goal(vm_id, record, record.placement)
+
+    def claim_reason(self, record: VmRecord) -> str | None:
+        """Return why this node should claim a VM; None if it should not."""
+        return self.placer.choose(record) if self.scaler.is_needed(record) else None
+
+    def has_left(self, vm_id: str) -> bool:
+        """Whether this node has given up a VM's lease on purpose."""
+        return self.goal(vm_id) is Goal.LEFT
 
     def _has_been_away(self, held: LedgerEntry, vm_id: str, placement: Placement) -> bool:
         """Whether a stopped VM was moved here from a node that took a point after the local files were last used."""
@@ -138,14 +138,14 @@ class VmObserver:
 
     def _held_goal(self, vm_id: str, record: VmRecord, placement: Placement) -> Goal:
         may_run, holds = self.leases.may_run(vm_id, placement), self.leases.holds(vm_id, placement)
-        has_come, has_process = self.arrivals.has_come(vm_id), self.runtime(vm_id).vm is not None
+        has_come, has_process = self.moves.has_come(vm_id), self.runtime(vm_id).vm is not None
         if may_run and self.migration.is_undecided(vm_id):
             return Goal.UNDECIDED
         if not has_come and self.placer.is_stranded(record):
             return Goal.STRANDED if holds else Goal.LEFT
         if record.spec.next_failover is not None and (may_run or not (has_process or has_come)):
             return Goal.NEW_POLICY
-        if may_run and self.is_spare(record):
+        if may_run and self.scaler.is_surplus(record):
             return Goal.SPARE
         is_leaving = self.placer.is_leaving(record) and not has_come
         if may_run and holds and self._shall_move(record, is_leaving=is_leaving):
@@ -179,7 +179,7 @@ class VmObserver:
         return run is not None and (run.number, run.generation) == (permitted, record.spec.generation)
 
     def _unplaced_goal(self, vm_id: str, record: VmRecord) -> Goal:
-        is_next = record.spec.desired is Desired.RUNNING and self.placer.choose(record) is not None
+        is_next = record.spec.desired is Desired.RUNNING and self.claim_reason(record) is not None
         if not is_next and vm_id not in self.ledger:
             return Goal.UNPLACED
         if self.retention.has_unplaced_disks(record):
@@ -197,7 +197,7 @@ class VmObserver:
         if self.migration.is_restarting(vm_id):
             return self._continues_restart(record)
         if self.runtime(vm_id).vm is None:
-            return not self.arrivals.has_come(vm_id) and self._moves_stopped(record)
+            return not self.moves.has_come(vm_id) and self._moves_stopped(record)
         return (is_leaving or self.migration.is_requested(vm_id)) and self._can_move(record)
 
     def _continues_restart(self, record: VmRecord) -> bool:
@@ -283,8 +283,8 @@ class VmObserver:
             must_restore=record is not None and vm is None and self.retention.head_to_restore(record) is not None,
             must_retain=has_files and self.retention.must_retain(vm_id),
             is_attached=runtime.provisions.is_attached and is_gathered,
-            is_coming=self.arrivals.is_receiving(vm_id),
-            has_come=self.arrivals.has_come(vm_id),
+            is_coming=self.moves.is_receiving(vm_id),
+            has_come=self.moves.has_come(vm_id),
             must_adopt=runtime.must_adopt,
             must_abort=isinstance(guest, Failing),
             must_reap=isinstance(guest, Ended) or vm is not runtime.vm,

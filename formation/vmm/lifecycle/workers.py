@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import trio
 
@@ -18,23 +17,29 @@ from formation.supervision import contain, contained, report_fault
 _TASK = "VM reconciliation"
 
 
-@dataclass(eq=False, repr=False, kw_only=True)
+class Work(Protocol):
+    """What a worker does for its VM."""
+
+    async def reconcile(self, vm_id: str) -> None:
+        """Move a VM towards its desired state."""
+
+    def interrupt(self, vm_id: str) -> None:
+        """Cancel a VM's current step if it is no longer wanted."""
+
+    def rest(self, vm_id: str) -> None:
+        """Delay a VM's next reconciliation after an unexpected exception."""
+
+
 class Workers:
     """The reconciliation workers of one node."""
 
-    reconcile: Callable[[str], Awaitable[None]]
-    """Moves a VM towards its desired state."""
-    interrupt: Callable[[str], None]
-    """Cancels a VM's current step if it is no longer wanted."""
-    rest: Callable[[str], None]
-    """Delays a VM's next reconciliation after an unexpected exception."""
-
-    def __post_init__(self) -> None:
+    def __init__(self) -> None:
         self.fault_count = 0
         """The number of unexpected exceptions."""
         self._dirty: set[str] = set()
         self._working: set[str] = set()
         self._nursery: trio.Nursery | None = None
+        self._reconciler: Work | None = None
 
     @property
     def working_count(self) -> int:
@@ -42,22 +47,24 @@ class Workers:
         return len(self._working)
 
     @contextmanager
-    def open(self, nursery: trio.Nursery) -> Iterator[None]:
+    def open(self, nursery: trio.Nursery, reconciler: Work) -> Iterator[None]:
         """Run the workers in this nursery for the duration of the block."""
-        self._nursery = nursery
+        self._nursery, self._reconciler = nursery, reconciler
         try:
             yield
         finally:
-            self._nursery = None
+            self._nursery = self._reconciler = None
 
     def schedule(self, vm_id: str) -> None:
         """Schedule a reconciliation of a VM."""
         self._dirty.add(vm_id)
+        if self._nursery is None or self._reconciler is None:
+            return
         with contained(_TASK):
-            self.interrupt(vm_id)
-        if self._nursery is not None and vm_id not in self._working:
+            self._reconciler.interrupt(vm_id)
+        if vm_id not in self._working:
             self._working.add(vm_id)
-            self._nursery.start_soon(contain, _TASK, self._work, vm_id)
+            self._nursery.start_soon(contain, _TASK, self._work, self._reconciler, vm_id)
 
     def schedule_in(self, vm_id: str, in_s: float) -> None:
         """Schedule a reconciliation in `in_s` seconds."""
@@ -76,17 +83,17 @@ class Workers:
         await trio.sleep_until(at)
         self.schedule(vm_id)
 
-    async def _work(self, vm_id: str) -> None:
+    async def _work(self, reconciler: Work, vm_id: str) -> None:
         """Reconcile a VM until no request is pending. This is a supervision boundary."""
         try:
             while vm_id in self._dirty:
                 self._dirty.discard(vm_id)
-                await self.reconcile(vm_id)
+                await reconciler.reconcile(vm_id)
         except Exception as exc:  # noqa: BLE001 - supervision boundary
             self.fault_count += 1
             exc.add_note(f"The VM was {vm_id}.")
             report_fault(_TASK, exc)
-            self.rest(vm_id)
+            reconciler.rest(vm_id)
         finally:
             self._working.discard(vm_id)
         if vm_id in self._dirty:

@@ -7,7 +7,7 @@ that arrives without its memory, so that it starts here even if its source is go
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -27,10 +27,10 @@ from formation.p2p.wire.rpc import encode_error, encode_response
 from formation.vmm.dependencies import Image, Pack, State, Streams
 from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Capabilities, Hypervisor
+from formation.vmm.migration.moves import Moves
 from formation.vmm.migration.wire import (
     CHECK_PROTOCOL,
     PREFLIGHT_SIZE_MAX_BYTES,
-    RESERVATION_S,
     RESERVE_PROTOCOL,
     GuestCheck,
     PlacementRef,
@@ -59,29 +59,19 @@ class Preflight:
     pack: Pack
     streams: Streams
     hypervisor: Hypervisor
+    moves: Moves
     check_room: Callable[[VmRecord], None]
     """Raises `UnavailableError` if this node cannot take a VM now."""
 
     def __post_init__(self) -> None:
         self._slots = Slots(count_max=REQUEST_COUNT_MAX, per_peer_max=REQUEST_PER_PEER_MAX)
         self._checked: deque[PlacementRef] = deque(maxlen=REQUEST_COUNT_MAX)
-        self._reserved_until_s: dict[str, float] = {}
         self.streams.serve_stream(CHECK_PROTOCOL, partial(self._serve, self._check_guest))
         self.streams.serve_stream(RESERVE_PROTOCOL, partial(self._serve, self._reserve))
 
     def has_checked(self, hold: PlacementRef) -> bool:
         """Whether the guest of this placement was recently found to fit this host."""
         return hold in self._checked
-
-    def reserved(self) -> Iterator[VmRecord]:
-        """Yield the VMs for which this node has reserved capacity."""
-        for vm_id, until_s in list(self._reserved_until_s.items()):
-            record = self.state.view.vm(vm_id)
-            is_elsewhere = record is not None and record.placement is not None and record.placement.node_id != self.node_id
-            if record is not None and is_elsewhere and trio.current_time() < until_s:
-                yield record
-            else:
-                self._reserved_until_s.pop(vm_id, None)
 
     async def find(self, caller: NodeId, hold: PlacementRef) -> VmRecord:
         """Return the VM once this node's state shows the caller as its lease holder. Raises `DeniedError`."""
@@ -142,7 +132,7 @@ class Preflight:
         await self.fetch_image(record)
         # Other VMs may have taken the capacity during the download.
         self.check_room(record)
-        self._reserved_until_s[record.vm_id] = trio.current_time() + RESERVATION_S
+        self.moves.reserve(record.vm_id)
         return b""
 
 

@@ -44,7 +44,6 @@ import trio
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, FormationError, HostError, QuorumError, UnavailableError
 from formation.core.event import VmBooted, VmMoving
-from formation.core.failover import is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.model.restriction import permits
@@ -63,9 +62,10 @@ from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.migration.choice import NoLiveTargetError, Pick, choose_live_target
+from formation.vmm.migration.moves import Moves
 from formation.vmm.migration.restart import send_with_restart
 from formation.vmm.migration.seeding import give_keys, keep_giving_keys, request_seed
-from formation.vmm.migration.stall_detector import MonitoredStream, StallDetector
+from formation.vmm.migration.stall_detector import STALL_S_MAX, MonitoredStream, StallDetector
 from formation.vmm.migration.stopped import send_disks, stopped_move_blocker
 from formation.vmm.migration.wire import (
     ASK_PROTOCOL,
@@ -87,8 +87,6 @@ log = structlog.get_logger(__name__)
 SEND_COUNT_MAX = 2
 # The guest is paused meanwhile. A round trip takes at most a second, so after this the target is presumed lost.
 ACK_TIMEOUT_S = 5.0
-# Limit without traffic in either direction. A broken connection is normally detected sooner.
-STALL_S_MAX = 60.0
 # 100 GiB at 250 Mbit/s. A VM that takes longer is better moved while stopped.
 MOVE_S_MAX = 3600.0
 # A broken connection resets all of its streams at once.
@@ -135,6 +133,7 @@ class Migration:
     streams: Streams
     hypervisor: Hypervisor
     ledger: Ledger
+    moves: Moves
     leases: Leases
     copies: Copies
     secrets: SecretStore
@@ -152,8 +151,6 @@ class Migration:
         """The VMs whose next attempt sends the disks in full, because a hypervisor failed the last one, which had a seed."""
         self._promised: dict[str, Handover] = {}
         """VM id -> the target that acknowledged the complete transfer."""
-        self._handed_over: dict[str, tuple[Handover, tuple[int, int]]] = {}
-        """VM id -> (target, fence) of the lease transfer that this process sent."""
         self._failures: dict[str, tuple[int, str]] = {}
         """VM id -> (failure count, last cause). After TRY_COUNT_MAX there are no automatic retries."""
         self.streams.serve_requests(ASK_PROTOCOL, self._serve_outcome, request_size_max_bytes=FRAME_SIZE_MAX_BYTES)
@@ -224,14 +221,6 @@ class Migration:
         """Whether a VM that this node appears to hold may have been transferred."""
         held = self.ledger.get(vm_id)
         return held is not None and held.goes_to != "" and vm_id not in self._sending
-
-    def moved_to(self, vm_id: str) -> Handover | None:
-        """Return where this process has transferred the VM with the disks that are here, if that node still holds it."""
-        handover, fence = self._handed_over.get(vm_id, (None, None))
-        held, placement = self.ledger.get(vm_id), self.state.view.claim(vm_id)
-        if handover is None or held is None or (held.goes_to, held.fence) != (handover.to, fence):
-            return None
-        return handover if placement and placement.node_id == handover.to and is_handed_over(placement) else None
 
     def refuse(self, vm_id: str, why: FormationError) -> None:
         """Fail the VM's pending migration request, if there is one."""
@@ -448,9 +437,7 @@ class Migration:
 
     async def _hand_over(self, vm_id: str, handover: Handover) -> bool:
         to = handover.to
-        self._handed_over = {other: known for other, known in self._handed_over.items() if other in self.ledger}
-        if (held := self.ledger.get(vm_id)) is not None:
-            self._handed_over[vm_id] = (handover, held.fence)
+        self.moves.note_handover(vm_id, handover)
         try:
             await self.leases.hand_over(vm_id, to)
         except ConflictError as exc:

@@ -13,6 +13,9 @@ from formation.p2p.transport import ByteStream
 
 T = TypeVar("T")
 
+# Limit without traffic in either direction. A broken connection is normally detected sooner.
+STALL_S_MAX = 60.0
+
 
 class StallDetector:
     """Tracks the last activity on a group of streams. `still_s_max` is the longest allowed idle time."""

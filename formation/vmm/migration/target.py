@@ -11,8 +11,8 @@ removes the copy once the VM is known to belong to another node.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from functools import partial
 
 import msgspec
@@ -23,7 +23,7 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, UnavailableError
 from formation.core.ids import NodeId
-from formation.core.spec import Desired, Placement, Resources, VmRecord
+from formation.core.spec import Desired, Placement, VmRecord
 from formation.net.service import NetService
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame
@@ -35,19 +35,19 @@ from formation.vmm.dependencies import Pack, State, Streams
 from formation.vmm.devices.boot_request import boot_digest, boot_request
 from formation.vmm.devices.ceiling import ceiling_of
 from formation.vmm.eviction import stopped_move_hint
-from formation.vmm.hypervisor.interface import Arrival, BootedVm, Hypervisor
+from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.migration.moves import ASK_AFTER_S, IncomingVm, Moves
 from formation.vmm.migration.preflight import FRAME_TIMEOUT_S, Preflight, hypervisor_mismatch
 from formation.vmm.migration.seeding import SEED_CHANNEL, serve_seed
-from formation.vmm.migration.source import MOVE_S_MAX, STALL_S_MAX
-from formation.vmm.migration.stall_detector import MonitoredStream, StallDetector
+from formation.vmm.migration.source import MOVE_S_MAX
+from formation.vmm.migration.stall_detector import MonitoredStream
 from formation.vmm.migration.wire import (
     ASK_PROTOCOL,
     DATA_PROTOCOL,
     FRAME_SIZE_MAX_BYTES,
     PROTOCOL,
-    TOKEN_SIZE_BYTES,
     Channel,
     Offer,
     PlacementRef,
@@ -63,29 +63,10 @@ ARRIVAL_PER_PEER_MAX = 2
 OFFER_COUNT_MAX = 64
 # One channel for memory, and one per disk.
 CHANNEL_COUNT_MAX = 32
-# The lease transfer normally becomes final much sooner, in one consensus round.
-ASK_AFTER_S = 2.0
 ASK_TIMEOUT_S = 5.0
 # Margin past a lease's end by the local clock. After it, any final operation expires the lease.
 LAPSE_MARGIN_MS = 2_000
 GIVE_UP_S_MAX = 30.0
-
-
-@dataclass(slots=True)
-class _IncomingVm:
-    """A VM that is being received, or has arrived while the source still holds its lease."""
-
-    holder: NodeId
-    record: VmRecord
-    token: bytes = field(default_factory=partial(secrets.token_bytes, TOKEN_SIZE_BYTES))
-    pulse: StallDetector = field(default_factory=partial(StallDetector, still_s_max=STALL_S_MAX))
-    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    ended: trio.Event = field(default_factory=trio.Event)
-    """Set when the receiving task has finished."""
-    arrival: Arrival | None = None
-    whole: TransferDone | None = None
-    """Set when this node acknowledges the complete transfer."""
-    whole_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,6 +94,7 @@ class MigrationTarget:
     streams: Streams
     hypervisor: Hypervisor
     ledger: Ledger
+    moves: Moves
     leases: Leases
     copies: Copies
     clock: Clock
@@ -122,7 +104,6 @@ class MigrationTarget:
     """Requests a reconciliation of a VM after a number of seconds."""
 
     def __post_init__(self) -> None:
-        self._coming: dict[str, _IncomingVm] = {}
         self._offers = Slots(count_max=OFFER_COUNT_MAX, per_peer_max=ARRIVAL_COUNT_MAX)
         self._slots = Slots(count_max=ARRIVAL_COUNT_MAX, per_peer_max=ARRIVAL_PER_PEER_MAX)
         self._channels = Slots(count_max=ARRIVAL_COUNT_MAX * CHANNEL_COUNT_MAX, per_peer_max=CHANNEL_COUNT_MAX)
@@ -132,42 +113,11 @@ class MigrationTarget:
             pack=self.pack,
             streams=self.streams,
             hypervisor=self.hypervisor,
+            moves=self.moves,
             check_room=self._check_room,
         )
         self.streams.serve_stream(PROTOCOL, self._serve)
         self.streams.serve_stream(DATA_PROTOCOL, self._serve_channel, is_bulk=True)
-
-    def promised(self) -> Iterator[tuple[str, Resources]]:
-        """Yield (VM id, reserved resources) for each incoming VM."""
-        records = (*self._preflight.reserved(), *(coming.record for coming in self._coming.values()))
-        return ((record.vm_id, record.spec.resources) for record in records)
-
-    def is_receiving(self, vm_id: str) -> bool:
-        """Whether the VM is being transferred, or has just arrived and its lease transfer is expected."""
-        coming = self._coming.get(vm_id)
-        return coming is not None and (coming.whole is None or trio.current_time() < coming.whole_s + ASK_AFTER_S)
-
-    def is_awaited(self, vm_id: str, placement: Placement) -> bool:
-        """Whether the VM's current holder may still transfer its lease to this node."""
-        held = self.ledger.get(vm_id)
-        if held is None or not held.comes_from or not placement.expires_ms:
-            return False
-        return (placement.node_id, placement.fence) == (held.comes_from, held.fence)
-
-    def has_come(self, vm_id: str) -> bool:
-        """Whether a VM that this node now holds was migrated here and has not been resumed yet."""
-        held = self.ledger.get(vm_id)
-        return held is not None and held.comes_from != ""
-
-    def is_unused_copy(self, vm_id: str) -> bool:
-        """Whether the VM's files here are a copy on which no guest has run, so that the source still has the original."""
-        held, placement = self.ledger.get(vm_id), self.state.view.claim(vm_id)
-        if vm_id in self._coming:
-            return True
-        # After a restart of this node, only an unchanged placement proves that the VM was never taken here.
-        return (
-            held is not None and placement is not None and (placement.node_id, placement.fence) == (held.comes_from, held.fence)
-        )
 
     # --- steps ---
 
@@ -181,7 +131,7 @@ class MigrationTarget:
         # node may crash at any moment and another node starts the VM when the lease expires.
         runs_until_s = self.leases.runs_until_s(record.vm_id)
         self.hypervisor.extend_lease(record.vm_id, runs_until_s)
-        coming, held = self._coming.pop(record.vm_id, None), self.ledger.get(record.vm_id)
+        coming, held = self.moves.incoming.pop(record.vm_id, None), self.ledger.get(record.vm_id)
         assert held is not None
         self.leases.expect_no_more(record.vm_id)
         vm: BootedVm | None = None
@@ -227,7 +177,7 @@ class MigrationTarget:
 
     async def drop(self, vm_id: str) -> None:
         """Abort an incoming migration. The caller removes the VM's directory and ports. Raises `HostError`."""
-        coming = self._coming.get(vm_id)
+        coming = self.moves.incoming.get(vm_id)
         if coming is not None:
             coming.scope.cancel()
             await coming.ended.wait()
@@ -239,13 +189,13 @@ class MigrationTarget:
         if held is not None and held.comes_from:
             await self.ledger.add(vm_id, msgspec.structs.replace(held, comes_from=""))
 
-    async def _end(self, vm_id: str, coming: _IncomingVm) -> None:
-        if self._coming.get(vm_id) is not coming:
+    async def _end(self, vm_id: str, coming: IncomingVm) -> None:
+        if self.moves.incoming.get(vm_id) is not coming:
             return
         if coming.arrival is not None:
             await coming.arrival.give_up()
         self.leases.expect_no_more(vm_id)
-        self._coming.pop(vm_id, None)
+        self.moves.incoming.pop(vm_id, None)
 
     async def _is_kept(self, vm_id: str, placement: Placement) -> bool:
         height, index = placement.fence
@@ -292,14 +242,14 @@ class MigrationTarget:
         self._check_room(record)
 
     def _check_room(self, record: VmRecord) -> None:
-        if record.vm_id in self._coming or record.vm_id in self.ledger or record.vm_id in self.hypervisor.inventory():
+        if record.vm_id in self.moves.incoming or record.vm_id in self.ledger or record.vm_id in self.hypervisor.inventory():
             raise UnavailableError("the target node is still removing old files of this VM", hint="try again in a moment")
         if lack := self.lack(record):
             raise UnavailableError(lack, hint=f"see which nodes can take it with: formation vm why {record.spec.name}")
 
     async def _receive(self, caller: NodeId, record: VmRecord, offer: Offer, stream: ByteStream) -> None:
         vm_id = record.vm_id
-        coming = self._coming[vm_id] = _IncomingVm(caller, record)
+        coming = self.moves.incoming[vm_id] = IncomingVm(caller, record)
         try:
             with coming.scope:
                 await run_while(partial(self._prepare, record, offer, coming), stream.wait_reset)
@@ -316,7 +266,7 @@ class MigrationTarget:
             coming.ended.set()
             self.schedule(vm_id, 0.0 if coming.whole is None else ASK_AFTER_S)
 
-    async def _forget(self, vm_id: str, coming: _IncomingVm) -> None:
+    async def _forget(self, vm_id: str, coming: IncomingVm) -> None:
         try:
             await self._end(vm_id, coming)
             await self._await_no_more(vm_id)
@@ -324,7 +274,7 @@ class MigrationTarget:
             # The ledger still expects the VM, so the reconciler will query the source.
             log.error("vm.arrival_stays", vm_id=vm_id, error=exc.message)
 
-    async def _prepare(self, record: VmRecord, offer: Offer, coming: _IncomingVm) -> None:
+    async def _prepare(self, record: VmRecord, offer: Offer, coming: IncomingVm) -> None:
         vm_id, placement = record.vm_id, record.placement
         assert placement is not None
         held = LedgerEntry(name=record.spec.name, trace_id=record.trace_id, fence=placement.fence, comes_from=coming.holder)
@@ -359,8 +309,8 @@ class MigrationTarget:
             else:
                 await coming.arrival.accept(channel.name, MonitoredStream(stream, coming.pulse))
 
-    def _coming_by(self, caller: NodeId, token: bytes) -> _IncomingVm:
-        for coming in self._coming.values():
+    def _coming_by(self, caller: NodeId, token: bytes) -> IncomingVm:
+        for coming in self.moves.incoming.values():
             if coming.holder == caller and coming.whole is None and secrets.compare_digest(coming.token, token):
                 return coming
         raise DeniedError("no incoming migration has this token")

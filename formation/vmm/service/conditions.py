@@ -7,7 +7,7 @@ itself and its own VMs, and gains nothing by lying that it would not gain by goi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated
 
@@ -18,7 +18,10 @@ import trio
 from formation.core.files.space import FULL_END_FACTOR, Space, describe_disk, headroom_bytes
 from formation.core.ids import NodeId
 from formation.core.model.sharing import AMOUNT_MAX
+from formation.net.service import NetService
+from formation.vmm.copies.runner.copier import Copier
 from formation.vmm.dependencies import State, Streams
+from formation.vmm.host.memory import MemoryState
 from formation.vmm.service.reports import Reports
 
 log = structlog.get_logger(__name__)
@@ -49,7 +52,7 @@ _DEFAULT = Condition()
 
 
 class Conditions:
-    """Sends this node's condition to the other members, and keeps theirs. `memory` returns both fields on memory."""
+    """Sends this node's condition to the other members, and keeps theirs."""
 
     def __init__(
         self,
@@ -59,12 +62,8 @@ class Conditions:
         streams: Streams,
         data_dir: Path,
         is_live: Callable[[NodeId], bool],
-        copied: Callable[[], Iterable[str]],
-        memory: Callable[[], tuple[bool, int]],
-        routed_ports: Callable[[], Mapping[str, str]],
     ) -> None:
         self._node_id, self._state, self._data_dir = node_id, state, data_dir
-        self._copied, self._memory, self._routed_ports = copied, memory, routed_ports
         self._own = _DEFAULT
         self._reports = Reports(
             PROTOCOL,
@@ -90,16 +89,30 @@ class Conditions:
             return "its disk is full"
         return "it is low on memory" if self.of(node_id).is_low_on_memory else ""
 
+    def routed_ports(self, node_id: str) -> Mapping[str, str]:
+        """Return the ports that a node forwards to apps, with their owners."""
+        return self.of(node_id).routed_ports
+
+    def borrowed_mib(self, node_id: str) -> int:
+        """Return the memory that a node's VMs use beyond their reservations."""
+        return self.of(node_id).borrowed_mib
+
     def is_blocked(self, node_id: str) -> bool:
         """Whether a node can neither vote nor report on its VMs."""
         return self.of(node_id).space is Space.EXHAUSTED
 
-    async def run(self) -> None:
-        """Run until cancelled."""
+    async def run(self, copier: Copier, memory: MemoryState, net: NetService) -> None:
+        """Measure and send this node's condition until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                copied, ports = sorted(self._copied())[:VM_COUNT_MAX], sorted(self._routed_ports().items())[:PORT_COUNT_MAX]
-                self._own = Condition(self._measure(), tuple(copied), *self._memory(), dict(ports))
+                ports = net.forwarder.port_owners() if net.forwarder else {}
+                self._own = Condition(
+                    space=self._measure(),
+                    copied=tuple(sorted(copier.copied())[:VM_COUNT_MAX]),
+                    is_low_on_memory=memory.is_low,
+                    borrowed_mib=memory.borrowed_mib,
+                    routed_ports=dict(sorted(ports.items())[:PORT_COUNT_MAX]),
+                )
                 self._reports.share(self._own, nursery)
                 await trio.sleep(POLL_S)
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from dataclasses import KW_ONLY, dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 import structlog
 import trio
@@ -25,6 +25,7 @@ from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End
 from formation.vmm.machine.transition import Failed
+from formation.vmm.service.capacity import Capacity
 
 log = structlog.get_logger(__name__)
 
@@ -67,17 +68,17 @@ class DiskGrower:
     """Grows and limits the disks without a stated size."""
 
     context: LifecycleContext
-    _: KW_ONLY
-    capacity: Callable[[], tuple[int, int]]
-    """Returns the GiB of this node's capacity that nobody holds, and all of it."""
-    account_free_mib: Callable[[str], int | None]
-    """Returns what an account's limit has left on this node; None if there is none."""
+    capacity: Capacity
 
     def __post_init__(self) -> None:
         self._guests: dict[BootedVm, _Guest] = {}
         self._reported_s: dict[str, float] = {}
         self.rooms: dict[str, tuple[int, DiskLimit]] = {}
         """VM id -> the bytes that its growing disks can still take together, and what limits them."""
+
+    def room_of(self, vm_id: str) -> tuple[int, DiskLimit] | None:
+        """Return what a local VM's growing disks can still take, and what limits them."""
+        return self.rooms.get(vm_id)
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -103,9 +104,9 @@ class DiskGrower:
         )
         host_bytes = growth.usable_bytes(free_bytes=host[0], total_bytes=host[1], grown_bytes=grown_bytes)
         for record, disks in found:
-            capacity = capacity or self.capacity()
+            capacity = capacity or self.capacity.disk_gib()
             if record.owner not in accounts:
-                accounts[record.owner] = self.account_free_mib(record.owner)
+                accounts[record.owner] = self.capacity.account_free_mib(record.owner)
             if self._follow(record, disks, host_bytes=host_bytes, capacity=capacity, account_free_mib=accounts[record.owner]):
                 capacity, accounts = None, {}
 

@@ -9,13 +9,13 @@ import structlog
 import trio
 
 from formation.core.errors import FormationError
-from formation.core.model.sharing import SharingPolicy
 from formation.core.model.workload.reasons import OVER_RESERVATION
 from formation.core.spec import VmRecord, cpu_millis_of
 from formation.core.units import MIB, format_size
 from formation.pack.guest.memory import KILL_LARGEST_PROGRAM, RECLAIM_PROGRAM
+from formation.vmm.allocator.local_sharing import LocalSharing
 from formation.vmm.allocator.pressure import Action, Relief, Remedy, VmMemory, is_low, pools_of
-from formation.vmm.host.memory import HostMemory
+from formation.vmm.host.memory import HostMemory, MemoryState
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.machine.restart import Cause
@@ -42,7 +42,7 @@ class PressureMonitor:
     Args:
       read_host: returns the host's memory, or None if it is unknown. Blocks.
       offer_mib: the memory that the node offers to VMs.
-      policy: returns the node's sharing policy.
+      memory: gets the results.
     """
 
     def __init__(
@@ -51,20 +51,15 @@ class PressureMonitor:
         *,
         read_host: Callable[[], HostMemory | None],
         offer_mib: int,
-        policy: Callable[[], SharingPolicy],
+        sharing: LocalSharing,
+        memory: MemoryState,
     ) -> None:
         self._context, self._observer = context, context.observer
-        self._read_host, self._offer_mib, self._policy = read_host, offer_mib, policy
+        self._read_host, self._offer_mib, self._sharing, self._memory = read_host, offer_mib, sharing, memory
         self._relief = Relief()
         self._priorities: dict[BootedVm, tuple[int, bool]] = {}
         """Process -> the CPU reservation and the flag that were last applied to it."""
         self._notices_until_s: dict[str, float] = {}
-        self.is_low = False
-        """Whether the host has too little memory left for a new VM."""
-        self.is_exhausted = False
-        """The host is low on memory, and no VM is far enough above its reservation to give some back."""
-        self.borrowed_mib = 0
-        """What the VMs use beyond their reservations."""
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -73,11 +68,11 @@ class PressureMonitor:
                 guests, view = self._observer.running(), self._context.state.view
                 records = {vm: record for vm in guests.values() if (record := view.vm(vm.vm_id)) is not None}
                 host, vms = await trio.to_thread.run_sync(self._measure, records)
-                pools = list(pools_of(vms, host=host, offer_mib=self._offer_mib, policy=self._policy()))
-                if self.is_low != is_low(host):
+                pools = list(pools_of(vms, host=host, offer_mib=self._offer_mib, policy=self._sharing.current.policy))
+                if self._memory.is_low != is_low(host):
                     log.warning("node.memory_changed", is_low=is_low(host), available_mib=host and host.available_mib)
-                self.is_low, self.is_exhausted = is_low(host), is_low(host) and pools[-1].victim is None
-                self.borrowed_mib = sum(vm.borrowed_mib for vm in vms) // BORROWED_STEP_MIB * BORROWED_STEP_MIB
+                self._memory.is_low, self._memory.is_exhausted = is_low(host), is_low(host) and pools[-1].victim is None
+                self._memory.borrowed_mib = sum(vm.borrowed_mib for vm in vms) // BORROWED_STEP_MIB * BORROWED_STEP_MIB
                 for action in self._relief.step(pools, now_s=trio.current_time()):
                     nursery.start_soon(self._act, guests[action.vm.vm_id], action)
                 self._expire_notices()

@@ -366,7 +366,7 @@ async def test_an_intent_certified_before_a_crash_is_handled_after_the_restart(
         # Disable both triggers: the event handler and the sweep.
         node = nodes[0]
         node.dispatch._on_change = deaf  # type: ignore[method-assign,assignment] # the moment before the crash
-        node.vmm._sweep = trio.sleep_forever  # type: ignore[method-assign]
+        node.vmm.sweeper.sweep = trio.sleep_forever  # type: ignore[method-assign]
         vm_id = await nodes.create(image)
         assert node.state.view.vm(vm_id, Level.CERTIFIED) is not None
         assert vm_id not in nodes.worlds[0].processes

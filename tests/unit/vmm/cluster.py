@@ -206,16 +206,16 @@ class Cluster(trio.abc.Instrument):
         self._nursery.start_soon(migrate)
 
     def wire(self, name: str) -> Wire:
-        wire = self.rigs[name].service._migration.streams
+        wire = self.rigs[name].service.context.migration.streams
         assert isinstance(wire, Wire)
         return wire
 
     def goes_to(self, name: str) -> str:
-        held = self.rigs[name].service._ledger.get(VM)
+        held = self.rigs[name].service.context.ledger.get(VM)
         return held.goes_to if held is not None else ""
 
     def has_transfer_done(self, name: str) -> bool:
-        coming = self.rigs[name].service._arrivals._coming.get(VM)
+        coming = self.rigs[name].service.context.arrivals.moves.incoming.get(VM)
         return coming is not None and coming.whole is not None
 
     def look(self, vm_id: str) -> None:
@@ -242,8 +242,8 @@ class Cluster(trio.abc.Instrument):
             "disk": vm_id in world.disks,
             "log": vm_id in world.logs,
             "ports": rig.net.lease(vm_id) is not None,
-            "ledger": vm_id in rig.service._ledger,
-            "promise": vm_id in dict(rig.service._arrivals.promised()),
+            "ledger": vm_id in rig.service.context.ledger,
+            "promise": vm_id in dict(rig.service.context.arrivals.moves.promised()),
         }
         return [what for what, is_there in seen.items() if is_there]
 

@@ -45,6 +45,8 @@ from formation.vmm.dependencies import Streams
 from formation.vmm.devices.passthrough import HostDevices
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.service import VmmService
+from formation.vmm.service.assembly import build_vmm
+from formation.vmm.service.basis import Basis
 from tests.unit.pack.manifests import MANIFEST
 
 VM = "vm-aaaaaaaaaaaaaaaa"
@@ -444,19 +446,21 @@ def make_rig(
     view.node_records[node_id] = node(node_id, capacity)
     state, pack = FakeState(node_id, view), FakePack()
     net = NetService(data_dir=folder / "net", public_address="127.0.0.1", rng=random.Random(1))
-    service = VmmService(
-        node_id=NodeId(node_id),
-        state=state,
-        pack=pack,
-        net=net,
-        streams=streams or NoStreams(),
-        hypervisor=hypervisor,
-        data_dir=folder / "vms",
-        capacity=capacity,
-        is_live=live,
-        clock=clock or FakeClock(),
-        rng=random.Random(2),
-        host_devices=host_devices,
+    service = build_vmm(
+        Basis(
+            node_id=NodeId(node_id),
+            state=state,
+            pack=pack,
+            net=net,
+            streams=streams or NoStreams(),
+            hypervisor=hypervisor,
+            data_dir=folder / "vms",
+            capacity=capacity,
+            is_live=live,
+            clock=clock or FakeClock(),
+            rng=random.Random(2),
+            host_devices=host_devices,
+        )
     )
     return Rig(service, state, view, pack, net, hypervisor)
 

@@ -22,6 +22,7 @@ from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import StarvedError, raise_if_starved
 from formation.core.model.guest_exec import BUSYBOX
 from formation.p2p.transport import TaskStatus
+from formation.supervision import supervise
 from formation.vmm.guard import ASKED_FILE
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.agent_wire import NONCE_SIZE_BYTES, SHUTDOWN, greeting
@@ -236,7 +237,7 @@ class VmProcess:
                     error = exc if isinstance(exc, StarvedError) else await self._wait_start_error(exc)
                     readers.cancel_scope.cancel()
                 else:
-                    helpers.start_soon(Timekeeper(self.vm_id, self.agent, self._clock).run)
+                    helpers.start_soon(supervise, "guest clock", Timekeeper(self.vm_id, self.agent, self._clock).run)
                     task_status.started(None)
                     await self._process.wait()
                     helpers.cancel_scope.cancel()

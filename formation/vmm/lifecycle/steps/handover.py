@@ -39,7 +39,7 @@ class Handover:
         runtime = self._observer.runtime(record.vm_id)
         # A VM whose lease expired here stays with its disks.
         is_ours = record.placement is not None and record.placement.node_id == self._node_id
-        why = record.placement.why if is_ours and record.placement is not None else self._placer.choose(record)
+        why = record.placement.why if is_ours and record.placement is not None else self._observer.claim_reason(record)
         if why is None:
             return
         # Reserve the capacity now, so that concurrent claims cannot both use it. It stays reserved while the outcome is

@@ -40,7 +40,7 @@ from formation.node.proxy.log_reader import LOG_TAIL_LINES_MAX
 from formation.node.submit import EFFECT_TIMEOUT_S, INTENT_SIZE_MAX_BYTES
 from formation.pack.builder.image import BuildProgress
 from formation.state.change_feed import Feed, Level
-from formation.vmm import service as vmm_service
+from formation.vmm.service import sweeper
 from tests.unit.node.asgi import Answer, Client
 from tests.unit.node.nodes import (
     NO_IMAGE,
@@ -451,7 +451,7 @@ async def test_vms_that_fit_nowhere_do_not_starve_others(
     tmp_path: Path, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An account may have hundreds of older unplaced VMs, and a sweep checks only a few at a time."""
-    monkeypatch.setattr(vmm_service, "SWEEP_UNPLACED_COUNT_MAX", 2)
+    monkeypatch.setattr(sweeper, "SWEEP_UNPLACED_COUNT_MAX", 2)
     async with running(tmp_path) as nodes:
         image = await nodes.build()
 

@@ -215,7 +215,7 @@ async def test_sharing_policy_capacity_and_cordon_limit_a_holder(tmp_path, autoj
                 with pytest.raises(DeniedError, match=why):
                     await vm.send(point, holder, size_bytes=0)
             await vmm.update_policy(lambda _: SharingPolicy())
-            vmm._capacity = replace(vmm._capacity, disk_gib=1)
+            vmm.capacity.offer = replace(vmm.capacity.offer, disk_gib=1)
             with pytest.raises(ConflictError, match="capacity"):
                 await vm.send(point, holder, size_bytes=2 * GIB)
             for index in vm.others:

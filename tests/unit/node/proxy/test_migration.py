@@ -74,7 +74,7 @@ class Stage:
         """Whether the node has no process, disk, log, ports or ledger entry of the VM."""
         world, node = self.nodes.worlds[index], self.nodes[index]
         left = [self.vm_id in each for each in (world.processes, world.disks, world.logs)]
-        return not any(left) and node.network.net.lease(self.vm_id) is None and self.vm_id not in node.vmm._ledger
+        return not any(left) and node.network.net.lease(self.vm_id) is None and self.vm_id not in node.vmm.context.ledger
 
 
 @asynccontextmanager

@@ -34,7 +34,7 @@ from formation.core.units import GIB
 from formation.node.submit import level_of
 from formation.node.wiring.node import Node
 from formation.vmm.hypervisor.process.layout import disk_file
-from formation.vmm.service import SWEEP_S_MAX
+from formation.vmm.service.sweeper import SWEEP_S_MAX
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, requested, running
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
@@ -253,7 +253,7 @@ async def test_a_policy_holds_beside_an_older_node_and_blocks_no_vm(tmp_path: Pa
         nodes.nursery.start_soon(nodes[0].advertiser.follow_changes)
         assert "needs version 0.2.0" in (await nodes.allow(USER.account_id, "deny"))["unpublished"]
         vm_ids = [await nodes.request(f"web{number}", require={}) for number in range(6)]
-        assert any(nodes[0].vmm._places.is_in_the_way(nodes.vm(vm_id)) for vm_id in vm_ids)
+        assert any(nodes[0].vmm.context.placer.is_in_the_way(nodes.vm(vm_id)) for vm_id in vm_ids)
         for vm_id in vm_ids:
             await nodes.reach(vm_id, "running")
         await eventually(lambda: all(node.cordon is Cordon.OPEN for node in nodes[1].state.view.nodes()))

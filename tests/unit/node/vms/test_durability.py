@@ -185,7 +185,7 @@ async def test_a_returning_voter_does_not_take_a_healthy_nodes_vm(tmp_path, auto
         await nodes.cut_power(0)
         await trio.sleep(120)
         await nodes.boot_machines(0)
-        assert not nodes[0].vmm._places.is_lost(nodes.record(vm_id))
+        assert not nodes[0].vmm.context.placer.is_lost(nodes.record(vm_id))
         await trio.sleep(90)
         assert (nodes.runs_on(vm_id), nodes.rows(vm_id)) == ([1], [row])
 
@@ -284,7 +284,7 @@ async def test_a_failover_retains_the_disks_and_says_so(tmp_path, autojump_clock
         assert "db" in finding(nodes, "VM data").text
         (disks,) = await retained(nodes)
         assert (disks["name"], disks["node"], disks["disks"]) == ("db", f"n{first}", ["root", "data"])
-        await eventually(lambda: nodes[first].vmm.capacity.disk_gib == 99)
+        await eventually(lambda: nodes[first].vmm.capacity.current.disk_gib == 99)
 
         newer = nodes.write(vm_id)
         await nodes.submit(VmRecovered(node_id=disks["node_id"], disk_id=disks["id"]), vm_id)
@@ -404,7 +404,7 @@ async def test_the_original_of_a_move_stays_unless_that_very_move_completes(tmp_
             nodes.worlds[target].data.pop(vm_id, None)
             await trio.sleep_forever()
 
-        nodes[target].vmm._arrivals.take = lose_the_copy
+        nodes[target].vmm.context.arrivals.take = lose_the_copy
         await nodes[source].vmm.move_vm(vm_id, nodes.keys[target].node_id)
         await nodes.cut_power(target)
         await nodes.submit(VmRecovered(node_id=nodes.keys[third].node_id), vm_id)
@@ -455,14 +455,14 @@ async def test_a_drain_moves_the_data_or_leaves_the_vm(tmp_path, autojump_clock)
         row, first = nodes.write(vm_id), nodes.holder(vm_id)
         nodes.protect(vm_id)
         for index in others(first):
-            nodes[index].vmm._hypervisor.faults["receive"] = [ConflictError("the port is taken")]
+            nodes[index].vmm.context.hypervisor.faults["receive"] = [ConflictError("the port is taken")]
         await nodes[first].vmm.set_cordon(Cordon.DRAINING)
         await trio.sleep(30)
         assert "the port is taken" in nodes[first].vmm.why.stay_reason(vm_id)
         nodes.check()
         del nodes.protected[vm_id]
         for index in others(first):
-            nodes[index].vmm._hypervisor.faults.clear()
+            nodes[index].vmm.context.hypervisor.faults.clear()
         await nodes[first].vmm.set_cordon(Cordon.DRAINING)
         await eventually(lambda: nodes.holder(vm_id) != first)
         await trio.sleep(5)
@@ -489,9 +489,9 @@ async def test_a_parked_replica_keeps_its_volumes(tmp_path, autojump_clock, volu
             (parked,) = (vm_id for vm_id in replicas if nodes.holder(vm_id) is None)
             (home,) = (index for index, world in enumerate(nodes.worlds) if parked in world.disks)
             # Without the sweep, which would move the other replica if it is on the same node.
-            await nodes[home].vmm._places.set_cordon(Cordon.DRAINING)
+            await nodes[home].vmm.local_cordon.set(Cordon.DRAINING)
             assert "with volumes on this node" in nodes[home].vmm.why.stay_reason(parked)
-            await nodes[home].vmm._places.set_cordon(Cordon.OPEN)
+            await nodes[home].vmm.local_cordon.set(Cordon.OPEN)
         for vm_id in replicas:
             await nodes.submit(VmScaled(scaling=scaling(2)), vm_id)
         for vm_id in replicas:

@@ -45,7 +45,7 @@ async def test_originals_stay_if_the_target_has_lost_the_disks_that_it_was_sent(
         vm_id = await copied_vm(nodes, failover_s=0)
         row, source = nodes.write(vm_id), nodes.holder(vm_id)
         target, world = 1 - source, nodes.worlds[1 - source]
-        nodes[target].vmm._arrivals.take = hang
+        nodes[target].vmm.context.arrivals.take = hang
         await nodes[source].vmm.move_vm(vm_id, nodes.keys[target].node_id)
         await nodes.cut_power(target)
         del world.data[vm_id], world.disks[vm_id][DATA.name]

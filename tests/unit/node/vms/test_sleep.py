@@ -51,7 +51,7 @@ class Guest:
 
     @property
     def hypervisor(self):
-        return self.vmm._hypervisor
+        return self.vmm.context.hypervisor
 
     async def sleep(self):
         await self.vmm.guests.sleep_vm(self.vm_id)
@@ -280,7 +280,7 @@ async def test_a_move_fails_if_the_guest_has_no_room_to_wake(tmp_path, autojump_
         guest = await running_guest(nodes)
         await guest.sleep()
         with monkeypatch.context() as patch:
-            patch.setattr(guest.vmm._steps.sleeper._reservations, "wake_shortfall", lambda _: "it needs more memory")
+            patch.setattr(guest.vmm.steps.sleeper._reservations, "wake_shortfall", lambda _: "it needs more memory")
             with pytest.raises(ConflictError, match="no room"):
                 await guest.vmm.move_vm(guest.vm_id)
         await trio.sleep(60)
@@ -291,7 +291,7 @@ async def test_a_move_fails_if_the_guest_has_no_room_to_wake(tmp_path, autojump_
 @pytest.mark.parametrize("percent", [100, 25])
 async def test_memory_is_overcommitted_only_by_the_setting(tmp_path, autojump_clock, percent):
     async with cluster(tmp_path, voters=1) as nodes:
-        nodes[0].vmm._steps.sleeper._reserved_percent = percent
+        nodes[0].vmm.steps.sleeper._reserved_percent = percent
         first = await running_guest(nodes, memory_mib=6000)
         await first.sleep()
         second_id = await nodes.submit(requested(NO_IMAGE, "second", memory_mib=6000))
@@ -315,7 +315,7 @@ async def test_memory_is_overcommitted_only_by_the_setting(tmp_path, autojump_cl
 
 async def crowded(nodes, **fields):
     """Return a sleeping guest, and one that has taken its memory."""
-    nodes[0].vmm._steps.sleeper._reserved_percent = 0
+    nodes[0].vmm.steps.sleeper._reserved_percent = 0
     first = await running_guest(nodes, memory_mib=6000, **fields)
     await first.sleep()
     return first, await running_guest(nodes, name="second", memory_mib=6000)
@@ -347,7 +347,7 @@ async def test_a_change_that_waits_for_memory_says_so_and_keeps_the_guest(tmp_pa
 
 async def test_a_guest_that_is_unhealthy_after_a_late_wake_is_restarted(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
-        nodes[0].vmm._steps.sleeper._reserved_percent = 0
+        nodes[0].vmm.steps.sleeper._reserved_percent = 0
         first = await running_guest(nodes, memory_mib=6000, health=HealthCheck(port=80, interval_s=2), restart="always")
         failing = first.process.guest.programs
         await first.sleep()
@@ -366,7 +366,7 @@ async def test_a_guest_that_is_unhealthy_after_a_late_wake_is_restarted(tmp_path
 
 async def test_deleted_vms_wake_in_turn_to_shut_down(tmp_path, autojump_clock, monkeypatch):
     async with cluster(tmp_path, voters=1) as nodes:
-        nodes[0].vmm._steps.sleeper._reserved_percent, guests, stops, stop = 0, [], [], FakeVm.stop
+        nodes[0].vmm.steps.sleeper._reserved_percent, guests, stops, stop = 0, [], [], FakeVm.stop
         for name in ("one", "two", "three"):
             await nodes.submit(VolumeCreated(name=name, size_gib=1), USER.account_id)
             volume = VolumeSpec(name=name, size_gib=1, path="/data")

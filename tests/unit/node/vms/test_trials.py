@@ -218,7 +218,7 @@ async def test_disks_that_the_owner_chooses_get_neither_a_fresh_root_nor_an_olde
         assert b"keep_root" not in old.request.config_cpio
         await nodes.submit(VmRecovered(), vm_id)
         old = await next_guest(nodes, vm_id, old)
-        (disk_id,) = nodes[0].vmm._observer.retention.origins
+        (disk_id,) = nodes[0].vmm.context.observer.retention.origins
         await nodes.submit(VmRecovered(node_id=node_id, disk_id=disk_id), vm_id)
         old = await next_guest(nodes, vm_id, old)
         assert b"keep_root" in old.request.config_cpio

@@ -100,7 +100,7 @@ async def test_a_detached_volume_is_charged_and_only_volume_remove_deletes_it(tm
         await nodes.delete(first)
         await released(nodes)
         disk_id = (await shown(nodes))["disk_id"]
-        assert nodes[3].vmm.capacity.disk_gib == 99
+        assert nodes[3].vmm.capacity.current.disk_gib == 99
         checks = nodes[3].diagnostics.check()
         assert (checks["volumes"].mark, checks["volumes"].text.endswith(": data")) == ("warn", True)
         assert "named volumes: data" in (await nodes.client(3).post("/v1/leave", b'{"dry_run": true}')).body.decode()
@@ -128,7 +128,7 @@ async def test_a_volume_does_not_count_twice_against_its_node(tmp_path, autojump
         await nodes.submit(VmDeleted(), first)
         await released(nodes)
         await nodes[3].state.append_event(
-            advertised(nodes[3], version=__version__, capacity=nodes[3].vmm.capacity), nodes.keys[3].node_id
+            advertised(nodes[3], version=__version__, capacity=nodes[3].vmm.capacity.current), nodes.keys[3].node_id
         )
         await eventually(lambda: nodes[3].state.view.node(nodes.keys[3].node_id).capacity.disk_gib == 99)
         assert nodes.rows(await run(nodes, "second", volumes=large)) == [row]

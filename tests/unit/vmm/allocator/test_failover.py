@@ -21,7 +21,7 @@ from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.allocator.placement import LAPSE_MARGIN_MS
 from formation.vmm.allocator.scoring import weight
 from formation.vmm.lifecycle.image_prefetch import PREFETCH_PAUSE_S
-from formation.vmm.service import SWEEP_S_MAX
+from formation.vmm.service.sweeper import SWEEP_S_MAX
 from tests.unit.vmm.fakes import BIG, DIGEST, VM, FakeClock, FakeView, Rig, make_rig, record, run_vmm
 
 NODES = ("n1", "n2", "n3")

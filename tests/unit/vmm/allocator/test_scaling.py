@@ -194,7 +194,7 @@ async def test_scaling_continues_after_a_node_is_lost(tmp_path: Path, autojump_c
         (lost,) = nodes.running().values()
         nodes.rigs[lost].state.has_quorum = False
         for name, rig in nodes.rigs.items():
-            rig.service._places.is_live = (lambda _: True) if name == lost else (lambda node_id: node_id != lost)
+            rig.service.context.placer.is_live = (lambda _: True) if name == lost else (lambda node_id: node_id != lost)
         nodes.load = lambda: 1.0
         await trio.sleep(300)
         assert len(nodes.running()) == 2

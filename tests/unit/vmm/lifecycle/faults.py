@@ -247,9 +247,9 @@ class FaultyCluster(Cluster):
         seen = {
             "device": any(gpu["vm_id"] for gpu in host["gpus"]),
             "driver": self.kernels[name].picture() != self.drivers[name],
-            "room": host["free"] != msgspec.to_builtins(free_of(rig.service.capacity, NOTHING)),
+            "room": host["free"] != msgspec.to_builtins(free_of(rig.service.capacity.current, NOTHING)),
             "snapshot": bool(self.worlds[name].snapshots),
-            "arrival": VM in rig.service._arrivals._coming,
+            "arrival": VM in rig.service.context.arrivals.moves.incoming,
         }
         files = [f"{path.name}" for path in folder.glob("*/*.json") if VM in path.read_text()]
         files += [path.name for path in folder.glob("*/*.tmp")]

@@ -155,7 +155,7 @@ def what_is_wrong(on: LargeCluster) -> list[str]:
     """Return each difference between the desired and the actual state."""
     wrong = []
     for name, rig in on.rigs.items():
-        here = {*rig.hypervisor.inventory(), *(lease.vm_id for lease in rig.net.leases()), *rig.service._ledger.vm_ids()}
+        here = {*rig.hypervisor.inventory(), *(lease.vm_id for lease in rig.net.leases()), *rig.service.context.ledger.vm_ids()}
         for vm_id in sorted(here):
             vm = on.view.vm_records.get(vm_id)
             if vm is None or vm.placement is None or vm.placement.node_id != name:

@@ -84,7 +84,7 @@ async def test_boot_deadline_does_not_run_while_the_disk_is_full(tmp_path, autoj
 async def test_start_ends_the_backoff(tmp_path, autojump_clock):
     async with cluster(tmp_path, voters=1) as nodes:
         vm_id = await nodes.run_vm()
-        nodes[0].vmm._hypervisor.faults["boot"] = [HostError("broken")] * 6
+        nodes[0].vmm.context.hypervisor.faults["boot"] = [HostError("broken")] * 6
         nodes.worlds[0].processes[vm_id].crash("killed")
         await eventually(lambda: "7th time" in nodes.record(vm_id).status.reason, 100)
         await nodes.submit(VmDesired(desired=Desired.RUNNING, generation=1), vm_id)

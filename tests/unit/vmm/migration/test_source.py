@@ -50,8 +50,8 @@ async def test_vm_migrates_live_with_its_memory(tmp_path: Path, autojump_clock: 
 
 
 MOMENTS: dict[str, Callable[[Cluster, str, str], bool]] = {
-    "it is offered": lambda on, _, target: any(on.rigs[target].service._arrivals.promised()),
-    "it is sent": lambda on, source, _: on.rigs[source].service._migration.is_requested(VM) and on.goes_to(source) != "",
+    "it is offered": lambda on, _, target: any(on.rigs[target].service.context.arrivals.moves.promised()),
+    "it is sent": lambda on, source, _: on.rigs[source].service.context.migration.is_requested(VM) and on.goes_to(source) != "",
     "it stands still": lambda on, source, _: VM in on.worlds[source].processes and on.guest(source).is_paused,
     "the word is given": lambda on, _, target: on.has_transfer_done(target),
     "the transfer is sent": lambda on, source, _: "claim.transferred" in on.rigs[source].state.verbs(),
@@ -175,7 +175,7 @@ async def test_only_one_migration_runs_at_a_time(tmp_path: Path, autojump_clock:
     async with cluster(tmp_path) as on:
         source = on.holder
         on.start_migration(source, other_than(source))
-        while not on.rigs[source].service._migration.is_requested(VM):
+        while not on.rigs[source].service.context.migration.is_requested(VM):
             await trio.lowlevel.checkpoint()
         with pytest.raises(ConflictError, match="already migrating"):
             await on.rigs[source].service.move_vm(VM)
@@ -348,7 +348,7 @@ async def test_guest_whose_memory_was_lost_reboots_on_the_target(
         target = other_than(source)
 
         def lose() -> None:
-            on.rigs[target].service._arrivals._coming[VM].arrival._is_whole = False  # type: ignore[union-attr] # it is a FakeArrival
+            on.rigs[target].service.context.arrivals.moves.incoming[VM].arrival._is_whole = False  # type: ignore[union-attr] # it is a FakeArrival
 
         on.when, on.then = lambda: on.has_transfer_done(target), lose
         assert await on.rigs[source].service.move_vm(VM, target) == target

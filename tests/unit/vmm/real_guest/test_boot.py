@@ -24,6 +24,8 @@ from formation.p2p.service import P2pService
 from formation.pack.service import PackService
 from formation.vmm.hypervisor.detect import PROGRAM, choose_hypervisor
 from formation.vmm.service import VmmService
+from formation.vmm.service.assembly import build_vmm
+from formation.vmm.service.basis import Basis
 from tests.cache import CACHE
 from tests.unit.vmm.fakes import BIG, VM, FakeState, FakeView, NoStreams, node, record
 
@@ -62,18 +64,20 @@ class Machine:
         pack = PackService(data_dir=self.folder / "images", cache_dir=CACHE, p2p=cast("P2pService", NoPeers()))
         net = NetService(data_dir=self.folder / "net", public_address="127.0.0.1", rng=random.Random())
         hypervisor = await choose_hypervisor("qemu", accelerator="auto", data_dir=self.folder)
-        vmm = VmmService(
-            node_id=NodeId("n1"),
-            state=state,
-            pack=pack,
-            net=net,
-            streams=NoStreams(),
-            hypervisor=hypervisor,
-            data_dir=self.folder / "vms",
-            capacity=BIG,
-            is_live=lambda _: True,
-            clock=SystemClock(),
-            rng=random.Random(),
+        vmm = build_vmm(
+            Basis(
+                node_id=NodeId("n1"),
+                state=state,
+                pack=pack,
+                net=net,
+                streams=NoStreams(),
+                hypervisor=hypervisor,
+                data_dir=self.folder / "vms",
+                capacity=BIG,
+                is_live=lambda _: True,
+                clock=SystemClock(),
+                rng=random.Random(),
+            )
         )
         async with trio.open_nursery() as nursery:
             await nursery.start(lambda *, task_status: pack.run(task_status=task_status))

@@ -30,6 +30,7 @@ from formation.core.ids import vm_id_of
 from formation.core.units import GIB, MIB
 from formation.p2p.transport import TaskStatus
 from formation.pack.base.guest_runtime import INITRAMFS_SIZE_MAX_BYTES
+from formation.supervision import contain
 from formation.vmm.hypervisor.interface import BootRequest
 from formation.vmm.hypervisor.process.handle import boot_id
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
@@ -116,7 +117,7 @@ class Templates:
                 task_status.started(None)
                 while True:
                     await trio.sleep(SWEEP_INTERVAL_S)
-                    await self._sweep()
+                    await contain("VM templates", self._sweep)
         finally:
             self._nursery = None
 
@@ -142,7 +143,7 @@ class Templates:
                 self._postponed.append(key)
                 return None
             self._making[key] = trio.Event()
-            self._nursery.start_soon(self._make, key, request)
+            self._nursery.start_soon(contain, "VM templates", self._make, key, request)
         if key in self._making:
             await self._making[key].wait()
         return self._root / key if _touch(self._root / key) else None

@@ -1,0 +1,139 @@
+"""Constructs the parts of the VM manager that hold disks and copies, and account for them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from formation.core.crypto.keys import KeyPair
+from formation.core.model.copies import PointRef, is_automatic
+from formation.core.spec import VmRecord
+from formation.vmm.allocator.reservations import Reservations
+from formation.vmm.copies.context import COPIES_FOLDER, CopyContext, StoreContext
+from formation.vmm.copies.service import Copies
+from formation.vmm.copies.stores import Stores
+from formation.vmm.disks.catalog import disks_of
+from formation.vmm.disks.integrity import DiskIntegrity
+from formation.vmm.disks.retention import Retention
+from formation.vmm.disks.sets import DiskSets
+from formation.vmm.disks.volumes import NamedVolumes
+from formation.vmm.lifecycle.admission import Admission
+from formation.vmm.service.basis import Basis
+from formation.vmm.service.capacity import Capacity
+from formation.vmm.service.disk_users import DiskUsers
+
+
+class Storage:
+    """Each part depends only on those before it, and none on placement or the life cycle."""
+
+    def __init__(self, basis: Basis) -> None:
+        node_id, state, hypervisor, ledger, moves = basis.node_id, basis.state, basis.hypervisor, basis.ledger, basis.moves
+        self._basis = basis
+        self.users = DiskUsers(node_id=node_id, state=state, runtimes=basis.runtimes, moves=moves)
+        self.retention = Retention(
+            node_id=node_id,
+            state=state,
+            hypervisor=hypervisor,
+            ledger=ledger,
+            is_unused_copy=moves.is_unused_copy,
+            moved_to=moves.moved_to,
+        )
+        self.disks = DiskSets(
+            state=state,
+            hypervisor=hypervisor,
+            retention=self.retention,
+            data_dir=basis.data_dir,
+            is_running=self.users.uses_disks,
+            evicted=basis.sharing.evicted,
+            on_discarded=self.users.report_discarded,
+        )
+        stores = Stores(StoreContext(node_id=node_id, folder=basis.data_dir / COPIES_FOLDER, state=state, clock=basis.clock))
+        self.reservations = Reservations(
+            node_id=node_id,
+            state=state,
+            runtimes=basis.runtimes,
+            ledger=ledger,
+            moves=moves,
+            memory=basis.memory,
+            local_sharing=basis.sharing,
+            disks=self.disks,
+            stores=stores,
+        )
+        self.capacity = Capacity(
+            node_id=node_id,
+            state=state,
+            hypervisor=hypervisor,
+            offer=basis.capacity,
+            sharing=basis.sharing,
+            reservations=self.reservations,
+            disks=self.disks,
+            stores=stores,
+        )
+        self.admission = Admission(
+            node_id=node_id,
+            reservations=self.reservations,
+            ledger=ledger,
+            runtimes=basis.runtimes,
+            catalog=self.retention.catalog,
+            measure=self.disks.used_bytes,
+            measure_disks=hypervisor.measure_disks,
+        )
+        self.integrity = DiskIntegrity(
+            node_id=node_id,
+            state=state,
+            hypervisor=hypervisor,
+            retention=self.retention,
+            on_retained=self.capacity.count_unused_disks,
+        )
+        self.copies = Copies(self._copy_context(), stores)
+        self.volumes = self._named_volumes()
+
+    def _copy_context(self) -> CopyContext:
+        basis = self._basis
+        return CopyContext(
+            node_id=basis.node_id,
+            key=basis.key or KeyPair.generate(),
+            folder=basis.data_dir / COPIES_FOLDER,
+            state=basis.state,
+            streams=basis.streams,
+            hypervisor=basis.hypervisor,
+            ledger=basis.ledger,
+            secrets=basis.secrets,
+            runtimes=basis.runtimes,
+            clock=basis.clock,
+            rng=basis.rng,
+            is_live=basis.is_live,
+            free=self.capacity.free,
+            cordon=basis.cordon.current,
+            disk_violation=self.capacity.disk_violation,
+            check_disks=self._check_disks,
+            rate_bytes_per_s=basis.copy_rate_bytes_per_s,
+        )
+
+    def _named_volumes(self) -> NamedVolumes:
+        basis = self._basis
+        return NamedVolumes(
+            node_id=basis.node_id,
+            state=basis.state,
+            hypervisor=basis.hypervisor,
+            retention=self.retention,
+            data_dir=basis.data_dir,
+            clock=basis.clock,
+            uses_disks=self.users.may_have_guest,
+            restore=self._restore_volume,
+            copy_now=self._copy_last,
+            on_changed=self.capacity.count_unused_disks,
+        )
+
+    async def _check_disks(self, record: VmRecord) -> None:
+        await self.integrity.check(record, disks_of(record.spec))
+
+    async def _restore_volume(self, record: VmRecord, point: PointRef, folder: Path, name: str) -> None:
+        await self.copies.restorer.restore(
+            record, point, folder, only=name, reserve=lambda _, loads: self.admission.grant_data(record, loads)
+        )
+
+    async def _copy_last(self, vm_id: str) -> None:
+        """Take a point of a VM that has copies, before one of its volumes leaves it."""
+        record = self._basis.state.view.vm(vm_id)
+        if record is not None and is_automatic(record.spec.copies):
+            await self.copies.copier.copy_now(vm_id)
