@@ -102,6 +102,11 @@ class IngressService:
         """Return the failed listeners and certificates, with the reason."""
         return self.report.lacks | self._acme.errors()
 
+    def account_of_problem(self, what: str) -> str:
+        """Return the account that has published the hostname or port in a key of `problems`, if there is one."""
+        claim = self.names.published.get(what.removeprefix("certificate of ").removeprefix("tcp port "))
+        return "" if claim is None else claim.owner
+
     def publisher_of(self, hostname: str) -> str:
         """See `Proxy`."""
         route, claim = self._config.table.hosts.get(hostname), self.names.published.get(hostname)

@@ -13,6 +13,7 @@ from formation.node.feature import Feature, Findings
 from formation.node.http.route import ApiRoute, RawResponse, RouteRequest, RouteResponse, json_route
 from formation.node.observability.doctor import Finding, Mark, finding_json
 from formation.node.observability.prometheus import CONTENT_TYPE, MetricSnapshot
+from formation.node.owner.household import Household
 from formation.node.owner.notifier import Notifier
 from formation.node.owner.problem import Problem, Problems, Source
 from formation.node.queries.status import StatusReport
@@ -22,9 +23,9 @@ from formation.supervision import contained
 class Diagnostics:
     """A feature that fails to report does not hide the reports of the others."""
 
-    def __init__(self, problems: Problems, notifier: Notifier) -> None:
+    def __init__(self, problems: Problems, notifier: Notifier, household: Household) -> None:
         self.problems = problems
-        self._notifier = notifier
+        self._notifier, self._household = notifier, household
         self._features: list[Feature] = []
 
     def add(self, feature: Feature) -> None:
@@ -33,10 +34,12 @@ class Diagnostics:
         for source in feature.problems:
             self.problems.add_source(_ContainedSource(f"{feature.name} (problems)", source))
 
-    def warnings(self) -> list[Trouble]:
-        """Return the present problems, followed by the advice."""
+    def warnings(self, viewer: str = "") -> list[Trouble]:
+        """Return the present problems that concern an account or else the operator, followed by the advice."""
         problems = self.problems.shown() + self._notifier.reported_elsewhere()
-        warnings = [Trouble(kind=one.kind, text=one.text, hint=one.hint) for one in problems]
+        # Another node reports a problem of its own once to each of its owners.
+        shown = dict.fromkeys((one.kind, one.text, one.hint) for one in problems if self._household.shows(one, viewer))
+        warnings = [Trouble(kind=kind, text=text, hint=hint) for kind, text, hint in shown]
         for feature in self._features:
             for advise in feature.advice:
                 with contained(f"{feature.name} (advice)"):
@@ -99,10 +102,10 @@ class DiagnosticsApi:
         """Get this node's metrics in the Prometheus text format. See docs/reference/metrics.md."""
         return RawResponse(CONTENT_TYPE, self.diagnostics.metrics_text().encode())
 
-    async def get_status(self, _: RouteRequest) -> Status:
+    async def get_status(self, request: RouteRequest) -> Status:
         """Get a summary of this node, its cluster and its host, with warnings."""
         await self.status.survey.refresh()
-        return self.status.summary()
+        return self.status.summary(request.viewer)
 
     async def get_doctor(self, _: RouteRequest) -> list[ShownFinding]:
         """Run the node and host checks."""

@@ -69,7 +69,7 @@ class OverviewApi:
 
     async def get_overview(self, request: RouteRequest) -> Overview:
         """Get the apps with their URLs, copies, backups and use, and all warnings. A user's account gets only its own apps."""
-        local, owner = self._local, "" if request.is_admin else request.account_id
+        local, owner = self._local, request.viewer
         ingress = await self._ingress.get_ingress(request)
         if ingress["published"] and not ingress["is_ingress"] and trio.current_time() >= self._search_due_s:
             self._search_due_s = trio.current_time() + INGRESS_SEARCH_INTERVAL_S
@@ -80,7 +80,7 @@ class OverviewApi:
         urls = partial(
             urls_from, ingress=ingress, node=ports, ingress_nodes=self._ingress_nodes.copy, client_host=ports["address"]
         )
-        status, now_ms = self._status.summary(), local.clock.now_ns() // NS_PER_MS
+        status, now_ms = self._status.summary(owner), local.clock.now_ns() // NS_PER_MS
         members: dict[str, list[VmRecord]] = {}
         for vm in sorted((vm for vm in local.state.view.vms() if owner in ("", vm.owner)), key=lambda vm: vm.spec.name):
             members.setdefault(app_key(vm.owner, vm.spec.app.app) if vm.spec.app else "", []).append(vm)
@@ -88,9 +88,10 @@ class OverviewApi:
         apps = [self._app(urls, app, members.get(app_key(app.owner, app.name), []), now_ms) for app in records]
         apps.sort(key=lambda app: (app["state"]["tone"] != "bad", not app["vms"], app["name"]))
         others = [vm.vm_id for vm in members.get("", ()) if vm.vm_id in self.history]
+        own_apps = [app for app in apps if owner or local.household.includes(app["owner"])]
         is_level = status["state"]["is_level"] or not any(peer["connected"] for peer in status["peers"])
         return {
-            "summary": summary_finding(apps, status["warnings"], is_level=is_level),
+            "summary": summary_finding(own_apps, status["warnings"], is_level=is_level),
             "warnings": status["warnings"],
             "apps": apps,
             "vm_use": {vm_id: self.history.series(vm_id, now_ms // 1000) for vm_id in others},

@@ -6,6 +6,7 @@ from formation.api.node import LIST_ACCOUNTS, LIST_NODES, SUBMIT_INTENT, Accepte
 from formation.api.records import AccountRecordJson
 from formation.api.vms import GET_VM, LIST_VMS, STORE_SECRETS, Kept, ShownVm
 from formation.core.errors import DecodeError, UsageError
+from formation.core.intent import parse_intent
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
 from formation.net.dns.zone import Zone
 from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, json_route
@@ -84,6 +85,8 @@ class RecordsApi:
           UnavailableError: this node cannot write and cannot reach a voter.
         """
         accepted = await self._submitter.submit(request.body)
+        if request.is_local:
+            await self._local.household.note_use(parse_intent(request.body).account_id)
         return {
             "object_id": accepted.object_id,
             "trace_id": accepted.trace_id,

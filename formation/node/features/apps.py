@@ -51,7 +51,7 @@ def apps_feature(
 def _visitors(local: LocalNode, zone: Zone, survey: Survey) -> Findings:
     finding = visitors_finding(
         survey.topology(),
-        has_ports=any(vm.spec.publish for vm in local.state.view.vms()),
+        has_ports=any(vm.spec.publish for vm in local.household_vms()),
         has_hostnames=bool(zone.names.published),
         name_of=local.node_name,
     )

@@ -99,7 +99,7 @@ def _advice(copies: Copies) -> Iterator[Trouble]:
 
 
 def _checks(local: LocalNode, vm_views: VmViews) -> Findings:
-    return {"copies": copies_finding([(vm.spec.name, vm_views.copies(vm)) for vm in local.state.view.vms()])}
+    return {"copies": copies_finding([(vm.spec.name, vm_views.copies(vm)) for vm in local.household_vms()])}
 
 
 def copies_finding(vms: Sequence[tuple[str, CopySummary]]) -> Finding:

@@ -44,7 +44,8 @@ async def _retained(disks: DiskSets) -> Finding:
 def _detached_volumes(local: LocalNode) -> dict[str, Finding]:
     """Assess the copies of detached volumes. A cluster that has none gets no finding."""
     view = local.state.view
-    volumes = [one for one in view.volumes() if one.disk_id and not (one.taken_ms or one.is_removed)]
+    own = (one for one in view.volumes() if local.household.includes(one.owner))
+    volumes = [one for one in own if one.disk_id and not (one.taken_ms or one.is_removed)]
     points = ((one, view.volume_point(one)) for one in volumes)
     names = [
         one.name
@@ -59,7 +60,7 @@ def _detached_volumes(local: LocalNode) -> dict[str, Finding]:
 
 def _full_disks(local: LocalNode, vm_views: VmViews, uses: Uses) -> dict[str, Finding]:
     """Assess the space on VMs' disks. There is no finding until one has been measured."""
-    vms = local.state.view.vms()
+    vms = local.household_vms()
     if problems := [problem for vm in vms for problem in vm_views.full_disks(vm)]:
         return {"VM disks": grouped(problems, more="formation ps")}
     count = sum(len(use.disks) for use in map(uses.of, vms) if use is not None)

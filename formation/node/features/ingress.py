@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 
 from formation.core.clock import NS_PER_S
@@ -45,10 +46,18 @@ def _ingress(local: LocalNode, ingress: IngressService) -> Iterator[Problem]:
     for certificate in ingress.served_certificates:
         begins_s, ends_s = validity_of(certificate.pem)
         if problem := certificate_problem(certificate.hosts, begins_s=begins_s, ends_s=ends_s, now_s=now_s):
-            yield problem
+            yield replace(problem, account=ingress.publisher_of(problem.subject))
     for what, why in ingress.problems().items():
         text = f"ingress: {what}: {why}"
-        yield Problem(kind="ingress", subject=what, text=text, hint="formation doctor", delay_s=START_DELAY_S, is_expected=True)
+        yield Problem(
+            kind="ingress",
+            subject=what,
+            text=text,
+            hint="formation doctor",
+            account=ingress.account_of_problem(what),
+            delay_s=START_DELAY_S,
+            is_expected=True,
+        )
 
 
 def _put_ingress(ingress: IngressService, snapshot: MetricSnapshot) -> None:

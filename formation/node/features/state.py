@@ -109,7 +109,9 @@ def _nodes(local: LocalNode, owners: OwnerSettings) -> Iterator[Problem]:
 def _advice(local: LocalNode) -> Iterator[Trouble]:
     state, has_quorum = local.state, local.state.status().has_quorum
     yield from lineage_warnings(local.manifest, state.lineage.foreign, has_quorum=has_quorum, name_of=local.node_name)
-    yield from stranded_warnings(stranded_vms(local), has_quorum=has_quorum)
+    own = {vm.vm_id for vm in local.household_vms()}
+    stranded = {vm_id: node for vm_id, node in stranded_vms(local).items() if vm_id in own}
+    yield from stranded_warnings(stranded, has_quorum=has_quorum)
     level = state.view.proven_level()
     if older := state.replica.state.features.older_than(level):
         yield Trouble(

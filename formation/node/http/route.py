@@ -57,6 +57,11 @@ class RouteRequest:
     wait_gone: Callable[[], Awaitable[None]] = trio.sleep_forever
     """Returns when the client disconnects. Call it only after reading the body."""
 
+    @property
+    def viewer(self) -> str:
+        """The account to which a report is limited. It is empty for an admin and for the API token."""
+        return "" if self.is_admin else self.account_id
+
     def has_flag(self, name: str) -> bool:
         """Return whether a boolean query parameter is true."""
         return self.query.get(name) in ("1", "true")

@@ -67,7 +67,7 @@ def _guests(local: LocalNode, uses: Uses, kernel_store: KernelStore) -> dict[str
     """There is no finding until a guest's kernel is known."""
     older: list[tuple[str, KernelBuild]] = []
     count, is_any_node_behind = 0, False
-    for vm in local.state.view.vms():
+    for vm in local.household_vms():
         kernel, pending = uses.kernels_of(vm)
         # Each run of a job is a new boot.
         if kernel is None or vm.spec.job is not None:

@@ -143,12 +143,10 @@ class Notifier:
 
     def reported_elsewhere(self) -> list[Problem]:
         """Return the problems that only another node of an owner can see."""
-        notices = {
-            key: one for account in self._owners.accounts() for key, one in self._read(account, _NOTICES, Notice).items()
-        }
         return [
-            Problem(kind=key.partition("/")[0], text=one.text, hint=one.hint)
-            for key, one in notices.items()
+            Problem(kind=key.partition("/")[0], text=one.text, hint=one.hint, account=account)
+            for account in self._owners.accounts()
+            for key, one in self._read(account, _NOTICES, Notice).items()
             if not (one.is_shared or one.has_ended or one.node_id == self._node_id)
         ]
 

@@ -28,7 +28,7 @@ class Problem:
     text: str
     hint: str
     account: str = ""
-    """The only account to notify; empty: every owner of this node."""
+    """Only this account can fix it, and is told of it. If it is empty, the problem is the node's or the cluster's."""
     delay_s: float = DELAY_S
     is_shared: bool = False
     """Other nodes see it too, so only one of the owner's nodes reports it."""

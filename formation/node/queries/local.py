@@ -12,6 +12,7 @@ from formation.core.linux.architecture import AMD64
 from formation.core.manifest import Manifest
 from formation.core.spec import VmRecord
 from formation.core.spec.architectures import offered_architecture
+from formation.node.owner.household import Household
 from formation.node.queries.liveness import Liveness
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService
@@ -32,6 +33,7 @@ class LocalNode:
     state: StateService
     p2p: P2pService
     liveness: Liveness
+    household: Household
     public_address: Callable[[], str]
     """Returns the address at which other machines reach this one now."""
     started_ns: int
@@ -69,6 +71,10 @@ class LocalNode:
     def placed_vms(self) -> list[VmRecord]:
         """Return the VMs that are placed on this node."""
         return [vm for vm in self.state.view.vms() if vm.placement is not None and vm.placement.node_id == self.node_id]
+
+    def household_vms(self) -> list[VmRecord]:
+        """Return the VMs on any node that this node's operator can repair."""
+        return [vm for vm in self.state.view.vms() if self.household.includes(vm.owner)]
 
     def node_name(self, node_id: str) -> str:
         """Return a node's advertised name, else its name in the manifest or invitation, else a prefix of its id."""

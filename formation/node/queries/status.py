@@ -27,10 +27,10 @@ class StatusReport:
     vm_views: VmViews
     survey: Survey
     host_report: Callable[[], dict[str, Any]]
-    warnings: Callable[[], list[Trouble]]
-    """Returns the problems of all features, followed by their advice."""
+    warnings: Callable[[str], list[Trouble]]
+    """Returns a viewer's problems in all features, followed by their advice."""
 
-    def summary(self) -> Status:
+    def summary(self, viewer: str = "") -> Status:
         """Return a summary of the node, cluster, state, host and VMs, with warnings."""
         local = self.local
         state = local.state.status()
@@ -87,5 +87,5 @@ class StatusReport:
             "sleeping_count": sum(self.vm_views.is_asleep(vm, phase) for vm, phase in phases),
             "stranded_vms": stranded_vms(local),
             "sole_backups": sole_backups(local.state.view, local.node_id, is_live=local.liveness.is_live),
-            "warnings": self.warnings(),
+            "warnings": self.warnings(viewer),
         }

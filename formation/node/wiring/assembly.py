@@ -14,6 +14,7 @@ from formation.node.backups.targets.service import BackupTargets
 from formation.node.cluster.advertise import Advertiser
 from formation.node.dispatch import Dispatch
 from formation.node.features.api import api_feature
+from formation.node.owner.household import Household
 from formation.node.owner.notifier import Notifier
 from formation.node.owner.problem import Problems
 from formation.node.owner.settings import OwnerSettings
@@ -79,6 +80,7 @@ def assemble(
         state=state,
         p2p=p2p,
         liveness=liveness,
+        household=Household(settings.data_dir, owners, settings.operators),
         public_address=lambda: net.public_address,
         started_ns=clock.now_ns(),
     )
@@ -121,7 +123,7 @@ def assemble(
         problems=problems,
         is_live=liveness.is_live,
     )
-    diagnostics = Diagnostics(problems, notifier)
+    diagnostics = Diagnostics(problems, notifier, local.household)
     vm_views = VmViews(local=local, why=vmm.why, conditions=vmm.conditions, guests=vmm.guests, uses=vmm.uses, names=names)
     survey = Survey(p2p=p2p, routes=routes, state=state, mesh=network.mesh, is_ingress=settings.ingress.is_on)
     node = Node(

@@ -43,7 +43,7 @@ async def network_checks(local: LocalNode, ingress: IngressService, tests: PortT
         "firewall": firewall_finding(evidence.results, evidence.known),
         "mesh": _blame_firewall(tunnels[0], evidence) if mesh.lack is None else tunnels[0],
         "published ports": _published_ports(net, routed, evidence),
-        "ingress": _ingress(ingress, net, evidence),
+        "ingress": _ingress(local, ingress, net, evidence),
     } | (_public_address(net.public_address, evidence) | _listen(local) | _port_mapping(local, evidence))
 
 
@@ -126,12 +126,17 @@ def _published_ports(net: NetService, routed: RoutedPorts, evidence: Evidence) -
     return found
 
 
-def _ingress(ingress: IngressService, net: NetService, evidence: Evidence) -> Finding:
+def _ingress(local: LocalNode, ingress: IngressService, net: NetService, evidence: Evidence) -> Finding:
     results = evidence.of(Purpose.INGRESS)
     if not ingress.settings.is_on:
         return ok("disabled: this node does not have the ingress role")
-    if ingress.problems():
-        found = _unserved(ingress.problems())
+    problems = {
+        what: why
+        for what, why in ingress.problems().items()
+        if not (account := ingress.account_of_problem(what)) or local.household.includes(account)
+    }
+    if problems:
+        found = _unserved(problems)
         # A closed port is the usual reason for a missing certificate.
         if (ports := _ingress_ports(ingress, net, evidence)).mark is Mark.WARN:
             return replace(ports, text=f"{ports.text}; {found.text}", fix=f"{found.fix}; {ports.fix}")
