@@ -38,6 +38,8 @@ from formation.vmm.devices.folders.offers import FolderOffers
 # Screens poll every few seconds, but a search for an ingress node asks other nodes.
 INGRESS_SEARCH_INTERVAL_S, INGRESS_SEARCH_TIMEOUT_S = 60.0, 2.0
 
+_Targets = Sequence[tuple[str, str]]
+"""These are the node id and the name of each of an account's backup targets."""
 _UrlsOf = Callable[[str, Sequence[ShownVm]], Sequence[Endpoint]]
 
 
@@ -85,7 +87,11 @@ class OverviewApi:
         for vm in sorted((vm for vm in local.state.view.vms() if owner in ("", vm.owner)), key=lambda vm: vm.spec.name):
             members.setdefault(app_key(vm.owner, vm.spec.app.app) if vm.spec.app else "", []).append(vm)
         records = [app for app in local.state.view.apps() if owner in ("", app.owner)]
-        apps = [self._app(urls, app, members.get(app_key(app.owner, app.name), []), now_ms) for app in records]
+        # Finding an account's targets reads all of its values, of which each app adds some.
+        targets = {account: self._targets.locations(account) for account in {app.owner for app in records}}
+        apps = [
+            self._app(urls, app, targets[app.owner], members.get(app_key(app.owner, app.name), []), now_ms) for app in records
+        ]
         apps.sort(key=lambda app: (app["state"]["tone"] != "bad", not app["vms"], app["name"]))
         others = [vm.vm_id for vm in members.get("", ()) if vm.vm_id in self.history]
         own_apps = [app for app in apps if owner or local.household.includes(app["owner"])]
@@ -97,7 +103,7 @@ class OverviewApi:
             "vm_use": {vm_id: self.history.series(vm_id, now_ms // 1000) for vm_id in others},
         }
 
-    def _app(self, urls: _UrlsOf, app: AppRecord, members: list[VmRecord], now_ms: int) -> AppOverview:
+    def _app(self, urls: _UrlsOf, app: AppRecord, targets: _Targets, members: list[VmRecord], now_ms: int) -> AppOverview:
         vms = [self._vm_views.show(vm) for vm in members]
         resume = resume_command_from(partial(StateQueries(self._local).value, app.owner, level=Level.CERTIFIED), app, now_ms)
         summary = summarise(app, vms, resume=resume)
@@ -112,7 +118,7 @@ class OverviewApi:
             "vms": states,
             "urls": [{"url": each.url, "remark": each.remark} for each in urls(app.owner, vms)],
             "copy": copy_finding(vms, now_ms),
-            "backup": self._with_left_out(app, self._backup(app, now_ms)),
+            "backup": self._with_left_out(app, self._backup(app, targets, now_ms)),
             "use": self.history.series(app_key(app.owner, app.name), now_ms // 1000),
         }
 
@@ -126,10 +132,10 @@ class OverviewApi:
         text = f"{backup['text']}, without {', '.join(paths)}"
         return Finding(tone=backup["tone"], text=text, hint=backup["hint"] or include_command(paths[0]))
 
-    def _backup(self, app: AppRecord, now_ms: int) -> Finding:
+    def _backup(self, app: AppRecord, targets: _Targets, now_ms: int) -> Finding:
         """Only the node of a target knows its results."""
         found = [(-2, NO_BACKUP)]
-        for node_id, name in self._targets.locations(app.owner):
+        for node_id, name in targets:
             text = f"unknown here: {name} is on {self._local.node_name(node_id)}"
             found.append((-1, Finding(tone="idle", text=text, hint="formation backup target list")))
             with suppress(NotFoundError):

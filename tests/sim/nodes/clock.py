@@ -16,6 +16,10 @@ class JumpingClock(trio.abc.Clock):
     def current_time(self):
         return self._now_s
 
+    def skip(self, duration_s):
+        """Let time pass in which nothing runs, as if all machines were suspended."""
+        self._now_s += duration_s
+
     def deadline_to_sleep_time(self, deadline):
         """Trio calls this only when all tasks wait."""
         if deadline == math.inf:

@@ -1,0 +1,80 @@
+"""What a node keeps must not grow with its age, and its queries must grow only in proportion to its apps."""
+
+import gc
+import math
+
+import pytest
+import trio
+
+from formation.state.change_feed import Feed
+from formation.state.replica.positions import Positions
+from tests.sim.nodes.ageing import deploy, live_a_day, measure, move_in, query_costs
+from tests.sim.nodes.plan import Plan
+from tests.sim.nodes.run import run
+
+pytestmark = pytest.mark.slow
+
+# These windows would take a year to fill. With smaller limits, the test shows that they end.
+WINDOWS = {
+    "consensus.votes.FINAL_KEPT_COUNT": 128,
+    "driver.broadcast.GOSSIPED_COUNT_MAX": 32,
+    "log.validate.INTENT_CACHE_COUNT_MAX": 32,
+    "replica.applier.REF_COUNT_MAX": 128,
+}
+# A known fault: until it restarts, a node remembers each lane that was closed, by a restart or a snapshot of any member.
+CLOSED_LANES = {"n0 VoteStore.closed", "n0 VoteStore.final_seqs"}
+
+
+def play(story, *, node_count):
+    async def whole(world, user):
+        await story(world, user)
+        world.checks.ended.set()
+
+    fields = {"services": {}, "stateful": (), "quiet": (), "episodes": (), "sync_slowdown": 5, "run_s_max": math.inf}
+    result = run(Plan(seed=1, node_count=node_count, voter_count=1, **fields), play=whole)
+    assert not result.check, result.message
+
+
+def test_each_further_app_adds_the_same_cost_to_a_query():
+    costs = []
+
+    async def story(world, user):
+        await move_in(world, user, 0)
+        for number in range(11):
+            await deploy(world, user, f"app{number}")
+            if number % 5 == 0:
+                await trio.sleep(25)
+                costs.append(await query_costs(world, 0))
+
+    play(story, node_count=1)
+    few, more, many = costs
+    assert {name for name in many if many[name] - more[name] > 1.1 * (more[name] - few[name])} == set()
+
+
+@pytest.mark.deep("seeds")
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(("app_count", "day_count"), [(3, 36)])
+def test_nothing_grows_with_age_on_a_voter_or_a_follower(app_count, day_count, monkeypatch):
+    samples = []
+
+    async def story(world, user):
+        await move_in(world, user, app_count)
+        for day in range(1, day_count + 1):
+            await live_a_day(world, user, day)
+            gc.collect(0)
+            if day % (day_count // 3) == 0:
+                samples.append(await measure(world))
+
+    for name, limit in WINDOWS.items():
+        monkeypatch.setattr(f"formation.state.{name}", limit)
+    monkeypatch.setitem(Feed.__init__.__kwdefaults__, "count_max", 256)
+    monkeypatch.setitem(Positions.__init__.__kwdefaults__, "block_count_max", 256)
+    play(story, node_count=2)
+    series = {name: [sample[name] for sample in samples] for name in samples[-1]}
+    growing = {name: sizes for name, sizes in series.items() if grows_steadily(*sizes)}
+    assert growing.keys() == CLOSED_LANES, str(growing)
+
+
+def grows_steadily(young, older, old):
+    """What only fills its retention, such as the backups of the first month, slows down."""
+    return min(older - young, old - older) > 0.1 * young + 3 and old - older > (older - young) / 2
