@@ -111,20 +111,20 @@ class StateRepair:
                 finish_replacement(self._folder)
             if not (self._folder / "state.db").exists() and not is_lost(self._folder, self._data_dir, has_run=self._has_run):
                 return Report(action=Action.NONE)
-            found, plan = self._examine()
+            salvaged, plan = self._examine()
             if plan.abstention is None:
-                return self._replace(found, plan, is_dry_run=is_dry_run)
+                return self._replace(salvaged, plan, is_dry_run=is_dry_run)
             # The readable state may be older than a member's admission.
             may_be_alone = (
-                not self._members(plan.replica) and not met_peers(self._data_dir, self.key.node_id) and not found.is_complete
+                not self._members(plan.replica) and not met_peers(self._data_dir, self.key.node_id) and not salvaged.is_complete
             )
-            rejoining = self._replace(found, plan, is_dry_run=True)
+            rejoining = self._replace(salvaged, plan, is_dry_run=True)
             if is_alone or may_be_alone:
-                has_start = found.checkpoint is not None or bool(found.records)
+                has_start = salvaged.checkpoint is not None or bool(salvaged.records)
                 remainder = Remainder(plan)
                 if is_alone or (has_start and plan.replica.state.height and not self._members(plan.replica)):
-                    return self._found(found, plan, remainder, now_ms=now_ms, is_dry_run=is_dry_run)
-            return replace(rejoining, kept_in=self._replace(found, plan, is_dry_run=is_dry_run).kept_in)
+                    return self._found_successor(salvaged, plan, remainder, now_ms=now_ms, is_dry_run=is_dry_run)
+            return replace(rejoining, kept_in=self._replace(salvaged, plan, is_dry_run=is_dry_run).kept_in)
 
     def run_unattended(self) -> bool:
         """Repair the store if that loses nothing, not even a vote. Return whether it did."""
@@ -135,10 +135,10 @@ class StateRepair:
                     return True
                 if len(damaged_stores(self._folder)) >= UNATTENDED_COUNT_MAX:
                     return False
-                found, plan = self._examine()
-                if not found.findings or not (found.is_complete or plan.replica.voter is None):
+                salvaged, plan = self._examine()
+                if not salvaged.findings or not (salvaged.is_complete or plan.replica.voter is None):
                     return False
-                report = self._replace(found, plan, is_dry_run=False)
+                report = self._replace(salvaged, plan, is_dry_run=False)
         except FormationError as exc:
             log.warning("state.not_repaired", reason=exc.message, hint=exc.hint)
             return False
@@ -161,8 +161,8 @@ class StateRepair:
                 yield
 
     def _examine(self) -> tuple[Salvage, Plan]:
-        found = salvage(self._folder, self.manifest.network_id)
-        if not found.findings:
+        salvaged = salvage(self._folder, self.manifest.network_id)
+        if not salvaged.findings:
             # The node rejects some oddities that lose nothing, such as a misnamed segment.
             store = DiskStore(self._folder)
             try:
@@ -170,27 +170,30 @@ class StateRepair:
             except DiskFullError:
                 raise
             except HostError as exc:
-                found.findings.append(exc.message)
+                salvaged.findings.append(exc.message)
             store.close()
         peers = met_peers(self._data_dir, self.key.node_id)
-        return found, plan_repair(found, partial(empty_replica, self.manifest, self.key), peers=peers)
+        return salvaged, plan_repair(salvaged, partial(empty_replica, self.manifest, self.key), peers=peers)
 
-    def _replace(self, found: Salvage, plan: Plan, *, is_dry_run: bool) -> Report:
+    def _replace(self, salvaged: Salvage, plan: Plan, *, is_dry_run: bool) -> Report:
         kept, state = None, plan.replica.state
-        if found.findings and not is_dry_run:
+        if salvaged.findings and not is_dry_run:
             network_id = self.manifest.network_id
             kept = replace_store(self._folder, network_id, meta=plan.meta, buckets=plan.buckets, records=plan.records)
         if plan.abstention is None:
-            return self._report(Action.RESTORE if found.findings else Action.NONE, found, plan, [], kept)
+            return self._report(Action.RESTORE if salvaged.findings else Action.NONE, salvaged, plan, [], kept)
         part = f"the changes after {_when(state.time_ms)}" if state.height else "the whole state"
-        return self._report(Action.REJOIN, found, plan, [f"this node's copy of {part}"], kept)
+        return self._report(Action.REJOIN, salvaged, plan, [f"this node's copy of {part}"], kept)
 
-    def _found(self, found: Salvage, plan: Plan, remainder: Remainder, *, now_ms: int, is_dry_run: bool) -> Report:
+    def _found_successor(self, salvaged: Salvage, plan: Plan, remainder: Remainder, *, now_ms: int, is_dry_run: bool) -> Report:
         assert plan.abstention is not None
         replica, old, key = plan.replica, self.manifest, self.key
         check_may_found(old, replica, key)
-        lost = [*_losses(remainder, replica, has_end=found.has_end and not found.is_complete), *self._unknown_vms(replica)]
-        report = self._report(Action.FOUND, found, plan, lost, self._folder if self._folder.exists() else None)
+        lost = [
+            *_losses(remainder, replica, has_end=salvaged.has_end and not salvaged.is_complete),
+            *self._unknown_vms(replica),
+        ]
+        report = self._report(Action.FOUND, salvaged, plan, lost, self._folder if self._folder.exists() else None)
         if not is_dry_run:
             seat, own = founder_seat(replica, key, name=self._name), replica.view.node(key.node_id)
             last = remainder.last_state(
@@ -202,11 +205,11 @@ class StateRepair:
             switch_to(successor_of(old, initial, key=key, seat=seat, addresses=addresses, now_ms=now_ms), self._data_dir)
         return report
 
-    def _report(self, action: Action, found: Salvage, plan: Plan, lost: list[str], kept: Path | None) -> Report:
+    def _report(self, action: Action, salvaged: Salvage, plan: Plan, lost: list[str], kept: Path | None) -> Report:
         return Report(
             action=action,
             height=plan.replica.state.height,
-            damage=_limited(found.findings),
+            damage=_limited(salvaged.findings),
             lost=_limited(lost),
             members=_limited(sorted(_name_of(plan.replica, each) for each in self._members(plan.replica))),
             kept_in=str(kept or ""),
