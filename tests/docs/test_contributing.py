@@ -1,4 +1,4 @@
-"""docs/internals/contributing.md names every package, and its example works as written."""
+"""docs/internals/contributing.md names every package, and its examples work as written."""
 
 from __future__ import annotations
 
@@ -8,12 +8,17 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
+import trio
 from typer.main import get_command
 
 from formation.cli.framework.command import new_group
 from formation.cli.vm import inspect
+from formation.supervision import start_tasks
 from tests.docs.documents import ROOT
 from tests.unit.cli.fake_node import FakeNode
+from tests.unit.node.nodes import running
+
+COMMAND, FEATURE = re.findall(r"```python\n(.*?)```", (ROOT / "docs/internals/contributing.md").read_text(), re.DOTALL)
 
 
 def test_the_layer_table_names_every_package() -> None:
@@ -24,13 +29,23 @@ def test_the_layer_table_names_every_package() -> None:
 
 def test_the_first_change_works(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
     """The example runs in the namespace of the module that the page names."""
-    text = (ROOT / "docs/internals/contributing.md").read_text()
-    (code,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     names: dict[str, Any] = vars(inspect) | {"group": new_group("Stands in for the real one, which stays as it is.")}
-    exec(code, names)
+    exec(COMMAND, names)
     with TemporaryDirectory(prefix="f-") as folder, FakeNode(Path(folder) / "node.sock") as node:
         monkeypatch.setenv("FORMATION_HOST", str(node.socket_path))
         node.add_vm("web", letter="a")
         node.add_vm("db", letter="b")
         get_command(names["group"]).main(["count"], standalone_mode=False)
     assert capfd.readouterr().out == "2\n"
+
+
+async def test_the_first_feature_works(tmp_path, autojump_clock, monkeypatch) -> None:
+    monkeypatch.setattr("os.getloadavg", lambda: (0, 70, 0))
+    exec(FEATURE, names := {})
+    async with running(tmp_path) as nodes, trio.open_nursery() as nursery:
+        nodes[0].add(feature := names["load_feature"](nodes[0].local))
+        await start_tasks(nursery, feature.host_tasks)
+        await trio.sleep(1)
+        assert b"n0 is overloaded" in (await nodes.client().get("/v1/status")).body
+        assert b"formation_host_load 70.0" in (await nodes.client().get("/metrics")).body
+        nursery.cancel_scope.cancel()
