@@ -27,11 +27,16 @@ def trust_store() -> ssl.SSLContext | None:
     Raises:
       UsageError: one of them is unreadable or has no certificate.
     """
-    files = [path for path in dict.fromkeys((_host_bundle(), os.environ.get("SSL_CERT_FILE"))) if path]
+    files = trusted_files()
     directories = os.environ.get("SSL_CERT_DIR")
     if not files and not directories:
         return None
     return _context(tuple((path, _modified_ns(path)) for path in files), directories)
+
+
+def trusted_files() -> list[str]:
+    """Return the paths of the host's store and of `SSL_CERT_FILE`, without reading them."""
+    return [path for path in dict.fromkeys((_host_bundle(), os.environ.get("SSL_CERT_FILE"))) if path]
 
 
 @lru_cache(maxsize=1)

@@ -89,9 +89,13 @@ def read_user_text(path: Path | None, *, size_max_bytes: int, hint: str, prefix:
 
 def read_user_toml(path: Path, *, size_max_bytes: int, hint: str) -> dict[str, Any]:
     """Parse a TOML file, or raise UsageError."""
+    return parse_user_toml(read_user_text(path, size_max_bytes=size_max_bytes, hint=hint), path, hint=hint)
+
+
+def parse_user_toml(text: str, path: Path, *, hint: str) -> dict[str, Any]:
+    """Parse the text of the TOML file at `path`, or raise UsageError."""
     import tomllib
 
-    text = read_user_text(path, size_max_bytes=size_max_bytes, hint=hint)
     if _LONG_KEY.search(text) or sum(map(text.count, ".[{")) > TOML_PUNCTUATION_COUNT_MAX:
         raise UsageError(f"{path}: invalid TOML: it is nested too deeply or has too many keys", hint=hint)
     try:
