@@ -46,7 +46,7 @@ def connect(host: str | None = None, *, context: str | None = None, account_key:
     from formation.core.config import config_path, load_settings
 
     flags = {"client.host": host, "client.context": context, "client.account_key": account_key and str(account_key)}
-    settings = load_settings(flags)
+    settings = load_settings(flags, is_client=True)
     address = pick_address(settings, config_path(os.environ, is_root=os.geteuid() == 0).with_name(FILE_NAME))
     key = settings["client.account_key"]
     store = Keystore(

@@ -1,13 +1,13 @@
 """Settings of the CLI and the node, which share one TOML file.
 
-Precedence is flags, environment, file, default. `SETTINGS` lists every setting; unknown names are rejected.
+Precedence is flags, environment, file, default. `SETTINGS` lists every setting. A node rejects unknown names, and a client
+skips those that a newer release may have written.
 """
 
 from __future__ import annotations
 
 import difflib
 import os
-import re
 import reprlib
 from collections.abc import Mapping
 from copy import copy
@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from formation.core.errors import UsageError
-from formation.core.files.user_file import MissingFileError, read_user_toml, try_parse_toml
+from formation.core.files.config_text import VERSIONED_TABLE, edit_node_section, toml_value, with_versioned_table
+from formation.core.files.user_file import MissingFileError, parse_user_toml, read_user_text
 from formation.core.linux.architecture import ARCHITECTURES
 from formation.core.linux.private_ranges import DEFAULT_MESH_RANGE
 
@@ -39,6 +40,8 @@ class Setting:
     choices: tuple[str, ...] = ()
     may_be_empty: bool = True
     """Whether an empty list is allowed."""
+    since: str = ""
+    """The release that added it, unless that was the first. Such a setting is written as a versioned line."""
 
     @property
     def kind(self) -> type:
@@ -59,27 +62,23 @@ SETTINGS: dict[str, Setting] = {
         "auto",
         "program that builds Dockerfiles; auto: the first that works",
         env="FORMATION_BUILDER",
-        choices=("auto", "docker", "podman", "buildah"),
-    ),
+        choices=("auto", "docker", "podman", "buildah"), since="0.2.0"),
     "node.name": Setting("", "display name of the node"),
     "node.data_dir": Setting("", "directory for keys, cluster state, images and VMs", env="FORMATION_DATA"),
     "node.cache_dir": Setting("", "directory for downloaded packages, shared by all nodes of one user"),
     "node.debian_mirror": Setting(
         [],
         "URL of a Debian mirror for builds, then that of its security archive unless it is URL-security; "
-        "empty: the host's mirror or deb.debian.org",
-    ),
+        "empty: the host's mirror or deb.debian.org", since="0.2.0"),
     "node.registry_mirrors": Setting(
         [],
         "mirrors to try, in order, before a container registry: docker.io=https://mirror.example/hub, …; "
-        "REGISTRY=none: never contact the registry itself",
-    ),
+        "REGISTRY=none: never contact the registry itself", since="0.2.0"),
     "node.manifest": Setting("", "path of the cluster manifest", env="FORMATION_NETWORK"),
     "node.listen": Setting(["/ip4/0.0.0.0/tcp/4700"], "multiaddrs to listen on", may_be_empty=False),
     "node.bootstrap": Setting(
         [],
-        "members of the cluster to connect to, in addition to the manifest's addresses, each as /ip4/IP/tcp/PORT/p2p/NODE_ID",
-    ),
+        "members of the cluster to connect to, in addition to the manifest's addresses, each as /ip4/IP/tcp/PORT/p2p/NODE_ID", since="0.2.0"),
     "node.allow_peers": Setting([], "ids of the nodes allowed to connect, in addition to voters; empty: all nodes"),
     "node.deny_peers": Setting([], "ids of the nodes not allowed to connect"),
     "node.network_key": Setting("", "file with the pre-shared key of a private cluster; empty: any peer may connect"),
@@ -100,8 +99,7 @@ SETTINGS: dict[str, Setting] = {
         "off", "discover this cluster's nodes on the LAN, and announce this node there", choices=("on", "off")
     ),
     "node.port_mapping": Setting(
-        "off", "have the router forward this node's TCP port and the mesh's UDP port, with UPnP", choices=("on", "off")
-    ),
+        "off", "have the router forward this node's TCP port and the mesh's UDP port, with UPnP", choices=("on", "off"), since="0.3.0"),
     "node.roles": Setting([], "roles that this node advertises: gpu, ingress, relay, …"),
     "node.labels": Setting([], "labels that VMs can require for placement: region=eu, disk=ssd, …"),
     "node.relay": Setting(
@@ -115,8 +113,7 @@ SETTINGS: dict[str, Setting] = {
         "lan: the same, but published ports stay on 127.0.0.1 while the machine has a public address",
     ),
     "node.route_ports": Setting(
-        "off", "answer on the ports of the owner's apps that run on other nodes, and for APP.local", choices=("on", "off")
-    ),
+        "off", "answer on the ports of the owner's apps that run on other nodes, and for APP.local", choices=("on", "off"), since="0.3.0"),
     "node.dns_suffix": Setting("formation.internal", "DNS suffix for the names of VMs, services and nodes"),
     "node.dns_listen": Setting(
         ["auto"], "HOST:PORT addresses of the DNS server; auto: 127.0.0.1:4753 if that port is free; none: disabled"
@@ -136,16 +133,15 @@ SETTINGS: dict[str, Setting] = {
         ["32000-32767"], "TCP ports that accounts may publish on a node with the ingress role: 5432, 8000-8999, …"
     ),
     "node.ingress_trusted_proxies": Setting(
-        [], "addresses or networks of proxies in front of the ingress, whose X-Forwarded-For and X-Forwarded-Proto are believed"
-    ),
+        [], "addresses or networks of proxies in front of the ingress, whose X-Forwarded-For and X-Forwarded-Proto are believed", since="0.3.0"),
     "node.ingress_certificates": Setting(
         "", "directory of certificates and keys for published hostnames (NAME.pem, or certbot's layout); empty: none"
     ),
     "node.ingress_acme": Setting(
         "", "ACME directory URL for obtaining certificates; setting it accepts the authority's terms; empty: disabled"
     ),
-    "node.ingress_acme_eab_key_id": Setting("", "key id for ACME external account binding, if the authority requires one"),
-    "node.ingress_acme_eab_key_file": Setting("", "file with the base64url HMAC key for ACME external account binding"),
+    "node.ingress_acme_eab_key_id": Setting("", "key id for ACME external account binding, if the authority requires one", since="0.2.0"),
+    "node.ingress_acme_eab_key_file": Setting("", "file with the base64url HMAC key for ACME external account binding", since="0.2.0"),
     "node.ingress_proof": Setting(
         "dns", "how an account proves that it owns a hostname; dns: with a TXT record", choices=("dns", "off")
     ),
@@ -155,8 +151,7 @@ SETTINGS: dict[str, Setting] = {
         choices=("auto", "off"),
     ),
     "node.mesh_ipv4_range": Setting(
-        DEFAULT_MESH_RANGE, "private range for the IPv4 addresses of VMs; takes effect when a quorum of the voters has it"
-    ),
+        DEFAULT_MESH_RANGE, "private range for the IPv4 addresses of VMs; takes effect when a quorum of the voters has it", since="0.2.0"),
     "node.mesh_port": Setting(0, "UDP port for WireGuard, which the firewall must allow; 0: 51820 or the next free port"),
     "node.mesh_relay": Setting(
         "auto",
@@ -175,14 +170,12 @@ SETTINGS: dict[str, Setting] = {
         choices=("auto", "qemu", "cloud-hypervisor", "none"),
     ),
     "node.vm_templates": Setting(
-        "on", "start QEMU guests from an already booted kernel, whose memory an account's VMs share", choices=("on", "off")
-    ),
+        "on", "start QEMU guests from an already booted kernel, whose memory an account's VMs share", choices=("on", "off"), since="0.3.0"),
     "node.accelerator": Setting("auto", "hardware virtualisation (kvm) or emulation (tcg)", choices=("auto", "kvm", "tcg")),
     "node.architecture": Setting(
         "auto",
         "architecture of the VMs that the node offers to run; auto: the host's; any other is emulated, which is slow",
-        choices=("auto", *(each.name for each in ARCHITECTURES)),
-    ),
+        choices=("auto", *(each.name for each in ARCHITECTURES)), since="0.3.0"),
     "node.vcpus": Setting(0, "vCPUs offered to VMs; 0: twice the host's cores"),
     "node.memory_mib": Setting(
         0, "memory in MiB offered to VMs; 0: the host's memory minus 1 GiB or a quarter, whichever is less"
@@ -193,11 +186,9 @@ SETTINGS: dict[str, Setting] = {
         0, "bandwidth limit in Mbit/s for image transfers, in each direction; 0: unlimited, at the lowest priority"
     ),
     "node.copy_mbit": Setting(
-        0, "bandwidth limit in Mbit/s for background copies of disks, in each direction; 0: what other traffic leaves free"
-    ),
+        0, "bandwidth limit in Mbit/s for background copies of disks, in each direction; 0: what other traffic leaves free", since="0.2.0"),
     "node.sleep_reserved_percent": Setting(
-        100, "share of a sleeping VM's memory and vCPUs that stays reserved; below 100 more VMs fit, and a wake can fail"
-    ),
+        100, "share of a sleeping VM's memory and vCPUs that stays reserved; below 100 more VMs fit, and a wake can fail", since="0.2.0"),
     "node.vm_mbit": Setting(0, "bandwidth limit in Mbit/s for each VM, in each direction; 0: unlimited"),
     "node.vm_disk_mib": Setting(0, "disk throughput limit in MiB/s for each VM; 0: unlimited"),
     "node.vm_reach": Setting(
@@ -254,27 +245,37 @@ def default_values(env: Mapping[str, str], *, is_root: bool) -> dict[str, Any]:
     }
 
 
-def load_file(path: Path, *, must_exist: bool = False) -> dict[str, Any]:
+def load_file(path: Path, *, must_exist: bool = False, is_client: bool = False) -> dict[str, Any]:
     """Return the settings in a file by dotted name. A missing file is empty unless `must_exist`.
+
+    Args:
+      is_client: skip unknown names and choices below `[node]` and on versioned lines. The node may be newer than this code.
 
     Raises:
       UsageError: the file is unreadable or not TOML, or a key or value is invalid.
     """
+    hint = "see a valid file: formation node --print-config"
     try:
-        document = read_user_toml(
-            path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="see a valid file: formation node --print-config"
-        )
+        text = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint=hint)
     except MissingFileError as exc:
         if must_exist:
             raise UsageError(f"configuration file {path} does not exist", hint="create one with formation init") from exc
         return {}
     found: dict[str, Any] = {}
-    for section, table in document.items():
+    for section, table in parse_user_toml(with_versioned_table(text), path, hint=hint).items():
         if not isinstance(table, dict):
             raise UsageError(f"{path}: key {section} is outside a section", hint="put it below [client] or [node]")
-        for key, value in table.items():
-            found[f"{section}.{key}"] = check_value(f"{section}.{key}", value, where=str(path))
+        versioned = table.pop(VERSIONED_TABLE) if isinstance(table.get(VERSIONED_TABLE), dict) else {}
+        for key, value in (versioned | table).items():
+            name = f"{section}.{key}"
+            may_be_newer = is_client and (section == "node" or key not in table)
+            if _is_known(name, value) or not may_be_newer:
+                found[name] = check_value(name, value, where=str(path))
     return found
+
+
+def _is_known(name: str, value: Any) -> bool:
+    return name in SETTINGS and (not SETTINGS[name].choices or value in SETTINGS[name].choices)
 
 
 def merge_settings(
@@ -316,7 +317,7 @@ def check_value(name: str, value: Any, *, where: str) -> Any:
     if not right_type:
         wanted = {str: "text", int: "an integer", list: "a list of strings"}[setting.kind]
         is_bare = setting.kind is list and isinstance(value, str)
-        hint = f"write {name.partition('.')[2]} = {_toml_value([value[:80]])}" if is_bare else setting.meaning
+        hint = f"write {name.partition('.')[2]} = {toml_value([value[:80]])}" if is_bare else setting.meaning
         raise UsageError(f"{where}: {name} must be {wanted}, not {reprlib.repr(value)}", hint=hint)
     if setting.kind is int and value < 0:
         raise UsageError(f"{where}: {name} must not be negative", hint=setting.meaning)
@@ -326,9 +327,11 @@ def check_value(name: str, value: Any, *, where: str) -> Any:
 
 
 def load_settings(
-    flags: Mapping[str, Any], *, env: Mapping[str, str] | None = None, config: Path | None = None, may_lack_file: bool = False
+    flags: Mapping[str, Any], *, env: Mapping[str, str] | None = None, config: Path | None = None, may_lack_file: bool = False, is_client: bool = False
 ) -> dict[str, Value]:
     """Load this process's settings. With `may_lack_file`, even an explicitly named file may be missing.
+
+    `is_client` has the same meaning as for `load_file`.
 
     Raises:
       UsageError: the file or a value is invalid.
@@ -339,7 +342,7 @@ def load_settings(
     return merge_settings(
         flags=flags,
         env=environment,
-        file=load_file(path, must_exist=asked_for and not may_lack_file),
+        file=load_file(path, must_exist=asked_for and not may_lack_file, is_client=is_client),
         file_path=str(path),
         defaults=default_values(environment, is_root=is_root),
     )
@@ -354,7 +357,7 @@ def settings_to_toml(settings: Mapping[str, Value]) -> str:
         if head != section:
             section = head
             lines += ["", f"[{section}]"] if lines else [f"[{section}]"]
-        lines += [f"# {SETTINGS[name].meaning} ({entry.origin})", f"{key} = {_toml_value(entry.value)}"]
+        lines += [f"# {SETTINGS[name].meaning} ({entry.origin})", f"{key} = {toml_value(entry.value)}"]
     return "\n".join(lines) + "\n"
 
 
@@ -364,37 +367,9 @@ def with_settings(text: str, changes: Mapping[str, Any], *, where: str) -> str:
     Raises:
       UsageError: the file's layout is too unusual to edit.
     """
-    wanted = try_parse_toml(text) or {}
-    table = wanted.setdefault("node", {})
-    lines = text.removesuffix("\n").split("\n") if text else []
-    headers = [index for index, line in enumerate(lines) if re.match(r"\s*\[\s*node\s*\]", line)]
-    if not headers:
-        lines.append("[node]")
-    start = headers[0] + 1 if headers else len(lines)
-    for name, value in changes.items():
-        key = name.removeprefix("node.")
-        if table.get(key) != value:
-            first, end = _span_of(lines, key, start)
-            lines[first:end] = [] if value is None else [f"{key} = {_toml_value(value)}"]
-            table.pop(key) if value is None else table.update({key: value})
-    edited = "\n".join(lines) + "\n"
-    if try_parse_toml(edited) != wanted:
-        raise UsageError(f"cannot edit {where}", hint="write the node's settings as NAME = VALUE lines below a [node] line")
-    return edited
-
-
-def _span_of(lines: list[str], key: str, start: int) -> tuple[int, int]:
-    """Return the lines of a key in the section that begins at `start`, or the empty span after the section's last key."""
-    first = after_last = start
-    while first < len(lines) and not lines[first].lstrip().startswith("["):
-        # A value may continue on further lines.
-        ends = range(first + 1, len(lines) + 1)
-        end = next((end for end in ends if try_parse_toml("\n".join(lines[first:end]) + "\n") is not None), first + 1)
-        found = try_parse_toml("\n".join(lines[first:end]) + "\n")
-        if found and key in found:
-            return first, end
-        first, after_last = end, end if found else after_last
-    return after_last, after_last
+    keys = {name.removeprefix("node."): value for name, value in changes.items()}
+    since = {name.removeprefix("node."): SETTINGS[name].since for name in changes if SETTINGS[name].since}
+    return edit_node_section(text, keys, since=since, where=where)
 
 
 def check_socket_path(path: Path) -> Path:
@@ -404,13 +379,6 @@ def check_socket_path(path: Path) -> Path:
             f"socket path {path} is longer than {SOCKET_PATH_SIZE_MAX_BYTES} bytes", hint="choose a shorter directory"
         )
     return path
-
-
-def _toml_value(value: Any) -> str:
-    import json
-
-    # JSON strings, numbers and arrays are valid TOML, except for escaped surrogate pairs and a raw DEL.
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def _xdg(env: Mapping[str, str], name: str, below_home: str) -> Path:

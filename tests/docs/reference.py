@@ -22,8 +22,12 @@ _MADE = f"<!-- Generated from the code by: {REWRITE} -->\n"
 _SETTINGS_TEXT = """
 The command line and the node read one TOML file: `/etc/formation/config.toml` for root, `~/.config/formation/config.toml` for
 other users, or the file named by `FORMATION_CONFIG` or `--config`. Flags override environment variables, which override the
-file, which overrides the defaults. `formation node --print-config` shows each effective value and its source. Unknown settings
-are rejected.
+file, which overrides the defaults. `formation node --print-config` shows each effective value and its source. A node rejects
+unknown settings.
+
+A line such as `#since 0.3.0: route_ports = "on"` **is in effect**, unless a plain line sets the same name. Clients up to 0.3.0
+reject a setting that is newer than they are, and take this form for a comment. `init` and `join` use it. Use it too for each
+setting with a release below, if a program on the machine brings an older client.
 
 ```toml
 [node]
@@ -67,8 +71,8 @@ def settings_page() -> str:
     lines = [_MADE, "# Settings", _SETTINGS_TEXT.rstrip()]
     for section in ("node", "client"):
         names = [name for name in SETTINGS if name.startswith(f"{section}.")]
-        rows = [(f"`{name.partition('.')[2]}`", _meaning(name), _value(defaults[name])) for name in names]
-        lines += ["", f"## `[{section}]`", "", *table(("setting", "meaning", "default"), rows)]
+        rows = [(f"`{name.partition('.')[2]}`", _meaning(name), _value(defaults[name]), SETTINGS[name].since) for name in names]
+        lines += ["", f"## `[{section}]`", "", *table(("setting", "meaning", "default", "since"), rows)]
     variables = [(f"`{setting.env}`", f"`{name}`") for name, setting in SETTINGS.items() if setting.env]
     more = [("`FORMATION_CONFIG`", "the file itself"), ("`FORMATION_OUTPUT`", "`--output` of every command")]
     return "\n".join([*lines, "", "## Environment", "", *table(("variable", "setting"), variables + more), ""])

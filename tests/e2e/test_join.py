@@ -226,7 +226,7 @@ def test_machines_join_after_the_founder_is_gone(machines: Machines) -> None:
     # Without any configured address, a member finds the cluster in its address book.
     c.stop()
     lines = c.config.read_text().splitlines(keepends=True)
-    c.config.write_text("".join(line for line in lines if not line.startswith("bootstrap")))
+    c.config.write_text("".join(line for line in lines if "bootstrap = " not in line))
     c.move()
     c.start()
     wait_for(lambda: c.json("voter", "list")["seats"][0]["online"], what="the restarted member's connection")

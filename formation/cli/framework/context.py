@@ -47,7 +47,14 @@ class Cli:
         from formation.core.config import load_settings
 
         flags = {"client.host": self.host, "client.context": self.context}
-        return load_settings(flags, config=self.config, may_lack_file=self.may_lack_config)
+        # A command that creates the file sets up a node, so it must understand every setting.
+        return load_settings(flags, config=self.config, may_lack_file=self.may_lack_config, is_client=not self.may_lack_config)
+
+    def check_config(self) -> None:
+        """Raise UsageError for a setting that a client skips, but a node of this version would reject."""
+        from formation.core.config import load_file
+
+        load_file(self.config_file)
 
     @property
     def config_file(self) -> Path:

@@ -28,6 +28,7 @@ def show_config(
         for name, found in cli.settings.items()
         if name.startswith(prefix)
     ]
+    cli.check_config()
     if not rows:
         raise NotFoundError(f"no setting begins with {prefix!r}", hint="formation config show")
     columns: tuple[Column[Row], ...] = (

@@ -50,6 +50,7 @@ def examine(cli: Cli) -> None:
 def _rows(cli: Cli) -> list[ShownFinding]:
     try:
         cli.settings  # noqa: B018 - read for what is wrong with them
+        cli.check_config()
     except UsageError as error:
         return [_problem("configuration", error)]
     return [*_node_rows(cli), *([] if cli.on else [*_key_backup(cli), _account_key(cli)])]

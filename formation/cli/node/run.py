@@ -64,6 +64,7 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
     if "NOTIFY_SOCKET" in environment:
         _prepare_service(identity, data_dir=chosen.data_dir, manifest=chosen.manifest)
     identity.check_key()
+    _upgrade_config(config)
     try:
         check_store(chosen, has_run=identity.has_run())
         # A deferred library may import further unused modules when it runs.
@@ -96,6 +97,17 @@ def _prepare_service(identity: Identity, *, data_dir: Path, manifest: Path) -> N
         follow_mounts(data_dir, manifest)
     except FormationError as error:
         log.warning("service.not_updated", reason=error.message)
+
+
+def _upgrade_config(config: Path | None) -> None:
+    import structlog
+
+    from formation.cli.node.config_upgrade import upgrade_config
+
+    try:
+        upgrade_config(config or config_path(os.environ, is_root=os.geteuid() == 0))
+    except FormationError as error:
+        structlog.get_logger(__name__).warning("config.not_upgraded", reason=error.message, hint=error.hint)
 
 
 def _identity(settings: dict[str, Value], config: Path | None) -> Identity:

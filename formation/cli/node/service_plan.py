@@ -11,7 +11,7 @@ from pathlib import Path
 
 from formation import __version__
 from formation.cli.framework.context import Cli
-from formation.core.config import default_values
+from formation.core.config import default_values, load_file
 from formation.core.errors import ConflictError, UsageError
 from formation.core.linux.packages import PROGRAMS
 from formation.packaging import units
@@ -53,6 +53,8 @@ def wanted_files(cli: Cli, manager: Manager, other_pid: int | None) -> dict[str,
       ConflictError: another service has the name.
       UsageError: the service could not use these settings.
     """
+    # A running node must not be replaced by one that rejects its settings.
+    load_file(cli.config_file)
     _check_absolute(cli)
     if other := next((name for name in UNITS if manager.read(name) is not None and not manager.is_ours(name)), None):
         raise ConflictError(

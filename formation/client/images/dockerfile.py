@@ -102,7 +102,7 @@ def built_layout(
         "additional contexts": build.additional_contexts,
     }
     features = frozenset(feature for feature, is_used in used.items() if is_used)
-    found = find_builder(builder or load_settings({})["client.builder"].value, features)
+    found = find_builder(builder or load_settings({}, is_client=True)["client.builder"].value, features)
     on_line(ProgressLine("builder", str(found)))
     # /tmp is often in memory, and an image may have gigabytes.
     with cleaning_up_on_signals(), _private_directory(os.environ.get("TMPDIR") or "/var/tmp") as work:  # noqa: S108

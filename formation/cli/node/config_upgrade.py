@@ -1,0 +1,36 @@
+"""Makes a configuration file that an earlier release has written readable for the clients of all releases."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from formation.core.config import FILE_SIZE_MAX_BYTES, with_settings
+from formation.core.files.atomic_write import replace_durably
+from formation.core.files.os_errors import host_errors
+from formation.core.files.user_file import read_user_text, try_parse_toml
+
+# `join` of 0.2.0 and `init` of 0.3.0 wrote these as plain lines. Every other line is the user's own.
+_WRITTEN_KEYS = ("bootstrap", "route_ports")
+
+
+def upgrade_config(path: Path) -> None:
+    """Turn the plain lines that older clients reject into versioned ones. No value changes.
+
+    A file that is a link, is read-only or belongs to someone else is managed by other means, and stays as it is.
+
+    Raises:
+      UsageError, HostError: the file cannot be edited.
+    """
+    with host_errors(f"cannot rewrite {path}", hint="check that its directory is writable"):
+        if path.is_symlink() or not path.is_file():
+            return
+        status = path.stat()
+        if status.st_uid != os.geteuid() or not status.st_mode & 0o200:
+            return
+        text = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="shorten the file")
+        plain = (try_parse_toml(text) or {}).get("node", {})
+        if changes := {f"node.{key}": plain[key] for key in _WRITTEN_KEYS if key in plain}:
+            replace_durably(path, with_settings(text, changes, where=str(path)).encode(), mode=0o600)
+            os.chown(path, -1, status.st_gid)
+            path.chmod(status.st_mode & 0o777)

@@ -1,0 +1,88 @@
+"""Edits the text of the configuration file, and reads its versioned lines.
+
+Clients up to 0.3.0 reject the whole file if it has a setting that they do not know, and a program may bring such a client. So a
+setting that the first release lacks is written as a *versioned line*, which is a comment to them:
+
+    #since 0.3.0: route_ports = "on"
+
+MySQL's versioned comments are the precedent. A second file would still apply after a script has replaced the first.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from formation.core.errors import UsageError
+from formation.core.files.user_file import try_parse_toml
+
+VERSIONED_TABLE = "#since"
+_PREFIX = r"#since \d+\.\d+\.\d+: *"
+_REMARK = "# in effect; only older clients skip this line"
+
+
+def with_versioned_table(text: str) -> str:
+    """Return TOML in which the versioned lines of each section form its table `VERSIONED_TABLE`."""
+    return re.sub(rf"(?m)^{_PREFIX}(?=\w+ *=)", f'"{VERSIONED_TABLE}".', text)
+
+
+def edit_node_section(text: str, changes: Mapping[str, Any], *, since: Mapping[str, str], where: str) -> str:
+    """Set keys below `[node]`, or remove those whose value is None. Comments are kept.
+
+    Args:
+      since: the release of each key that gets a versioned line.
+
+    Raises:
+      UsageError: the file's layout is too unusual to edit.
+    """
+    wanted = try_parse_toml(text) or {}
+    table = wanted.setdefault("node", {})
+    lines = text.removesuffix("\n").split("\n") if text else []
+    headers = [index for index, line in enumerate(lines) if re.match(r"\s*\[\s*node\s*\]", line)]
+    if not headers:
+        lines.append("[node]")
+    start = headers[0] + 1 if headers else len(lines)
+    for key, value in changes.items():
+        plain = None if key in since else value
+        if table.get(key) != plain:
+            first, end = _span_of(lines, key, start)
+            lines[first:end] = [] if plain is None else [f"{key} = {toml_value(plain)}"]
+            table.pop(key) if plain is None else table.update({key: plain})
+        if key in since:
+            first, end = _versioned_span_of(lines, key, start)
+            lines[first:end] = [] if value is None else [f"#since {since[key]}: {key} = {toml_value(value)}  {_REMARK}"]
+    edited = "\n".join(lines) + "\n"
+    if try_parse_toml(edited) != wanted:
+        raise UsageError(f"cannot edit {where}", hint="write the node's settings as NAME = VALUE lines below a [node] line")
+    return edited
+
+
+def toml_value(value: Any) -> str:
+    """Format a setting's value on one line."""
+    import json
+
+    # JSON strings, numbers and arrays are valid TOML, except for escaped surrogate pairs and a raw DEL.
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def _span_of(lines: list[str], key: str, start: int) -> tuple[int, int]:
+    """Return the lines of a key in the section that begins at `start`, or the empty span after the section's last key."""
+    first = after_last = start
+    while first < len(lines) and not lines[first].lstrip().startswith("["):
+        # A value may continue on further lines.
+        ends = range(first + 1, len(lines) + 1)
+        end = next((end for end in ends if try_parse_toml("\n".join(lines[first:end]) + "\n") is not None), first + 1)
+        found = try_parse_toml("\n".join(lines[first:end]) + "\n")
+        if found and key in found:
+            return first, end
+        first, after_last = end, end if found else after_last
+    return after_last, after_last
+
+
+def _versioned_span_of(lines: list[str], key: str, start: int) -> tuple[int, int]:
+    """Return the versioned line of a key that has no plain line, or the empty span where it belongs."""
+    for index in range(start, len(lines)):
+        if re.match(rf"{_PREFIX}{key} *=", lines[index]):
+            return index, index + 1
+    return _span_of(lines, key, start)

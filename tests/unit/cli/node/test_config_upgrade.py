@@ -1,0 +1,58 @@
+"""The configuration file stays readable for clients that are older than its settings."""
+
+import tomllib
+
+import pytest
+
+from formation.cli.actions.setup import NEW_NODE_SETTINGS
+from formation.cli.node.config_upgrade import upgrade_config
+from formation.client import connect
+from formation.core.config import SETTINGS, load_file, with_settings
+from formation.core.errors import UsageError
+
+FIRST_RELEASE_SETTING_COUNT = 53
+OF_0_3_0 = '# Mine.\n[node]\nmdns = "on"\nroute_ports = "on"\nbootstrap = [\n  "/a",\n]\n[client]\nhost = "/s"\n'
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "config.toml"
+
+
+def test_every_new_setting_names_its_release():
+    assert len([each for each in SETTINGS.values() if not each.since]) == FIRST_RELEASE_SETTING_COUNT
+
+
+def test_an_older_client_sees_only_its_own_settings_on_a_new_node(path):
+    written = NEW_NODE_SETTINGS | {"node.bootstrap": ["/a"]}
+    path.write_text(text := with_settings("", written, where="f"))
+    assert tomllib.loads(text) == {"node": {"mdns": "on", "public_address": "lan"}}
+    assert load_file(path) == written
+    assert with_settings(text, written, where="f") == text
+    assert with_settings(text, dict.fromkeys(written), where="f") == "[node]\n"
+    path.write_text(f'{text}route_ports = "off"\n')
+    assert load_file(path)["node.route_ports"] == "off"
+
+
+def test_the_file_of_an_earlier_release_keeps_its_values_and_mode(path):
+    path.write_text(OF_0_3_0)
+    path.chmod(0o664)
+    before = load_file(path)
+    upgrade_config(path)
+    assert tomllib.loads(path.read_text()) == {"node": {"mdns": "on"}, "client": {"host": "/s"}}
+    assert (load_file(path), path.stat().st_mode & 0o777) == (before, 0o664)
+
+
+def test_a_read_only_file_is_left_alone(path):
+    path.write_text(OF_0_3_0)
+    path.chmod(0o444)
+    upgrade_config(path)
+    assert path.read_text() == OF_0_3_0
+
+
+@pytest.mark.parametrize("text", ["[node]\nfuture = 1", '[node]\nhypervisor = "future"', "#since 9.0.0: future = 1"])
+def test_only_the_node_rejects_a_future_setting(path, monkeypatch, text):
+    path.write_text(f'[client]\nhost = "{path.parent}/s"\n{text}\n')
+    monkeypatch.setenv("FORMATION_CONFIG", str(path))
+    with connect(), pytest.raises(UsageError, match="future"):
+        load_file(path)
