@@ -62,7 +62,7 @@ def test_a_guest_sees_its_ceiling_and_a_limit_is_exact(app):
     assert 700 < int(app.run("hog", "awk '/^MemTotal/ { print $2 }' /proc/meminfo")) // 1024 <= 768
     assert app.run("tenth", "cat /run/formation/formation/cgroup/service/cpu.max").split() == ["10000", "100000"]
     assert app.formation.json("node", "list")[0]["promised"]["cpu_millis"] == 140
-    assert "0.14/1" in app.formation("node", "list").stdout
+    assert '"cpu_millis":140' in app.formation("node", "list", "-o", "json").stdout.replace(" ", "")
     assert "as needed" in app.formation("vm", "show", "shop-hog").stdout
 
 

@@ -82,7 +82,12 @@ def fill_text(disk: DiskFillJson) -> str:
 
 def size_cell(volume: Row) -> str:
     """Return a volume's size, or `auto` if it grows as it fills."""
-    return "auto" if volume.get("is_growing") else f"{volume.get('size_gib', '')}GiB"
+    return "auto" if volume.get("is_growing") else size_gib_cell(volume)
+
+
+def size_gib_cell(volume: Row) -> str:
+    """Return a volume's size as scripts parse it, also if it grows."""
+    return f"{volume.get('size_gib', '')}GiB"
 
 
 def root_size_cell(spec: VmSpecJson) -> str:
@@ -108,4 +113,5 @@ def _disks(use: VmUseJson | None) -> list[DiskFillJson]:
     return use["disks"] if use else []
 
 
+SIZE_COLUMN = Column("SIZE", size_cell, released_text=size_gib_cell)
 USED_COLUMN = Column("USED", volume_use_cell, style=lambda row: "red" if row.get("warnings") else "")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import zip_longest
 from typing import cast
@@ -21,7 +21,7 @@ from formation.cli.actions.copy_columns import (
 from formation.cli.actions.job_columns import job_text, last_result_text, next_tick_text, schedule_text, with_job_summary
 from formation.cli.actions.process_flags import process_text
 from formation.cli.actions.tracker import port_texts, short_id
-from formation.cli.actions.usage_columns import kernel_text, root_size_cell, size_cell, use_text
+from formation.cli.actions.usage_columns import kernel_text, root_size_cell, size_cell, size_gib_cell, use_text
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import PHASE_STYLES, Column, Printer, Row
 from formation.client.vms.condition import app_of, label_of, reason_of, running_digest, shown_phase, shown_state
@@ -72,18 +72,18 @@ def memory_limit_cell(spec: VmSpecJson) -> str:
     return "auto" if is_auto else f"{spec['memory_mib']}MiB"
 
 
-def _size(vm: ShownVm) -> str:
+def _size(vm: ShownVm, *, is_numeric: bool = False) -> str:
     spec = vm["spec"]
     pinned = " (pinned)" if spec.get("cpu_pin") else ""
     text = f"{spec['vcpus']} vCPU{pinned}, {spec['memory_mib']}MiB memory"
-    if spec.get("sizing"):
+    if spec.get("sizing") and not is_numeric:
         import msgspec
 
         from formation.core.spec import VmSpec
         from formation.core.spec.size_text import describe_size
 
         text = describe_size(msgspec.convert(spec, VmSpec))
-    text += f", {root_size_cell(spec)} disk"
+    text += f", {spec['disk_gib']}GiB disk" if is_numeric else f", {root_size_cell(spec)} disk"
     gpus = gpus_text(spec.get("gpus") or {})
     return f"{text}, {gpus}" if gpus else text
 
@@ -100,10 +100,14 @@ def _health(vm: ShownVm) -> str:
     return f"{asked}, every {health['interval_s']} s"
 
 
-def _volume(volume: VolumeSpecJson, spec: VmSpecJson) -> str:
+def _volumes(vm: ShownVm, size_of: Callable[[Row], str]) -> str:
+    return "\n".join(_volume(volume, vm["spec"], size_of(volume)) for volume in vm["spec"]["volumes"])
+
+
+def _volume(volume: VolumeSpecJson, spec: VmSpecJson, size: str) -> str:
     access = ", read-only" if volume.get("is_read_only") else ""
     named = ", outlives the VM" if volume.get("name") in (spec.get("named_volumes") or ()) else ""
-    return f"{volume['name']}: {size_cell(volume)} at {volume['path']}{access}{named}"
+    return f"{volume['name']}: {size} at {volume['path']}{access}{named}"
 
 
 def _share(share: ShareSpecJson) -> str:
@@ -181,9 +185,11 @@ VM_COLUMNS: tuple[Column[ShownVm], ...] = (
     Column("IMAGE", lambda vm: _image(vm["spec"])),
     Column("AGE", lambda vm: since_text(vm["created_ms"])),
     Column("REASON", _summary),
-    Column("CPUS", lambda vm: cpu_limit_cell(vm["spec"]), wide=True),
-    Column("MEMORY", lambda vm: memory_limit_cell(vm["spec"]), wide=True),
-    Column("DISK", lambda vm: root_size_cell(vm["spec"]), wide=True),
+    Column("CPUS", lambda vm: cpu_limit_cell(vm["spec"]), wide=True, released_text=lambda vm: str(vm["spec"]["vcpus"])),
+    Column(
+        "MEMORY", lambda vm: memory_limit_cell(vm["spec"]), wide=True, released_text=lambda vm: f"{vm['spec']['memory_mib']}MiB"
+    ),
+    Column("DISK", lambda vm: root_size_cell(vm["spec"]), wide=True, released_text=lambda vm: f"{vm['spec']['disk_gib']}GiB"),
     Column("BOOT", _boot_time, wide=True),
     Column("ID", lambda vm: vm["vm_id"], wide=True),
     Column("OWNER", lambda vm: vm.get("owner_handle") or vm["owner"], wide=True),
@@ -248,8 +254,8 @@ VM_FIELDS: tuple[Column[ShownVm], ...] = (
     Column("User", lambda vm: process_text(vm, "user")),
     Column("Workdir", lambda vm: process_text(vm, "workdir")),
     Column("Stop timeout", lambda vm: process_text(vm, "stop_timeout_s")),
-    Column("Size", _size),
-    Column("Volumes", lambda vm: "\n".join(_volume(volume, vm["spec"]) for volume in vm["spec"]["volumes"])),
+    Column("Size", _size, released_text=lambda vm: _size(vm, is_numeric=True)),
+    Column("Volumes", lambda vm: _volumes(vm, size_cell), released_text=lambda vm: _volumes(vm, size_gib_cell)),
     Column("Shares", lambda vm: "\n".join(map(_share, vm["spec"]["shares"]))),
     Column("Health check", _health),
     Column("Snapshots", lambda vm: ", ".join(one["name"] for one in vm["status"]["snapshots"])),

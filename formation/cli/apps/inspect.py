@@ -8,7 +8,7 @@ import typer
 
 from formation.cli.actions.copy_columns import copy_cell, copy_style
 from formation.cli.actions.lookup import own_id
-from formation.cli.actions.usage_columns import USED_COLUMN, cpu_cell, memory_cell, print_warnings, root_cell, size_cell
+from formation.cli.actions.usage_columns import SIZE_COLUMN, USED_COLUMN, cpu_cell, memory_cell, print_warnings, root_cell
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
@@ -124,7 +124,7 @@ _VM_COLUMNS: tuple[Column[_VmRow], ...] = (
 )
 _VOLUME_COLUMNS: tuple[Column[_VolumeRow], ...] = (
     Column("VOLUME", lambda row: row["name"], whole=True),
-    Column("SIZE", size_cell),
+    SIZE_COLUMN,
     USED_COLUMN,
     Column("MOUNTED", lambda row: f"{row['vm']}:{row['path']}" if row["vm"] else "", whole=True),
     Column("NODE", lambda row: f"{row['node']}{'' if row['is_node_up'] else ' (unreachable)'}" if row["node"] else ""),

@@ -24,8 +24,12 @@ def _condition(node: ShownNode) -> str:
 
 
 def _promised(node: ShownNode, what: Literal["vcpus", "memory_mib"]) -> str:
-    millis = node["promised"].get("cpu_millis") if what == "vcpus" else None
-    return f"{millis / 1000 if millis else node['promised'][what]}/{node['capacity'][what]}"
+    return f"{node['promised'][what]}/{node['capacity'][what]}"
+
+
+def _promised_cpus(node: ShownNode) -> str:
+    millis = node["promised"].get("cpu_millis")
+    return f"{millis / 1000}/{node['capacity']['vcpus']}" if millis else _promised(node, "vcpus")
 
 
 NODE_COLUMNS: tuple[Column[ShownNode], ...] = (
@@ -33,7 +37,7 @@ NODE_COLUMNS: tuple[Column[ShownNode], ...] = (
     Column("STATE", _condition, style=lambda node: "green" if node["live"] else "red", released="IS"),
     Column("VERSION", lambda node: node["version"]),
     Column("VMS", lambda node: str(node["vms"])),
-    Column("CPUS", lambda node: _promised(node, "vcpus")),
+    Column("CPUS", _promised_cpus, released_text=lambda node: _promised(node, "vcpus")),
     Column("MEMORY", lambda node: _promised(node, "memory_mib") + "MiB"),
     Column("HYPERVISOR", lambda node: node["hypervisor"]),
     Column("LABELS", lambda node: ", ".join(map("=".join, node.get("labels", {}).items())), wide=True),

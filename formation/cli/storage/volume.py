@@ -10,7 +10,14 @@ from formation.api.volumes import ShownVolume
 from formation.cli.actions.flags import Name, NoWait, Timeout, disk_size_gib
 from formation.cli.actions.lookup import find_vm, own_account, resolver_of
 from formation.cli.actions.named_volumes import volumes_of
-from formation.cli.actions.usage_columns import USED_COLUMN, print_warnings, size_cell, volume_use_cell
+from formation.cli.actions.usage_columns import (
+    SIZE_COLUMN,
+    USED_COLUMN,
+    print_warnings,
+    size_cell,
+    size_gib_cell,
+    volume_use_cell,
+)
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import Yes, command, root_group
 from formation.cli.framework.confirm import is_confirmed
@@ -69,7 +76,7 @@ def _mount(row: ShownVolume) -> str:
 
 VOLUME_COLUMNS: tuple[Column[ShownVolume], ...] = (
     Column("NAME", lambda row: row["name"]),
-    Column("SIZE", size_cell),
+    SIZE_COLUMN,
     Column("STATE", lambda row: row["state"] if row["is_named"] else "part of VM"),
     Column("VM", lambda row: row["vm"] or "-"),
     Column("NODE", lambda row: _node(row) or "-"),
@@ -82,7 +89,7 @@ VOLUME_COLUMNS: tuple[Column[ShownVolume], ...] = (
 VOLUME_FIELDS: tuple[Column[ShownVolume], ...] = (
     Column("Name", lambda row: row["name"]),
     Column("Id", lambda row: row["volume_id"]),
-    Column("Size", size_cell),
+    Column("Size", size_cell, released_text=size_gib_cell),
     Column("Used", volume_use_cell),
     Column("State", lambda row: _STATE_TEXTS.get(row["state"], row["state"]) if row["is_named"] else "deleted with its VM"),
     Column("VM", _mount),

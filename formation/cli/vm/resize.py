@@ -11,7 +11,7 @@ from formation.api.vms import ShownVm
 from formation.cli.actions.flags import Name, NoWait, Timeout, disk_size_gib, size_in_units, vcpu_count
 from formation.cli.actions.lookup import find_vm
 from formation.cli.actions.named_volumes import named_volumes, volumes_of
-from formation.cli.actions.usage_columns import size_cell
+from formation.cli.actions.usage_columns import SIZE_COLUMN
 from formation.cli.actions.vm_columns import print_vm
 from formation.cli.framework.command import Yes, command, new_group
 from formation.cli.framework.confirm import is_confirmed
@@ -36,7 +36,7 @@ ReadOnly = Annotated[bool, typer.Option("--read-only", help="Mount the volume re
 
 VOLUME_COLUMNS: tuple[Column[VolumeSpecJson], ...] = (
     Column("NAME", lambda row: row["name"]),
-    Column("SIZE", size_cell),
+    SIZE_COLUMN,
     Column("PATH", lambda row: row["path"]),
     Column("ACCESS", lambda row: "read-only" if row["is_read_only"] else "read-write"),
 )
