@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 
 from formation.core.app import BindMount
 
@@ -19,3 +20,5 @@ class History:
     """The service and guest path of each copy in a release without `bind_mounts`."""
     older_nodes: tuple[str, ...] = ()
     """The members that have only the mounts of version 0.2.0."""
+    unoffered: frozenset[Path] = frozenset()
+    """The directories that no node will offer. One that is empty and has no kind yet becomes data."""

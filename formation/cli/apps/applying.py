@@ -74,6 +74,8 @@ def preview_plan(cli: Cli, plan: AppPlan) -> int:
 
 def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: bool, timeout_s: float | None) -> int:
     """Show a plan, ask if it would lose something, apply it, and print the app's URLs."""
+    if not yes and not cli.is_interactive():
+        plan = plan.unconfirmed()
     if cli.out.is_for_people and (plan.has_changes or plan.plan.problems):
         _print_plan(cli, plan)
     plan.check()

@@ -184,6 +184,7 @@ class Apps:
         from formation.client.images.staged import StagedImages
 
         session = self._session(plan.name)
+        plan = plan if yes else plan.unconfirmed()
         fetched = {source.digest for source in plan.sources.by_service.values() if source.work} if plan.sources else set()
         number, has_changed = apply_plan(
             session, plan, yes=yes, needs_backups=not ignore_backup_failure, timeout_s=timeout_s, on_progress=on_progress

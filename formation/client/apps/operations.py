@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection
+from functools import partial
+from pathlib import Path
 
 from formation.client.apps.data.history import as_deployed
 from formation.client.apps.data.orphans import orphan_questions
@@ -11,7 +13,7 @@ from formation.client.apps.data.renaming import find_renaming, release_origin
 from formation.client.apps.data.request import Request, wanted_by
 from formation.client.apps.deployer import SupersededError
 from formation.client.apps.placement import plan_with_placement
-from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders
+from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders, replaceable_folders
 from formation.client.apps.planning import targets
 from formation.client.apps.planning.reachability import unreachable_services
 from formation.client.apps.planning.steps import Plan
@@ -33,11 +35,20 @@ def plan_files(session: Session, images: ImageSession, app: AppDefinition, reque
     if old := nodes_without_trials(session.nodes()):
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
     observed, origin = session.observe(), release_origin(app)
-    loaded, app = app, as_deployed(app, observed)
+    loaded, app = app, as_deployed(app, observed, unoffered=request.unoffered)
+
+    def with_volumes_for(paths: frozenset[Path]) -> AppPlan:
+        return plan_files(session, images, loaded, dataclasses.replace(request, unoffered=request.unoffered | paths))
+
     folders = plan_folders(session, app, observed)
     if is_files_only := request.files_only is not None:
         folders = FolderPlan(app=folders.app)
+    if refused := replaceable_folders(session, loaded, observed, folders.refused - request.unoffered):
+        return with_volumes_for(refused)
+    optional = replaceable_folders(session, loaded, observed, (each.source for each in folders.offers))
     app, notes = folders.app, [*folders.notes, *(each.message for each in app.warnings if each not in loaded.warnings)]
+    notes += [f"{path} is empty, so without a terminal or --yes it becomes a volume instead" for path in sorted(optional)]
+    notes += [f"{path} is empty and not offered as a host folder, so it becomes a volume" for path in sorted(request.unoffered)]
     if app.is_selection and not request.may_remove_all:
         app = targets.with_orphans_untouched(app, observed)
     sources = Sources(session, images, app, observed, build=request.build, pull=request.pull, keeps_images=is_files_only)
@@ -76,6 +87,7 @@ def plan_files(session: Session, images: ImageSession, app: AppDefinition, reque
         folders=folders,
         request=request,
         data_questions=wanted.questions,
+        plan_unconfirmed=partial(with_volumes_for, optional) if optional else None,
     )
 
 

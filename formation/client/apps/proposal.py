@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from formation.client.apps.data.history import path_volumes
@@ -61,6 +61,15 @@ class AppPlan:
     request: Request = field(default_factory=Request, repr=False)
     data_questions: tuple[str, ...] = field(default=(), repr=False)
     """Those of `questions` that are asked again once the images are known."""
+    plan_unconfirmed: Callable[[], AppPlan] | None = field(default=None, repr=False, compare=False)
+    """Plans again with volumes in place of the empty directories that this plan would offer."""
+
+    def unconfirmed(self) -> AppPlan:
+        """Return the plan that applies if nobody can answer this one's questions. It may still have some."""
+        if self.plan_unconfirmed is None or not self.questions:
+            return self
+        # `observed` stays, so that a release which someone else has made meanwhile is still noticed.
+        return replace(self.plan_unconfirmed(), command=self.command, observed=self.observed)
 
     @property
     def has_changes(self) -> bool:

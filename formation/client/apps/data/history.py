@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Collection
+from pathlib import Path
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -42,9 +43,10 @@ def history_of(observed: Observed) -> History:
     )
 
 
-def as_deployed(app: AppDefinition, observed: Observed) -> AppDefinition:
+def as_deployed(app: AppDefinition, observed: Observed, *, unoffered: frozenset[Path] = frozenset()) -> AppDefinition:
     """Return the app with the mounts that its earlier releases imply, and with what the caller has changed since loading it."""
-    if app.with_history is None or (history := history_of(observed)) == History():
+    history = dataclasses.replace(history_of(observed), unoffered=unoffered)
+    if app.with_history is None or history == History():
         return app
     fresh, mapped = app.with_history(History()), app.with_history(history)
     given, loaded = {each.name: each for each in app.services}, {each.name: each for each in fresh.services}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from dataclasses import dataclass
+from pathlib import Path
 
 from formation.client.apps.data.files_only import with_files_only
 from formation.client.apps.data.losses import data_questions
@@ -30,6 +31,8 @@ class Request:
     stopped: frozenset[str] = frozenset()
     files_only: frozenset[str] | None = None
     prefer: Prefer | None = None
+    unoffered: frozenset[Path] = frozenset()
+    """The empty directories that become volumes, because no node will offer them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

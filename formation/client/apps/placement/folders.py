@@ -6,11 +6,12 @@ A service requires its node's id, because another machine may have other files u
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, OfferResult, ShownFolders
+from formation.client.apps.data.history import as_deployed
 from formation.client.apps.placement.folder_backups import plan_folder_backups
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.steps import Problem
@@ -21,7 +22,7 @@ from formation.client.vms.restriction import resolve_only_on
 from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 from formation.core.errors import ConflictError, DeniedError, HostError, NotFoundError, UsageError
 from formation.core.model.restriction import permits
-from formation.core.share import NODE_ID_LABEL, ShareSpec, folder_share_name, lacking_share, offer_command
+from formation.core.share import NODE_ID_LABEL, ShareSpec, folder_share_name, lacking_share, offer_command, share_label
 
 _ALTERNATIVE = "or keep the files in a volume with `data` in x-formation.mounts"
 
@@ -34,6 +35,8 @@ class FolderPlan:
     """The app, with each service that has a folder tied to its node."""
     offers: tuple[HostFolder, ...] = ()
     """What the connected node would offer."""
+    refused: frozenset[Path] = frozenset()
+    """The directories that this user cannot have offered. One whose disk is only not mounted is not among them."""
     backed_up: tuple[str, ...] = ()
     """The shares that would be added to the backups."""
     questions: tuple[str, ...] = ()
@@ -64,10 +67,29 @@ def plan_folders(session: Session, app: AppDefinition, observed: Observed) -> Fo
         app=app,
         backed_up=backups.added,
         offers=offers,
+        refused=frozenset(planner.refused),
         questions=tuple(planner.questions),
         notes=(*dict.fromkeys(planner.notes), *backups.notes),
         problems=tuple(planner.problems),
     )
+
+
+def replaceable_folders(session: Session, loaded: AppDefinition, observed: Observed, paths: Iterable[Path]) -> frozenset[Path]:
+    """Return those of an app's host folders that can be volumes instead, as in version 0.2.0.
+
+    Such a directory is empty, and neither the files nor a release have given it a kind. No node offers it in any way, because
+    it may have files there.
+    """
+    labels = {label for each in observed.node_labels.values() for label in each}
+    unoffered = frozenset(path for path in paths if share_label(folder_share_name(path), session.owner) not in labels)
+    if not unoffered:
+        return unoffered
+    try:
+        app = as_deployed(loaded, observed, unoffered=unoffered)
+    except UsageError:
+        # A service cannot have that many volumes, or none at all.
+        return frozenset()
+    return unoffered - {folder.source for service in app.services for folder in service.folders}
 
 
 def offer_folders(session: Session, plan: FolderPlan) -> None:
@@ -87,11 +109,13 @@ class _Planner:
         self.questions: list[str] = []
         self.notes: list[str] = []
         self.problems: list[Problem] = []
+        self.refused: set[Path] = set()
 
     def tie(self, service: ServiceDefinition) -> ServiceDefinition:
         """Return the service with its node, and note what that node does not offer."""
         before = _tied_node(self._observed, service.name)
         if not (node_id := self._choose(service, before)):
+            self.refused.update(each.source for each in service.folders)
             return service
         name, paths = self._name(node_id), ", ".join(dict.fromkeys(str(each.source) for each in service.folders))
         if before not in ("", node_id):
@@ -114,12 +138,15 @@ class _Planner:
             if node_id != self._here or not self._may_offer:
                 message = f"{name} does not give your account {access} access to {path}"
                 self.problems.append(Problem(message, f"have its operator run this there: {command}; {_ALTERNATIVE}"))
+                self.refused.add(path)
                 continue
             try:
                 owners = _offer(self._session, folder, is_preview=True)["owners"]
             except (ConflictError, DeniedError, HostError, NotFoundError, UsageError) as exc:
                 hint = f"run: sudo {command}" if exc.hint.endswith("sudo") else exc.hint
                 self.problems.append(Problem(exc.message, f"{hint}; {_ALTERNATIVE}"))
+                if not isinstance(exc, ConflictError):
+                    self.refused.add(path)
                 continue
             self.questions.append(f"this gives the app {access} access to {path} on {name}")
             self.notes += [f"{path}: {owners}"] if owners else []

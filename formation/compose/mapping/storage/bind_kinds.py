@@ -152,7 +152,8 @@ class BindKinds:
             # That reports why it cannot be mounted.
             self._copied.append(bind)
         elif not (source.is_in_project or bind.is_file):
-            is_folder = bind.content is not Content.ABSENT
+            is_replaceable = bind.content is Content.EMPTY and bind.path in self._history.unoffered
+            is_folder = bind.content is not Content.ABSENT and not is_replaceable
             self.roots[bind.path] = BindMount(source=source.name, kind=MountKind.HOST) if is_folder else self._new_data(bind)
         elif bind.is_file and not (mount.is_read_only or bind.may_be_data or self._has_room_for(bind)):
             self._copied.append(bind)
