@@ -52,4 +52,6 @@ def _path_of(service: ServiceRelease, share: ShareSpec) -> str:
         if folder_share_name(PurePosixPath(source)) == share.name:
             return source
     relative = [source for source in sources if not source.startswith("/")]
-    return relative[0] if len(relative) == 1 else f"the folder at {share.path} of {service.name}"
+    # A sealed path has the name of its share as one part.
+    is_sealed = any(share.name in source.split("/") for source in sources)
+    return relative[0] if len(relative) == 1 and not is_sealed else f"the folder at {share.path} of {service.name}"
