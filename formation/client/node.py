@@ -339,15 +339,19 @@ class Client:
                 if method != "GET":
                     self._consistency.note_write(is_applied_here=target == SUBMIT_INTENT.path)
 
+    def signer(self) -> Signer:
+        """Return the account and key of the caller. Raises NotFoundError or UsageError."""
+        if self._find_signer is None:
+            raise UsageError(f"{self.host} requires signed requests", hint="provide an account key")
+        return self._find_signer()
+
     def _signature(self, method: str, target: str, body: bytes | None) -> dict[str, str]:
         """Return the headers that authenticate the caller. Raises NotFoundError or UsageError."""
         import secrets
 
         from formation.core.crypto.http_signature import sign_request
 
-        if self._find_signer is None:
-            raise UsageError(f"{self.host} requires signed requests", hint="provide an account key")
-        signer = self._find_signer()
+        signer = self.signer()
         return sign_request(
             signer.key.sign,
             method=method,

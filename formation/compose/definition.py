@@ -132,6 +132,8 @@ class ServiceDefinition:
     copied: tuple[CopiedPath, ...] = ()
     folders: tuple[HostFolder, ...] = ()
     bind_mounts: tuple[BindMount, ...] = ()
+    bind_sources: Mapping[str, Path] = field(default_factory=dict)
+    """The resolved path of each bind mount, by its path in the guest."""
     sharing_risks: Mapping[str, str] = field(default_factory=dict)
     """For a shared volume, why a network file system may not suit this service's files."""
     aliases: Mapping[str, tuple[str, ...]] = field(default_factory=dict)

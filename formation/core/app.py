@@ -54,7 +54,10 @@ class BindMount(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Where the files of a path are. A service may mount the path, a part of it, or a directory that contains it."""
 
     source: str
-    """The resolved path: relative to the project's directory, as in `./data`, if it is among the project's files."""
+    """The resolved path: relative to the project's directory, as in `./data`, if it is among the project's files.
+
+    Since version 0.4.0, the replicated state has any other path only in sealed form.
+    """
     kind: MountKind
     volume: str = ""
     subpath: str = ""

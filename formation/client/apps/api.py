@@ -17,6 +17,7 @@ from formation.client.images.platforms import named_platform
 from formation.client.images.session import ImageSession
 from formation.client.keystore import Signer
 from formation.client.node import Client
+from formation.client.trees.sealed_paths import open_app
 from formation.core.app import AppRecord, AppRelease, release_in_use
 from formation.core.errors import NotFoundError, UsageError, error_from_code
 
@@ -461,9 +462,10 @@ class Apps:
 
     def get(self, name: str) -> AppRecord:
         """Return an app's record. Raises `NotFoundError` if there is none."""
-        if (found := get_app(self._api, self._find_signer().account_id, name)) is None:
+        signer = self._find_signer()
+        if (found := get_app(self._api, signer.account_id, name)) is None:
             raise NotFoundError(f"there is no app named {name[:64]!r}", hint="formation app list")
-        return found
+        return open_app(found, signer.key)
 
     def history(self, name: str) -> tuple[AppRelease, ...]:
         """Return an app's kept releases, the newest last. `status` says whether one that is `applying` was interrupted."""
@@ -485,7 +487,8 @@ class Apps:
 
     def list(self) -> tuple[AppRecord, ...]:
         """List the account's apps, including those that are down but keep their volumes."""
-        return list_apps(self._api, self._find_signer().account_id)
+        signer = self._find_signer()
+        return tuple(open_app(each, signer.key) for each in list_apps(self._api, signer.account_id))
 
     def _deployment(self, session: Session, number: int, *, has_changed: bool) -> Deployment:
         from formation.client.apps.status import app_vms

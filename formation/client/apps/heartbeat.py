@@ -10,6 +10,7 @@ import msgspec
 
 from formation.api.accounts import GET_VALUE, ShownValue
 from formation.client.intents import now_ms
+from formation.client.trees.sealed_paths import open_command, seal_command
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError
 from formation.core.model.activity import Activity, parse_activity, release_key
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from formation.client.apps.session import Session
     from formation.client.node import Client
     from formation.core.app import AppRecord
+    from formation.core.crypto.keys import KeyPair
 
 RENEWAL_MS = 5_000
 # Outlasts a slow request of the deployer, and the usual difference between two clients' clocks.
@@ -27,7 +29,8 @@ class Heartbeat:
     """Keeps the activity of a release alive. `command` resumes the release."""
 
     def __init__(self, session: Session, command: str) -> None:
-        self._session, self._command, self._key = session, command, release_key(session.name)
+        self._session, self._key = session, release_key(session.name)
+        self._command = seal_command(command, session.signer.key)
         self._renewed_ms = 0
 
     def beat(self) -> None:
@@ -53,10 +56,16 @@ class Heartbeat:
 
 def resume_command(api: Client, app: AppRecord) -> str:
     """Return the command that resumes an app's newest release; empty unless that was interrupted."""
-    return resume_command_from(lambda key: api.fetch(GET_VALUE, query={"account": app.owner, "key": key}), app, now_ms())
+
+    def read_value(key: str) -> ShownValue:
+        return api.fetch(GET_VALUE, query={"account": app.owner, "key": key})
+
+    return resume_command_from(read_value, app, now_ms(), find_key=lambda: api.signer().key)
 
 
-def resume_command_from(read_value: Callable[[str], ShownValue], app: AppRecord, time_ms: int) -> str:
+def resume_command_from(
+    read_value: Callable[[str], ShownValue], app: AppRecord, time_ms: int, *, find_key: Callable[[], KeyPair] | None = None
+) -> str:
     """Like `resume_command`, with a function that reads a value of the app's owner."""
     if not app.releases or (newest := app.releases[-1]).outcome != "applying":
         return ""
@@ -66,7 +75,7 @@ def resume_command_from(read_value: Callable[[str], ShownValue], app: AppRecord,
     if activity.is_live(time_ms):
         return ""
     if not newest.rollback_of:
-        return activity.command or f"formation up -p {app.name}"
+        return open_command(activity.command, find_key) or f"formation up -p {app.name}"
     # The rollback's own record may have displaced the release that it repeats.
     is_kept = any(release.number == newest.rollback_of for release in app.releases)
     return f"formation app rollback {app.name} --to {newest.rollback_of if is_kept else newest.number}"

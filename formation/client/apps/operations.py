@@ -34,7 +34,7 @@ def plan_files(session: Session, images: ImageSession, app: AppDefinition, reque
     """Plan the deployment of an app's files."""
     if old := nodes_without_trials(session.nodes()):
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
-    observed, origin = session.observe(), release_origin(app)
+    observed, origin = session.observe(app), release_origin(app)
     loaded, app = app, as_deployed(app, observed, unoffered=request.unoffered)
 
     def with_volumes_for(paths: frozenset[Path]) -> AppPlan:
@@ -60,7 +60,7 @@ def plan_files(session: Session, images: ImageSession, app: AppDefinition, reque
     problems = (*folders.problems, *wanted.transfers.problems, *plan.problems)
     plan = dataclasses.replace(plan, problems=problems, notes=(*plan.notes, *notes))
     # This checks that the release is not too large.
-    targets.event_of(target, observed, origin=origin)
+    targets.event_of(target, observed, session.signer.key, origin=origin)
     signs = list(
         targets.takeover_questions(plan, observed, origin=origin * app.has_default_name, may_remove_all=request.may_remove_all)
     )
@@ -121,7 +121,7 @@ def apply_plan(
     if shown.sources is not None:
         shown.sources.fetch(report)
     # The images are known only now, and the plan may have waited for a long build or for an answer.
-    observed = session.observe()
+    observed = session.observe(shown.definition)
     if observed.number != shown.observed.number:
         message = f"{shown.name} was deployed or removed by someone else since this plan was made; nothing was changed"
         raise SupersededError(message, hint=f"see formation app history {shown.name}, and run the command again")
@@ -154,6 +154,7 @@ def apply_plan(
         timeout_s=timeout_s,
         needs_backups=needs_backups,
         command=shown.command,
+        directory=shown.definition.directory if shown.definition else None,
     )
     if is_release:
         return rollout.release(plan, observed, origin=shown.origin, rollback_of=shown.rollback_of), True

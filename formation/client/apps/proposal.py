@@ -49,7 +49,7 @@ class AppPlan:
     """What may be a mistake, but is usual in scripts. The CLI asks about it only on a terminal."""
     rollback_of: int = 0
     command: str = ""
-    """The command that makes this plan again, which is shown if the release is interrupted. Every node can read it."""
+    """The command that makes this plan again, which is shown if the release is interrupted. Only its paths are private."""
     target: Target = field(repr=False)
     observed: Observed = field(repr=False)
     plan: Plan = field(repr=False)

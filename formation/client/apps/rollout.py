@@ -6,6 +6,7 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, replace
+from pathlib import Path
 
 from formation.client.apps.deployer import Deployer, SupersededError
 from formation.client.apps.heartbeat import Heartbeat
@@ -17,6 +18,7 @@ from formation.client.apps.planning.targets import event_of, target_of_release, 
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.client.apps.waiting import LateError
+from formation.client.trees.sealed_paths import without_paths
 from formation.core.app import REASON_LENGTH_MAX, AppRelease, Outcome
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event.apps import AppConcluded
@@ -38,6 +40,8 @@ class Rollout:
     timeout_s: float | None
     needs_backups: bool
     command: str
+    directory: Path | None = None
+    """The project's directory, which the recorded reason of a failure must not name."""
 
     def __post_init__(self) -> None:
         self._heartbeat = Heartbeat(self.session, self.command)
@@ -59,7 +63,8 @@ class Rollout:
         """
         self._heartbeat.beat()
         try:
-            self.session.submit(event_of(self.target, observed, origin=origin, rollback_of=rollback_of), self.session.owner)
+            event = event_of(self.target, observed, self.session.signer.key, origin=origin, rollback_of=rollback_of)
+            self.session.submit(event, self.session.owner)
             return self._apply(plan, observed)
         except KeyboardInterrupt:
             self._heartbeat.abandon()
@@ -153,7 +158,7 @@ class Rollout:
         elif deployer.points:
             lines.append(f"For backups of the whole app: formation app restore {session.name} --list")
         # Not the log, which may contain secrets.
-        self._conclude(number, outcome, error.message.partition("\n")[0])
+        self._conclude(number, outcome, without_paths(error.message.partition("\n")[0], self.target.services, self.directory))
         return type(error)("\n".join([error.message, *lines]), hint=error.hint)
 
     def _remove_stand_ins(self, deployer: Deployer) -> None:

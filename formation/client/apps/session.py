@@ -22,8 +22,10 @@ from formation.client.images.platforms import labels_of
 from formation.client.intents import Account
 from formation.client.keystore import Signer
 from formation.client.node import Client
+from formation.client.trees.sealed_paths import open_app
 from formation.client.vm_request import nodes_older_than
 from formation.client.volumes import TRANSFER_NAME
+from formation.compose.definition import AppDefinition
 from formation.core.errors import NotFoundError
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.runs import has_completed
@@ -39,14 +41,14 @@ class Session(Account):
         super().__init__(api, lambda: signer)
         self.name, self.owner = name, signer.account_id
 
-    def observe(self) -> Observed:
-        """Read everything that the planner needs."""
+    def observe(self, files: AppDefinition | None = None) -> Observed:
+        """Read everything that the planner needs. `files` identify the paths that were sealed to a former key."""
         app = get_app(self.api, self.owner, self.name)
         claims = self.api.fetch(LIST_CLAIMS, query={"space": "ingress"})
         nodes, ports = self.nodes(), node_ports(self.api)
         return Observed(
             name=self.name,
-            app=app,
+            app=None if app is None else open_app(app, self.signer.key, files),
             vms=self.vms(),
             volumes={row["name"]: _volume_of({**row, "is_imported": self._is_imported(row)}) for row in self.volumes()},
             networks={

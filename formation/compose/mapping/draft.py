@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from formation.compose.definition import CopiedPath, HostFolder
@@ -41,6 +42,7 @@ class Draft:
     copied: list[CopiedPath] = field(default_factory=list)
     folders: list[HostFolder] = field(default_factory=list)
     bind_mounts: list[BindMount] = field(default_factory=list)
+    bind_sources: dict[str, Path] = field(default_factory=dict)
     sharing_risks: dict[str, str] = field(default_factory=dict)
     aliases: dict[str, tuple[str, ...]] = field(default_factory=dict)
     routes: list[Route] = field(default_factory=list)

@@ -182,6 +182,7 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft]) -> ServiceDefinition:
         copied=tuple(draft.copied),
         folders=tuple(draft.folders),
         bind_mounts=tuple(dict.fromkeys(draft.bind_mounts)),
+        bind_sources=draft.bind_sources,
         sharing_risks=draft.sharing_risks,
         aliases=draft.aliases,
         routes=tuple(draft.routes),

@@ -30,6 +30,7 @@ from formation.client.backups.targets import Targets
 from formation.client.images.platforms import Needs, choose, labels_of
 from formation.client.images.source import source_salt
 from formation.client.intents import now_ms
+from formation.client.trees.sealed_paths import open_services
 from formation.client.vm_request import nodes_older_than
 from formation.core.app import ServiceRelease
 from formation.core.crypto import sealed_box
@@ -203,7 +204,8 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
     """Complete a plan that restores the backup's release with all its volumes."""
     found, key, observed, questions = plan.found, plan.key, plan.observed, list(plan.questions)
     backup, secrets = found.backup, dict[str, bytes]()
-    services = [_fitted(service, observed, here, questions) for service in backup.release.services]
+    recorded = open_services(open_services(backup.release.services, key), session.signer.key)
+    services = [_fitted(service, observed, here, questions) for service in recorded]
     try:
         folders = plan_folder_restore(session, found, services, observed, mode=plan.folder_mode, salvages=plan.salvages)
     except TARGET_FAILURES as exc:
@@ -296,7 +298,7 @@ def _with_secrets(service: ServiceRelease, found: Found, key: KeyPair, owner: st
 
 def _check(session: Session, target: Target, observed: Observed, replaced: Observed, pending: Collection[str] = ()) -> None:
     if target.services:
-        event_of(target, observed, origin="")
+        event_of(target, observed, session.signer.key, origin="")
     members = replaced.members()
     others = {name: vm for name, vm in observed.vms.items() if vm not in members}
     volumes = {name: dataclasses.replace(volume, node_id="") for name, volume in observed.volumes.items()}

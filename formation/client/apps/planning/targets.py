@@ -1,4 +1,4 @@
-"""Chooses the release that an app is to run: that of its files, or an earlier one. Pure."""
+"""Chooses the release that an app is to run: that of its files, or an earlier one. It does no I/O."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from formation.client.apps.planning.observed import Observed, has_failed, servic
 from formation.client.apps.planning.planner import missing_networks, own_networks, plan_release
 from formation.client.apps.planning.sizes import with_usable_sizes
 from formation.client.apps.planning.steps import Action, DeleteVm, Plan, RedefineVm, SendData, Target
+from formation.client.trees.sealed_paths import seal_services
 from formation.compose.definition import AppDefinition
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
+from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event.apps import AppReleased, release_event
 
@@ -119,12 +121,12 @@ def needs_release(target: Target, plan: Plan, observed: Observed) -> bool:
     return is_unfinished or is_unrecorded or any(isinstance(step, RedefineVm | DeleteVm | SendData) for step in plan.steps)
 
 
-def event_of(target: Target, observed: Observed, *, origin: str, rollback_of: int = 0) -> AppReleased:
+def event_of(target: Target, observed: Observed, key: KeyPair, *, origin: str, rollback_of: int = 0) -> AppReleased:
     """Return the event that records a target as the next release. Raises UsageError if it is too large."""
     return release_event(
         name=observed.name,
         after=observed.number,
-        services=target.services,
+        services=seal_services(target.services, key),
         volumes=sorted(target.volumes),
         rollback_of=rollback_of,
         origin=origin,

@@ -33,6 +33,7 @@ class Binds:
     def map(self, bind: Bind) -> None:
         """Map one of them."""
         mount, root = bind.mount, self._kinds.root_of(bind)
+        mount.draft.bind_sources[mount.target] = bind.path
         is_required = mount.action == "copy" or (not mount.action and mount.node.value_at("bind", "create_host_path") is False)
         if bind.content is Content.ABSENT and is_required:
             hint = f"create it, or use {mount.override('data')}"

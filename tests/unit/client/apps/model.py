@@ -10,7 +10,9 @@ from formation.client.apps.planning.observed import Observed, ObservedRoute, Obs
 from formation.client.apps.planning.planner import plan_release
 from formation.client.apps.planning.steps import Target
 from formation.client.apps.planning.targets import event_of
+from formation.client.trees.sealed_paths import open_app
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
+from formation.core.crypto.keys import KeyPair
 from formation.core.event import VmFailoverSet
 from formation.core.event.volumes import VolumeDetached
 from formation.core.model.copies import CopyPolicy
@@ -30,6 +32,7 @@ from formation.core.spec import (
 )
 from formation.state.machine.vm_changes import changed_spec, with_policy
 
+KEY = KeyPair.generate()
 APP = "shop"
 
 
@@ -82,7 +85,7 @@ class World:
         labels = {"n1": {"node": "n1"}}
         return Observed(
             name=APP,
-            app=self.app,
+            app=self.app and open_app(self.app, KEY),
             vms=dict(self.vms),
             volumes=dict(self.volumes),
             networks=networks,
@@ -95,7 +98,7 @@ class World:
         return plan_release(target(*services, **more), self.observed)
 
     def record(self, wanted):
-        event = event_of(wanted, self.observed, origin="here")
+        event = event_of(wanted, self.observed, KEY, origin="here")
         content, before = event.content, self.app or AppRecord(owner="me", name=APP, releases=())
         release = AppRelease(number=event.after + 1, created_ms=0, **asdict(content))
         volumes = tuple(sorted({*before.volumes, *event.volumes}))
@@ -129,7 +132,7 @@ class World:
     def _attach(self, volume, vm_id):
         assert not self.volumes[volume.name].vm_id
         assert self.volumes[volume.name].size_gib <= volume.size_gib
-        self.volumes[volume.name] = ObservedVolume(size_gib=volume.size_gib, vm_id=vm_id)
+        self.volumes[volume.name] = ObservedVolume(size_gib=volume.size_gib, vm_id=vm_id, is_growing=bool(volume.is_growing))
 
     def _detach(self, name):
         self.volumes[name] = dataclasses.replace(self.volumes[name], vm_id="")
@@ -166,7 +169,7 @@ class World:
                 del self.networks[step.name]
             case steps.CreateVolume():
                 assert step.name not in self.volumes
-                self.volumes[step.name] = ObservedVolume(size_gib=step.size_gib)
+                self.volumes[step.name] = ObservedVolume(size_gib=step.size_gib, is_growing=step.is_growing)
             case steps.CreateVm():
                 assert set(step.spec.networks) <= self.networks.keys()
                 self.add_vm(check_vm_spec(step.spec))

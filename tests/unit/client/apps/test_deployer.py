@@ -2,7 +2,9 @@
 
 import hashlib
 import json
+import os
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -10,14 +12,19 @@ import trio
 
 from formation.cli.main import run_command_line
 from formation.client.apps import deployer, sources
+from formation.client.backups.folders import choose_folder
 from formation.core.crypto.keys import write_key_file
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
 from formation.core.event import ClaimReleased, ImageBuilt, ImageHeld, SnapshotWished, VmDeleted
+from formation.core.share import folder_share_name
 from formation.core.spec import Resources
+from formation.node.http.caller import LOCAL, with_caller
 from formation.testing.host import FakeVm
 from formation.vmm.copies.runner.staging import Stager
+from formation.vmm.devices.folders.offers import FolderOffers
 from tests.sim.machines import cluster
 from tests.unit.client.apps.bridge import Bridge, Killed
+from tests.unit.node.asgi import Client
 from tests.unit.node.nodes import USER, eventually, now_ms
 
 pytestmark = pytest.mark.slow
@@ -476,3 +483,34 @@ async def test_a_service_that_has_ended_does_not_boot_in_the_middle_of_its_updat
         assert (me.images(), me.boots) == ({"shop-task": "migrate:2"}, ["shop-task"])
         await me.up(changed)
         assert me.boots == ["shop-task"] * 2
+
+
+async def test_an_empty_directory_is_a_host_folder_only_if_that_is_confirmed(user, tmp_path, autojump_clock):
+    def kinds(plan):
+        return [each["kind"] for each in plan.as_dict()["services"][0]["bind_mounts"]]
+
+    for name in ("srv", "offers"):
+        (tmp_path / name).mkdir()
+    async with user() as me:
+        me.nodes[0].vmm.folders = FolderOffers(tmp_path / "offers")
+        api, operator = me.nodes.api(0), replace(LOCAL, uid=os.geteuid())
+        me._client = Client(lambda scope, receive, send: api(with_caller(scope, operator), receive, send))
+        # Without this choice, a real process would measure the folder, which virtual time does not wait for.
+        await me.call(choose_folder, me.apps._session("shop"), folder_share_name(tmp_path / "srv"), is_included=False)
+        service = {"image": "db:1", "volumes": [f"{tmp_path}/srv:/data"]}
+        plan = await me.call(me.apps.plan, me.write({"db": service}))
+        unconfirmed = await me.call(plan.unconfirmed)
+        assert (kinds(plan), kinds(unconfirmed), unconfirmed.questions) == (["host"], ["data"], ())
+        chosen = await me.call(me.apps.plan, me.write({"db": service | {"x-formation": {"mounts": {"/data": "host"}}}}))
+        assert chosen.unconfirmed() is chosen
+
+
+async def test_an_empty_directory_that_cannot_be_offered_is_a_volume(user, tmp_path, autojump_clock):
+    (tmp_path / "srv").mkdir()
+    async with user() as me:
+        directory = me.write({"db": {"image": "db:1", "volumes": [f"{tmp_path}/srv:/data"]}})
+        plan = (await me.call(me.apps.plan, directory)).as_dict()
+        assert (plan["problems"], plan["questions"]) == ([], [])
+        assert [each["kind"] for each in plan["services"][0]["bind_mounts"]] == ["data"]
+        (tmp_path / "srv/file").touch()
+        assert (await me.call(me.apps.plan, directory)).plan.problems
