@@ -7,10 +7,17 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import re
 import signal
+import ssl
 import sys
+from contextlib import suppress
+from pathlib import Path
 from urllib.parse import unquote
+
+from formation.core.crypto.trust_store import trusted_files
+from formation.core.linux.syscalls import memfd_create
 
 # Above the libraries' own timeouts. The alarm also ends a worker whose node was killed.
 LIFETIME_S = 45
@@ -78,9 +85,29 @@ def _cause(log: str) -> str:
     return next((cause for phrase, cause in _CAUSES.items() if phrase in log.lower()), "the service did not accept the request")
 
 
+def _trust_as_the_host_does() -> None:
+    """Apprise's services use requests or the standard library, and take no TLS context. So this sets the process's defaults."""
+    # From Python 3.13, the libraries set this flag, which rejects many private authorities that curl accepts.
+    ssl.VERIFY_X509_STRICT = ssl.VERIFY_DEFAULT  # type: ignore[misc]
+    paths = [*trusted_files(), *filter(None, map(os.environ.get, ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")))]
+    paths += filter(None, os.environ.get("SSL_CERT_DIR", "").split(os.pathsep))
+    certificates = []
+    for path in map(Path, dict.fromkeys(paths)):
+        # In a directory, OpenSSL reads only the files that are named by a hash and a number.
+        for file in path.glob("*.[0-9]") if os.path.isdir(path) else (path,):
+            # One unreadable file must not silence the destinations that do not need it.
+            with suppress(OSError):
+                certificates.append(file.read_bytes())
+    if certificates:
+        bundle = Path(f"/proc/self/fd/{memfd_create('authorities')}")
+        bundle.write_bytes(b"\n".join(certificates))
+        os.environ["SSL_CERT_FILE"] = os.environ["REQUESTS_CA_BUNDLE"] = str(bundle)
+
+
 def main() -> None:
     """Carry out the call on stdin."""
     signal.alarm(LIFETIME_S)
+    _trust_as_the_host_does()
     call = json.load(sys.stdin.buffer)
     sys.stdout.write(ping(call["url"], is_check=call["is_check"]) if call.pop("is_heartbeat") else notify(**call))
 

@@ -4,12 +4,15 @@ import email
 import email.policy
 import json
 import re
+import ssl
+from contextlib import suppress
 from functools import partial
 
 import pytest
 import trio
 
 from formation.node.owner.sender import Call, send
+from tests.unit.node.http.test_remote_api import authoritys_certificate
 
 pytestmark = pytest.mark.slow
 deep = pytest.mark.deep("network")
@@ -58,6 +61,22 @@ async def test_a_call_arrives_and_its_result_is_reported(nursery, url, status):
     error = await send(Call(url=url, is_heartbeat=is_heartbeat, title="Problem", body=TEXT))
     assert error == ("" if status == 200 else "the server responded with status 503")
     assert received == ["/secret" if is_heartbeat else TEXT]
+
+
+@pytest.mark.parametrize("scheme", ["jsons", pytest.param("https", marks=deep)])
+async def test_a_private_authority_is_trusted_once_the_host_trusts_it(nursery, tmp_path, monkeypatch, scheme):
+    async def serve(stream):
+        with suppress(trio.BrokenResourceError):
+            await serve_http([], 200, stream)
+
+    certificate, context = authoritys_certificate(tmp_path / "own.pem"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate)
+    (listener,) = await nursery.start(partial(trio.serve_ssl_over_tcp, serve, 0, context, host="127.0.0.1"))
+    port = listener.transport_listener.socket.getsockname()[1]
+    call = Call(url=f"{scheme}://127.0.0.1:{port}/", is_heartbeat=scheme == "https", body=TEXT)
+    assert await send(call) == "the server's certificate is not trusted"
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
+    assert await send(call) == ""
 
 
 @deep
