@@ -124,7 +124,8 @@ async def _convert(
                 work=str(work), what=what, layers=tuple(layers), layer_size_max_bytes=BLOB_SIZE_MAX_BYTES, version=VERSION
             )
             await trio.to_thread.run_sync(make_layers, job, from_thread(report))
-        made = await link(await trio.to_thread.run_sync(images.publish, work / "made", run, digest))
+        layer_digests = [layer.digest for layer in layers]
+        made = await link(await trio.to_thread.run_sync(images.publish, work / "made", run, digest, layer_digests))
     report(f"{what} is {digest[:19]}, {format_size(sum(path.stat().st_size for path in made.layers))}")
     return made
 

@@ -4,14 +4,16 @@
 |---|---|
 | `images/HEX-VERSION/` | a converted image: `N.erofs`, lowest first, and `run.json` |
 | `images/HEX-VERSION/N.KEY` | empty; KEY identifies the source layers of `N.erofs`, which other images may reuse |
+| `images/HEX-VERSION/source-HEX` | empty; keeps a downloaded layer of the image, which its next version is likely to share |
 | `images/HEX-VERSION/alias-HEX` | for each link to the image: the digest that it stood for, and that index's architectures |
 | `images/HEX-VERSION`, as a link | the converted image for an index's digest, or for a tag when it was last resolved |
-| `blobs/`, `partial/` | recently downloaded layers, for other images that share them |
+| `blobs/`, `partial/` | downloaded layers, for other images that share them |
 | `lock` | held while changing the directory |
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -51,7 +53,9 @@ def oci_caches(cache_dir: Path) -> Iterator[Cache]:
     for architecture in ARCHITECTURES:
         directory = ConvertedImages(cache_dir, architecture).directory
         cache = partial(Cache, directory=directory, lock_file=directory / "lock")
-        yield cache(name="downloaded layers", pattern="blobs/*/*", idle_max_s=WEEK_S)
+        yield cache(
+            name="downloaded layers", pattern="blobs/*/*", idle_max_s=WEEK_S, is_reusable=partial(_is_source, directory)
+        )
         yield cache(name="downloaded layers", pattern="partial/*", idle_max_s=WEEK_S)
         yield cache(name="converted images", pattern="images/*", idle_max_s=MONTH_S)
         yield cache(name=TEMPORARY, pattern="work", idle_max_s=0.0)
@@ -110,9 +114,11 @@ class ConvertedImages:
                 if not record.exists() or record.read_bytes() != data:
                     record.write_bytes(data)
 
-    def publish(self, made: Path, run: RunDefaults, digest: Digest) -> OciBase:
+    def publish(self, made: Path, run: RunDefaults, digest: Digest, layer_digests: Iterable[str]) -> OciBase:
         """Move a converted image into the cache, and remove the aliases of evicted ones. The caller holds the lock."""
         (made / "run.json").write_bytes(msgspec.json.encode(run))
+        for layer in layer_digests:
+            (made / f"source-{layer.removeprefix('sha256:')}").touch()
         target = self._path(digest)
         target.parent.mkdir(exist_ok=True)
         # Remove an unreadable earlier entry.
@@ -127,6 +133,12 @@ class ConvertedImages:
 
     def _path(self, key: Digest) -> Path:
         return self.directory / "images" / f"{key.removeprefix('sha256:')}-{VERSION}"
+
+
+def _is_source(directory: Path, blob: Path) -> bool:
+    """Return whether a converted image was made from a downloaded layer."""
+    marker = f"source-{blob.parent.name}{blob.name}"
+    return any(os.path.exists(image / marker) for image in directory.glob("images/*"))
 
 
 def _digest_in(path: Path) -> Digest:

@@ -33,8 +33,10 @@ from formation.pack.store.blobs import PartialBlob
 
 # Attempts without progress. After about half a minute of backoff, the user should see the error.
 ATTEMPT_COUNT_MAX = 5
-# A failed connection usually means a mistyped name, so report it quickly.
+# If the first connection fails, the name is usually mistyped, so report it quickly.
 _ABSENT_COUNT_MAX = 2
+# Once a registry has responded, a failed connection is an outage. These attempts span a minute; Docker's span 50 s.
+OUTAGE_ATTEMPT_COUNT_MAX = 7
 _WAIT_S_FIRST = 1.0
 # Rate limits can ask for hours of waiting. Fail instead.
 _WAIT_S_MAX = 30.0
@@ -94,6 +96,7 @@ class Registry:
         self._is_local = _is_loopback(host)
         scheme = scheme or ("http" if self._is_local else "https")
         self._may_retry = may_retry
+        self._has_responded = False
         self._base = f"{scheme}://{_HOSTS.get(host, host)}/v2/{repository}"
         self._repository, self._credentials = repository, credentials
         self._authorizations: dict[tuple[str, bytes], str] = {}
@@ -230,7 +233,7 @@ class Registry:
             except _BusyError as exc:
                 attempt = attempt + 1 if progress() <= reached else 1
                 reached = progress()
-                wait_s = exc.wait_s or _WAIT_S_FIRST * 2 ** (attempt - 1)
+                wait_s = exc.wait_s or min(_WAIT_S_FIRST * 2 ** (attempt - 1), _WAIT_S_MAX)
                 if not self._may_retry or attempt >= exc.attempt_count_max or wait_s > _WAIT_S_MAX:
                     raise
                 log.info("registry.retry", registry=self._name, error=exc.message, wait_s=wait_s)
@@ -257,10 +260,14 @@ class Registry:
             if "CERTIFICATE_VERIFY_FAILED" in detail:
                 hint = "add its certificate authority to the node's certificate store, or set SSL_CERT_FILE to its file"
                 raise UnavailableError(f"the TLS certificate of {self._name} is not trusted", hint=hint) from exc
-            gone = _BusyError(
-                f"{self._name} is not reachable: {detail}", hint="check the registry's name, and the node's network and proxy"
-            )
-            gone.attempt_count_max = _ABSENT_COUNT_MAX if isinstance(exc, httpx.ConnectError) else ATTEMPT_COUNT_MAX
+            if self._has_responded:
+                hint = "check the node's network, and try again; the download resumes where it stopped"
+                attempt_count_max = OUTAGE_ATTEMPT_COUNT_MAX
+            else:
+                hint = "check the registry's name, and the node's network and proxy"
+                attempt_count_max = _ABSENT_COUNT_MAX if isinstance(exc, httpx.ConnectError) else ATTEMPT_COUNT_MAX
+            gone = _BusyError(f"{self._name} is not reachable: {detail}", hint=hint)
+            gone.attempt_count_max = attempt_count_max
             raise gone from exc
 
     async def _follow(self, method: str, url: str, headers: Mapping[str, str]) -> httpx.Response:
@@ -268,6 +275,7 @@ class Registry:
         for _ in range(_REDIRECT_COUNT_MAX + 1):
             place = self._checked(url)
             response = await self._send(method, place, {**headers, **self._authorization_for(place)})
+            self._has_responded = True
             if response.status_code == httpx.codes.UNAUTHORIZED and (challenge := _challenge_of(response)):
                 await response.aclose()
                 is_home = _origin(place) == _origin(httpx.URL(self._base))

@@ -11,6 +11,7 @@ too. Eviction needs the exclusive lock, and skips the caches of a directory that
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 import shutil
 import time
@@ -69,6 +70,8 @@ class Cache:
     """How long an unused entry stays; None: the entries are only counted."""
     is_needed: Callable[[Path], bool] = lambda _: False
     """Whether an entry must stay. It is called in a thread, under the exclusive lock."""
+    is_reusable: Callable[[Path], bool] = lambda _: False
+    """Whether an entry stays beyond `idle_max_s`. It still yields to the limit on size, and to a prune."""
     remove: Callable[[Path], None] = remove_path
     lock_file: Path | None = None
     """Held by whoever writes to the cache. That includes older nodes, which do not follow rule 2."""
@@ -238,13 +241,19 @@ def _excess(entries: Sequence[_Entry]) -> Iterator[_Entry]:
             CacheEntry(
                 size_bytes=entry.files.size_bytes,
                 idle_s=now_s - entry.status.st_ctime,
-                idle_max_s=0.0 if entry.path.suffix == GONE else entry.cache.idle_max_s or 0.0,
+                idle_max_s=_idle_max_s(entry),
             )
             for entry in here
         ]
         with suppress(OSError):
             free_bytes = shutil.disk_usage(here[0].path.parent).free
             yield from (here[index] for index in plan_eviction(described, free_bytes=free_bytes))
+
+
+def _idle_max_s(entry: _Entry) -> float:
+    if entry.path.suffix == GONE:
+        return 0.0
+    return math.inf if entry.cache.is_reusable(entry.path) else entry.cache.idle_max_s or 0.0
 
 
 def _remove(entry: _Entry) -> bool:

@@ -243,6 +243,24 @@ async def test_an_unreachable_registry_is_unavailable() -> None:
     assert Registry("docker.io", "alpine")._base == "https://registry-1.docker.io/v2/library/alpine"
 
 
+async def test_an_outage_is_waited_out_once_the_registry_has_responded(monkeypatch: pytest.MonkeyPatch) -> None:
+    waits_s: list[float] = []
+
+    async def sleep(wait_s: float) -> None:
+        waits_s.append(wait_s)
+
+    monkeypatch.setattr(registry_module, "_WAIT_S_FIRST", 1.0)
+    monkeypatch.setattr(trio, "sleep", sleep)
+    with misbehaving(lambda request: request.respond(404)) as host:
+        registry = Registry(host, "a/b")
+        assert await registry.resolve_tag("1") is None
+    async with registry:
+        with pytest.raises(UnavailableError) as error:
+            await registry.fetch_document("1")
+    assert sum(waits_s) >= 50
+    assert "resumes" in error.value.hint
+
+
 async def test_a_login_does_not_follow_a_redirect_to_another_registry(store: BlobStore) -> None:
     """The other registry's own token server is used anonymously, with the scope that it asks for."""
     seen: list[str] = []

@@ -6,15 +6,18 @@ import fcntl
 import os
 import random
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 import trio
 
 from formation.pack.base.rootfs import prepare_base
+from formation.pack.oci.convert import oci_base
+from formation.pack.oci.converted import oci_caches
 from formation.pack.reference import parse_base
 from formation.pack.service import PackService
-from formation.pack.store.caches import OTHER, Cache, Caches, Scope, mark_used
+from formation.pack.store.caches import MONTH_S, OTHER, Cache, Caches, Scope, mark_used
 from formation.pack.store.gc import TRIM_DELAY_S
 from formation.pack.store.gc_policy import ImageNeed, Protection
 from tests.cache import CACHE
@@ -105,6 +108,26 @@ async def test_the_check_fails_for_an_unknown_cache(tmp_path: Path, path: str, m
     write(tmp_path / path)
     with pytest.raises(AssertionError, match=message):
         await checked_usage(pack, tmp_path)
+
+
+@pytest.mark.slow
+@NEEDS_REGISTRY
+async def test_the_downloads_of_a_stored_image_outlast_their_week(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache, stored = tmp_path / "cache", tmp_path / "images/blobs/00"
+    with running_registry(tmp_path / "registry") as registry:
+        registry.push(f"oci:{layout_with_noise(tmp_path / 'layout').root}:latest", "app:1")
+        image = await oci_base(parse_base(f"oci:{registry.host}/app:1"), context_dir=tmp_path, cache_dir=cache, report=print)
+    stored.mkdir(parents=True)
+    for layer in image.layers:
+        (stored / layer.name).hardlink_to(layer)
+    caches = Caches(tmp_path / "images", cache, oci_caches(cache), build_dir=tmp_path / "build")
+    later_s = time.time() + 2 * MONTH_S
+    monkeypatch.setattr(time, "time", lambda: later_s)
+    caches.evict(Scope.EXCESS)
+    assert len(list(cache.rglob("oci/blobs/*/*"))) == 2
+    caches.evict(Scope.REMOVED, removed=list(stored.iterdir()))
+    caches.evict(Scope.EXCESS)
+    assert not list(cache.rglob("oci/blobs/*/*"))
 
 
 async def test_prune_removes_leftovers_and_keeps_what_builds_and_boots_need(tmp_path: Path) -> None:
