@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import grp
+import inspect
 import os
 import socket
 from collections import Counter
@@ -24,6 +25,7 @@ from hypercorn.events import Closed, Event, RawData, Updated
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.tcp_server import TCPServer
 
+from formation.core.errors import HostError
 from formation.node.http.caller import UID_KEY, peer_uid
 from formation.node.http.sse import STALL_TIMEOUT_S
 from formation.p2p.limits.connections import group_of
@@ -62,14 +64,16 @@ class Connection(TCPServer):  # type: ignore[misc]
             log.info("api.full", source=source)
             await raw.aclose()
             return
-        _sources[source] += bool(source)
+        if source:
+            _sources[source] += 1
         try:
             await super().run()
         except* Exception as group:  # noqa: BLE001 - supervision boundary: see the module
             # No traceback, because a client could trigger this repeatedly and flood the log.
             log.warning("api.broken", source=source, error=repr(group)[:_ERROR_LENGTH_MAX])
         finally:
-            _sources[source] -= bool(source)
+            if source:
+                _sources[source] -= 1
             if not _sources[source]:
                 del _sources[source]
 
@@ -148,6 +152,13 @@ def use_connections() -> None:
     """Patch hypercorn to use `Connection` and `OnlyHttp1`; it has no setting for this."""
     assert hypercorn.trio.run.TCPServer in (TCPServer, Connection), "unsupported hypercorn version"
     assert hypercorn.protocol.H11Protocol in (H11Protocol, OnlyHttp1), "unsupported hypercorn version"
-    assert hasattr(H11Protocol, "_check_protocol"), "unsupported hypercorn version"
+    for ours, theirs in ((Connection, TCPServer), (OnlyHttp1, H11Protocol)):
+        # An override that hypercorn no longer calls would silently drop its protection.
+        for name, member in vars(ours).items():
+            if inspect.iscoroutinefunction(member) and not hasattr(theirs, name):
+                raise HostError(
+                    f"this version of hypercorn is not supported: it has no {theirs.__name__}.{name}",
+                    hint="install Formation again, which installs the version that it needs",
+                )
     hypercorn.trio.run.TCPServer = Connection
     hypercorn.protocol.H11Protocol = OnlyHttp1

@@ -17,6 +17,7 @@ from hypercorn.config import Config
 from hypercorn.events import Closed, RawData
 from hypercorn.trio import serve
 
+from formation.core.errors import HostError
 from formation.node.http import connection as http_connection
 from formation.node.http.connection import Connection, may_enter, use_connections
 from formation.node.http.sse import STALL_TIMEOUT_S
@@ -148,3 +149,9 @@ async def test_connections_are_limited_per_source(monkeypatch: pytest.MonkeyPatc
             while http_connection._sources:  # noqa: ASYNC110 - there is no event to wait for
                 await trio.sleep(0.01)
         assert await ask(port, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+
+
+def test_a_hypercorn_without_an_overridden_method_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("hypercorn.protocol.h11.H11Protocol._create_stream")
+    with pytest.raises(HostError, match="_create_stream"):
+        use_connections()
