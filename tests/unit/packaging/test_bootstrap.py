@@ -65,6 +65,22 @@ def test_an_unsupported_python_is_passed_over_unless_it_was_chosen(checkout: Che
     assert (checkout.path / ".venv/bin/python").read_text() == (checkout.programs / "python3.13").read_text()
 
 
+def test_a_python_is_downloaded_once_if_the_system_has_only_a_newer_one(checkout: Checkout) -> None:
+    script, programs = checkout.path / "bootstrap", checkout.programs
+    script.write_text(script.read_text().replace("/usr/bin/python3", f"{programs}/python3"))
+    for name in ("python3.11", "python3.12", "python3.13"):
+        checkout.fake(name, "exit 127")
+    make_environment = f'mkdir -p "$4/bin"; cp /bin/true "$4/bin/python"; cp {programs}/uv "$4/bin"'
+    checkout.fake("python3", f'if [ "$2" = venv ]; then {make_environment}; else {TOO_NEW}; fi')
+    checkout.fake("uv", "exit 1")
+    assert "cannot download Python" in checkout.run(1)
+    checkout.fake("downloaded", PYTHON)
+    checkout.fake("uv", f'install -D {programs}/downloaded "$6/cpython-3.13.1-linux/bin/python3"')
+    assert "this system has Python 3.14.0, so uv downloads" in checkout.run()
+    shutil.rmtree(checkout.path / ".venv")
+    assert "download" not in checkout.run()
+
+
 def test_a_broken_environment_is_replaced(checkout: Checkout) -> None:
     assert "creating .venv" in checkout.run()
     assert ".venv" not in checkout.run()
