@@ -25,10 +25,14 @@ _HERE = Path(__file__).parent
 _PACKAGE_LINES = """
 [Unit]
 Documentation=file:/usr/share/doc/formation/README.md
-
+"""
+SYSTEM_SOCKET = Path("/run/formation/node.sock")
+OPERATORS_LINES = """
 [Service]
 # Members of the group "formation" may operate the node, like root.
-ExecStartPost=-/bin/chgrp formation /run/formation/node.sock
+ExecStartPost=-+/usr/sbin/groupadd --system --force formation
+ExecStartPost=-/bin/chgrp formation /run/formation /run/formation/node.sock
+ExecStartPost=-/bin/chmod g+rx /run/formation
 ExecStartPost=-/bin/chmod 0660 /run/formation/node.sock
 """
 
@@ -72,7 +76,7 @@ def package_texts() -> dict[str, str]:
     """Return the units of the Debian package by name."""
     manifest, environment = PACKAGE_CONFIG.with_name("network.toml"), {"FORMATION_CONFIG": str(PACKAGE_CONFIG)}
     texts = unit_texts(("/usr/bin/formation", "node"), manifest=manifest, environment=environment, is_system=True)
-    return texts | {NODE_UNIT: texts[NODE_UNIT] + _PACKAGE_LINES}
+    return texts | {NODE_UNIT: texts[NODE_UNIT] + _PACKAGE_LINES + OPERATORS_LINES}
 
 
 def mounts_text(paths: Iterable[Path]) -> str:

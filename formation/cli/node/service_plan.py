@@ -11,7 +11,7 @@ from pathlib import Path
 
 from formation import __version__
 from formation.cli.framework.context import Cli
-from formation.core.config import default_values, load_file
+from formation.core.config import default_values
 from formation.core.errors import ConflictError, UsageError
 from formation.core.linux.packages import PROGRAMS
 from formation.packaging import units
@@ -54,7 +54,7 @@ def wanted_files(cli: Cli, manager: Manager, other_pid: int | None) -> dict[str,
       UsageError: the service could not use these settings.
     """
     # A running node must not be replaced by one that rejects its settings.
-    load_file(cli.config_file)
+    cli.check_config()
     _check_absolute(cli)
     if other := next((name for name in UNITS if manager.read(name) is not None and not manager.is_ours(name)), None):
         raise ConflictError(
@@ -80,10 +80,23 @@ def wanted_files(cli: Cli, manager: Manager, other_pid: int | None) -> dict[str,
     )
     if manager.uid and cli.settings["node.api_socket"].origin == "default":
         texts[NODE_UNIT] += _socket_link(manager)
+    if not manager.uid and cli.path("node.api_socket") == units.SYSTEM_SOCKET and not _is_group_of_a_user():
+        texts[NODE_UNIT] += units.OPERATORS_LINES
     # A change restarts the node, so that it does not go on with the code from before an upgrade.
     code_s = max(path.stat().st_mtime for path in Path(units.__file__).parents[1].rglob("*.py"))
     header = f"{MARK} (version {__version__}, code of @{code_s:.0f}). Make changes with systemctl edit.\n"
     return files | {name: header + text for name, text in texts.items()}
+
+
+def _is_group_of_a_user() -> bool:
+    """Return whether a user is called `formation`. That user's own group must not get root's rights by its name alone."""
+    import pwd
+
+    try:
+        pwd.getpwnam("formation")
+    except KeyError:
+        return False
+    return True
 
 
 def _check_absolute(cli: Cli) -> None:

@@ -144,7 +144,7 @@ def _error_of(address: SshAddress, target: str, failure: str) -> FormationError:
     if code == "EACCES":
         return DeniedError(
             f"your login on {host} may not use the node's socket {path}",
-            hint="log in as the user who runs the node, or run this there: sudo adduser $USER formation",
+            hint="log in as the user who runs the node, or for root's service run this there: sudo adduser $USER formation",
         )
     if code in ("ENOENT", "ECONNREFUSED") and target == "api":
         return UnavailableError(

@@ -12,6 +12,7 @@ import pytest
 
 from formation.cli.framework.context import Cli
 from formation.cli.node import service_plan
+from formation.core.config import Value
 from formation.core.errors import ConflictError, UsageError
 from formation.packaging import manager
 from formation.packaging.manager import Manager
@@ -87,3 +88,10 @@ def test_the_options_of_a_running_node_are_not_lost(cli: Cli, tmp_path: Path) ->
         with pytest.raises(ConflictError, match=r"would not have: --name$"):
             service_plan.node_to_replace(cli, SYSTEM)
         node.communicate(b"\n")
+
+
+def test_roots_service_opens_only_the_default_socket_to_operators(cli: Cli) -> None:
+    for socket, is_opened in (("/run/formation/node.sock", True), ("/srv/node.sock", False)):
+        cli.settings["node.api_socket"] = Value(socket, "flag")
+        text = service_plan.wanted_files(cli, SYSTEM, None)[NODE_UNIT]
+        assert ("groupadd" in text, "chgrp formation /run/formation " in text) == (is_opened, is_opened)
