@@ -62,23 +62,31 @@ SETTINGS: dict[str, Setting] = {
         "auto",
         "program that builds Dockerfiles; auto: the first that works",
         env="FORMATION_BUILDER",
-        choices=("auto", "docker", "podman", "buildah"), since="0.2.0"),
+        choices=("auto", "docker", "podman", "buildah"),
+        since="0.2.0",
+    ),
     "node.name": Setting("", "display name of the node"),
     "node.data_dir": Setting("", "directory for keys, cluster state, images and VMs", env="FORMATION_DATA"),
     "node.cache_dir": Setting("", "directory for downloaded packages, shared by all nodes of one user"),
     "node.debian_mirror": Setting(
         [],
         "URL of a Debian mirror for builds, then that of its security archive unless it is URL-security; "
-        "empty: the host's mirror or deb.debian.org", since="0.2.0"),
+        "empty: the host's mirror or deb.debian.org",
+        since="0.2.0",
+    ),
     "node.registry_mirrors": Setting(
         [],
         "mirrors to try, in order, before a container registry: docker.io=https://mirror.example/hub, …; "
-        "REGISTRY=none: never contact the registry itself", since="0.2.0"),
+        "REGISTRY=none: never contact the registry itself",
+        since="0.2.0",
+    ),
     "node.manifest": Setting("", "path of the cluster manifest", env="FORMATION_NETWORK"),
     "node.listen": Setting(["/ip4/0.0.0.0/tcp/4700"], "multiaddrs to listen on", may_be_empty=False),
     "node.bootstrap": Setting(
         [],
-        "members of the cluster to connect to, in addition to the manifest's addresses, each as /ip4/IP/tcp/PORT/p2p/NODE_ID", since="0.2.0"),
+        "members of the cluster to connect to, in addition to the manifest's addresses, each as /ip4/IP/tcp/PORT/p2p/NODE_ID",
+        since="0.2.0",
+    ),
     "node.allow_peers": Setting([], "ids of the nodes allowed to connect, in addition to voters; empty: all nodes"),
     "node.deny_peers": Setting([], "ids of the nodes not allowed to connect"),
     "node.network_key": Setting("", "file with the pre-shared key of a private cluster; empty: any peer may connect"),
@@ -99,7 +107,11 @@ SETTINGS: dict[str, Setting] = {
         "off", "discover this cluster's nodes on the LAN, and announce this node there", choices=("on", "off")
     ),
     "node.port_mapping": Setting(
-        "off", "have the router forward this node's TCP port and the mesh's UDP port, with UPnP", choices=("on", "off"), since="0.3.0"),
+        "off",
+        "have the router forward this node's TCP port and the mesh's UDP port, with UPnP",
+        choices=("on", "off"),
+        since="0.3.0",
+    ),
     "node.roles": Setting([], "roles that this node advertises: gpu, ingress, relay, …"),
     "node.labels": Setting([], "labels that VMs can require for placement: region=eu, disk=ssd, …"),
     "node.relay": Setting(
@@ -113,7 +125,11 @@ SETTINGS: dict[str, Setting] = {
         "lan: the same, but published ports stay on 127.0.0.1 while the machine has a public address",
     ),
     "node.route_ports": Setting(
-        "off", "answer on the ports of the owner's apps that run on other nodes, and for APP.local", choices=("on", "off"), since="0.3.0"),
+        "off",
+        "answer on the ports of the owner's apps that run on other nodes, and for APP.local",
+        choices=("on", "off"),
+        since="0.3.0",
+    ),
     "node.dns_suffix": Setting("formation.internal", "DNS suffix for the names of VMs, services and nodes"),
     "node.dns_listen": Setting(
         ["auto"], "HOST:PORT addresses of the DNS server; auto: 127.0.0.1:4753 if that port is free; none: disabled"
@@ -133,15 +149,22 @@ SETTINGS: dict[str, Setting] = {
         ["32000-32767"], "TCP ports that accounts may publish on a node with the ingress role: 5432, 8000-8999, …"
     ),
     "node.ingress_trusted_proxies": Setting(
-        [], "addresses or networks of proxies in front of the ingress, whose X-Forwarded-For and X-Forwarded-Proto are believed", since="0.3.0"),
+        [],
+        "addresses or networks of proxies in front of the ingress, whose X-Forwarded-For and X-Forwarded-Proto are believed",
+        since="0.3.0",
+    ),
     "node.ingress_certificates": Setting(
         "", "directory of certificates and keys for published hostnames (NAME.pem, or certbot's layout); empty: none"
     ),
     "node.ingress_acme": Setting(
         "", "ACME directory URL for obtaining certificates; setting it accepts the authority's terms; empty: disabled"
     ),
-    "node.ingress_acme_eab_key_id": Setting("", "key id for ACME external account binding, if the authority requires one", since="0.2.0"),
-    "node.ingress_acme_eab_key_file": Setting("", "file with the base64url HMAC key for ACME external account binding", since="0.2.0"),
+    "node.ingress_acme_eab_key_id": Setting(
+        "", "key id for ACME external account binding, if the authority requires one", since="0.2.0"
+    ),
+    "node.ingress_acme_eab_key_file": Setting(
+        "", "file with the base64url HMAC key for ACME external account binding", since="0.2.0"
+    ),
     "node.ingress_proof": Setting(
         "dns", "how an account proves that it owns a hostname; dns: with a TXT record", choices=("dns", "off")
     ),
@@ -151,7 +174,10 @@ SETTINGS: dict[str, Setting] = {
         choices=("auto", "off"),
     ),
     "node.mesh_ipv4_range": Setting(
-        DEFAULT_MESH_RANGE, "private range for the IPv4 addresses of VMs; takes effect when a quorum of the voters has it", since="0.2.0"),
+        DEFAULT_MESH_RANGE,
+        "private range for the IPv4 addresses of VMs; takes effect when a quorum of the voters has it",
+        since="0.2.0",
+    ),
     "node.mesh_port": Setting(0, "UDP port for WireGuard, which the firewall must allow; 0: 51820 or the next free port"),
     "node.mesh_relay": Setting(
         "auto",
@@ -170,12 +196,18 @@ SETTINGS: dict[str, Setting] = {
         choices=("auto", "qemu", "cloud-hypervisor", "none"),
     ),
     "node.vm_templates": Setting(
-        "on", "start QEMU guests from an already booted kernel, whose memory an account's VMs share", choices=("on", "off"), since="0.3.0"),
+        "on",
+        "start QEMU guests from an already booted kernel, whose memory an account's VMs share",
+        choices=("on", "off"),
+        since="0.3.0",
+    ),
     "node.accelerator": Setting("auto", "hardware virtualisation (kvm) or emulation (tcg)", choices=("auto", "kvm", "tcg")),
     "node.architecture": Setting(
         "auto",
         "architecture of the VMs that the node offers to run; auto: the host's; any other is emulated, which is slow",
-        choices=("auto", *(each.name for each in ARCHITECTURES)), since="0.3.0"),
+        choices=("auto", *(each.name for each in ARCHITECTURES)),
+        since="0.3.0",
+    ),
     "node.vcpus": Setting(0, "vCPUs offered to VMs; 0: twice the host's cores"),
     "node.memory_mib": Setting(
         0, "memory in MiB offered to VMs; 0: the host's memory minus 1 GiB or a quarter, whichever is less"
@@ -186,9 +218,15 @@ SETTINGS: dict[str, Setting] = {
         0, "bandwidth limit in Mbit/s for image transfers, in each direction; 0: unlimited, at the lowest priority"
     ),
     "node.copy_mbit": Setting(
-        0, "bandwidth limit in Mbit/s for background copies of disks, in each direction; 0: what other traffic leaves free", since="0.2.0"),
+        0,
+        "bandwidth limit in Mbit/s for background copies of disks, in each direction; 0: what other traffic leaves free",
+        since="0.2.0",
+    ),
     "node.sleep_reserved_percent": Setting(
-        100, "share of a sleeping VM's memory and vCPUs that stays reserved; below 100 more VMs fit, and a wake can fail", since="0.2.0"),
+        100,
+        "share of a sleeping VM's memory and vCPUs that stays reserved; below 100 more VMs fit, and a wake can fail",
+        since="0.2.0",
+    ),
     "node.vm_mbit": Setting(0, "bandwidth limit in Mbit/s for each VM, in each direction; 0: unlimited"),
     "node.vm_disk_mib": Setting(0, "disk throughput limit in MiB/s for each VM; 0: unlimited"),
     "node.vm_reach": Setting(
@@ -199,6 +237,12 @@ SETTINGS: dict[str, Setting] = {
     ),
     "node.shares": Setting(
         [], "host directories that any VM may mount: media=/srv/media (read-only), scratch=/srv/scratch:rw (writable)"
+    ),
+    "node.keep_awake": Setting(
+        "off",
+        "keep a laptop or desktop on mains power from suspending while the node runs",
+        choices=("on", "off"),
+        since="0.4.0",
     ),
     "node.log_level": Setting(
         "info", "minimum level of log messages", env="FORMATION_LOG", choices=("debug", "info", "warning", "error")
@@ -327,7 +371,12 @@ def check_value(name: str, value: Any, *, where: str) -> Any:
 
 
 def load_settings(
-    flags: Mapping[str, Any], *, env: Mapping[str, str] | None = None, config: Path | None = None, may_lack_file: bool = False, is_client: bool = False
+    flags: Mapping[str, Any],
+    *,
+    env: Mapping[str, str] | None = None,
+    config: Path | None = None,
+    may_lack_file: bool = False,
+    is_client: bool = False,
 ) -> dict[str, Value]:
     """Load this process's settings. With `may_lack_file`, even an explicitly named file may be missing.
 

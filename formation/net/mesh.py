@@ -478,6 +478,11 @@ def _load_key(path: Path) -> KeyPair:
         return key
 
 
+def stored_port(data_dir: Path) -> int:
+    """Return the port that the mesh with this directory last used, or 0 if it has never had one."""
+    return _read_port(data_dir / _PORT_FILE)
+
+
 def _read_port(path: Path) -> int:
     """Return the stored port, or 0 if there is none."""
     try:

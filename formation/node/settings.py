@@ -128,6 +128,7 @@ class NodeSettings:
     """GPUs offered to VMs; None offers all that the host does not use."""
     shares: tuple[Share, ...] = ()
     """Host directories that VMs may mount."""
+    keeps_awake: bool = False
     log_level: str
     log_format: str
 
@@ -188,6 +189,7 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         vm_reach=parse_egress_targets(value("vm_reach"), what="node.vm_reach"),
         gpus=parse_gpu_selectors(value("gpus"), what="node.gpus"),
         shares=parse_offered(value("shares")),
+        keeps_awake=value("keep_awake") == "on",
         log_level=value("log_level"),
         log_format=value("log_format"),
         **{key: value(key) for key in (*counted, *rates)},

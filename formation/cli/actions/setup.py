@@ -42,8 +42,9 @@ NEW_NODE_SETTINGS: dict[str, object] = {
     "node.mdns": "on",
     "node.public_address": LAN_ADDRESS,
     "node.route_ports": "on",
+    "node.keep_awake": "on",
 }
-"""Each makes a node visible on its LAN. They are not the program's defaults, so that an upgrade reveals nothing new."""
+"""These keep a node available on its LAN. They are not the program's defaults, so that an upgrade changes no machine."""
 
 Name = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Node name. Default: the hostname.")]
 Listen = Annotated[list[str] | None, typer.Option("--listen", metavar="MULTIADDR", help="Address to listen on for peers.")]

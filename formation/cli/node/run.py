@@ -87,12 +87,15 @@ def _prepare_service(identity: Identity, *, data_dir: Path, manifest: Path) -> N
     import structlog
 
     from formation.core.linux.host_clock import is_clock_set, wait_after_boot
+    from formation.node.observability.pings import VM_GROUPS, allow_pings
     from formation.packaging.manager import follow_mounts
 
     log = structlog.get_logger(__name__)
     wait_after_boot(lambda: not identity.is_key_lost(), on_wait=partial(log.info, "node.waiting", until=f"{data_dir} appears"))
     wait_after_boot(is_clock_set, on_wait=partial(log.info, "node.waiting", until="the clock is synchronised"))
     identity.check_key()
+    # Only root may, and only the sandboxes of its VMs have these groups.
+    allow_pings(VM_GROUPS)
     try:
         follow_mounts(data_dir, manifest)
     except FormationError as error:

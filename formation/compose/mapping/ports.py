@@ -101,7 +101,8 @@ def _read_port(draft: Draft, node: Node) -> list[tuple[bool, PortMap]]:
         return []
     if not address.is_unspecified and not address.is_loopback:
         message = f"port {target} is bound to {address}, which a node may not have, so it is published only on 127.0.0.1"
-        draft.warn(node, message, "remove the address to publish it on the node's public address")
+        hint = f'remove the address; to listen only there, also set node.public_address = "{address}" on that node'
+        draft.warn(node, message, hint)
     return [(address.is_unspecified, PortMap(target, transport, int(first)))]
 
 

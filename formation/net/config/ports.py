@@ -12,6 +12,7 @@ from formation.core.spec import PortMap, VmRecord
 # Below Linux's ephemeral range (32768-60999), to avoid the host's outgoing connections, and above common service ports.
 DYNAMIC_PORT_FIRST = 20_000
 DYNAMIC_PORT_COUNT = 12_000
+DNS_PORT = 53
 
 TakenPorts = frozenset[tuple[str, int]]
 """(transport, port) pairs that other leases of this node hold."""
@@ -71,6 +72,12 @@ def plan_ports(
                     f"port {port}/tcp is used by the node's ingress",
                     hint="publish another port, or let the ingress route a hostname to the VM: "
                     "x-formation.hostname in a Compose file, or formation net publish",
+                )
+            if port == DNS_PORT and (request.transport, port) not in used:
+                # Clients of DNS cannot choose another port.
+                raise HostError(
+                    f"port {port}/{request.transport} is already in use on the node, usually by systemd-resolved",
+                    hint="set node.public_address to the node's LAN address, or DNSStubListener=no: docs/reference/ports.md",
                 )
             raise HostError(
                 f"port {port}/{request.transport} is already in use on the node",

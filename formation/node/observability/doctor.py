@@ -15,6 +15,7 @@ import shutil
 import stat
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -30,11 +31,14 @@ from formation.core.linux.interfaces import TUN
 from formation.core.linux.packages import find_program, install_hint
 from formation.core.model.gpu import gpus_text
 from formation.core.units import GIB, KIB, MIB, format_size
+from formation.net import mesh
 from formation.net.wireguard import userspace
 from formation.node.identity import KEY_FILE_NAME
+from formation.node.observability.pings import VM_GROUPS, allowed_groups
 from formation.node.settings import MEMORY_RESERVE_MIB, NodeSettings
 from formation.pack.builder.requirements import missing_build_packages
 from formation.pack.builder.sandbox.check import check_sandbox
+from formation.packaging import awake
 from formation.packaging.boot import boot_problem
 from formation.packaging.manager import has_systemd
 from formation.vmm.devices.passthrough import examine_gpus
@@ -61,7 +65,7 @@ _KVM_FIXES = {
     architecture.ARM64: "use a kernel with KVM, and firmware that starts it in EL2; dmesg | grep -i kvm shows the cause",
 }
 # What does not apply to a node that is configured to run no VMs, such as a witness.
-_VM_HOST_CHECKS = frozenset({"kvm", "mke2fs", "confinement"})
+_VM_HOST_CHECKS = frozenset({"kvm", "mke2fs", "confinement", "pings"})
 
 
 class Mark(StrEnum):
@@ -203,6 +207,44 @@ def _service(host: Host) -> Finding:
     if problem is None:
         return ok("systemd starts the node at boot")
     return Finding(Mark.WARN, problem[0], fix=problem[1])
+
+
+def _suspend(host: Host) -> Finding:
+    if not (has_systemd() and awake.may_suspend()):
+        return ok("this machine does not suspend by itself")
+    effect = "the machine may suspend when it is idle or its lid closes, which stops its apps and backups"
+    if not host.settings.keeps_awake:
+        return Finding(Mark.NOTE, effect, fix='set node.keep_awake = "on", and restart the node')
+    if awake.is_on_battery():
+        return Finding(Mark.WARN, f"on battery, {effect}", fix="connect the charger")
+    with suppress(HostError):
+        if awake.is_kept_awake():
+            return ok("the node keeps this machine awake")
+    fix = "start the node; if it runs without root, have root run: systemctl mask sleep.target suspend.target"
+    return Finding(Mark.WARN, f"no node holds a lock, so {effect}", fix=fix)
+
+
+def _pings(_: Host) -> Finding:
+    allowed = allowed_groups()
+    if os.geteuid() == 0:
+        may_ping = VM_GROUPS[0] in allowed and VM_GROUPS[-1] in allowed
+    else:
+        may_ping = any(group in allowed for group in (os.getegid(), *os.getgroups()))
+    if may_ping:
+        return ok("this host lets VMs send pings")
+    fix = "as root: echo 'net.ipv4.ping_group_range = 0 2147483647' >/etc/sysctl.d/60-ping.conf && sysctl --system"
+    return Finding(Mark.NOTE, "pings from VMs get no reply, because net.ipv4.ping_group_range excludes them", fix=fix)
+
+
+def _mesh_port(host: Host) -> Finding:
+    settings = host.settings
+    if not settings.mesh:
+        return ok("not needed with these settings")
+    port = settings.mesh_port or mesh.stored_port(settings.data_dir / "net") or mesh.PORT
+    if port in (settings.mesh_port, mesh.PORT):
+        return ok(f"UDP port {port}; if a VPN needs it, set another as node.mesh_port")
+    text = f"the mesh uses UDP port {port}, because another program had {mesh.PORT}"
+    return Finding(Mark.NOTE, text, fix=f"in firewalls and routers, allow {port} in place of {mesh.PORT}")
 
 
 def _gpus(host: Host) -> Finding:
@@ -428,6 +470,9 @@ CHECKS: dict[str, Callable[[Host], Finding]] = {
     "gpus": _gpus,
     "shares": _shares,
     "backup tools": _backup_tools,
+    "mesh port": _mesh_port,
+    "pings": _pings,
+    "suspend": _suspend,
     "clock": _clock,
     "versions": _versions,
 }

@@ -62,6 +62,30 @@ def test_hypervisor(host: Host) -> None:
     assert find("hypervisor", unwanted).mark is Mark.OK
 
 
+def test_mesh_port(host: Host, tmp_path: Path) -> None:
+    """A port other than that of the guides is named."""
+    assert find("mesh port", host).mark is Mark.OK
+    (tmp_path / "net").mkdir()
+    (tmp_path / "net/tunnel.port").write_text("51821")
+    assert "allow 51821" in find("mesh port", host).fix
+
+
+@pytest.mark.parametrize(("groups", "mark"), [(range(0), Mark.NOTE), (range(1 << 31), Mark.OK)])
+def test_pings(host: Host, monkeypatch: pytest.MonkeyPatch, groups: range, mark: Mark) -> None:
+    monkeypatch.setattr(doctor, "allowed_groups", lambda: groups)
+    assert find("pings", host).mark is mark
+
+
+@pytest.mark.parametrize(("listed", "mark"), [("Formation 0 root 7", Mark.OK), ("No inhibitors.", Mark.WARN)])
+def test_suspend(host: Host, monkeypatch: pytest.MonkeyPatch, listed: str, mark: Mark) -> None:
+    monkeypatch.setattr(doctor, "has_systemd", lambda: True)
+    monkeypatch.setattr(doctor.awake, "may_suspend", lambda: True)
+    monkeypatch.setattr(doctor.awake, "is_on_battery", lambda: False)
+    monkeypatch.setattr(doctor.awake, "run", lambda *_: listed)
+    assert "node.keep_awake" in find("suspend", host).fix
+    assert find("suspend", replace(host, settings=replace(host.settings, keeps_awake=True))).mark is mark
+
+
 def test_kvm(host: Host) -> None:
     """Emulation is a warning."""
     assert find("kvm", host).mark is Mark.OK
