@@ -59,7 +59,8 @@ def test_a_folder_returns_in_place_and_on_a_new_machine(tmp_path):
         for command in (up, ("app", "backup", "album"), ("backup", "target", "list")):
             assert f"{photos} is left out" in output(formation(*command))
         assert f"{photos} writable left out" in output(formation("app", "show", "album"))
-        assert f"without {photos}" in cellar.client.fetch(GET_OVERVIEW)["apps"][0]["backup"]["text"]
+        # Only the node that offers a folder knows its path.
+        assert "without the folder at /photos of web" in cellar.client.fetch(GET_OVERVIEW)["apps"][0]["backup"]["text"]
 
         formation("folder", "backup", str(photos))
         formation("vm", "exec", "album-web", "--", "sh", "-c", "echo hello >/photos/upload; chown 33 /photos/upload")

@@ -52,7 +52,7 @@ async def save_folders(
             previous = replace(previous, node_id=each.node_id, sent_bytes=0, error="", hint="", is_target_full=False)
             try:
                 folder = await _save(
-                    local, host_folders, connection, target, app.owner, previous, partial(report, f"sending {folder.path} to")
+                    local, host_folders, connection, target, app.owner, previous, partial(report, f"sending {previous.path} to")
                 )
             except FormationError as exc:
                 folder = _failed(previous, exc)
