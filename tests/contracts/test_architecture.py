@@ -216,8 +216,15 @@ def test_no_object_keeps_the_view() -> None:
     assert {name: lines for name, source in suspects if (lines := kept_views(source))} == {}
 
 
-# Besides the table, these define the package's version, the events, the feature levels and the protocols for joining.
-NAMING_RELEASES = ("releases", "__init__", "core/event/", "state/machine/members/features", "node/cluster/join_wire")
+# Besides the table, these define the version, the settings, the events, the feature levels and the protocols for joining.
+NAMING_RELEASES = (
+    "releases",
+    "__init__",
+    "core/config",
+    "core/event/",
+    "state/machine/members/features",
+    "node/cluster/join_wire",
+)
 RELEASE_LITERAL = r'"0\.[1-9]\d*\.0"|\(0, [1-9], 0\)'
 
 

@@ -22,6 +22,7 @@ from formation.node.observability.prometheus import Family, MetricSnapshot, coun
 from formation.node.owner.problem import Problem
 from formation.node.proxy.forward import RequestForwarder
 from formation.node.queries.local import LocalNode
+from formation.packaging.awake import keep_awake
 from formation.supervision import Faults, Task
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -42,7 +43,10 @@ def process_feature(local: LocalNode, faults: Faults, reports: DiagnosticsApi, f
     """Declare the feature."""
     return Feature(
         name="process",
-        host_tasks=[Task("memory release", return_memory_when_idle)],
+        host_tasks=[
+            Task("memory release", return_memory_when_idle),
+            Task("suspend inhibitor", partial(keep_awake, is_enabled=local.settings.keeps_awake)),
+        ],
         routes=[*reports.routes(), *log_routes(), *forward.routes()],
         problems=[partial(_failed_tasks, faults)],
         checks=[partial(_checks, local, faults)],

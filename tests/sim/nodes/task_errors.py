@@ -18,12 +18,15 @@ def is_injected(error):
 
 
 def waiting_tasks(world, index):
+    return tasks_below(world[index].tasks(), world.hypervisors[index])
+
+
+def tasks_below(services, hypervisor=None):
     """Return a node's tasks by the name of their service and the product function in which they wait."""
-    node, found = world[index], {}
-    declared = {task.name for task in node.tasks()}
+    declared, found = {service.name for service in services}, {}
 
     def visit(task, service):
-        if task.context is not None and task.context.get(RUNNING_AS) is world.hypervisors[index]:
+        if task.context is not None and task.context.get(RUNNING_AS) is hypervisor:
             service = service or (task.name if task.name in declared else "")
             if service and (place := _waiting_place(task)):
                 found.setdefault((service, place), task)
@@ -43,7 +46,8 @@ def _waiting_place(task):
         return ""
     own = [each for each in own if each[0] not in ("formation.supervision", "tests.sim.nodes.clock")]
     is_waiting_for_children = any(name == "Nursery._nested_child_finished" for _, name in frames)
-    if not own or is_waiting_for_children or task._abort_func is None or _is_below_fake(task):
+    is_in_thread = any(module == "trio._threads" for module, _ in frames)
+    if not own or is_waiting_for_children or is_in_thread or task._abort_func is None or _is_below_fake(task):
         return ""
     return " > ".join(name for _, name in own[:2]) + _supervised_name(task)
 

@@ -34,6 +34,7 @@ from formation.node.run import _directory_lock, run_node
 from formation.node.settings import NodeSettings
 from formation.node.wiring.node import Node
 from formation.state.change_feed import Level
+from tests.sim.nodes.task_errors import raise_in, tasks_below
 from tests.unit.node.nodes import advertised, eventually, running
 
 ROOT = Path(__file__).parents[3]
@@ -282,6 +283,31 @@ async def test_a_follower_serves_reads_and_writes_nothing(tmp_path: Path, proces
             assert (await ask(settings.api_socket, "/v1/nodes"))[1] == b"[]"
             assert node.state.status().observed_count == 0
             os.kill(os.getpid(), signal.SIGTERM)
+
+
+@pytest.mark.net
+@pytest.mark.slow
+async def test_the_tasks_on_real_sockets_return_after_an_error(tmp_path: Path, process: None, task_faults) -> None:
+    """The simulator does not run these."""
+    settings = make_settings(tmp_path, listen=("/ip4/127.0.0.1/tcp/0",))
+    dns = dataclasses.replace(settings.dns, listen=(("127.0.0.1", 0),))
+    settings = dataclasses.replace(settings, api_tcp="127.0.0.1:0", routes_ports=True, dns=dns)
+    with trio.fail_after(90):
+        async with trio.open_nursery() as nursery:
+            node = await started(nursery, settings)
+            await trio.sleep(1)
+            waiting = partial(tasks_below, node.host_tasks())
+            expected = {"API socket", "DNS server", "remote API", "port routing", "dashboard"}
+            # A task that is runnable at this moment is not listed.
+            await eventually(lambda: expected <= {service for service, _ in waiting()})
+            keys = list(waiting())
+            for key in keys:
+                await eventually(lambda key=key: key in (tasks := waiting()) and raise_in(tasks[key]))
+                await trio.sleep(0.1)
+                await eventually(lambda key=key: key in waiting())
+            assert b"the task 'DNS server' failed" in (await ask(settings.api_socket, "/v1/status"))[1]
+            os.kill(os.getpid(), signal.SIGTERM)
+    assert len(task_faults.readlines()) == len(keys)
 
 
 async def test_a_follower_advertises_itself_once_admitted(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
