@@ -346,7 +346,8 @@ def _hold_to_guard() -> None:
 def _become(argv: list[str], *, fd_max: int, tap_fd: int) -> None:
     if tap_fd >= 0:
         os.dup2(tap_fd, TAP_FD)
-    os.closerange(TAP_FD + (tap_fd >= 0), max(fd_max, tap_fd) + 1)
+    first_closed_fd = TAP_FD + 1 if tap_fd >= 0 else TAP_FD
+    os.closerange(first_closed_fd, max(fd_max, tap_fd) + 1)
     # The hypervisor does not need systemd's socket.
     os.environ.pop("XDG_RUNTIME_DIR", None)
     if os.path.exists(BASE_LIBRARY):

@@ -32,7 +32,8 @@ def copy_cell(summary: CopySummaryJson | None) -> str:
     progress = f"{summary['activity']} {_percent(summary)}".strip() if summary["activity"] else ""
     if state in ("off", "empty") or not holders:
         return progress or {"off": "", "empty": "", "starting": "starting"}.get(state, "none")
-    copy = f"{'late ' * (state == 'late')}{_age(summary['taken_ms'])} {holders[0]}"
+    lateness = "late " if state == "late" else ""
+    copy = f"{lateness}{_age(summary['taken_ms'])} {holders[0]}"
     return copy + (f"+{len(holders) - 1}" if len(holders) > 1 else "") + (f", {progress}" if progress else "")
 
 

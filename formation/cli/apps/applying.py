@@ -80,7 +80,9 @@ def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: boo
         _print_plan(cli, plan)
     plan.check()
     if plan.questions and not yes:
-        hint = "confirm it with --yes" + ", or name this app with -p NAME" * plan.may_be_other_project
+        hint = "confirm it with --yes"
+        if plan.may_be_other_project:
+            hint += ", or name this app with -p NAME"
         refusal = UsageError(f"{'; '.join(plan.questions)}; nothing was changed", hint=hint)
         if not is_confirmed(cli, "Continue?", refusal=refusal):
             return 1

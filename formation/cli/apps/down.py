@@ -78,7 +78,9 @@ def is_removal_confirmed(cli: Cli, removal: Removal, directory: Path | None, *, 
     app, volumes = removal.name, [f"volume {volume}" for volume in removal.deleted_volumes]
     is_doubtful = bool(removal.vms or volumes) and is_from_elsewhere(removal.observed, origin_of(directory))
     lost = [*(volumes if asks_about_volumes or is_doubtful else ()), *removal.losses]
-    doubts = [f"the app {app} was deployed from another directory or machine, and may be another project"] * is_doubtful
+    doubts = []
+    if is_doubtful:
+        doubts.append(f"the app {app} was deployed from another directory or machine, and may be another project")
     doubts += [f"this would delete {', '.join(lost)} with all data"] if lost else []
     if not (text := "; ".join(doubts)):
         return True

@@ -56,7 +56,8 @@ def _summary(service: Mapping[str, Any], *, shows_architectures: bool) -> str:
     vms = service["vms"]
     nodes = sorted({node for vm in vms for node in vm["nodes"]})
     names = ", ".join(nodes) if len(nodes) <= _NODE_COUNT_MAX else f"{len(nodes)} nodes"
-    where = f", on {'any of ' * any(len(vm['nodes']) > 1 for vm in vms)}{names}" if nodes else ""
+    any_of = "any of " if nodes and any(len(vm["nodes"]) > 1 for vm in vms) else ""
+    where = f", on {any_of}{names}" if nodes else ""
     count = f"{len(vms)} replicas of " if len(vms) > 1 else ""
     architectures = f", {' or '.join(service['architectures'])}" if shows_architectures else ""
     return f"{count}{service['size']}{architectures}{where}"

@@ -182,7 +182,7 @@ def _program(arguments: Sequence[str], variables: Sequence[str], *, user: str, f
     has_tty = has_tty and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout))
     return Program(
         arguments=tuple(arguments[1:] if arguments[:1] == ["--"] else arguments),
-        variables=(*("TERM=xterm",) * has_tty, *variables),
+        variables=("TERM=xterm", *variables) if has_tty else tuple(variables),
         folder=folder,
         user=user,
         terminal=terminal_size() if has_tty else None,

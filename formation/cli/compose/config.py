@@ -134,4 +134,9 @@ def _service(service: dict[str, Any]) -> dict[str, Any]:
 def _duration(duration_s: float) -> str:
     minutes, seconds = divmod(duration_s, 60)
     hours, minutes = divmod(int(minutes), 60)
-    return f"{hours}h" * bool(hours) + f"{minutes}m" * bool(hours or minutes) + f"{round(seconds, 3):g}s"
+    seconds_text = f"{round(seconds, 3):g}s"
+    if hours:
+        return f"{hours}h{minutes}m{seconds_text}"
+    if minutes:
+        return f"{minutes}m{seconds_text}"
+    return seconds_text

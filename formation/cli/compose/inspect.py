@@ -144,7 +144,8 @@ def list_processes(project: Project, services: Services = None) -> int:
     vms = [vm for vm in project.vms(services) if state_of(vm) == "running" and (services or not is_file_server(vm))]
     status = 0
     for number, vm in enumerate(vms):
-        project.cli.out.line("\n" * bool(number) + service_of(vm))
+        separator = "\n" if number else ""
+        project.cli.out.line(separator + service_of(vm))
         status |= show_guest_usage(replace(project.cli, quiet=False), [vm], interval_s=0.2, once=True)
     return status
 

@@ -53,7 +53,8 @@ class LogPrinter:
         if line.is_notice:
             self._cli.out.warn(f"no log of {line.service}: {line.text}")
         else:
-            print_log_text(self._cli, self.prefix(line.vm) + f"{format_time(line.time_ms)} " * self._has_times, line.text)
+            timestamp = f"{format_time(line.time_ms)} " if self._has_times else ""
+            print_log_text(self._cli, self.prefix(line.vm) + timestamp, line.text)
 
 
 @verb(

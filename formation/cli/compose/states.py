@@ -129,5 +129,7 @@ def _status_text(vm: ShownVm, state: str, age: str) -> str:
         return f"{state.title()}{'' if status is None else f' ({status})'} {age} ago"
     if state in ("running", "paused"):
         note = "Paused" if state == "paused" else "sleeping" if shown_state(vm) == "sleeping" else _health_of(vm, state)
-        return f"Up {age}" + (f" ({'health: ' * (note == 'starting')}{note})" if note else "")
+        if note == "starting":
+            return f"Up {age} (health: starting)"
+        return f"Up {age} ({note})" if note else f"Up {age}"
     return state.title() + (f" ({vm['reason']})" if vm["reason"] else "")

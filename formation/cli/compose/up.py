@@ -253,5 +253,8 @@ def _command(project: Project, request: _Request) -> str:
     flags = {"--no-deps": request.no_deps, "--remove-orphans": request.remove_orphans, "--build": request.build}
     flags |= {"--force-recreate": request.force_recreate, "--no-start": request.no_start, "--no-build": request.no_build}
     words = [*(flag for flag, is_set in flags.items() if is_set), *(f"--scale={each}" for each in request.scale)]
-    words += [f"--pull={request.pull}"] * (request.pull != "policy") + [f"--prefer={request.prefer}"] * bool(request.prefer)
+    if request.pull != "policy":
+        words.append(f"--pull={request.pull}")
+    if request.prefer:
+        words.append(f"--prefer={request.prefer}")
     return replace(project.options, name=project.name).up(*words, *request.services)

@@ -135,7 +135,8 @@ def format_files(cli: Cli, paths: Sequence[Path], *, is_check: bool) -> None:
         before = _read(file)
         text = decode_formfile(before, path=_name(file))
         after = format_formfile(text, path=_name(file))
-        changed += after.encode() != before
+        if after.encode() != before:
+            changed += 1
         if file == _STDIN and not is_check:
             DataWriter().write(after.encode())
         elif after.encode() != before:

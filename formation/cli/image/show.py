@@ -38,7 +38,7 @@ def _platform(image: ShownImage) -> str:
 def _platforms(image: FoundImage) -> str:
     """Name an image's platform and the reference's others, unless there is only amd64."""
     variants, own = image.get("variants", {}), image.get("architecture", "amd64")
-    marks = {name: " (outdated)" * each["is_outdated"] for name, each in variants.items()}
+    marks = {name: " (outdated)" if each["is_outdated"] else "" for name, each in variants.items()}
     others = "".join(f"; also linux/{name}{mark}" for name, mark in marks.items() if name != own)
     return f"{_platform(image)}{marks.get(own, '')}{others}" if others or own != "amd64" else ""
 

@@ -65,11 +65,17 @@ class _FileRow(TypedDict):
     target: str
 
 
+def _modified(row: _FileRow) -> str:
+    if not row["disk"]:
+        return ""
+    return time.strftime("%F %R", time.localtime(row["modified_ms"] // 1000))
+
+
 _COLUMNS: tuple[Column[_FileRow], ...] = (
     Column("MODE", lambda row: row["mode"]),
     Column("OWNER", lambda row: f"{row['uid']}:{row['gid']}"),
     Column("SIZE", lambda row: format_size(row["size_bytes"]) if row["mode"][0] == "-" else ""),
-    Column("MODIFIED", lambda row: time.strftime("%F %R", time.localtime(row["modified_ms"] // 1000)) * bool(row["disk"])),
+    Column("MODIFIED", _modified),
     Column("NAME", lambda row: row["name"] + (f" -> {row['target']}" if row["target"] else ""), whole=True),
 )
 

@@ -70,7 +70,8 @@ def export_backup(
     if pipe is not None and pipe.is_terminal:
         raise UsageError("a backup is not written to a terminal", hint="give a file, or redirect the output")
     if pipe is None and path.exists() and not (force and path.is_file()):
-        raise ConflictError(f"{path} already exists", hint="choose another name" + (", or use --force" * path.is_file()))
+        hint = "choose another name, or use --force" if path.is_file() else "choose another name"
+        raise ConflictError(f"{path} already exists", hint=hint)
     backups, point = client.point(vm, words[0] if len(words) == 2 else None)
     if pipe is None and len(words) == 1 and any(words[0] in (str(each["number"]), each["name"]) for each in backups["points"]):
         raise UsageError(f"{words[0]} is a point, and FILE is missing", hint=f"for a file of that name, write ./{words[0]}")
@@ -128,7 +129,8 @@ def import_backup(
     except NotFoundError:
         cli.out.warn(f"the file has no image; before you restore it, import or build {point['image']}")
     is_taken = any(vm["spec"]["name"] == backups["name"] for vm in cli.client.fetch(LIST_VMS))
-    cli.out.hint(f"Restore it: formation backup restore {backups['set_id']}{' --as NAME' * is_taken}")
+    rename_option = " --as NAME" if is_taken else ""
+    cli.out.hint(f"Restore it: formation backup restore {backups['set_id']}{rename_option}")
 
 
 @command(group, "extract", examples=("formation backup extract db.backup db-disks",), common=False)

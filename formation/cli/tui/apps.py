@@ -45,7 +45,8 @@ def apps_screen(model: Model, width: int, line_count: int) -> list[Line]:
     for app in (*apps, None):
         members = [vm for vm in vms if (vm["vm_id"] in app["vms"] if app else vm["vm_id"] not in in_apps)]
         if members or (app and not model.filter):
-            lines += [(), *(_app(app, width) if app else [(Span(f"{'Other ' * bool(apps)}VMs ({len(members)})", "bold"),)])]
+            vms_title = "Other VMs" if apps else "VMs"
+            lines += [(), *(_app(app, width) if app else [(Span(f"{vms_title} ({len(members)})", "bold"),)])]
         for vm in members:
             cursor_line = len(lines) if vm is selected else cursor_line
             marks = (">" if vm is selected else " ") + ("*" if vm["vm_id"] in model.marked else " ")

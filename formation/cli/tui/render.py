@@ -125,7 +125,8 @@ def _header(model: Model, *, is_stale: bool) -> list[Line]:
     if status is None:
         return [(title, Span(f"  {printable(model.host)}")), (lost if is_stale else Span("connecting", "yellow"),)]
     # Whole seconds, because tenths would flicker.
-    age = Span(f"seen {int(model.age_s or 0)}s ago" + " (old)" * is_stale, "yellow" if is_stale else "dim")
+    stale_mark = " (old)" if is_stale else ""
+    age = Span(f"seen {int(model.age_s or 0)}s ago{stale_mark}", "yellow" if is_stale else "dim")
     where = Span(printable(f"  node {status['node']['name']}  cluster {status['network']['name']}  "))
     return [
         (title, where, *(() if model.pane is Pane.APPS else _quorum(status)), age),

@@ -82,7 +82,8 @@ def recover_vm(
     label, resolver = label_of(found), Resolver(cli.client, found["owner"])
     if disk and to:
         raise UsageError("--disk and --to exclude each other", hint="a VM starts on the node that has the retained disks")
-    if bool(disk) + bool(point) + empty > 1:
+    given_sources = [option for option in (disk, point, empty) if option]
+    if len(given_sources) > 1:
         raise UsageError("--disk, --point and --empty exclude each other", hint="give one of them")
     node_id, disk_id = _retained(cli, found, disk) if disk else (find_node_id(cli, to), "")
     if not (disk or to or point):

@@ -185,7 +185,8 @@ def scale_service(
         if vm not in staying:
             is_retained = retains_disks and vm in with_data
             cli.account.submit(VmDeleted(retains_disks=is_retained or msgspec.UNSET), vm["vm_id"])
-            cli.out.remark(f"{label_of(vm)} is deleted" + f". {RETAINED_TEXT}" * is_retained)
+            retained_note = f". {RETAINED_TEXT}" if is_retained else ""
+            cli.out.remark(f"{label_of(vm)} is deleted{retained_note}")
     _print_service(cli, service)
     return 0
 

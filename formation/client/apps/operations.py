@@ -61,9 +61,9 @@ def plan_files(session: Session, images: ImageSession, app: AppDefinition, reque
     plan = dataclasses.replace(plan, problems=problems, notes=(*plan.notes, *notes))
     # This checks that the release is not too large.
     targets.event_of(target, observed, session.signer.key, origin=origin)
-    signs = list(
-        targets.takeover_questions(plan, observed, origin=origin * app.has_default_name, may_remove_all=request.may_remove_all)
-    )
+    # Only a name that the user did not choose can collide with another project by accident.
+    origin_to_check = origin if app.has_default_name else ""
+    signs = list(targets.takeover_questions(plan, observed, origin=origin_to_check, may_remove_all=request.may_remove_all))
     renaming = find_renaming(app, target, observed, () if observed.members() else list_apps(session.api, session.owner))
     signs += renaming.questions
     return AppPlan(

@@ -196,7 +196,8 @@ class Sources:
         for base in [each for each in source.bases if source.copies.needs_layer and each["digest"] not in source.layered]:
             architecture, is_other = architecture_in(base), base is not source.base
             try:
-                with reporter.task(name, done + f" for {architecture}" * is_other, awaited=f"the files of {name}") as on_line:
+                done_text = f"{done} for {architecture}" if is_other else done
+                with reporter.task(name, done_text, awaited=f"the files of {name}") as on_line:
                     layered = add_layer(self._images.only(architecture), base, source.copies, on_line=on_line)
                 source.layered[base["digest"]] = layered["digest"]
             except UnavailableError as exc:

@@ -97,7 +97,12 @@ class Waiter:
             self._report("done", service, f"is scheduled: {spec.job.schedule}", since_s=started_s)
             return
         has_port = bool(spec.host_ports or (is_needed and spec.expose))
-        port_wait_s = math.inf if must_serve else min(PORT_WAIT_S, self.timeout_s(spec) / 2) * has_port
+        if must_serve:
+            port_wait_s = math.inf
+        elif has_port:
+            port_wait_s = min(PORT_WAIT_S, self.timeout_s(spec) / 2)
+        else:
+            port_wait_s = 0.0
         vm = yield from self._settled(spec, port_wait_s, is_patient=is_patient and not spec.stands_in_for)
         if vm.has_completed:
             when = "".join(f" {run.reason}" for run in vm.record.status.job.runs[-1:] if not run.node_id)
@@ -110,7 +115,7 @@ class Waiter:
             if spec.guest and any(mount.volume for mount in spec.guest.copied):
                 for line in unapplied_edits(self._session.api, self._session.signer, vm.record.vm_id):
                     self._report("warning", service, line)
-            role = "the stand-in " * bool(spec.stands_in_for)
+            role = "the stand-in " if spec.stands_in_for else ""
             self._report("done", service, f"{role}{spec.name} runs on {vm.node}", since_s=started_s)
 
     def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
@@ -128,7 +133,8 @@ class Waiter:
             is_slow = vm.phase is not VmPhase.RUNNING and parse_reason(vm.reason) in (Reason.STARTING, Reason.UNHEALTHY)
             is_broken = (is_failing or is_broken) and not (is_up or is_slow or vm.is_waiting)
             up_s, well_s = up_s if is_up else now_s, well_s if is_broken else now_s
-            is_steady = is_up and now_s - up_s >= max(self.stable_s, SETTLE_S * (spec.health is None))
+            settle_s = SETTLE_S if spec.health is None else 0.0
+            is_steady = is_up and now_s - up_s >= max(self.stable_s, settle_s)
             is_ready = is_steady and (vm.is_serving or now_s - up_s >= port_wait_s)
             if vm.phase is VmPhase.STANDBY or ((is_ready or vm.has_completed) and not vm.is_on_trial):
                 return vm
@@ -137,7 +143,8 @@ class Waiter:
             if is_failing and not (is_patient or vm.is_on_trial) and now_s - max(well_s, self._starting_s) > FAILING_S_MAX:
                 raise self.failure(vm, f"does not stay up: {vm.reason}")
             # The node ends a trial by itself, and its verdict says more than a timeout.
-            if self._waited_s(started_s) > limit_s + VERDICT_WAIT_S * vm.is_on_trial:
+            verdict_wait_s = VERDICT_WAIT_S if vm.is_on_trial else 0.0
+            if self._waited_s(started_s) > limit_s + verdict_wait_s:
                 what = "has not finished" if spec.job else "is not ready"
                 raise self.failure(vm, f"{what} after {format_duration(limit_s)}: {_state_of(vm)}", is_late=True)
             yield f"{spec.name} ({_state_of(vm)})"

@@ -194,7 +194,8 @@ class GuestFiles:
         if ".." not in rest and any(one.is_relative_to(path) and wanted.is_relative_to(one) for one in self._mounts):
             # The disks above a volume need not be readable.
             return self._mounted(path)
-        return next((one for one in self.children([parent] * parent.is_directory) if one.path == path), None)
+        directories = [parent] if parent.is_directory else []
+        return next((one for one in self.children(directories) if one.path == path), None)
 
     def _mounted(self, path: PurePosixPath) -> GuestFile:
         (disk, part), name = self._mounts.get(path, ("", _TOP)), os.fsencode(path.name)

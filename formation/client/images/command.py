@@ -67,16 +67,22 @@ def build_command(
             "buildkit": ["build", "--progress=plain"],
             "legacy": ["build", "--force-rm"],
         }[builder.kind]
-        arguments = [*own, f"--tag={files.tag}", *["--pull"] * build.pull]
+        arguments = [*own, f"--tag={files.tag}"]
+        if build.pull:
+            arguments.append("--pull")
         env["DOCKER_BUILDKIT"] = "0" if builder.kind == "legacy" else "1"
     else:
         # The OCI format has no HEALTHCHECK.
         verb = "bud" if builder.kind == "buildah" else "build"
-        arguments = [verb, "--format=docker", f"--iidfile={files.id_file}", *["--pull-always"] * build.pull]
+        arguments = [verb, "--format=docker", f"--iidfile={files.id_file}"]
+        if build.pull:
+            arguments.append("--pull-always")
         arguments += [f"--ignorefile={files.ignore_file}"] if files.ignore_file else []
         # Each step is cached, as with Docker.
         arguments += [] if "BUILDAH_LAYERS" in env else ["--layers", "--force-rm"]
-    arguments += [f"--platform={platform}", f"--file={files.dockerfile}", *["--no-cache"] * build.no_cache]
+    arguments += [f"--platform={platform}", f"--file={files.dockerfile}"]
+    if build.no_cache:
+        arguments.append("--no-cache")
     arguments += [f"--{flag}={value}" for flag, value in (("target", build.target), ("network", build.network)) if value]
     arguments += [f"--build-context={name}={context}" for name, context in build.additional_contexts.items()]
     arguments += [f"--secret=id={name},src={path}" for name, path in files.secrets.items()]

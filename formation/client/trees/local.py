@@ -171,7 +171,8 @@ def scan(source: Path, *, excluded: Collection[str] = (), on_progress: OnProgres
         for name, entry in children:
             if (path := join(directory, name)) not in left_out:
                 (entries if entry.is_portable else special)[path] = entry
-                pending += [path] * entry.is_directory
+                if entry.is_directory:
+                    pending.append(path)
         if len(entries) > ENTRY_COUNT_MAX:
             raise UsageError(f"{source} has more than {ENTRY_COUNT_MAX} files", hint="divide it among several volumes")
     return LocalTree(
@@ -238,7 +239,8 @@ def _entry_of(status: os.stat_result, target: bytes = b"") -> Entry:
     is_file = stat.S_ISREG(status.st_mode)
     inode = hash((status.st_dev, status.st_ino)) % 2**63 or 1 if is_file and status.st_nlink > 1 else 0
     time_ns = max(-TIME_MAX_NS, min(status.st_mtime_ns, TIME_MAX_NS))
-    return Entry(status.st_mode, status.st_uid, status.st_gid, status.st_size * is_file, time_ns, target, inode)
+    size_bytes = status.st_size if is_file else 0
+    return Entry(status.st_mode, status.st_uid, status.st_gid, size_bytes, time_ns, target, inode)
 
 
 def _next_data(fd: int, offset: int, size_bytes: int) -> int:

@@ -177,7 +177,9 @@ class Staging:
             is_intact = (left.size_bytes, left.modified_ns) == (entry.size_bytes, entry.modified_ns)
             return 0, arrived.digest if is_intact else b""
         is_usable = 0 < arrived.done_bytes <= left.size_bytes and not arrived.done_bytes % BLOCK_SIZE_BYTES
-        return arrived.done_bytes * is_usable, b""
+        if not is_usable:
+            return 0, b""
+        return arrived.done_bytes, b""
 
     def _clear(self, path: bytes) -> None:
         """Remove what an earlier attempt has left at a path."""
@@ -241,7 +243,10 @@ class Staging:
         moves += [(name, join(self._subpath, path)) for path, name in origins.items()]
         for name in staged:
             # A repeated journal would take the new content for the old, unless that has occupied its destination.
-            moves += [(name, next(old))] * (stat_path(self._channel, name) is not None) + [(staged[name], name)]
+            old_name = next(old)
+            if stat_path(self._channel, name) is not None:
+                moves.append((name, old_name))
+            moves.append((staged[name], name))
         self._run_journal(moves, attributes)
 
     def _run_journal(self, moves: Sequence[tuple[bytes, bytes]], attributes: Tree) -> None:

@@ -52,7 +52,7 @@ def as_service(guest: Guest, program: Program, *, is_detached: bool = False) -> 
     service = _describe(guest)
     return replace(
         program,
-        arguments=("sh", "-c", _DETACH, "sh") * is_detached + program.arguments,
+        arguments=("sh", "-c", _DETACH, "sh", *program.arguments) if is_detached else program.arguments,
         user=program.user or service.user,
         variables=(*service.secret_variables, *program.variables),
     )
@@ -96,7 +96,12 @@ def one_off(
     run_id = secrets.token_hex(8)
     staged = [f"{_RUNS}/{run_id}.{index}" for index in range(len(mounts))]
     listed = [text for mount in mounts for text in (mount.path, _entry(mount), "ro" if mount.is_read_only else "rw")]
-    head = (run_id, "e" * replaces_entrypoint + "d" * is_detached, program.user, program.folder, str(len(mounts)))
+    flags = ""
+    if replaces_entrypoint:
+        flags += "e"
+    if is_detached:
+        flags += "d"
+    head = (run_id, flags, program.user, program.folder, str(len(mounts)))
     try:
         for mount, directory in zip(mounts, staged, strict=True):
             _send(guest, mount, directory)

@@ -41,4 +41,5 @@ def closed_ports(table: bytes, ports: Collection[int]) -> Iterator[str]:
 
 
 def _named(ports: Collection[int]) -> str:
-    return f"published port{'s' * (len(ports) > 1)} {format_names([str(port) for port in ports], count_max=_NAMED_COUNT_MAX)}"
+    noun = "ports" if len(ports) > 1 else "port"
+    return f"published {noun} {format_names([str(port) for port in ports], count_max=_NAMED_COUNT_MAX)}"

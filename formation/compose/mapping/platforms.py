@@ -52,7 +52,11 @@ def _restrictions(draft: Draft) -> Iterator[tuple[str, Node, Collection[str]]]:
             has_others = True
             continue
         is_system, is_equal = match[1].lower() == "os", match[2] == "=="
-        named = _NAMES * (match[3].lower() == "linux") if is_system else (str(find_architecture(match[3])),)
+        named: tuple[str, ...] = ()
+        if not is_system:
+            named = (str(find_architecture(match[3])),)
+        elif match[3].lower() == "linux":
+            named = _NAMES
         yield key, node, [name for name in _NAMES if (name in named) == is_equal]
     if has_others:
         message = f"{key} has no effect except for node.platform: Swarm's other node attributes do not exist"

@@ -371,7 +371,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def growing_disks(self) -> tuple[str, ...]:
         """The names of the disks that grow as they fill."""
-        return (ROOT_DISK,) * bool(self.is_root_growing) + tuple(volume.name for volume in self.volumes if volume.is_growing)
+        volumes = tuple(volume.name for volume in self.volumes if volume.is_growing)
+        return (ROOT_DISK, *volumes) if self.is_root_growing else volumes
 
     @property
     def effective_sizing(self) -> Sizing:
@@ -407,10 +408,13 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def resources(self) -> Resources:
         """The VM's size. Its growing disks count for 1 GiB together, until its status shows more."""
         growing = self.growing_disks
+        disk_gib = sum(size_gib for name, size_gib in self.disk_sizes_gib.items() if name not in growing)
+        if growing:
+            disk_gib += 1
         return Resources(
             vcpus=self.vcpus,
             memory_mib=self.memory_mib,
-            disk_gib=sum(size_gib for name, size_gib in self.disk_sizes_gib.items() if name not in growing) + bool(growing),
+            disk_gib=disk_gib,
             gpus=self.gpus,
             pinned_cpus=self.vcpus if self.cpu_pin else 0,
         )

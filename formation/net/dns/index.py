@@ -281,7 +281,8 @@ class Names:
                 self._claimed[key] = (lease, alias_in(lease.note))
                 self._above.update(_names_above(key))
                 self._claimed_by.setdefault(lease.owner, set()).add(key)
-        self.serial += before != lease
+        if before != lease:
+            self.serial += 1
 
     def set_live(self, node_id: str, is_live: bool) -> None:
         """Record whether a node is connected."""
@@ -302,7 +303,8 @@ class Names:
         if serving is not None:
             self._started[node_id] = started
             self._rotations[node_id] = (serving, draining)
-        self.serial += before != self._rotations.get(node_id)
+        if before != self._rotations.get(node_id):
+            self.serial += 1
 
     def known(self) -> frozenset[str]:
         """Return the ids of all indexed VMs and nodes, and `SPACE/KEY` for each claim."""
@@ -323,7 +325,8 @@ class Names:
             self._machines[identity] = machine
             if before != machine:
                 self._list(machine)
-        self.serial += before != machine
+        if before != machine:
+            self.serial += 1
 
     def _list(self, machine: Machine) -> None:
         if machine.owner:

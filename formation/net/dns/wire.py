@@ -206,7 +206,8 @@ def write_answer(
         return write_truncated(data, question)
     if size + sum(map(len, extra)) > size_max_bytes:
         extra = []
-    counts = (1, len(found.answers), 1 if authority else 0, len(extra) + has_edns)
+    additional_count = len(extra) + 1 if has_edns else len(extra)
+    counts = (1, len(found.answers), 1 if authority else 0, additional_count)
     return _header(data, flags, counts) + asked + body + authority + b"".join(extra) + opt
 
 

@@ -48,7 +48,8 @@ class Firewall:
         if self.name == "ufw":
             return " && ".join(f"sudo ufw allow {port}" for port in ports)
         if self.name == "firewalld":
-            options = [f"--zone={self.zone}"] * bool(self.zone) + [f"--add-port={port}" for port in ports]
+            options = [f"--zone={self.zone}"] if self.zone else []
+            options += [f"--add-port={port}" for port in ports]
             return f"sudo firewall-cmd --permanent {shlex.join(options)} && sudo firewall-cmd --reload"
         if self.name == "nftables":
             numbers = {kind: [str(port.number) for port in ports if port.transport == kind] for kind in ("tcp", "udp")}

@@ -97,9 +97,10 @@ def grants_of(
     Args:
       nodes_of: the nodes of each of this node's owners.
     """
+    routers_of_remote_vms = (own_id,) if is_routing else ()
     return frozenset(
         Grant(node_id, machine.identity, port.port.transport, port.port.guest_port)
         for port in ports
         for machine in (() if port.stays_on_node else port.machines(names, with_idle_stand_ins=True))
-        for node_id in (nodes_of[port.owner] if machine.node_id == own_id else (own_id,) * is_routing)
+        for node_id in (nodes_of[port.owner] if machine.node_id == own_id else routers_of_remote_vms)
     )

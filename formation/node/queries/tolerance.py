@@ -74,7 +74,9 @@ def with_cuts(counted: Tolerance, cuts: Sequence[Cut], *, name_of: Callable[[str
 
 def _describe(cut: Cut, name_of: Callable[[str], str]) -> str:
     names = format_names(map(name_of, cut.lost), count_max=_NAMED_COUNT_MAX)
-    effects = ["the other voters have no quorum"] * cut.ends_quorum
+    effects = []
+    if cut.ends_quorum:
+        effects.append("the other voters have no quorum")
     if cut.parted:
         one, other = sorted(map(name_of, cut.parted[0]))
         more = f" (and {format_count(len(cut.parted) - 1, 'more pair')})" if cut.parted[1:] else ""

@@ -228,7 +228,8 @@ class ReachService:
             is_same = (before.verdict, before.reachable) == (self._verdict, self.state().reachable)
             is_confirmed = is_same and (self._verdict is Reach.UNKNOWN or self._checked_at_s != checked_at_s)
             first_s = TEST_INTERVAL_S if self._asked_count() >= 2 else TEST_INTERVAL_UNSURE_S
-            interval_s = min(max(first_s, 2 * interval_s * is_confirmed), TEST_INTERVAL_MAX_S)
+            backoff_s = 2 * interval_s if is_confirmed else 0.0
+            interval_s = min(max(first_s, backoff_s), TEST_INTERVAL_MAX_S)
             with trio.move_on_after(interval_s * (0.75 + 0.5 * self.rng.random())) as scope:
                 await self._look_again.wait()
                 await trio.sleep(settle_s)

@@ -48,12 +48,18 @@ class Mirror:
     def sources(self, suite: str, *, keyring: str) -> str:
         """Return the sources.list of a suite."""
         urls = {suite: self.archive, f"{suite}-updates": self.archive, f"{suite}-security": self.security}
-        urls |= {name: f"{ARCHIVE_URL}/debian{'-security' * name.endswith('-security')}" for name in self.archived}
-        return "".join(
-            f"deb [signed-by={keyring}{' check-valid-until=no' * url.startswith(f'{ARCHIVE_URL}/')}] {url} {name} main\n"
-            for name, url in urls.items()
-            if name not in self.omitted
-        )
+        for name in self.archived:
+            repository = "debian-security" if name.endswith("-security") else "debian"
+            urls[name] = f"{ARCHIVE_URL}/{repository}"
+        lines = []
+        for name, url in urls.items():
+            if name in self.omitted:
+                continue
+            options = f"signed-by={keyring}"
+            if url.startswith(f"{ARCHIVE_URL}/"):
+                options += " check-valid-until=no"
+            lines.append(f"deb [{options}] {url} {name} main\n")
+        return "".join(lines)
 
     def after_failure(self, suite: str, error: str, *, may_use_archive: bool, today: date) -> Mirror | None:
         """Return what to try if apt's error says that a suite is retired; None if there is nothing."""

@@ -301,7 +301,9 @@ def _separate_copied(config: VmGuestConfig, options: GuestOptions) -> tuple[VmGu
 
 def _bound_entry(mount: BoundMount) -> tuple[str, str, str, str]:
     """Return the row for `setup/bound.c`."""
-    kind = f"bound {'file' if mount.is_file else 'directory'}{' awaited' * mount.is_awaited}"
+    kind = "bound file" if mount.is_file else "bound directory"
+    if mount.is_awaited:
+        kind += " awaited"
     return kind, mount.path, access_of(mount.is_read_only), f"{mount.source}/./{mount.subpath}"
 
 

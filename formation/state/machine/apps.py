@@ -126,7 +126,11 @@ class Apps:
             assert before is not None
             concluded = replace(before.releases[-1], outcome=event.outcome, reason=event.reason)
             after = replace(before, releases=(*before.releases[:-1], concluded))
-        objects = (after is not None) - (before is not None)
+        objects = 0
+        if after is not None:
+            objects += 1
+        if before is not None:
+            objects -= 1
         if void := self._quotas.charge(owner, objects=objects, size_bytes=_charge_of(after) - _charge_of(before)):
             return void
         self._put(app_id, after)

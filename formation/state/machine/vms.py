@@ -383,7 +383,9 @@ def _keep_status_of(cell: ObjectState, node_id: str) -> None:
     A VM with dependencies keeps one as proof that it has run, because its first boot waits for them without a limit.
     """
     proof = ready_status(cell) if "" in cell.fields and cell.fields[""].read().get("depends_on") else None
-    kept = ("", JOB_WRITER, node_id) + (PIN_WRITER,) * (pin_of(cell) is not Pin.NONE)
+    kept: tuple[str, ...] = ("", JOB_WRITER, node_id)
+    if pin_of(cell) is not Pin.NONE:
+        kept += (PIN_WRITER,)
     cell.fields = {writer: fields for writer, fields in cell.fields.items() if writer in kept}
     if proof is not None:
         cell.fields[_FORMER_HOLDER] = proof.copy()

@@ -47,5 +47,6 @@ def without_stored(view: StateView, owner: str, spec: VmSpec, needs: Resources) 
     fixed = (volume for volume in stored if volume.name not in spec.growing_disks)
     stored_gib = sum(min(volume.size_gib, -(-volume.used_mib * MIB // GIB)) for volume in fixed)
     # `needs` lacks the data of a waiting growing volume. It has only the 1 GiB for which growing disks count together.
-    stored_gib += any(volume.used_mib for volume in stored if volume.name in spec.growing_disks)
+    if any(volume.used_mib for volume in stored if volume.name in spec.growing_disks):
+        stored_gib += 1
     return msgspec.structs.replace(needs, disk_gib=max(0, needs.disk_gib - stored_gib)) if stored_gib else needs

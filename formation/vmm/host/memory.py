@@ -67,7 +67,9 @@ def _limited_groups(root: Path, host_mib: int) -> Iterator[HostMemory]:
                 continue
             mount, limit, use, caches = _CGROUP_V1 if controllers else _CGROUP_V2
             # The limit of the node's own unit does not bind the VMs, which have scopes beside it.
-            names = [Path(own)] * (not own.endswith(".service")) + list(Path(own).parents)
+            names = list(Path(own).parents)
+            if not own.endswith(".service"):
+                names.insert(0, Path(own))
             for group in (root / mount / name.relative_to("/") for name in names):
                 # A group without a limit lacks the file, or has `max` in it.
                 with suppress(OSError, KeyError, ValueError):

@@ -94,7 +94,9 @@ class Explanations:
         if not self._places.may_fail_over(record):
             if why := self._places.restriction_blocker(record):
                 return f"waiting for that node to return; {why}"
-            cause = "it may still run there, because no other node could take it over; " * self._places.is_pinned(record)
+            cause = ""
+            if self._places.is_pinned(record):
+                cause = "it may still run there, because no other node could take it over; "
             return f"{cause}waiting for that node to return, or for: formation vm recover {record.spec.name}"
         if not self._state.status().has_quorum:
             return "failover needs a quorum"

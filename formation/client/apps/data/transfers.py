@@ -154,7 +154,9 @@ def _plan_send(transfers: Transfers, session: Session, record: BindMount, local:
         transfers.stale += [(tree, local)] if merge.is_record_stale and not merge.conflicts else []
         return
     if merge is not None and not merge.is_first:
-        text = f"edits of {record.source}" + _names(record, (*merge.sent, *merge.deleted), " ({})") * (not record.is_file)
+        text = f"edits of {record.source}"
+        if not record.is_file:
+            text += _names(record, (*merge.sent, *merge.deleted), " ({})")
     elif merge is None and record.volume in observed.volumes:
         text = f"any edits of {record.source}"
     else:

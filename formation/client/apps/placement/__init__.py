@@ -118,9 +118,10 @@ def _candidate(session: Session, spec: VmSpec, observed: Observed, known: Collec
     nodes = tuple(each["node_id"] for each in verdicts if each["fits"] and each["node_id"] in known)
     # The space that a volume already takes is not needed again, and the node has judged the rest.
     stored = [volume for volume in spec.volumes if volume.name in existing and homes]
-    stored_gib = sum(volume.size_gib for volume in stored if not volume.is_growing) + any(
-        volume.is_growing for volume in stored
-    )
+    stored_gib = sum(volume.size_gib for volume in stored if not volume.is_growing)
+    if any(volume.is_growing for volume in stored):
+        # Growing volumes count for 1 GiB together.
+        stored_gib += 1
     why_not = "; ".join(f"{each['name']}, which has its data, {each['why']}" for each in verdicts) if homes else ""
     needs = total_of((amounts_of(spec), (0, 0, -min(stored_gib, spec.reserved().disk_gib))))
     return Candidate(spec=spec, needs=needs, nodes=nodes, why_not=why_not or answer["next_why"])

@@ -159,5 +159,5 @@ def _describe(name: str, has: VmSpec, wanted: VmSpec) -> str:
 
 
 def _ports_text(ports: Iterable[PortMap]) -> str:
-    texts = (f"{port.host_port or 'any'}:{port.guest_port}" + "/udp" * (port.transport == "udp") for port in ports)
+    texts = (f"{port.host_port or 'any'}:{port.guest_port}" + ("/udp" if port.transport == "udp" else "") for port in ports)
     return " ".join(texts) or "none"

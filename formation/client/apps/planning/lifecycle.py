@@ -103,7 +103,8 @@ def _start(vms: list[ObservedVm], *, is_restart: bool) -> Iterator[Step]:
             yield from (StartVm(vm.spec.name, is_restart=True), AwaitVm(vm.spec))
         elif vm.needs_start:
             yield StartVm(vm.spec.name)
-            yield from [AwaitVm(vm.spec)] * (first.scaling is None)
+            if first.scaling is None:
+                yield AwaitVm(vm.spec)
         elif not (vm.is_idle or vm.is_up or first.scaling):
             yield AwaitVm(vm.spec)
     if first.scaling is not None and sum(vm.is_up and not is_off(vm) for vm in vms) < first.scaling.replicas_min:

@@ -158,7 +158,8 @@ def _fact(result: PortResult, known: Circumstances) -> str:
     ]
     if not parts:
         parts.append("not tested from the LAN" if outside else f"not tested by a peer ({_why_no_dial(result, known)})")
-        parts += ["but admitted by this host's firewall"] * (result.is_dropped is False)
+        if result.is_dropped is False:
+            parts.append("but admitted by this host's firewall")
     if _all_failed(outside):
         parts.append("and not reachable from the internet, which is normal behind NAT")
     elif not outside and result.is_reached:

@@ -90,7 +90,11 @@ def recovery_finding(
         groups.setdefault(risk, []).append(spec.name)
     if not groups:
         return ok("every service is set to restart on another machine if its own is lost")
-    text = "; ".join(f"{'each of ' * (len(names) > 1)}{_some(names)} {what}" for (what, _), names in groups.items())
+    clauses = []
+    for (predicate, _), group_names in groups.items():
+        each_of = "each of " if len(group_names) > 1 else ""
+        clauses.append(f"{each_of}{_some(group_names)} {predicate}")
+    text = "; ".join(clauses)
     edits = "; ".join(fix for _, fix in groups if fix)
     fix = f"in the Compose file, {edits}" if edits else "add a machine of that architecture: formation cluster invite"
     return Finding(Mark.NOTE, f"if its machine is lost, {text}", fix=fix)

@@ -117,7 +117,8 @@ class CopyReporter:
             return f"its own node {trouble}"
         if not holders:
             return NO_OTHER_NODE
-        return f"the cluster has only {len(holders)} other node{'s' * (len(holders) > 1)} for {policy.count} copies"
+        noun = "nodes" if len(holders) > 1 else "node"
+        return f"the cluster has only {len(holders)} other {noun} for {policy.count} copies"
 
     def _lag(self, node_id: str, policy: CopyPolicy) -> str:
         is_late = trio.current_time() > self._caught_up_s[node_id] + max(2 * policy.every_s, QUIET_S)

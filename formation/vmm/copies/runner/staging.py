@@ -190,7 +190,8 @@ class _Budget:
                 if self._floor_bytes is None:
                     self._floor_bytes = int(spare_bytes * (1 - self._share))
                 self.is_spent = spare_bytes < max(self._floor_bytes, SPACE_CHECK_BLOCK_COUNT * BLOCK_SIZE_BYTES)
-            self.block_count += not self.is_spent
+            if not self.is_spent:
+                self.block_count += 1
             return not self.is_spent
 
 

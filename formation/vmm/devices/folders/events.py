@@ -124,7 +124,8 @@ class Watches:
         if (descriptor := libc.inotify_add_watch(self.fd, path.encode(), _CHANGES)) < 0:
             raise OSError(ctypes.get_errno(), "inotify_add_watch")
         numbers = self._numbers.setdefault(descriptor, set())
-        self._left_count -= request.number not in numbers
+        if request.number not in numbers:
+            self._left_count -= 1
         numbers.add(request.number)
         events, since_s = [encode_event(request.number, 0)], min(request.since_s, self._lost_s) - CLOCK_SLACK_S
         with suppress(OSError), os.scandir(os.fsencode(path)) as entries:
