@@ -39,7 +39,7 @@ class PointManifest(NamedTuple):
     """Sorted by name."""
     attachment: bytes
     size_bytes: int
-    """As `WrittenPoint.size_bytes`. `verify_point` confirms it."""
+    """The stored size of the whole tree, as in `WrittenPoint.size_bytes`. `verify_point` confirms it."""
 
 
 class _Leaf(NamedTuple):

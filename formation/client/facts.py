@@ -68,7 +68,7 @@ class Event:
     """An event from the node's event stream."""
 
     verb: str
-    """For example `vm.ready`. `gap` means that events were missed, and `record` says which."""
+    """The kind of event, for example `vm.ready`. `gap` means that events were missed, and `record` says which."""
     object_id: str
     level: str
     """The confirmation level: `observed`, `certified` or `final`."""

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 # A release waits for a guest's shutdown, or for a last point.
 RELEASE_TIMEOUT_S = 120.0
 TRANSFER_NAME = "volume-transfer"
-"""Of the image that mounts a detached volume for an import or export. Its VM is `volume-transfer-VOLUME`."""
+"""The name of the image that mounts a detached volume for an import or export. Its VM is `volume-transfer-VOLUME`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,7 +23,7 @@ class Location:
 
     path: Path
     line: int
-    """From 1; 0: the whole file."""
+    """Lines are numbered from 1; 0 means the whole file."""
 
     def __str__(self) -> str:
         return f"{self.path}:{self.line}" if self.line else str(self.path)
@@ -115,10 +115,10 @@ class ServiceDefinition:
     """One service of an app."""
 
     name: str
-    """As in the Compose file."""
+    """The service's name in the Compose file."""
     location: Location
     image: str
-    """As written. A short name means Docker Hub. May be empty with `build`."""
+    """The image reference as written. A short name means Docker Hub. May be empty with `build`."""
     build: Build | None = None
     pull: Literal["missing", "always", "never", "build"] = "missing"
     platforms: Platforms = Platforms()

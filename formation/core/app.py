@@ -75,7 +75,7 @@ class ServiceRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """One service in a release."""
 
     name: str
-    """As in the Compose file."""
+    """The service's name in the Compose file."""
     spec: VmSpec
     """The request for its VM. With `scaling`, this is the first replica's."""
     aliases: dict[str, tuple[str, ...]] = {}
@@ -94,7 +94,7 @@ class ServiceRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     node_ports: tuple[PortMap, ...] | msgspec.UnsetType = msgspec.UNSET
     """The published ports that the owner's other nodes do not answer on. Unset if there are none."""
     other_base_images: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
-    """As `base_image`, for each of the spec's `other_images`."""
+    """The equivalent of `base_image` for each of the spec's `other_images`."""
 
     @property
     def bases(self) -> dict[str, str]:

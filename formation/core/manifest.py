@@ -27,7 +27,7 @@ from formation.core.files.user_file import MissingFileError, read_user_toml
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES, NetworkId, NodeId, check_label, node_id_of, public_key_of_node
 
 FORMAT = 1
-"""Of the genesis, and of files without hints."""
+"""The format version of the genesis, and of manifest files without hints."""
 HINTED_FORMAT = 2
 # Larger deployments should be split into cells.
 VOTER_COUNT_MAX = 31
@@ -47,7 +47,7 @@ class Voter(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     name: str
     public_key: bytes
     addresses: tuple[str, ...]
-    """As signed. Use `Manifest.addresses_of` to dial."""
+    """The voter's addresses as they were signed. Use `Manifest.addresses_of` to dial."""
 
     @property
     def node_id(self) -> NodeId:

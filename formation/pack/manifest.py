@@ -103,7 +103,7 @@ class HistoryStep(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A build step, for display."""
 
     text: Annotated[str, msgspec.Meta(max_length=STEP_LENGTH_MAX)]
-    """As in the Formfile: `RUN make`."""
+    """The step as the Formfile writes it, such as `RUN make`."""
     layer: Annotated[int, msgspec.Meta(ge=0, lt=LAYER_COUNT_MAX)] | None = None
     """The index of the layer with the step's output; None: it changed no files."""
 

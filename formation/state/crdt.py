@@ -173,7 +173,7 @@ class _Writes:
 
     def __init__(self) -> None:
         self._newest: dict[bytes, tuple[Stamp, Any]] = {}
-        """By author. A removed write's value is replaced by None, since it may be large and is never read."""
+        """Each author's newest write. A removed write's value is replaced by None, since it may be large and is never read."""
         self._removed: dict[bytes, int] = {}
         """Dot -> highest mark of the removals that named it."""
 
@@ -209,7 +209,7 @@ class _Writes:
             del self._newest[author]
 
     def lower_stamps(self, hlc: int) -> None:
-        """As `Fields.lower_stamps`."""
+        """Let writes from the millisecond after `hlc` on replace all present ones."""
         _lower(self._newest, hlc)
 
     def dump(self) -> list[Any]:
@@ -369,7 +369,7 @@ class ORSet:
                 del self._cells[key]
 
     def lower_stamps(self, hlc: int) -> None:
-        """As `Fields.lower_stamps`."""
+        """Let writes from the millisecond after `hlc` on replace all present ones."""
         for cell in self._cells.values():
             cell.lower_stamps(hlc)
 

@@ -36,7 +36,7 @@ class Unmet:
     """A dependency whose condition does not hold."""
 
     text: str
-    """For example `db to become healthy (its node is unreachable)`."""
+    """What the VM waits for, for example `db to become healthy (its node is unreachable)`."""
     wait_s_max: float
 
 

@@ -58,7 +58,7 @@ class Entry:
     modified_s: int = 0
     """Set by `FileSystem.describe`, like `target`."""
     target: bytes = b""
-    """Of a symbolic link."""
+    """The path to which a symbolic link points."""
     blocks: tuple[range, ...] = field(default=(), compare=False)
     """Where it is stored."""
 

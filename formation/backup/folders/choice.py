@@ -22,7 +22,7 @@ class MountedFolder:
     """A host folder of a release."""
 
     path: str
-    """As the release names it, which may be relative to the project."""
+    """The folder's path as the release names it, which may be relative to the project."""
     share: str
     node_id: str
     is_read_only: bool

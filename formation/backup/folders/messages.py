@@ -26,7 +26,7 @@ class FolderTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     account: str
     share: str
     path: str = ""
-    """With it, the node's operator needs no offer."""
+    """The folder's path. If the node's operator gives it, the folder needs no offer."""
     password: str = ""
     snapshots: tuple[FolderSnapshot, ...] = ()
     """Those to restore, or those of the previous backup."""
@@ -61,7 +61,7 @@ class FolderResult(msgspec.Struct, frozen=True, kw_only=True):
     exists: bool = True
     has_restic: bool = True
     size_bytes: int = 0
-    """Of the folder, or of what a restore fetches."""
+    """The size of the folder, or of what a restore fetches."""
     is_size_complete: bool = True
     snapshot: FolderSnapshot | None = None
     missing_count: int = 0

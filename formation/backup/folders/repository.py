@@ -46,7 +46,7 @@ class _Ledger(msgspec.Struct, kw_only=True):
     damaged: set[str] = set()
     is_suspect: bool = False
     is_whole: dict[str, bool] = {}
-    """By snapshot, as far as that is known."""
+    """Whether each snapshot is intact, by snapshot id. Snapshots whose state is unknown are absent."""
     saved_again: set[str] = set()
     """The folders that were backed up since the last damage."""
     verified_until: str = ""

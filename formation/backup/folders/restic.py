@@ -75,7 +75,7 @@ class Restic:
     password: str = field(repr=False)
     program: str = field(default_factory=find_restic)
     cache: Path | None = None
-    """For restic's cache of metadata, and for its temporary files."""
+    """The directory for restic's cache of metadata, and for its temporary files."""
     is_sandboxed: bool = False
     """Whether it ends with the caller anyway."""
 

@@ -43,7 +43,7 @@ class Entry:
     """restic's word for it, such as `file`, `dir` or `symlink`."""
     size: int
     mode: int
-    """Without the type."""
+    """The permission bits, without the file type."""
     uid: int
     gid: int
     mtime_ms: int

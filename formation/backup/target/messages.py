@@ -22,7 +22,7 @@ class TargetSettings(msgspec.Struct, frozen=True, kw_only=True):
     verify_limit_bytes: Annotated[int, msgspec.Meta(ge=NO_LIMIT, le=1 << 60)] | None = None
     """How much scheduled verification may download in a month; -1: any amount."""
     away_s: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] | None = None
-    """For how long its disk may be unplugged before that is a problem."""
+    """The target's disk may be unplugged for this long before that is a problem."""
 
 
 class AddTarget(TargetSettings, frozen=True, kw_only=True):

@@ -125,7 +125,7 @@ class SavedFolder(msgspec.Struct, frozen=True, kw_only=True):
     share: str
     node_id: str
     mount_point: str = "/"
-    """Of the file system that contained it."""
+    """The mount point of the file system that contained the folder."""
     repository: FolderRepository | None = None
     snapshots: tuple[FolderSnapshot, ...] = ()
     """The newest one and, if that lacks files, the last complete one. After an `error` they may be an earlier backup's."""
@@ -146,7 +146,7 @@ class AppBackup(msgspec.Struct, frozen=True, kw_only=True):
     """The jobs whose effects are in the volumes."""
     images: dict[str, ImageFiles] = {}
     secrets: dict[str, tuple[bytes, ...]] = {}
-    """By digest, a sealed box for each of the owner's keys."""
+    """Maps a secret's digest to one sealed box for each of the owner's keys."""
     node_name: str = ""
     """The machine that wrote the backup. Version 0.3.0 did not record it."""
     warnings: tuple[str, ...] = ()

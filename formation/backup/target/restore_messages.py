@@ -32,7 +32,7 @@ class WantedVolume(msgspec.Struct, frozen=True, kw_only=True):
     root: ObjectId
     size_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]
     keyring: bytes = b""
-    """With its keys, it becomes a retained disk here. Without, its point is imported."""
+    """The volume's keys. If they are given, the volume becomes a retained disk here; otherwise its point is imported."""
     salvage_keyring: bytes = b""
     """With these keys, a damaged volume is repaired."""
     data_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 56)] | None = None

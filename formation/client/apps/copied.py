@@ -85,12 +85,12 @@ class PreparedCopies:
     """The copied paths of one service, ready for a release."""
 
     digest: str = ""
-    """Of all content. It is not salted, so it must not be published."""
+    """The digest of all content. It is not salted, so it must not be published."""
     size_bytes: int = 0
     private_files: tuple[PrivateFile, ...] = ()
     mounts: tuple[CopiedMount, ...] = ()
     layer_digest: str = ""
-    """Of what goes into the image; empty: nothing."""
+    """The digest of the content that goes into the image; empty if there is none."""
     layer_size_bytes: int = 0
     """The space that this content needs on the guest's disks."""
     needs_nfs: bool = False

@@ -50,7 +50,7 @@ class LogLine:
     vm: str
     """The VM's name, which tells replicas and stand-ins apart."""
     time_ms: int
-    """By the clock of the VM's node, since the Unix epoch."""
+    """The line's time since the Unix epoch, by the clock of the VM's node."""
     text: str
     is_notice: bool = False
     """The text is not the guest's, but says why its log is unavailable."""

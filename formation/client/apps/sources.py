@@ -59,7 +59,7 @@ class Source:
     bases: list[FoundImage] = field(default_factory=list)
     """Its image for each architecture, the best one first; empty: it is yet to be pulled or built."""
     layered: dict[str, str] = field(default_factory=dict)
-    """For the digest of a base, that of the image with the layer of copied files, once it exists."""
+    """Maps a base image's digest to the digest of the image that adds the copied files, once that image exists."""
     is_own: bool = False
     """Its image is one that the account has built or tagged."""
     notes: list[str] = field(default_factory=list)

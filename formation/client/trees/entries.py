@@ -25,11 +25,11 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Zero unless it is a regular file."""
     modified_ns: int = NO_TIME
     target: bytes = b""
-    """Of a symbolic link."""
+    """The path to which a symbolic link points."""
     inode: int = 0
     """Equal for the hard links of a regular file; 0: it has one name."""
     digest: bytes = b""
-    """Of a regular file's blocks (see `wire.add_block`); empty: unknown."""
+    """The digest of a regular file's blocks (see `wire.add_block`); empty: unknown."""
 
     @property
     def kind(self) -> int:

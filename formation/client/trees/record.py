@@ -22,7 +22,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     """The local tree at the last send."""
 
     identity: int = 0
-    """As in `LocalTree`."""
+    """The tree's `LocalTree.identity`, which is an inode number."""
     entries: dict[bytes, Entry] = {}
     guest_times_ns: dict[bytes, int] = {}
     """The times at which the guest's files have the recorded content, where they differ from the local ones."""

@@ -96,7 +96,7 @@ class Staging:
     def __init__(self, channel: Channel, subpath: bytes, *, import_note: bytes | None = None) -> None:
         self._channel, self._subpath = channel, subpath
         self.added: dict[bytes, Entry] = {}
-        """With the digests of the files."""
+        """Maps each added path to its entry. The entries of files include their digests."""
         self._first_names: dict[int, bytes] = {}
         self._left = list_tree(channel, _NEW)
         self._arrived, self._log_size_bytes = decode_log(read_bytes(channel, _LOG, LOG_SIZE_MAX_BYTES))

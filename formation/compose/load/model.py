@@ -63,11 +63,11 @@ class Node:
     template: str | None = field(default=None, repr=False)
     """The text before interpolation, if it named a variable. Of a bind mount's source, only that part of the text."""
     written: str = field(default="", repr=False)
-    """Of a path: the text before it was made absolute. Of an unquoted number, boolean or date: its spelling."""
+    """The original text of a path that was made absolute, or the spelling of an unquoted number, boolean or date."""
     tag: str = ""
     """`!reset` or `!override`, until the files are merged."""
     is_default: bool = False
-    """Of a build's `dockerfile`: no file names it."""
+    """Whether this value is a build's default `dockerfile`, which no Compose file names."""
 
     def get(self, *keys: str) -> Node | None:
         """Return the node below these keys, or None if one is missing."""
@@ -122,7 +122,7 @@ class Project:
     """The result of loading Compose files."""
 
     name: str
-    """By Compose's rules: lower-case letters, digits, `-` and `_`."""
+    """The project's name follows Compose's rules: lower-case letters, digits, `-` and `_`."""
     directory: Path
     files: tuple[Path, ...]
     model: Node

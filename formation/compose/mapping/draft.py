@@ -32,11 +32,11 @@ class Draft:
     """Its `x-formation`, over the top level's."""
 
     fields: dict[str, Any] = field(default_factory=dict)
-    """Of `VmSubmitted`."""
+    """The fields collected so far for the service's `VmSubmitted` event."""
     guest: dict[str, Any] = field(default_factory=dict)
-    """Of `GuestOptions`."""
+    """The fields collected so far for the service's `GuestOptions`."""
     private: dict[str, Any] = field(default_factory=dict, repr=False)
-    """Of `PrivateConfig`, except `files`."""
+    """The fields collected so far for the service's `PrivateConfig`, except `files`."""
     health_timing: dict[str, int] | None = None
     files: list[PrivateFile] = field(default_factory=list)
     copied: list[CopiedPath] = field(default_factory=list)

@@ -19,7 +19,7 @@ from formation.core.model.workload.member import AppMember
 from formation.core.spec import VOLUME_COUNT_MAX, Restart
 
 NAME = "shared-files"
-"""Of the service, and of the network that only it and its clients join."""
+"""The name of the service, and of the network that only it and its clients join."""
 MEMORY_MIB_DEFAULT = 256
 _NFS_PORT = 2049
 _CONTEXT = Path(__file__).parent.parent / "file_server"

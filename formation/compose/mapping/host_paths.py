@@ -65,7 +65,7 @@ class HostPath:
     is_unset: bool = False
     """It begins with a variable that has no value, so `path` is meaningless."""
     real: Path = Path()
-    """Without links. Two mounts have the same files if this is the same."""
+    """The path with symbolic links resolved. Two mounts have the same files if this is the same."""
     name: str = ""
     """`real` as a release records it: relative to the project's directory if `is_in_project`."""
     is_in_project: bool = False

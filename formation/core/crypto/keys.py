@@ -183,7 +183,7 @@ def _link_new(source: str, path: Path) -> None:
 
 
 def _copy_new(source: str, path: Path) -> None:
-    """For a file system without hard links, such as that of a USB stick."""
+    """Copy `source` to a new file, on a file system without hard links, such as that of a USB stick."""
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         try:
             file.write(Path(source).read_bytes())

@@ -14,7 +14,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NetworkId
 
 OWNERSHIP_FILE_NAME = "owner.json"
-"""In the data directory. `formation init` and `formation join` write it."""
+"""This file is in the data directory. `formation init` and `formation join` write it."""
 
 
 class Ownership(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 DEPARTURE_FILE_NAME = "leaving.json"
-"""In the data directory. While it exists, the node does not run, and the command resumes from it after an interruption."""
+"""This file is in the data directory. While it exists, the node does not run, and an interrupted command resumes from it."""
 INVITERS_FILE_NAME = "inviters"
 """In the data directory: the accounts that `formation join --trust-inviter` made admins, one per line.
 

@@ -11,9 +11,9 @@ class Architecture:
     """What differs between architectures, for hosts and guests. Each subclass has one instance."""
 
     name: str
-    """As Debian and container images write it."""
+    """The architecture's name as Debian and container images write it."""
     machine: str
-    """As Linux reports it."""
+    """The architecture's name as Linux reports it."""
     aliases: tuple[str, ...]
     """Other spellings in image configurations and Compose files."""
     variants: tuple[str, ...]
@@ -25,14 +25,14 @@ class Architecture:
     loader: str
     """The file name of glibc's dynamic loader."""
     qemu_package: str
-    """In Debian."""
+    """The Debian package that provides QEMU for this architecture."""
     audit_number: int
     """The AUDIT_ARCH_… value that seccomp filters check."""
     _call_numbers: str
 
     @property
     def platform(self) -> str:
-        """As in `--platform`."""
+        """The value of `--platform` that selects this architecture."""
         return f"linux/{self.name}"
 
     @property

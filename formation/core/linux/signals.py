@@ -5,5 +5,5 @@ _NAMES = (
     "CHLD CONT STOP TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
 )
 SIGNAL_NUMBERS = {name: number for number, name in enumerate(_NAMES.split(), 1)}
-"""By name, without `SIG`."""
+"""Maps a signal's name, without `SIG`, to its number."""
 SIGNAL_NUMBERS |= {"IOT": 6, "CLD": 17, "POLL": 29, "RTMIN": 34, "RTMAX": 64}

@@ -73,7 +73,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     taken_ms: int
     """When the disks had this content, by the runner's clock. It is never later than `recorded_ms`."""
     recorded_ms: int
-    """In consensus time, which decides retention."""
+    """When the point was recorded, in consensus time. This time decides retention."""
     size_bytes: int
     """The stored size of all of its objects, including those that other points share."""
     image: str

@@ -58,7 +58,7 @@ class JoinToken(msgspec.Struct, array_like=True, frozen=True, kw_only=True, forb
     """Everything that a new machine needs, and everything that it must not take from a member on trust."""
 
     seed: _Bytes32
-    """Of the invitation's key."""
+    """The invitation's key is derived from this seed."""
     network_id: _Bytes32
     expires_ms: TimeMs
     is_voter: bool

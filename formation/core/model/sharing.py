@@ -22,9 +22,9 @@ AMOUNT_MAX = 1 << 40
 GROWTH_REJECTED = "the node lacks capacity: "
 """In `VmStatus.rest`: the node has rejected the growth that the current revision requests. Version 0.1.0 writes it too."""
 OTHERS = "others"
-"""In place of an account id: each account that the policy does not list."""
+"""This key takes the place of an account id, and means each account that the policy does not list."""
 OTHERS_TOTAL = "others-total"
-"""In place of an account id: all accounts that the policy does not list, together."""
+"""This key takes the place of an account id, and means all accounts that the policy does not list, together."""
 
 Amount = Annotated[int, msgspec.Meta(ge=0, le=AMOUNT_MAX)]
 AccountText = Annotated[str, msgspec.Meta(max_length=64, pattern="^did:key:[0-9A-Za-z]+$")]
@@ -78,7 +78,7 @@ class Sharing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     policy: SharingPolicy = OPEN_POLICY
     unused_disks: Annotated[dict[ObjectText, UnusedDisk], msgspec.Meta(max_length=UNUSED_DISK_COUNT_MAX)] = {}
-    """By id: retained sets, and transferred VMs whose new owner has no room for them."""
+    """The disks of retained sets, and of transferred VMs whose new owner has no quota for them, keyed by id."""
 
 
 NO_SHARING = Sharing()

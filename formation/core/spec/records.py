@@ -343,7 +343,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     sizing: Sizing | UnsetType = UNSET
     """Absent: as `FIXED`. It is then not encoded at all, because version 0.2.0 rejects unknown fields."""
     is_root_growing: bool | UnsetType = UNSET
-    """As `VolumeSpec.is_growing`, for the root disk."""
+    """Whether the root disk grows as it fills; see `VolumeSpec.is_growing`."""
     maintenance_generation: int | UnsetType = UNSET
     """The generation that boots the guest without its service. Any later request therefore ends the maintenance."""
     architecture: str | UnsetType = UNSET
@@ -552,7 +552,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     capacity: Resources
     """The resources offered to VMs: the host's total minus a reserve."""
     hypervisor: str
-    """For example `qemu/kvm` or `qemu/tcg`; empty: the node runs no VMs."""
+    """The hypervisor's name, for example `qemu/kvm` or `qemu/tcg`; empty: the node runs no VMs."""
     version: str
     cordon: Cordon = Cordon.OPEN
     labels: dict[str, str] = {}
@@ -580,11 +580,11 @@ class ImageRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     expose: tuple[tuple[int, str], ...]
     """(port, transport) from its Formfile."""
     health: HealthCheck | None = None
-    """From its Formfile."""
+    """The health check that the image's Formfile defines."""
     holders: tuple[str, ...]
     """NodeIds of the nodes that store all of its blobs."""
     architecture: str | UnsetType = UNSET
-    """As the node that first recorded the image stated it. Absent: amd64."""
+    """The architecture as the node that first recorded the image stated it. Absent: amd64."""
 
 
 class AccountRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -35,7 +35,7 @@ class DeletedVms:
     def __init__(self) -> None:
         self._running: dict[str, KeptVm] = {}
         self._kept: dict[str, tuple[KeptVm, float]] = {}
-        """By VM id, with the time of the deletion, earliest first."""
+        """Maps a VM's id to the deleted VM and the time of its deletion, earliest first."""
 
     @property
     def has_ingress_ports(self) -> bool:

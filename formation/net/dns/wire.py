@@ -65,7 +65,7 @@ class Question(NamedTuple):
     """A parsed query."""
 
     labels: tuple[bytes, ...]
-    """In lower case, with the top-level label last."""
+    """The labels of the queried name, in lower case, with the top-level label last."""
     kind: int
     end: int
     """The offset at which the question section ends."""

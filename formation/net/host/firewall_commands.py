@@ -38,9 +38,9 @@ class Firewall:
     name: str
     """ufw, firewalld, nftables, iptables or iptables-legacy."""
     chains: tuple[Chain, ...] = ()
-    """Of nftables: the input chains that can drop. A packet must pass each."""
+    """The nftables input chains that can drop packets. A packet must pass each."""
     zone: str = ""
-    """Of firewalld: the interface's zone; empty for the default zone."""
+    """The interface's firewalld zone; empty for the default zone."""
 
     def command(self, ports: Iterable[Port]) -> str:
         """Return the shell command that opens these ports, with a comment if the change does not survive a reboot."""

@@ -51,7 +51,7 @@ log = structlog.get_logger(__name__)
 
 PROGRAM = "wireguard-go"
 VERSION_MIN = 20230223
-"""As reported by `--version`. Debian packages this version as 0.0.20231211."""
+"""The oldest supported version, as reported by `--version`. Debian packages this version as 0.0.20231211."""
 INSTALL_HINT = install_hint(PROGRAM)
 
 _SOCKETS = Path("/var/run/wireguard")

@@ -65,7 +65,7 @@ class _Failures:
     unreached: dict[str, str] = field(default_factory=dict)
     """Address → why the dial failed."""
     errors: list[FormationError] = field(default_factory=list)
-    """Of members that were reached."""
+    """These errors came from members that were reached."""
 
 
 async def request_join(

@@ -49,11 +49,11 @@ class Action(StrEnum):
 
     NONE = "none"
     RESTORE = "restore"
-    """The files hold everything despite the damage."""
+    """The store is rebuilt from its own files, which hold everything despite the damage."""
     REJOIN = "rejoin"
     """The node will fetch what it lacks from the members."""
     FOUND = "found"
-    """A successor cluster continues with what is readable."""
+    """The node creates a successor cluster from the state that is still readable."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,17 +62,17 @@ class Report:
 
     action: Action
     height: int = 0
-    """Up to which the state was readable."""
+    """The state was readable up to this consensus height."""
     damage: tuple[str, ...] = ()
     lost: tuple[str, ...] = ()
     members: tuple[str, ...] = ()
     """The names of the other members."""
     kept_in: str = ""
-    """The directory with the damaged files."""
+    """The damaged files are kept in this directory."""
 
 
 class StateRepair:
-    """One node's store. `has_run` is evidence from outside the data directory that it has had one."""
+    """Checks and repairs a node's state store. `has_run` is evidence from outside the data directory that a store existed."""
 
     def __init__(self, settings: NodeSettings, manifest: Manifest, key: KeyPair, *, has_run: bool = False) -> None:
         self.manifest, self.key = manifest, key
@@ -227,13 +227,13 @@ class StateRepair:
 
 
 def check_store(settings: NodeSettings, *, has_run: bool) -> None:
-    """Call before a node starts. Raises as `StateRepair.check_present`."""
+    """Check the store before a node starts. Raises DamagedStoreError if it is lost, or if its repair was interrupted."""
     if os.path.exists(settings.data_dir / KEY_FILE_NAME) and not os.path.exists(settings.data_dir / DEPARTURE_FILE_NAME):
         StateRepair.of(settings, has_run=has_run).check_present()
 
 
 def repair_after(error: BaseException, settings: NodeSettings) -> bool:
-    """Return whether the error that stopped a node is repaired, so that the node can start again."""
+    """Try an unattended repair if a damaged store stopped the node. Return whether the node can start again."""
     return isinstance(error, DamagedStoreError) and StateRepair.of(settings, has_run=True).run_unattended()
 
 

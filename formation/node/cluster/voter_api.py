@@ -67,12 +67,12 @@ class VoterRequest(msgspec.Struct, frozen=True, kw_only=True):
     action: str = ""
     """propose, approve, withdraw, submit, admit or dismiss."""
     add: Texts = ()
-    """For `propose`: node names, node ids, or NAME=NODE_ID@MULTIADDR."""
+    """The voters that `propose` adds, as node names, node ids, or NAME=NODE_ID@MULTIADDR."""
     remove: Texts = ()
     nodes: Texts = ()
-    """For `approve` and `withdraw`."""
+    """The nodes to which `approve` and `withdraw` apply."""
     node: str = ""
-    """For `admit` and `dismiss`."""
+    """The node to which `admit` and `dismiss` apply."""
     force: bool = False
     dismiss: bool = False
     """The removed voters also stop being members."""

@@ -92,7 +92,7 @@ class _Credential:
     """A ticket or a session."""
 
     expires_s: float
-    """On trio's clock."""
+    """The credential expires at this time on trio's clock."""
     permits: Mapping[str, str]
     """VM id -> read permit, encoded for the Formation-Permit header."""
     consoles: Mapping[str, str]

@@ -57,7 +57,7 @@ class _Delivery:
     due_s: float
     attempt_count: int = 0
     error: str | None = None
-    """Of this node's latest call; empty after a success, and None before the first."""
+    """The error of this node's latest call; empty after a success, and None before the first."""
 
 
 class Notifier:

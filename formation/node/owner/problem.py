@@ -24,7 +24,7 @@ class Problem:
 
     kind: str
     subject: str = ""
-    """With `kind`, identifies the problem while its text changes."""
+    """The subject and `kind` together identify the problem while its text changes."""
     text: str
     hint: str
     account: str = ""

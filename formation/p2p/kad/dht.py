@@ -114,7 +114,7 @@ class KadStatistics:
     asked_count: int
     ask_failed_count: int
     lookup_counts: Mapping[str, int]
-    """By outcome: the target was found early, all closest peers were queried, or the lookup timed out."""
+    """Lookups are counted by outcome: the target was found early, all closest peers were queried, or the lookup timed out."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -102,7 +102,7 @@ class Limit:
 
     duration_s: int = 0
     size_bytes: int = 0
-    """In each direction."""
+    """A circuit may carry this many bytes in each direction."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

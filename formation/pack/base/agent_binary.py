@@ -52,7 +52,7 @@ class Compiler:
     identity: bytes
     """Changes with the version of either."""
     packages: tuple[Path, ...] = ()
-    """For a cross compiler: what to unpack first."""
+    """The packages that must be unpacked before a cross compiler can run."""
 
 
 def find_compiler(

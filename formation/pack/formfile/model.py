@@ -65,7 +65,7 @@ class Formfile:
     base_reference: BaseReference
     base_place: Place
     steps: tuple[Run | Install | Copy, ...]
-    """In source order."""
+    """The steps are listed in source order."""
     env: tuple[EnvVar, ...]
     env_places: tuple[Place, ...]
     """The position of each entry of `env`."""

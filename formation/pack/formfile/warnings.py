@@ -13,7 +13,7 @@ _SUSPECT = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|(?P<comment>(?<=\s)#)|(?
 
 
 def line_warnings(line: Line) -> Iterator[str]:
-    """At most one warning about a directive, as `path:line:column: text`."""
+    """Yield at most one warning about a directive, as `path:line:column: text`."""
     if line.directive.text not in _WORD_DIRECTIVES:
         return
     match = next((match for match in _SUSPECT.finditer(line.rest) if match.lastgroup), None)

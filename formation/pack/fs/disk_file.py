@@ -57,12 +57,12 @@ class Content:
 
     @property
     def size_bytes(self) -> int:
-        """Of its content."""
+        """The size of the file's content."""
         return self.on_disk.size_bytes if self.on_disk else len(self.data)
 
     @property
     def sha256(self) -> bytes:
-        """Of its content."""
+        """The SHA-256 hash of the file's content."""
         return self.on_disk.sha256 if self.on_disk else hashlib.sha256(self.data).digest()
 
     def chunks(self) -> Iterable[bytes]:

@@ -42,9 +42,9 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
     modules: frozenset[str]
     """`MODULES` of the version of Formation that made it."""
     digests: dict[Word, str]
-    """Of its files."""
+    """The digests of the update's files."""
     program_digests: dict[str, str]
-    """By the paths in `PROGRAM_FILES`."""
+    """Maps each path in `PROGRAM_FILES` to the digest of that program."""
     checked_s: float
     """The last Unix time at which the mirror had nothing newer."""
 

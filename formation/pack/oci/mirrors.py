@@ -39,7 +39,7 @@ class Mirror:
 
     registry: str
     host: str
-    """With an optional port. Empty for `REGISTRY=none`, which ends the registry's list."""
+    """The mirror's host, with an optional port. Empty for `REGISTRY=none`, which ends the registry's list."""
     scheme: str = ""
     """Empty: as for any registry, `http` on loopback and otherwise `https`."""
     prefix: str = ""

@@ -102,7 +102,7 @@ class Registry:
         self._authorizations: dict[tuple[str, bytes], str] = {}
         """The Authorization header for each origin that has asked for one."""
         self._clients: dict[tuple[str, str], httpx.AsyncClient] = {}
-        """By scheme and proxy."""
+        """The HTTP clients are keyed by scheme and proxy."""
 
     async def __aenter__(self) -> Registry:
         return self

@@ -78,7 +78,7 @@ class RegistryWorker:
         credentials = login.credentials_for(reference.host) if login else ANONYMOUS
         self._repository = _Repository(reference.host, reference.name, tuple(mirrors), credentials)
         self._documents: dict[str, bytes] = {}
-        """At most the chain of indexes that leads to one manifest."""
+        """This cache holds at most the chain of indexes that leads to one manifest."""
         self._small: tuple[str, bytes] = ("", b"")
         """The last small blob. An import reads a config for its platform, and again to convert the image."""
         self._process: trio.Process | None = None

@@ -228,7 +228,7 @@ class FoundManifest:
     source: Digest
     """What the reference names: the outermost index, or the manifest if there is none."""
     architecture: Architecture | None
-    """As an index gives it; None: only the config does."""
+    """The architecture that an index gives; None if only the image's config states it."""
     offered: tuple[Architecture, ...]
     """The supported architectures that the index lists."""
 

@@ -51,7 +51,7 @@ class BlobPull:
 
     p2p: P2pService
     bandwidth: BandwidthLimit
-    """For receiving."""
+    """The limit on download bandwidth."""
     digest: Digest
     chunks: ChunkList
     partial: ChunkedBlob

@@ -46,7 +46,7 @@ class Pull:
     p2p: P2pService
     store: BlobStore
     bandwidth: BandwidthLimit
-    """For receiving."""
+    """The limit on download bandwidth."""
     holders: InitVar[Sequence[NodeId]]
     """The known providers, best first."""
     on_bytes: Callable[[int], None]

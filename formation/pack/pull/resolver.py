@@ -86,7 +86,7 @@ class Resolver:
     """Holds the kernel and initramfs that this host built."""
     debian_mirror: Sequence[str]
     bandwidth: BandwidthLimit
-    """For receiving."""
+    """The limit on download bandwidth."""
     hold: Callable[[Digest, ImageManifest], None]
     """Called when an image becomes complete."""
     forget: Callable[[Digest], None]

@@ -83,7 +83,7 @@ class CacheUsage:
 
     name: str
     size_bytes: int
-    """Without the files that an image or an earlier cache also has."""
+    """The size excludes files that an image or an earlier cache also has."""
 
 
 class Scope(Enum):

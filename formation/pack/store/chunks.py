@@ -45,7 +45,7 @@ class ChunkList:
     """The chunks of one blob, in order."""
 
     sizes: Sequence[int]
-    """In bytes."""
+    """The size of each chunk, in bytes."""
     hashes: Sequence[Hash]
     """The SHA-256 of each chunk."""
 

@@ -34,7 +34,7 @@ class Decision:
 
     height: int
     seats: tuple[Seat, ...]
-    """In the order of the next committee."""
+    """The seats are listed in the order of the next committee."""
 
 
 class CommitteeState:

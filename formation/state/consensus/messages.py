@@ -92,7 +92,7 @@ class Proposal(msgspec.Struct, array_like=True, frozen=True, kw_only=True, forbi
 
     epoch: int
     view: int
-    """From 1 in each epoch."""
+    """Views are numbered from 1 in each epoch."""
     height: int
     """The parent's height + 1."""
     parent: bytes

@@ -95,7 +95,7 @@ class Block(msgspec.Struct, array_like=True, frozen=True, kw_only=True, forbid_u
 
     lane: bytes
     seq: int
-    """From 1, without gaps."""
+    """A lane's blocks are numbered from 1, without gaps."""
     prev: bytes
     """Hash of the previous block; 32 zero bytes in the first."""
     hlc: int

@@ -109,7 +109,7 @@ class _Account:
     key: bytes
     recovery_key: bytes = b""
     delegations: dict[str, Delegation] = field(default_factory=dict)
-    """By node id."""
+    """Maps a node's id to the delegation that the account has given it."""
     kept_bytes: int = 0
     """Size counted against the cluster-wide limit."""
 

@@ -74,7 +74,7 @@ class Addresses:
         self.votes: dict[str, str] = {}
         """Voter → the range that it wants."""
         self.assigned: dict[str, Assignment] = {}
-        """By VM id or node id."""
+        """Maps the id of a VM or node to its address."""
         self._next = 0
         self._taken: set[int] = set()
         self._sponsored: Counter[str] = Counter()

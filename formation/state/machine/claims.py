@@ -83,7 +83,7 @@ class Lease:
     granted_ms: int
     """Spine time at the fence."""
     expires_ms: int
-    """In spine time; 0 means never."""
+    """The lease expires at this consensus time; 0 means never."""
     ttl_ms: int
     """Duration that a renewal grants; 0 means permanent."""
     note: str

@@ -20,7 +20,7 @@ class Covered:
     """The blocks that a height newly covers."""
 
     blocks: tuple[Entry, ...]
-    """In final order."""
+    """The blocks are listed in their final order."""
     branches: tuple[tuple[LaneId, tuple[Entry, ...]], ...]
     """The newly covered blocks of each lane, ascending."""
 

@@ -71,7 +71,7 @@ class Loaded:
     buckets: Iterator[tuple[int, bytes]]
     """(number, content), in ascending order."""
     records: Iterator[Record]
-    """In commit order, starting with the last checkpoint's records."""
+    """The records come in commit order, starting with the last checkpoint's records."""
     notes: tuple[str, ...] = ()
     """Log messages about repairs made when the store was opened."""
 

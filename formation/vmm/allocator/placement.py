@@ -109,7 +109,7 @@ class Placer:
         self._cached: _Totals | None = None
         self._absence = Absence()
         self._stalls = Absence()
-        """By the id of a local VM that the full disk keeps down."""
+        """Tracks how long the full disk has kept each local VM down, by VM id."""
 
     @property
     def cordon(self) -> Cordon:

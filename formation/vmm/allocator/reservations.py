@@ -62,7 +62,7 @@ class _Totals(NamedTuple):
     old_promises: Mapping[str, Resources]
     """The same, as a node of version 0.1.0 counts."""
     used: Mapping[str, Mapping[str, Usage]]
-    """By node and account."""
+    """The resources in use, keyed by node and then by account."""
 
 
 @dataclass(eq=False, repr=False, kw_only=True)

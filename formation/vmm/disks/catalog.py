@@ -96,7 +96,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """Its guest has written beyond its budget, so its disks need the node's permission before the next boot."""
     service: str = ""
     depends_on: tuple[str, ...] = ()
-    """For the order in which guests are shut down after the node has stopped, when the state is not loaded."""
+    """The VM's dependencies. They order the shutdown of guests after the node has stopped, when the state is not loaded."""
 
     def updated(self, record: VmRecord) -> Entry:
         """Return the entry after seeing the record."""

@@ -39,7 +39,7 @@ class PciDevice:
     """A PCI function, as sysfs describes it."""
 
     address: str
-    """For example `0000:01:00.0`."""
+    """The PCI address, for example `0000:01:00.0`."""
     class_: int
     """24 bits: base class, subclass, interface."""
     vendor: int
@@ -79,7 +79,7 @@ class Gpu:
 
     address: str
     model: str
-    """For example `RTX5090`, or `10DE-2B85` if the name is unknown."""
+    """The model's name, for example `RTX5090`, or `10DE-2B85` if the name is unknown."""
     why_not: str = ""
     """Why the GPU is not offered to VMs; empty if it is."""
     group: tuple[str, ...] = ()

@@ -60,7 +60,7 @@ class Capabilities:
     """What this node's hypervisor supports; determined when the node starts."""
 
     name: str
-    """For example `qemu/kvm` or `qemu/tcg`; empty if this node cannot run VMs."""
+    """The hypervisor's name, for example `qemu/kvm` or `qemu/tcg`; empty if this node cannot run VMs."""
     version: str
     accelerator: str
     """`kvm`, `tcg` or empty."""
@@ -68,7 +68,7 @@ class Capabilities:
     """Why this accelerator was chosen, or why the node cannot run VMs."""
     hint: str = ""
     architecture: Architecture = NATIVE
-    """Of the guests to which all this applies."""
+    """These capabilities apply to guests of this architecture."""
     ready_deadline_s: float = 120.0
     """How long a guest may take from start to ready."""
     features: frozenset[Feature] = frozenset()

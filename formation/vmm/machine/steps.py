@@ -106,6 +106,6 @@ class Step(StrEnum):
     """Report that the VM is down, and why it may not run here or that it may again."""
     REMOVE = "remove", Trait.REPLACES_DISKS
     RETAIN = "retain", Trait.REPLACES_DISKS
-    """As REMOVE, but keep the disks and snapshots as a retained set."""
+    """This step works like REMOVE, but keeps the disks and snapshots as a retained set."""
     REPORT_GONE = "say_gone", Trait.NONE
     FORGET = "forget", Trait.NONE

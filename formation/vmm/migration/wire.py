@@ -74,7 +74,7 @@ class Offer(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     generation: Height
     """The spec generation that the VM was booted for."""
     hypervisor: Annotated[str, msgspec.Meta(max_length=64)]
-    """For example `qemu/kvm`. The drivers check further compatibility themselves."""
+    """The source's hypervisor, for example `qemu/kvm`. The drivers check further compatibility themselves."""
     recipe: Annotated[str, msgspec.Meta(max_length=64)]
     """The guest's `boot_digest` in hex; empty if unknown."""
 

@@ -117,7 +117,7 @@ class VmmService:
 
     @property
     def hypervisor_name(self) -> str:
-        """For example `qemu/kvm` or `qemu/tcg`; empty if this node cannot run VMs."""
+        """The hypervisor's name, for example `qemu/kvm` or `qemu/tcg`; empty if this node cannot run VMs."""
         return self.context.hypervisor.capabilities.name
 
     @property

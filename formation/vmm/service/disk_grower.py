@@ -51,9 +51,9 @@ class _Guest:
     allowed_bytes: int
     within_budget_s: float
     caps: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """By disk, for `growth.is_cap_outdated`."""
+    """Maps each disk to its applied cap, which `growth.is_cap_outdated` checks."""
     told_bytes: dict[str, int] = field(default_factory=dict)
-    """By disk, the budget from which its last delivered cap was computed."""
+    """Maps each disk to the budget from which its last delivered cap was computed."""
     over_since_s: float = math.inf
     """Since when it has more than its present budget."""
     has_small_file_system: bool = False

@@ -41,7 +41,7 @@ class Finder:
         self._doubts: list[FormationError] = []
         """Why targets were left out."""
         self._lost_ms: dict[str, int] = {}
-        """By target, the time of a last backup whose record is gone."""
+        """Maps a target to the time of its last backup, if that backup's record is gone."""
         self._apps: set[str] = set()
         self._reader = NodeReader(self._client)
         if source is None:

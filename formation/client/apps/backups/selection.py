@@ -106,7 +106,7 @@ class Selection:
         self.unreadable: dict[Stored, FormationError] = {}
         """The newest record of each machine at each target, where that cannot be read."""
         self._series: defaultdict[object, list[Stored]] = defaultdict(list)
-        """By source and writer, the records up to the wanted time, newest first."""
+        """The records up to the wanted time, newest first, keyed by source and writer."""
         for stored in sorted(catalog.records, key=self._position, reverse=True):
             if wanted.until_ms is None or stored.name.taken_ms <= wanted.until_ms:
                 self._series[stored.source, stored.name.writer].append(stored)

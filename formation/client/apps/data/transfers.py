@@ -127,7 +127,7 @@ def _excluded(path: Path, directory: Path, stored: Sequence[BindMount], volumes:
 
 
 def _plan_fetch(transfers: Transfers, old: BindMount, path: Path, excluded: tuple[str, ...], observed: Observed) -> None:
-    """Without a VM that has the volume, the user is asked instead."""
+    """Plan to fetch a volume's changes into the host folder. Without a VM that has the volume, the user is asked instead."""
     if (vm := observed.vm_by_id(observed.volumes[old.volume].vm_id)) is not None and vm in observed.members():
         transfers.fetches.append(
             FetchData(name=vm.spec.name, mount=old, destination=str(path), excluded=excluded, prefer=transfers.prefer)

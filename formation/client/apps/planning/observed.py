@@ -170,7 +170,7 @@ class Observed:
     routes: Mapping[str, ObservedRoute] = field(default_factory=dict)
     """The routes of all accounts."""
     node_labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
-    """By node id."""
+    """Maps a node's id to its labels."""
     nodes_without_sizing: tuple[str, ...] = ()
     """The names of the members whose version keeps all sizes fixed."""
     are_ports_routed: bool = False

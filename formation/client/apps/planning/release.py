@@ -41,7 +41,7 @@ class Resolved:
     """The images below the layer of copied files, by architecture."""
     copied: str = ""
     copies_digest: str = ""
-    """Of all copied files. It is salted."""
+    """The salted digest of all copied files."""
     copied_size_bytes: int = 0
     mounts: tuple[CopiedMount, ...] = ()
     secrets: str = ""

@@ -260,7 +260,7 @@ class ServicePlan:
     changes: tuple[str, ...] = ()
     """The settings that change. Values appear only where they cannot be secret."""
     strategy: str = ""
-    """For an update, `start-first`, `rolling` or `restart`."""
+    """How an update is applied: `start-first`, `rolling` or `restart`."""
     why: str = ""
     """Why it has this action or strategy."""
 

@@ -22,7 +22,7 @@ class TagStatus:
     app: str
     service: str
     image: str
-    """As in the Compose file."""
+    """The image reference as the Compose file writes it."""
     status: Status
     reason: str = ""
     """Why the status is unknown."""

@@ -32,7 +32,7 @@ class ImageBuilds(NamedTuple):
     digests: tuple[str, ...]
     """Newest first."""
     sources: Mapping[str, str] = MappingProxyType({})
-    """By digest."""
+    """Maps the digest of each build to its source."""
 
 
 class _Value(Protocol):

@@ -21,7 +21,7 @@ class KernelBuild(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """One of Debian's kernels."""
 
     release: Word
-    """As `uname -r` prints it: `6.1.0-59-cloud-amd64`."""
+    """The kernel release as `uname -r` prints it: `6.1.0-59-cloud-amd64`."""
     version: Word
     """That of the package: `6.1.195-1`."""
     built: Word

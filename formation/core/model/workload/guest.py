@@ -27,7 +27,7 @@ ULIMIT_NAMES = (
     *("cpu", "fsize", "data", "stack", "core", "rss", "nproc", "nofile", "memlock", "as"),
     *("locks", "sigpending", "msgqueue", "nice", "rtprio", "rttime"),
 )
-"""In the order of Linux's numbers for them."""
+"""The resource limits are listed in the order of Linux's numbers for them."""
 _UNLIMITED, _ULIMIT_MAX = -1, 2**63 - 1
 EXPORTS_DIRECTORY = "/.formation-exports"
 """An app's file server exports the volumes that are mounted in this directory, which must be a tmpfs."""

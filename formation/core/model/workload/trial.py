@@ -27,7 +27,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     timeout_s: TrialTimeout
     previous_boot_revision: int
     previous_root_revision: int
-    """With `previous_boot_revision`, the values that a revert gives back to the spec."""
+    """A revert writes this value and `previous_boot_revision` back to the spec."""
 
 
 class Revert(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

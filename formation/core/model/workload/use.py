@@ -31,7 +31,7 @@ class DiskFill(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     name: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9][a-z0-9-]{0,62}\Z")]
     used_bytes: Amount
-    """As `df` shows it in the guest, up to 35 s late."""
+    """The used space as `df` shows it in the guest, up to 35 s late."""
     free_bytes: Amount
     """What can still be written, including what the disk can grow by."""
     stored_bytes: Amount
@@ -54,7 +54,7 @@ class VmUse(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """One measurement of a VM. One that is stopped or sleeping uses only disks."""
 
     cpu_percent: Amount = 0
-    """Of one host CPU since the previous measurement, including the hypervisor's own work."""
+    """The percentage of one host CPU used since the previous measurement, including the hypervisor's own work."""
     memory_bytes: Amount = 0
     """The host memory of its hypervisor. Pages that processes share are divided among them (PSS)."""
     disks: Annotated[tuple[DiskFill, ...], msgspec.Meta(max_length=DISK_COUNT_MAX)] = ()

@@ -85,7 +85,7 @@ class Limits:
     idle_s: int = 60
     """Between requests. Browsers keep idle connections about this long."""
     stall_s: int = 120
-    """For a client that stops sending or reading a body."""
+    """The timeout for a client that stops sending or reading a body."""
     connect_s: int = 3
     """Also for the probes of a failed server, whose lost packets the kernel would repeat ever more rarely."""
     response_s: int = 300

@@ -124,7 +124,7 @@ class Comparison:
         self._folder, self._overwrites = folder, overwrites
         self._open: list[_Directory] = []
         self._damaged: dict[str, set[str]] = {}
-        """By directory, the names that are lost in whole or in part."""
+        """Maps each directory to the names that are lost in whole or in part."""
         for path in lost:
             directory = path
             while directory:

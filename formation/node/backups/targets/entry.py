@@ -35,7 +35,7 @@ class Entry:
     lending: trio.Lock = field(default_factory=trio.Lock)
     """Taken to read for the repair of another target."""
     attempts: dict[str, deque[frozenset[str]]] = field(default_factory=dict)
-    """By app, the packs that its latest failed backups needed."""
+    """Maps each app to the packs that its latest failed backups needed."""
     is_scheduled: bool = False
     is_removed: bool = False
     _turn: trio.Lock = field(default_factory=trio.Lock)

@@ -79,7 +79,7 @@ class Volumes:
     """See `Contents`."""
     takes_points: bool
     _bases: dict[str, Base] = field(default_factory=dict)
-    """By the id of the VM or of the detached volume."""
+    """Maps the id of a VM or of a detached volume to the tree against which its next backup is written."""
     _base_sizes_bytes: dict[str, int] = field(default_factory=dict)
 
     async def continue_from(self, backup: AppBackup) -> None:

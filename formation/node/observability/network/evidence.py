@@ -58,31 +58,31 @@ class Purpose(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listener:
-    """A port of this node."""
+    """A port on which this node listens."""
 
     purpose: Purpose
     port: Port
     hosts: tuple[str, ...] = (ANY_IPV4,)
-    """The addresses that it is bound to."""
+    """The port is bound to these addresses."""
     is_asleep: bool = False
-    """A connection or datagram would wake its VM."""
+    """Whether the port leads to a sleeping VM, which a connection or datagram would wake."""
 
     @property
     def is_loopback(self) -> bool:
-        """Whether no other machine can reach it."""
+        """Whether the port is bound only to loopback addresses, so that no other machine can reach it."""
         return all(scope_of(host) == Scope.HOST for host in self.hosts)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
-    """The results of all tests of ports."""
+    """The results of testing this node's ports against its firewall and from its peers."""
 
     results: tuple[tuple[Purpose, PortResult], ...]
     known: Circumstances
     seen_at: frozenset[str]
     """The addresses at which peers outside the LAN see this node."""
     resolved: frozenset[str] | None
-    """The addresses that `node.public_address` stands for; None if its lookup timed out."""
+    """The addresses to which `node.public_address` resolves; None if the lookup timed out."""
 
     def of(self, purpose: Purpose) -> list[PortResult]:
         """Return the results for one kind of port."""
@@ -203,7 +203,7 @@ class PortTests:
                     )
 
     def _choose_testers(self) -> tuple[list[NodeId], str]:
-        """Return members on other machines with a direct connection, or else why there is none."""
+        """Choose directly connected members on other machines to dial this node. If there are none, return the reason."""
         view = self.local.state.view
         members = [node for node in view.nodes() if node.node_id != self.local.node_id and view.may_write(node.node_id)]
         direct = [
@@ -220,7 +220,7 @@ class PortTests:
         return [peer for pair in zip_longest(*sides) for peer in pair if peer][:TESTER_COUNT_MAX], ""
 
     def _side(self, peer: NodeId, host: str) -> Dial | None:
-        """Describe from where a peer dialled. Return None behind a NAT within the LAN, which says nothing of either side."""
+        """Describe whether a peer dialled from the LAN or from outside. Return None if a NAT within the LAN hides that."""
         is_own, is_public = has_address(host), scope_of(host) == Scope.WORLD
         if not is_own and not is_public:
             return None
@@ -247,7 +247,7 @@ def _announced_peer_addresses(local: LocalNode) -> dict[int, str]:
 
 
 def _is_of_router(host: str) -> bool:
-    """Whether an address leads here only if a router forwards it."""
+    """Whether an address is public but not this host's own, so that traffic arrives only if a router forwards it."""
     return scope_of(host) == Scope.WORLD and not has_address(host)
 
 

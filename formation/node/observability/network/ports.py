@@ -43,7 +43,7 @@ class PortResult:
     announced: str = ""
     """The public address at which others are told to find it, if any."""
     is_dropped: bool | None = None
-    """By this host's firewall; None if that was not tested."""
+    """Whether this host's firewall drops packets to the port; None if that was not tested."""
     is_asleep: bool = False
     """Peers were not asked, because a connection would wake its VM."""
     dials: tuple[Dial, ...] = ()

@@ -16,11 +16,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     time_s: float = 3600.0
     """Enough to compile a large program on a slow host."""
     memory_bytes: int = 4 * GIB
-    """For all processes together. Linking a large program takes 2 GiB."""
+    """This limit applies to all processes together. Linking a large program takes 2 GiB."""
     process_count: int = 1024
     """Concurrent processes. A parallel build runs a few per CPU."""
     thread_count: int = 8192
-    """For all processes together."""
+    """This limit applies to all processes together."""
     disk_bytes: int = 16 * GIB
     """Bytes written. A layer is at most 4 GiB, but sources and object files are larger than the result."""
     file_count: int = 1_000_000

@@ -97,9 +97,9 @@ class Approvals:
         self.dirty: set[str] = set()
         """Ids changed since the caller last cleared this set."""
         self.held: dict[tuple[str, str], Approval] = {}
-        """By (voter, change id). Expired ones stay until the next sweep."""
+        """The approvals are keyed by (voter, change id). Expired ones stay until the next sweep."""
         self.changed: dict[str, SeatChange] = {}
-        """By node id."""
+        """Maps a node's id to the latest change of its seat."""
 
     def approve(
         self, op: ValidatedOp, event: VoterApproved, *, height: int, now_ms: int, is_upgraded: Callable[[], bool]

@@ -92,7 +92,7 @@ class Invitations:
         self.dirty: set[str] = set()
         """Ids changed since the caller last cleared this set."""
         self.issued: dict[str, Invitation] = {}
-        """By public key in hex."""
+        """The invitations are keyed by their public key in hex."""
         self.members: dict[str, Invitation] = {}
         """Admitted node → the invitation with which it joined."""
 

@@ -52,7 +52,7 @@ class Delivery:
 
     def __post_init__(self) -> None:
         self.sending: dict[str, Sending] = {}
-        """By node id."""
+        """Maps a node's id to the request that is in progress to that node."""
         self.unserved: bytes | None = None
         """A point with an object for which a holder found no source. It is not offered again until the caller resets this."""
         self.errors: dict[str, FormationError] = {}

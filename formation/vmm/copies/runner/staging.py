@@ -65,7 +65,7 @@ class Staged:
     new_bytes: int
     taken_ms: int
     taken_s: float
-    """On trio's clock."""
+    """The point was taken at this time on trio's clock."""
     pause_ms: int
     image: str
     disks: tuple[str, ...]

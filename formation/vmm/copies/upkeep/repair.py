@@ -55,7 +55,7 @@ class _Progress:
     heal_at_s: float = 0.0
     release_at_s: float = 0.0
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """Of the fetch in progress."""
+    """This scope cancels the fetch in progress."""
 
 
 class Repair:

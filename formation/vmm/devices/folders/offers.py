@@ -54,7 +54,7 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     user: int
     """The uid of the operator who made the offer."""
     mount_point: str = "/"
-    """Of the file system that contained the directory then."""
+    """The mount point of the file system that contained the directory when the offer was made."""
 
     @property
     def name(self) -> str:

@@ -56,6 +56,6 @@ def _measure(folder: Path, name: str) -> DiskSpace:
 
 
 def _estimate(size_bytes: int, stored_bytes: int) -> FileSystemSpace:
-    """For a disk that its guest has formatted otherwise."""
+    """Estimate the space from the stored size, for a disk that its guest has formatted with another file system."""
     free_bytes = max(0, size_bytes - stored_bytes)
     return FileSystemSpace(used_bytes=stored_bytes, free_bytes=free_bytes, used_inode_count=0, free_inode_count=0)

@@ -313,7 +313,7 @@ class VmDirectory:
         self._write_for_guard(LEASE_FILE, _deadline_text(left_s))
 
     def send_lease(self, left_s: float) -> None:
-        """As `write_lease`, for a running guard. It writes to the disk only if the guard does not take the datagram."""
+        """Renew a running guard's lease. Unlike `write_lease`, this writes to the disk only if the datagram is not taken."""
         try:
             with (
                 open_parent_directory(LEASE_SOCKET, below=self.path) as folder_fd,

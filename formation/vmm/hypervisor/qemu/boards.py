@@ -84,7 +84,7 @@ class Board:
     alias: str
     """The machine type that stands for the newest version."""
     prefix: str
-    """Of the versioned machine types."""
+    """The names of QEMU's versioned machine types start with this prefix."""
     options: str
     kvm_options: str = ""
     emulated_options: tuple[tuple[int, str], ...] = ()
