@@ -122,7 +122,7 @@ class Terminal:
         try:
             with (
                 trio.move_on_after(request.extensions["timeout"]["read"] or math.inf) as hypervisor.request_scope,
-                hypervisor.node.faults.collecting(),
+                self._world.running[self._index].faults.collecting(),
             ):
                 response = await self._apis[hypervisor].request(
                     request.method, url.path, query=url.query.decode(), body=request.read(), headers=dict(request.headers)

@@ -21,11 +21,10 @@ from formation.core.spec import Resources
 from formation.node.http.caller import LOCAL, with_caller
 from formation.testing.host import FakeVm
 from formation.vmm.copies.runner.staging import Stager
-from formation.vmm.devices.folders.offers import FolderOffers
 from tests.sim.machines import cluster
 from tests.unit.client.apps.bridge import Bridge, Killed
 from tests.unit.node.asgi import Client
-from tests.unit.node.nodes import USER, eventually, now_ms
+from tests.unit.node.nodes import USER, Nodes, eventually, now_ms
 
 pytestmark = pytest.mark.slow
 
@@ -485,14 +484,13 @@ async def test_a_service_that_has_ended_does_not_boot_in_the_middle_of_its_updat
         assert me.boots == ["shop-task"] * 2
 
 
-async def test_an_empty_directory_is_a_host_folder_only_if_that_is_confirmed(user, tmp_path, autojump_clock):
+async def test_an_empty_directory_is_a_host_folder_only_if_that_is_confirmed(user, tmp_path, autojump_clock, monkeypatch):
     def kinds(plan):
         return [each["kind"] for each in plan.as_dict()["services"][0]["bind_mounts"]]
 
-    for name in ("srv", "offers"):
-        (tmp_path / name).mkdir()
+    (tmp_path / "srv").mkdir()
+    monkeypatch.setattr(Nodes, "has_host_folders", True)
     async with user() as me:
-        me.nodes[0].vmm.folders = FolderOffers(tmp_path / "offers")
         api, operator = me.nodes.api(0), replace(LOCAL, uid=os.geteuid())
         me._client = Client(lambda scope, receive, send: api(with_caller(scope, operator), receive, send))
         # Without this choice, a real process would measure the folder, which virtual time does not wait for.

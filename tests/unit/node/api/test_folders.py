@@ -11,7 +11,7 @@ from tests.unit.node.nodes import USER, Nodes, running
 
 async def test_only_the_operator_offers_and_withdraws_a_folder(tmp_path, autojump_clock, monkeypatch):
     monkeypatch.setattr(Nodes, "has_host_folders", True)
-    for name in ("nodes", "offers", "photos"):
+    for name in ("nodes", "photos"):
         (tmp_path / name).mkdir()
     photos = str(tmp_path / "photos")
     body = json.dumps({"path": photos, "account": USER.account_id}).encode()

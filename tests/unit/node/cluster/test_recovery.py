@@ -101,7 +101,9 @@ class Recovering(Cluster):
         """Also wait until each node of the cluster knows the placement, since any of them may be the only survivor."""
         vm_id = await super().run_vm(name, **fields)
         seen = self[self.seen_by]
-        apart = {index for index, node in self.running.items() if node.local.manifest.network_id != seen.manifest.network_id}
+        apart = {
+            index for index, node in self.running.items() if node.local.manifest.network_id != seen.local.manifest.network_id
+        }
         await self.await_height(seen.state.status().height, without=apart | self.cut_off)
         return vm_id
 
