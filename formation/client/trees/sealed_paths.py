@@ -4,7 +4,8 @@ A sealed path is `/.sealed/SHARE/BOX`. BOX is the path, encrypted to the account
 in the Compose file are still recognised after that key was replaced. To version 0.3.0, the whole is a path that nothing mounts.
 
 Paths are sealed when a release is recorded and opened when it is read, so plans compare only open ones. A source that is
-relative to the project says nothing about the machine, and stays as it is.
+relative to the project says nothing about the machine, and stays as it is. So does the source of a volume: a client
+of 0.3.0 finds the volume by it, and could otherwise start the service without its data.
 """
 
 from __future__ import annotations
@@ -36,18 +37,6 @@ _SEALED = re.compile(r"/\.sealed/(folder-[0-9a-f]+)/([\w=-]+)")
 def is_sealed(source: str) -> bool:
     """Return whether a recorded source is a sealed path."""
     return _SEALED.fullmatch(source) is not None
-
-
-def stands_for(source: str, path: str) -> bool:
-    """Return whether a recorded source, sealed or not, is this path."""
-    if found := _SEALED.fullmatch(source):
-        return found[1] == _digest(os.path.normpath(path))
-    return os.path.normpath(source) == os.path.normpath(path)
-
-
-def shown_source(source: str) -> str:
-    """Return a recorded source for a message."""
-    return "a path outside the project" if is_sealed(source) else source
 
 
 def seal_services(services: Sequence[ServiceRelease], key: KeyPair) -> tuple[ServiceRelease, ...]:
@@ -127,7 +116,8 @@ def _with_sources(services: Sequence[ServiceRelease], convert: Callable[[str], s
     def changed(service: ServiceRelease) -> ServiceRelease:
         if not service.bind_mounts:
             return service
-        return replace(service, bind_mounts=tuple(replace(each, source=converted[each.source]) for each in service.bind_mounts))
+        mounts = (each if each.volume else replace(each, source=converted[each.source]) for each in service.bind_mounts)
+        return replace(service, bind_mounts=tuple(mounts))
 
     return tuple(map(changed, services))
 

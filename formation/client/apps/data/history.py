@@ -11,7 +11,6 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.client.apps.planning.observed import Observed
-from formation.client.trees.sealed_paths import shown_source
 from formation.compose import names
 from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.history import History
@@ -85,7 +84,7 @@ def path_volumes(observed: Observed, *, named: Collection[str] = ()) -> dict[str
     services = [service for release in observed.releases for service in release.services]
     paths: dict[str, dict[str, None]] = {}
     for each in (each for service in services for each in service.bind_mounts or () if each.volume):
-        paths.setdefault(each.volume, {})[shown_source(each.source)] = None
+        paths.setdefault(each.volume, {})[each.source] = None
     others = {*named, *(name for each in services if each.bind_mounts is not UNSET for name in each.spec.named_volumes)}
     others |= {
         names.anonymous_volume_name(observed.name, each.name, volume.path) for each in services for volume in each.spec.volumes

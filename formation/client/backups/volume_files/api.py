@@ -13,7 +13,6 @@ from typing import IO, TYPE_CHECKING, Any
 from formation.api.apps import LIST_APPS, ShownApp
 from formation.api.records import BindMountJson
 from formation.client.trees.progress import Meter, OnProgress
-from formation.client.trees.sealed_paths import shown_source, stands_for
 from formation.client.volumes import Volume, Volumes
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.model.workload.copied import DATA_DIRECTORY
@@ -58,7 +57,7 @@ class VolumesWithFiles(Volumes):
                     each.get("subpath", ""): each for each in mounts if _matches(each, volume.name if volume else "", name)
                 }
                 if len(found) > 1:
-                    sources = ", ".join(sorted(shown_source(each["source"]) for each in found.values()))
+                    sources = ", ".join(sorted(each["source"] for each in found.values()))
                     raise UsageError(f"volume {name} holds {sources}", hint="name one of them in the project's directory")
                 for subpath, mount in found.items():
                     return Content(
@@ -159,7 +158,7 @@ def _bind_mounts(app: ShownApp) -> Iterator[list[BindMountJson]]:
 
 
 def _matches(mount: BindMountJson, volume: str, source: str) -> bool:
-    return mount["volume"] == volume if volume else stands_for(mount["source"], source)
+    return mount["volume"] == volume if volume else os.path.normpath(mount["source"]) == os.path.normpath(source)
 
 
 @contextmanager

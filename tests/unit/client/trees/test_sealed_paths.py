@@ -1,4 +1,4 @@
-"""Other nodes learn no path of the owner's machine from an app's record."""
+"""Other nodes learn no path of a host folder from an app's record."""
 
 import msgspec
 import pytest
@@ -6,7 +6,7 @@ import pytest
 from formation.backup.folders.choice import mounted_folders
 from formation.client.apps.planning.planner import plan_release
 from formation.client.apps.planning.targets import needs_release
-from formation.client.trees.sealed_paths import open_app, open_command, seal_command, stands_for, without_paths
+from formation.client.trees.sealed_paths import open_app, open_command, seal_command, without_paths
 from formation.core.crypto.keys import KeyPair
 from tests.unit.client.apps.data.project import Project
 from tests.unit.client.apps.model import KEY
@@ -21,11 +21,11 @@ def project(tmp_path):
     return made
 
 
-def test_a_release_has_no_absolute_path(project, tmp_path):
-    assert b"private" not in msgspec.json.encode(project.world.app)
+def test_a_release_hides_its_folders_but_lets_older_clients_find_its_volumes(project, tmp_path):
+    assert b"private/photos" not in msgspec.json.encode(project.world.app)
     (release,) = project.world.app.releases
     assert [each.path for each in mounted_folders(release)] == ["./x", "the folder at /photos of db"]
-    found = (each for each in release.services[0].bind_mounts if stands_for(each.source, f"{tmp_path}/private/srv/db/"))
+    found = (each for each in release.services[0].bind_mounts if each.source == f"{tmp_path}/private/srv/db")
     assert [each.kind for each in found] == ["data"]
 
 
@@ -39,9 +39,10 @@ def test_an_unchanged_app_needs_no_release(project, tmp_path, is_of_0_3_0):
     assert not needs_release(target, plan_release(target, observed), observed)
 
 
-@pytest.mark.parametrize("mount", ["srv/db:/srv/db", "srv:/srv", "srv/db/part:/part"])
-def test_the_files_identify_their_data_after_the_key_was_replaced(project, tmp_path, mount):
-    project.services["db"][1] = f"{tmp_path}/private/{mount}"
+@pytest.mark.parametrize("mount", ["photos:/photos", "photos/part:/part"])
+def test_the_files_identify_their_folder_after_the_key_was_replaced(project, tmp_path, mount):
+    (tmp_path / "private/photos/part").mkdir()
+    project.services["db"][0] = f"{tmp_path}/private/{mount}"
     record, new_key = project.world.app, KeyPair.generate()
     assert open_app(record, new_key) == record
     assert open_app(record, new_key, project.load()) == open_app(record, KEY)
