@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
 from typing import Protocol
 
@@ -49,12 +49,16 @@ UNPAUSED_READ_COUNT = 16
 GREET_PAUSE_S = 1.0
 # The agent responds in milliseconds, or a second on a busy emulating host. The handshake is repeated after half of this.
 RESPONSE_DEADLINE_S = 10.0
+# A guest sends unacknowledged log bytes to the next node again, and QEMU may drop what it has not read when the socket closes.
+# So a node that stops keeps the port open for this long after its last acknowledgement.
+LINGER_S = 1.0
 # Signal, resize and input frames of all programs that may be queued for the port.
 WAITING_COUNT_MAX = 32
 # Queue limit; far above what the programs' flow control windows allow.
 QUEUED_COUNT_MAX = 1024
 # Output that `run` keeps: enough for a health check's message.
 KEPT_OUTPUT_SIZE_MAX_BYTES = 64 * 1024
+_PORT_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, UnavailableError)
 _OUTPUTS = (Kind.ERROR_DATA, Kind.DATA)
 
 
@@ -175,6 +179,7 @@ class GuestAgent:
         """Whether nothing has arrived since a program was abandoned."""
         self._unacknowledged_bytes = 0
         """Log bytes that are stored but not yet acknowledged to the guest."""
+        self._acknowledged_s = -math.inf
         self._programs: dict[int, GuestProgram] = {}
         self._abandoned: set[int] = set()
         """Slots of abandoned programs whose exit the guest has not confirmed yet."""
@@ -192,12 +197,17 @@ class GuestAgent:
         if self.is_resuming:
             self._send_refresh()
         self._greet()
+        writing = trio.CancelScope(shield=True)
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._write, port, outbox)
-                await self._read(port)
-                nursery.cancel_scope.cancel()
-        except* (trio.BrokenResourceError, trio.ClosedResourceError, UnavailableError):
+                nursery.start_soon(self._write, port, outbox, writing)
+                try:
+                    with suppress(*_PORT_ERRORS):
+                        await self._read(port)
+                    writing.cancel()
+                finally:
+                    writing.deadline = self._acknowledged_s + LINGER_S
+        except* _PORT_ERRORS:
             log.debug("vm.agent_ended", vm_id=self.vm_id)
         finally:
             self._outbox = None
@@ -338,13 +348,14 @@ class GuestAgent:
                 UnavailableError(f"the command was interrupted: {why}", hint="check the VM's state with: formation vm show")
             )
 
-    async def _write(self, port: Port, outbox: trio.MemoryReceiveChannel[tuple[bytes, bool]]) -> None:
-        async for data, is_counted in outbox:
-            try:
-                await port.send_all(data)
-            finally:
-                if is_counted:
-                    self._waiting.release()
+    async def _write(self, port: Port, outbox: trio.MemoryReceiveChannel[tuple[bytes, bool]], scope: trio.CancelScope) -> None:
+        with scope:
+            async for data, is_counted in outbox:
+                try:
+                    await port.send_all(data)
+                finally:
+                    if is_counted:
+                        self._waiting.release()
 
     async def _read(self, port: Port) -> None:
         read_count = 0
@@ -395,7 +406,8 @@ class GuestAgent:
     async def _store_log(self, output: bytearray) -> None:
         """Store and acknowledge the bytes, and empty the buffer."""
         if output and self.on_log is not None:
-            await self.on_log(bytes(output))
+            with trio.CancelScope(shield=True):
+                await self.on_log(bytes(output))
             self._unacknowledged_bytes += len(output)
         output.clear()
         # A guest that sends without reading must not grow the queue. A real one gets the sum with the next acknowledgement.
@@ -403,6 +415,7 @@ class GuestAgent:
             size_bytes = min(self._unacknowledged_bytes, OUTPUT_WINDOW_BYTES)
             self.send_nowait(credit(GUEST_INDEX, size_bytes))
             self._unacknowledged_bytes -= size_bytes
+            self._acknowledged_s = trio.current_time()
 
     async def _handle_message(self, word: bytes) -> None:
         name, _, text = word.partition(b" ")

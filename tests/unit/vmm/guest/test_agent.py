@@ -391,6 +391,26 @@ async def connected(path: Path) -> AsyncIterator[Host]:
         nursery.cancel_scope.cancel()
 
 
+async def test_a_node_that_stops_while_it_stores_the_log_leaves_no_line_to_repeat() -> None:
+    with real_guest() as guest, trio.fail_after(30):
+        first = Host()
+
+        async def store_and_stop(data: bytes) -> None:
+            first.log += data
+            stopping.cancel()
+            await trio.lowlevel.checkpoint()
+
+        first.agent.on_log = store_and_stop
+        (guest.home / "log").write_bytes(b"one\n")
+        with trio.CancelScope() as stopping:
+            await first.agent.serve(guest.port())
+        (guest.home / "log").write_bytes(b"two\n")
+        async with host_of(guest, wants_log=True) as second:
+            while b"two" not in second.log:  # noqa: ASYNC110 - the log has no event
+                await trio.sleep(0.01)
+    assert first.log + second.log == b"one\ntwo\n"
+
+
 async def test_messages_from_init_reach_the_host() -> None:
     """The current state comes first, then each new message."""
     with real_guest() as guest:
