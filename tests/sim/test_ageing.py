@@ -21,8 +21,6 @@ WINDOWS = {
     "log.validate.INTENT_CACHE_COUNT_MAX": 32,
     "replica.applier.REF_COUNT_MAX": 128,
 }
-# A known fault: until it restarts, a node remembers each lane that was closed, by a restart or a snapshot of any member.
-CLOSED_LANES = {"n0 VoteStore.closed", "n0 VoteStore.final_seqs"}
 
 
 def play(story, *, node_count):
@@ -72,7 +70,7 @@ def test_nothing_grows_with_age_on_a_voter_or_a_follower(app_count, day_count, m
     play(story, node_count=2)
     series = {name: [sample[name] for sample in samples] for name in samples[-1]}
     growing = {name: sizes for name, sizes in series.items() if grows_steadily(*sizes)}
-    assert growing.keys() == CLOSED_LANES, str(growing)
+    assert not growing, str(growing)
 
 
 def grows_steadily(young, older, old):

@@ -39,7 +39,7 @@ is the epoch's last: its descendants are empty and only serve to finalise it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import Sign, Verify
@@ -83,7 +83,7 @@ from formation.state.consensus.votes import (
     final_frames,
     is_empty,
 )
-from formation.state.log.block import NO_HASH
+from formation.state.log.block import NO_HASH, LaneId
 from formation.state.log.committee import Committee
 
 DELTA_MS = 100
@@ -219,6 +219,10 @@ class Spine:
         """The lowest final height in memory; one above the final height if there is none."""
         kept = self._book.kept
         return kept[0][0].proposal.height if kept else self.final_height + 1
+
+    def forget_lanes(self, is_closed: Callable[[LaneId], bool]) -> None:
+        """Forget the lanes whose closure has been applied. The oracle rejects them from then on, as after a restart."""
+        self._book.forget_lanes(is_closed)
 
     def retire(self) -> PreviousEpoch:
         """Return the last heights of this ended epoch, for lagging peers."""

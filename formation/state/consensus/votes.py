@@ -8,13 +8,13 @@ KiB with 31. A day of failed views takes 20 to 45 MiB, which the next final heig
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from formation.core.clock import STEP_MS_MIN
 from formation.core.codec import Hash
 from formation.state.consensus.messages import CONTEXT_OF, Kind, Proposal, ProposalEntry, VoteEntry, encode_votes, make_final
-from formation.state.log.block import Head
+from formation.state.log.block import Head, LaneId
 
 Frame = tuple[Kind, bytes]
 """(kind, encoded value)."""
@@ -189,6 +189,11 @@ class VoteStore:
         for view in [view for view in self.views if view <= self.final.view]:
             for hash_ in self.views.pop(view).proposals:
                 del self.entries[hash_]
+
+    def forget_lanes(self, is_closed: Callable[[LaneId], bool]) -> None:
+        """Drop the records of closed lanes."""
+        self.final_seqs = {lane: seq for lane, seq in self.final_seqs.items() if not is_closed(LaneId(lane))}
+        self.closed = {lane for lane in self.closed if not is_closed(LaneId(lane))}
 
     # ── for peers ───────────────────────────────────────────────────────────────────────────────────────────────────
 

@@ -367,6 +367,8 @@ class Replica:
     def _apply(self, entry: ProposalEntry, covered: Covered, final: FinalHeight | None) -> None:
         proposal = entry.proposal
         self._applier.apply(entry, covered, self.now_ns, is_recovering=self._is_recovering)
+        if proposal.closes:
+            self.spine.forget_lanes(self.state.is_closed)
         if proposal.checkpoint is not None:
             self._checkpoints.on_agreed(proposal.checkpoint, final, self.now_ns)
         if proposal.handover is not None:
