@@ -27,6 +27,8 @@ _NETWORK_ID_SIZE_BYTES = 32
 _MS_PER_S = 1000
 # The limit of `ValueRemoved.seen`.
 _SEEN_COUNT_MAX = 64
+# How far an intent may be dated ahead of this machine's clock. Nodes accept twice as much.
+LEAD_MS_MAX = 30_000
 # How long to retry while a node is unreachable. A restart takes two or three seconds.
 ABSENCE_S_MAX = 10.0
 _RETRY_DELAY_S = (0.1, 0.2, 0.5, 1.0)
@@ -57,9 +59,7 @@ class Account:
 
     def sign(self, event: Event, object_id: str = "") -> SignedIntent:
         """Sign an event as an intent of this account, without submitting it. `object_id` is empty for a new VM."""
-        from formation.core.event import event_body
-
-        return build_signed_intent(self.signer, self.network_id, verb=event.verb, body=event_body(event), object_id=object_id)
+        return _sign_event(self.api, self.signer, self.network_id, event, object_id)
 
     def submit(self, event: Event, object_id: str = "") -> str:
         """Sign an event as an intent of this account, wait until it takes effect, and return its object's id.
@@ -99,13 +99,21 @@ def optional_permit(client: Client, find_signer: Callable[[], Signer], verb: str
     return sign_permit(signer, network_id_of(client), verb, object_id, **fields)
 
 
-def build_signed_intent(signer: Signer, network_id: NetworkId, *, verb: str, body: bytes, object_id: str = "") -> SignedIntent:
-    """Build and sign an intent, timestamped now. `body` is a CBOR map, and `object_id` is empty for a new VM."""
+def build_signed_intent(
+    signer: Signer, network_id: NetworkId, *, verb: str, body: bytes, object_id: str = "", after_ms: int = 0
+) -> SignedIntent:
+    """Build and sign an intent, timestamped now. `body` is a CBOR map, and `object_id` is empty for a new VM.
+
+    Args:
+      after_ms: the time of an intent that this one must follow, even if this machine's clock is slightly behind.
+    """
     import secrets
 
     from formation.core.intent import LIFETIME_MS, NONCE_SIZE_BYTES, Intent, sign_intent
 
     created_ms = now_ms()
+    if created_ms <= after_ms < created_ms + LEAD_MS_MAX:
+        created_ms = after_ms + 1
     intent = Intent(
         account=signer.account_key,
         verb=verb,
@@ -138,10 +146,14 @@ def submit_with_retry(client: Client, intent: SignedIntent) -> Accepted:
 
 def sign_and_submit(client: Client, signer: Signer, network_id: NetworkId, event: Event, object_id: str = "") -> str:
     """Sign an event as an intent, submit it as `submit_with_retry` does, and return its object's id."""
+    return submit_with_retry(client, _sign_event(client, signer, network_id, event, object_id))["object_id"]
+
+
+def _sign_event(client: Client, signer: Signer, network_id: NetworkId, event: Event, object_id: str) -> SignedIntent:
     from formation.core.event import event_body
 
-    intent = build_signed_intent(signer, network_id, verb=event.verb, body=event_body(event), object_id=object_id)
-    return submit_with_retry(client, intent)["object_id"]
+    body, after_ms = event_body(event), client.latest_intent_ms
+    return build_signed_intent(signer, network_id, verb=event.verb, body=body, object_id=object_id, after_ms=after_ms)
 
 
 def put_value(client: Client, signer: Signer, network_id: NetworkId, key: str, value: bytes | None) -> None:

@@ -44,6 +44,7 @@ from formation.core.model.vm_networks import DEFAULT_NETWORK, network_key
 from formation.core.model.workload.job import check_job
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, check_vm_spec
 from formation.core.spec.mounts import lacks_bound_mounts
+from formation.node.http.intent_time import LatestIntent
 from formation.node.http.route import CLIENT_VERSION_HINT
 from formation.node.queries.compatibility import ArchitectureChecks
 from formation.node.queries.local import LocalNode
@@ -106,6 +107,7 @@ class IntentSubmitter:
         reservations: Reservations,
         pack: PackService,
     ) -> None:
+        self.latest = LatestIntent()
         self._local = local
         self._vm_views = vm_views
         self._why = why
@@ -138,6 +140,7 @@ class IntentSubmitter:
             return *self._check_intent(signed), self._state.prepare_intent(signed) if self._state.status().may_write else None
 
         object_id, trace_id, prepared = await self._state.checked(check, is_write=True)
+        self.latest.note(signed.intent.created_ms, now_ms=now_ms)
         if prepared is None:
             return await self._forward(raw)
         token = await self._in_time(partial(self._state.append_op, *prepared, Level.FINAL))

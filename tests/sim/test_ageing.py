@@ -1,7 +1,6 @@
 """What a node keeps must not grow with its age, and its queries must grow only in proportion to its apps."""
 
 import gc
-import math
 
 import pytest
 import trio
@@ -9,8 +8,7 @@ import trio
 from formation.state.change_feed import Feed
 from formation.state.replica.positions import Positions
 from tests.sim.nodes.ageing import deploy, live_a_day, measure, move_in, query_costs
-from tests.sim.nodes.plan import Plan
-from tests.sim.nodes.run import run
+from tests.sim.nodes.run import play_story
 
 pytestmark = pytest.mark.slow
 
@@ -21,16 +19,6 @@ WINDOWS = {
     "log.validate.INTENT_CACHE_COUNT_MAX": 32,
     "replica.applier.REF_COUNT_MAX": 128,
 }
-
-
-def play(story, *, node_count):
-    async def whole(world, user):
-        await story(world, user)
-        world.checks.ended.set()
-
-    fields = {"services": {}, "stateful": (), "quiet": (), "episodes": (), "sync_slowdown": 5, "run_s_max": math.inf}
-    result = run(Plan(seed=1, node_count=node_count, voter_count=1, **fields), play=whole)
-    assert not result.check, result.message
 
 
 def test_each_further_app_adds_the_same_cost_to_a_query():
@@ -44,7 +32,7 @@ def test_each_further_app_adds_the_same_cost_to_a_query():
                 await trio.sleep(25)
                 costs.append(await query_costs(world, 0))
 
-    play(story, node_count=1)
+    play_story(story, node_count=1)
     few, more, many = costs
     assert {name for name in many if many[name] - more[name] > 1.1 * (more[name] - few[name])} == set()
 
@@ -67,7 +55,7 @@ def test_nothing_grows_with_age_on_a_voter_or_a_follower(app_count, day_count, m
         monkeypatch.setattr(f"formation.state.{name}", limit)
     monkeypatch.setitem(Feed.__init__.__kwdefaults__, "count_max", 256)
     monkeypatch.setitem(Positions.__init__.__kwdefaults__, "block_count_max", 256)
-    play(story, node_count=2)
+    play_story(story, node_count=2)
     series = {name: [sample[name] for sample in samples] for name in samples[-1]}
     growing = {name: sizes for name, sizes in series.items() if grows_steadily(*sizes)}
     assert not growing, str(growing)

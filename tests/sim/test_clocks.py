@@ -15,6 +15,7 @@ from formation.state.change_feed import Level
 from formation.state.driver.clocks import ClockWatch
 from formation.state.machine.quota import Quotas
 from tests.sim.machines import cluster
+from tests.sim.nodes.run import play_story
 from tests.sim.test_jobs import EACH_MINUTE, job_cluster, rest, runs
 from tests.unit.node.nodes import USER, advertised, eventually
 from tests.unit.vmm.copies.test_keeping import point
@@ -211,3 +212,16 @@ async def test_a_schedule_follows_the_clock_and_repeats_no_tick(tmp_path, error_
             await rest(nodes, vm_id)
             assert 0 <= nodes[0].local.clock.now_ns() // NS_PER_MS - runs(nodes, vm_id)[-1].tick_ms < 70_000
         assert len({run.tick_ms for run in runs(nodes, vm_id)}) == 3
+
+
+@pytest.mark.parametrize("behind_s", [2, pytest.param(25, marks=DEEP)])
+def test_a_client_whose_clock_is_behind_loses_no_write(behind_s):
+    async def story(world, user):
+        await world.found()
+        terminal = user._terminal
+        await terminal.run(lambda cloud: cloud.put("colour", b"red"), 0)
+        terminal.time = lambda: terminal.time_ns() / 1e9 - behind_s
+        await terminal.run(lambda cloud: cloud.put("colour", b"blue"), 0)
+        assert world[0].state.view.value(USER.account_id, "colour").value == b"blue"
+
+    play_story(story, node_count=1)

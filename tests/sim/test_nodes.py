@@ -25,6 +25,7 @@ REGRESSIONS = {
     "a broken update follows a first release that timed out": 21212,
     "the clock is set back just after another machine has died": 23442,
     "a status changes while a clock is wrong": 1133,
+    "the clock is set back between the stop and the start of an update": 5710025,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

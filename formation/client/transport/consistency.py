@@ -8,6 +8,13 @@ import threading
 
 HEADER = "Formation-Consistency"
 CURRENT, LOCAL = "current", "local"
+LATEST_INTENT_HEADER = "Formation-Latest-Intent"
+_TIME_DIGIT_COUNT_MAX = 15
+
+
+def parse_time_ms(text: str) -> int:
+    """Return the time in a header, or 0 if it has none."""
+    return int(text) if text.isdecimal() and len(text) <= _TIME_DIGIT_COUNT_MAX else 0
 
 
 class Consistency:

@@ -29,7 +29,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UsageError
 from formation.core.units import format_size
 from formation.node.api.openapi import check_flags, description_route
-from formation.node.http import consistency
+from formation.node.http import consistency, intent_time
 from formation.node.http.caller import Caller, caller_of, with_caller
 from formation.node.http.older_clients import VERSION_HEADER, for_client
 from formation.node.http.problem import MEDIA_TYPE, only_formation_error, problem_json
@@ -64,12 +64,12 @@ Application = Starlette
 """Alias that keeps other modules from importing Starlette."""
 
 
-def make_api(routes: Sequence[ApiRoute], catch_up: consistency.CatchUp) -> Application:
+def make_api(routes: Sequence[ApiRoute], catch_up: consistency.CatchUp, latest: intent_time.LatestIntent) -> Application:
     """Build the ASGI application that serves both the unix socket and TCP."""
     # Starlette takes the first match, so a literal path segment must come before a parameter in its place.
     ordered = sorted(routes, key=lambda route: [(part.startswith("{"), part) for part in route.path.split("/")])
     return Starlette(
-        routes=[_framework_route(route, catch_up) for route in (*ordered, description_route(ordered))],
+        routes=[_framework_route(route, catch_up, latest) for route in (*ordered, description_route(ordered))],
         exception_handlers={
             FormationError: _formation_error,
             ClientDisconnect: _client_gone,
@@ -118,7 +118,7 @@ async def serve_forwarded(app: ASGIApp, method: str, path: str, query: str, begi
     await app(with_caller(scope, Caller(is_operator=True)), receive, take)
 
 
-def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp) -> Route:
+def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp, latest: intent_time.LatestIntent) -> Route:
     async def endpoint(request: Request) -> Response:
         caller = caller_of(request.scope)
         if route.for_operators:
@@ -160,6 +160,7 @@ def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp) -> Route:
         answer = for_client(answer, request.headers.get(VERSION_HEADER, ""))
         response = _response(route, route_request, answer, wait_gone)
         response.headers[consistency.HEADER] = reached
+        response.headers[intent_time.HEADER] = str(latest.created_ms)
         return response
 
     return Route(route.path, endpoint, methods=[route.method])

@@ -83,7 +83,8 @@ class Node:
 
     def make_api(self) -> Application:
         """Build the application that serves the features' routes, also to the dashboard and to forwarding nodes."""
-        api = make_api([route for feature in self.features for route in feature.routes], self.state.catch_up)
+        routes = [route for feature in self.features for route in feature.routes]
+        api = make_api(routes, self.state.catch_up, self.submitter.latest)
         self.forward.serve_with(partial(serve_forwarded, api))
         self.dashboard.serve_with(api)
         return api

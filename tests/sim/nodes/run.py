@@ -2,6 +2,7 @@
 
 import gc
 import hashlib
+import math
 import sys
 import traceback
 from dataclasses import dataclass
@@ -77,6 +78,18 @@ def run(plan, mutation=None, *, play=None):
             return trio.run(_run, plan, mutation, Path(directory), play or _play, clock=clock)
     finally:
         gc.enable()
+
+
+def play_story(story, *, node_count):
+    """Run `story(world, user)` on nodes without an app or faults."""
+
+    async def whole(world, user):
+        await story(world, user)
+        world.checks.ended.set()
+
+    fields = {"services": {}, "stateful": (), "quiet": (), "episodes": (), "sync_slowdown": 5, "run_s_max": math.inf}
+    result = run(Plan(seed=1, node_count=node_count, voter_count=1, **fields), play=whole)
+    assert not result.check, result.message
 
 
 async def _run(plan, mutation, directory, play):
