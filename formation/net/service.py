@@ -190,8 +190,7 @@ class NetService:
         async with self._lock:
             if self.forwarder is not None:
                 self.forwarder.check_may_take(vm_id, (*publish, *local_ports))
-            keys = {(port.transport, port.host_port) for port in publish} if may_bind_later else set()
-            forwarded = set(filter(self.forwarder.holds, keys)) if self.forwarder is not None else set()
+            forwarded = {(port.transport, port.host_port) for port in publish if may_bind_later and self._is_forwarded(port)}
             with self._reserve(local_ports if forwarded else (*publish, *local_ports)):
                 lease = await self._new_lease(vm_id, publish, local_ports, forwarded=forwarded)
                 if lease != self._leases.get(vm_id):
@@ -205,9 +204,7 @@ class NetService:
     ) -> NicLease:
         before, listening = self._leases.get(vm_id), self._listening_for(vm_id)
         self._unmoved.pop(vm_id, None)
-        others = frozenset(
-            (p.transport, p.host_port) for o in self._leases.values() if o.vm_id != vm_id for p in (*o.ports, *o.local_ports)
-        )
+        others = self._others_ports(vm_id)
         ports = plan_ports(
             publish,
             previous=before.ports if before else (),
@@ -233,6 +230,30 @@ class NetService:
             mac=mac_of(vm_id, device=0),
             mesh=await self._mesh.attach(vm_id) if self._mesh is not None else None,
         )
+
+    def check_fixed_ports(self, vm_id: str, publish: Collection[PortMap], local_ports: Collection[PortMap]) -> None:
+        """Raise `HostError` if a VM that is about to move here could not have its ports. Nothing is reserved."""
+        if self.forwarder is not None:
+            self.forwarder.check_may_take(vm_id, (*publish, *local_ports))
+        is_free_in_public = partial(self._is_free, self._listening_for(vm_id))
+        for ports, is_free in ((publish, is_free_in_public), (local_ports, partial(is_port_free, LOOPBACK))):
+            # The forwarder gives its ports up to the VM.
+            fixed = [port for port in ports if port.host_port and not self._is_forwarded(port)]
+            plan_ports(
+                fixed,
+                previous=(),
+                taken=self._others_ports(vm_id),
+                is_free=is_free,
+                start_index=0,
+                is_of_ingress=self.is_of_ingress,
+            )
+
+    def _is_forwarded(self, port: PortMap) -> bool:
+        return self.forwarder is not None and self.forwarder.holds((port.transport, port.host_port))
+
+    def _others_ports(self, vm_id: str) -> frozenset[tuple[str, int]]:
+        others = (lease for lease in self._leases.values() if lease.vm_id != vm_id)
+        return frozenset((port.transport, port.host_port) for lease in others for port in (*lease.ports, *lease.local_ports))
 
     def reserved_ports(self) -> set[tuple[str, int]]:
         """Return each (transport, port) that a hypervisor has bound, or may bind at any moment."""

@@ -566,6 +566,15 @@ async def test_a_guest_keeps_running_if_its_target_could_not_boot_it(tmp_path, a
         assert await on.runs_with_its_data() is on.guest
 
 
+async def test_a_guest_keeps_running_while_another_program_has_its_port_on_the_target(tmp_path, autojump_clock, monkeypatch):
+    monkeypatch.setattr("formation.net.service.is_port_free", lambda *_: True)
+    async with unlike_machines(tmp_path, publish=(PortMap(80, "tcp", 8080),)) as on:
+        monkeypatch.setattr("formation.net.service.is_port_free", lambda *_: False)
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await eventually(lambda: "8080/tcp is already in use" in on.vmm.why.stay_reason(on.vm_id))
+        assert await on.runs_with_its_data() is on.guest
+
+
 @pytest.mark.deep("faults")
 async def test_the_target_reserves_capacity_while_the_guest_is_down(tmp_path, autojump_clock):
     async with unlike_machines(tmp_path) as on:

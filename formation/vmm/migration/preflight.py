@@ -61,7 +61,7 @@ class Preflight:
     hypervisor: Hypervisor
     moves: Moves
     check_room: Callable[[VmRecord], None]
-    """Raises `UnavailableError` if this node cannot take a VM now."""
+    """Raises `FormationError` if this node cannot take a VM now."""
 
     def __post_init__(self) -> None:
         self._slots = Slots(count_max=REQUEST_COUNT_MAX, per_peer_max=REQUEST_PER_PEER_MAX)

@@ -246,6 +246,8 @@ class MigrationTarget:
             raise UnavailableError("the target node is still removing old files of this VM", hint="try again in a moment")
         if lack := self.lack(record):
             raise UnavailableError(lack, hint=f"see which nodes can take it with: formation vm why {record.spec.name}")
+        if record.spec.desired is Desired.RUNNING:
+            self.net.check_fixed_ports(record.vm_id, record.spec.publish, record.spec.local_ports)
 
     async def _receive(self, caller: NodeId, record: VmRecord, offer: Offer, stream: ByteStream) -> None:
         vm_id = record.vm_id
