@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Protocol, TypeVarTuple
+from typing import Protocol, TypeVar, TypeVarTuple
 
 import structlog
 import trio
@@ -22,6 +22,8 @@ import trio
 log = structlog.get_logger(__name__)
 
 Arguments = TypeVarTuple("Arguments")
+Error = TypeVar("Error", bound=BaseException)
+Value = TypeVar("Value", contravariant=True)
 
 # The first restarts fit between two renewals of the shortest lease.
 PAUSE_S_MIN, PAUSE_S_MAX = 0.5, 60.0
@@ -31,6 +33,13 @@ RECOVERY_S = 600.0
 LOG_INTERVAL_S = 60.0
 FAULT_FILE_VARIABLE = "FORMATION_FAULT_FILE"
 """This variable names an existing file that gets a line for each fault. The test suite uses it to notice restarts."""
+
+
+class TaskStatus(Protocol[Value]):
+    """The type of `task_status`. trio's own type is missing from the stubs that libp2p installs."""
+
+    def started(self, value: Value) -> None:
+        """Report that the task is ready."""
 
 
 @dataclass(slots=True)
@@ -74,7 +83,7 @@ class Faults:
         now_s = trio.current_time()
         self._by_task = {fault.task: fault for fault in self.recent()}
         fault = self._by_task.setdefault(task, Fault(task))
-        fault.error_type, fault.failed_s = type(_first_error(error)).__name__, now_s
+        fault.error_type, fault.failed_s = type(first_error(error)).__name__, now_s
         fault.count += 1
         self.total_count += 1
         if now_s >= fault.logged_s + LOG_INTERVAL_S:
@@ -163,7 +172,7 @@ class Service:
         """Start the service, and wait until it is ready."""
         await nursery.start(self.run if self.is_vital else self._supervise, name=self.name)
 
-    async def _supervise(self, *, task_status: _Status) -> None:
+    async def _supervise(self, *, task_status: TaskStatus[object]) -> None:
         readiness, start_error = _Readiness(task_status), None
 
         async def attempt() -> None:
@@ -186,15 +195,11 @@ async def start_tasks(nursery: trio.Nursery, tasks: Iterable[Task | Service]) ->
         await task.start(nursery)
 
 
-class _Status(Protocol):
-    def started(self, value: object) -> None: ...
-
-
 @dataclass(slots=True)
 class _Readiness:
     """Passes on only the first report of a service that is started repeatedly."""
 
-    status: _Status
+    status: TaskStatus[object]
     was_ready: bool = False
 
     def started(self, value: object = None) -> None:
@@ -203,5 +208,6 @@ class _Readiness:
             self.status.started(value)
 
 
-def _first_error(error: BaseException) -> BaseException:
-    return _first_error(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+def first_error(error: Error | BaseExceptionGroup[Error]) -> Error:
+    """Return an error itself, or the first one of a group, which may be nested."""
+    return first_error(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error

@@ -43,9 +43,8 @@ from formation.net.linux.icmp import ping_through
 from formation.net.nat.peer import PeerEnd
 from formation.net.nat.service import PathService
 from formation.net.wireguard.device import Peer, PortTakenError
-from formation.p2p.transport import TaskStatus
 from formation.releases import Capability
-from formation.supervision import supervise
+from formation.supervision import TaskStatus, supervise
 
 log = structlog.get_logger(__name__)
 

@@ -48,8 +48,7 @@ from formation.net.host.public_address import (
 from formation.net.lease import NicLease, PortForwarder, RunningGuest, TapOffer
 from formation.net.linux.namespace import is_namespace
 from formation.net.mesh import MeshService, mac_of
-from formation.p2p.transport import TaskStatus
-from formation.supervision import supervise
+from formation.supervision import TaskStatus, supervise
 
 log = structlog.get_logger(__name__)
 

@@ -58,11 +58,11 @@ from formation.core.errors import (
 )
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES
 from formation.node.http.caller import peer_uid
-from formation.p2p.transport import TaskStatus
 from formation.p2p.wire.frames import FrameDecoder, encode_frame
 from formation.state.log.block import BLOCK_OP_COUNT_MAX
 from formation.state.service import Level, StateService, Token, WriteRequest, unconfirmed
 from formation.state.view import View
+from formation.supervision import TaskStatus
 
 SOCKET_NAME = "bulk.sock"
 # A request fills at most one block (256 KiB), plus some overhead for accounts and lengths.

@@ -42,14 +42,13 @@ from formation.p2p.transport import (
     ConnectionCallback,
     Deliver,
     StreamHandler,
-    TaskStatus,
     Transport,
     TransportStatistics,
     Validate,
     Verdict,
 )
 from formation.p2p.wire.frames import FRAME_SIZE_MAX_BYTES
-from formation.supervision import contain, supervise
+from formation.supervision import TaskStatus, contain, supervise
 
 if TYPE_CHECKING:
     from formation.p2p.discovery.mdns import Mdns

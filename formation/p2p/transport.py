@@ -9,27 +9,18 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
 from formation.core.ids import NodeId
 from formation.p2p.score import Offence
+from formation.supervision import TaskStatus
 
 # Per message. libp2p silently drops RPCs above 1 MiB, and one RPC may carry several messages.
 GOSSIP_SIZE_MAX_BYTES = 512 * 1024
 # Larger reads gain nothing, because a Yamux frame carries at most 64 KiB.
 READ_SIZE_MAX_BYTES = 64 * 1024
-
-
-_T = TypeVar("_T", contravariant=True)
-
-
-class TaskStatus(Protocol[_T]):
-    """The type of `task_status`. trio's own type is missing from the stubs that libp2p installs."""
-
-    def started(self, value: _T) -> None:
-        """Report that the task is ready."""
 
 
 class Verdict(Enum):

@@ -24,7 +24,6 @@ from formation.core.model.workload.guest import NFS_VARIABLE
 from formation.core.units import format_size
 from formation.p2p.kad.wire import image_key
 from formation.p2p.service import P2pService
-from formation.p2p.transport import TaskStatus
 from formation.pack.base.rootfs import BaseFiles, PrepareBase, base_caches, prepare_base
 from formation.pack.builder.bases import Base, FindImage, base_of_image
 from formation.pack.builder.context import read_context, read_small_file
@@ -70,7 +69,7 @@ from formation.pack.store.caches import Caches
 from formation.pack.store.gc import ImageCollector, RemovalResult, StoreUsage
 from formation.pack.store.gc_policy import FindNeeds
 from formation.pack.store.index import ImageIndex, names_of
-from formation.supervision import supervise
+from formation.supervision import TaskStatus, supervise
 
 FORMFILE_NAME = "Formfile"
 

@@ -35,7 +35,6 @@ from formation.core.ids import NodeId
 from formation.core.intent import SignedIntent
 from formation.core.manifest import Manifest
 from formation.p2p.service import Offence, P2pService
-from formation.p2p.transport import TaskStatus
 from formation.state.change_feed import EVERYTHING, Change, ChangeFilter, Cursor, Feed, Gap, Level
 from formation.state.driver.broadcast import Broadcaster
 from formation.state.driver.checks import WriteChecks
@@ -85,6 +84,7 @@ from formation.state.sync.barrier import Freshness, ReadBarrier
 from formation.state.sync.peer_selection import voters_to_ask
 from formation.state.sync.service import Syncer
 from formation.state.view import View
+from formation.supervision import TaskStatus
 
 # Minimum gap between the starts of two commits. Without it, voters with a 0.2 ms fsync would acknowledge every block
 # separately, and messages are the main cost. The first commit after an idle period starts at once. A commit of lazy

@@ -21,7 +21,8 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.spec import Snapshot
 from formation.net.held_traffic import HeldTraffic
 from formation.net.lease import NicLease
-from formation.p2p.transport import ByteStream, TaskStatus
+from formation.p2p.transport import ByteStream
+from formation.supervision import TaskStatus
 from formation.testing.host import MEMORY_CHANNEL, FakeHost, FakeSnapshot, FakeVm
 from formation.vmm.hypervisor.capture import Capture, UnchangedDisk, make_token, marks_of
 from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, Feature

@@ -25,11 +25,11 @@ from formation.p2p.transport import (
     Deliver,
     OffenceCallback,
     StreamHandler,
-    TaskStatus,
     TransportStatistics,
     Validate,
     Verdict,
 )
+from formation.supervision import TaskStatus
 
 # How far a sender may be ahead of its reader, as in Yamux.
 WINDOW_SIZE_BYTES = 256 * 1024

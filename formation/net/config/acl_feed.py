@@ -11,9 +11,9 @@ from collections.abc import Callable
 from formation.core.event import RecordKind
 from formation.core.model.vm_networks import DEVICE_INFIX, KEY_PREFIX
 from formation.net.config.acl import Networks
-from formation.p2p.transport import TaskStatus
 from formation.state.service import ChangeFilter, Gap, Level, StateService
 from formation.state.view import View
+from formation.supervision import TaskStatus
 
 _WANTED = ChangeFilter(
     records=frozenset({RecordKind.VALUE}), levels=frozenset({Level.CERTIFIED, Level.FINAL}), key_prefix=KEY_PREFIX

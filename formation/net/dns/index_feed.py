@@ -9,8 +9,8 @@ from __future__ import annotations
 from formation.core.event import RecordKind, Topic
 from formation.core.ids import NodeId, is_vm_id
 from formation.net.dns.index import Names
-from formation.p2p.transport import TaskStatus
 from formation.state.service import ChangeFilter, Gap, Level, StateService
+from formation.supervision import TaskStatus
 
 _CLAIMED = ("handle", "name", "ingress")
 _PLACEMENT = "placement"

@@ -45,7 +45,7 @@ from formation.net.dns.wire import (
 from formation.net.dns.zone import Zone
 from formation.net.linux.namespace import open_socket
 from formation.p2p.limits.rate import Rate
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus
 
 log = structlog.get_logger(__name__)
 

@@ -28,7 +28,7 @@ from formation.net.dns.server import Place
 from formation.net.host.resolved_config import PLAIN_OUTPUT, link_settings, needed_fallbacks, suppressible_fallbacks
 from formation.net.host.resolver import Resolver, find_resolver
 from formation.net.linux.netlink import Netlink
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus
 
 log = structlog.get_logger(__name__)
 

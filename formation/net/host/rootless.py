@@ -32,7 +32,7 @@ from formation.net.nat.udp import SIZE_MAX_BYTES, Deliver, own_address
 from formation.net.wireguard.device import Address, Device, Endpoint, PeerChange, PortTakenError, WireGuard
 from formation.net.wireguard.kernel import WireGuardKernel
 from formation.net.wireguard.userspace import WireGuardGo
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus
 
 log = structlog.get_logger(__name__)
 

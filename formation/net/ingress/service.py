@@ -34,8 +34,7 @@ from formation.net.ingress.tunnel import IngressStreams
 from formation.net.mesh import MeshService
 from formation.net.service import NetService
 from formation.p2p.service import P2pService
-from formation.p2p.transport import TaskStatus
-from formation.supervision import supervise
+from formation.supervision import TaskStatus, supervise
 
 log = structlog.get_logger(__name__)
 

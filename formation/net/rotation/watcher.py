@@ -28,7 +28,8 @@ from formation.net.rotation.announcer import FRAME_INTERVAL_S, Announcer
 from formation.net.rotation.wire import PROTOCOL, ROTATION_SIZE_MAX_BYTES, Drain, Drained, Rotation, Watch
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.service import P2pService
-from formation.p2p.transport import ByteStream, TaskStatus
+from formation.p2p.transport import ByteStream
+from formation.supervision import TaskStatus
 
 log = structlog.get_logger(__name__)
 

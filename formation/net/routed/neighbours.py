@@ -16,7 +16,7 @@ from pathlib import Path
 import trio
 
 from formation.net.host.public_address import ANY_IPV4
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus
 
 # A neighbour that takes longer is stopped or hangs.
 GREETING_TIMEOUT_S = 2.0

@@ -33,8 +33,8 @@ from formation.net.routed.neighbours import Neighbours
 from formation.net.routed.paths import GuestPaths
 from formation.net.routed.table import AppPort, PortKey, PortStatus, app_ports, grants_of, routed_ports
 from formation.net.service import NetService
-from formation.p2p.transport import TaskStatus
 from formation.state.service import StateService
+from formation.supervision import TaskStatus
 
 # An idle look costs only a few comparisons.
 LOOK_S = 0.5

@@ -26,11 +26,11 @@ class Diagnostics:
     def __init__(self, problems: Problems, notifier: Notifier, household: Household) -> None:
         self.problems = problems
         self._notifier, self._household = notifier, household
-        self._features: list[Feature] = []
+        self.features: list[Feature] = []
 
     def add(self, feature: Feature) -> None:
         """Include a feature in all reports."""
-        self._features.append(feature)
+        self.features.append(feature)
         for source in feature.problems:
             self.problems.add_source(_ContainedSource(f"{feature.name} (problems)", source))
 
@@ -40,7 +40,7 @@ class Diagnostics:
         # Another node reports a problem of its own once to each of its owners.
         shown = dict.fromkeys((one.kind, one.text, one.hint) for one in problems if self._household.shows(one, viewer))
         warnings = [Trouble(kind=kind, text=text, hint=hint) for kind, text, hint in shown]
-        for feature in self._features:
+        for feature in self.features:
             for advise in feature.advice:
                 with contained(f"{feature.name} (advice)"):
                     warnings += advise()
@@ -48,7 +48,7 @@ class Diagnostics:
 
     async def probe(self) -> dict[str, Finding]:
         """Run all probes concurrently, and return their findings in the order of the features."""
-        probes = [(feature, probe) for feature in self._features for probe in feature.probes]
+        probes = [(feature, probe) for feature in self.features for probe in feature.probes]
         results = [_failure(feature) for feature, _ in probes]
 
         async def run(index: int) -> None:
@@ -64,7 +64,7 @@ class Diagnostics:
     def check(self) -> dict[str, Finding]:
         """Run all checks."""
         findings: dict[str, Finding] = {}
-        for feature in self._features:
+        for feature in self.features:
             for check in feature.checks:
                 result = _failure(feature)
                 with contained(f"{feature.name} (checks)"):
@@ -75,7 +75,7 @@ class Diagnostics:
     def metrics_text(self) -> str:
         """Collect all metrics, and render them in the Prometheus text format."""
         snapshot = MetricSnapshot()
-        for feature in self._features:
+        for feature in self.features:
             for collect in feature.metrics:
                 with contained(f"{feature.name} (metrics)"):
                     collect(snapshot)

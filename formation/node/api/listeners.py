@@ -23,10 +23,9 @@ from formation.node.dashboard.server import Dashboard
 from formation.node.http.caller import Application
 from formation.node.http.certificate import check_certificate, own_certificate
 from formation.node.http.connection import use_connections
-from formation.node.http.problem import first_error
 from formation.node.queries.local import LocalNode
 from formation.node.settings import NodeSettings, split_host_port
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus, first_error
 
 log = structlog.get_logger(__name__)
 

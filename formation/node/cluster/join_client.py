@@ -33,8 +33,9 @@ from formation.core.model.peer_address import host_and_port, is_public_address
 from formation.node.cluster import join_wire
 from formation.node.cluster.join_wire import JoinRequest, JoinResponse
 from formation.p2p.router.rpc import Requests
-from formation.p2p.transport import TaskStatus, Transport
+from formation.p2p.transport import Transport
 from formation.p2p.wire.multiaddrs import is_circuit
+from formation.supervision import TaskStatus
 
 # Delay between the dials of one member's addresses (RFC 8305).
 DIAL_STAGGER_S = 0.25

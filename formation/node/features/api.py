@@ -13,8 +13,7 @@ from formation.node.http.auth import RemoteAuth
 from formation.node.http.caller import Application, LocalAuth
 from formation.node.http.token import api_token
 from formation.node.queries.local import LocalNode
-from formation.p2p.transport import TaskStatus
-from formation.supervision import Service
+from formation.supervision import Service, TaskStatus
 
 
 def api_feature(local: LocalNode, key: KeyPair, api: Application, devices: Devices) -> Feature:

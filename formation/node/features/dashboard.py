@@ -11,8 +11,7 @@ from formation.node.api.overview import OverviewApi
 from formation.node.dashboard.server import Dashboard
 from formation.node.feature import Feature
 from formation.node.queries.local import LocalNode
-from formation.p2p.transport import TaskStatus
-from formation.supervision import Service, Task
+from formation.supervision import Service, Task, TaskStatus
 from formation.vmm.service.use import Uses
 
 

@@ -22,8 +22,7 @@ from formation.node.feature import Feature
 from formation.node.observability.doctor import Finding, Mark, ok
 from formation.node.observability.prometheus import MetricSnapshot, counter
 from formation.node.queries.local import LocalNode
-from formation.p2p.transport import TaskStatus
-from formation.supervision import Service, Task
+from formation.supervision import Service, Task, TaskStatus
 
 DNS_ANSWERS = counter("formation_dns_answers_total", "DNS answers from the cluster's zone, by response code.", "outcome")
 DNS_FORWARDED = counter("formation_dns_forwarded_total", "DNS queries forwarded to upstream resolvers.", "outcome")

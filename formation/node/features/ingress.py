@@ -16,8 +16,7 @@ from formation.node.observability.prometheus import MetricSnapshot, counter, gau
 from formation.node.owner.problem import Problem
 from formation.node.queries.local import LocalNode
 from formation.node.queries.problems import START_DELAY_S, certificate_problem
-from formation.p2p.transport import TaskStatus
-from formation.supervision import Service
+from formation.supervision import Service, TaskStatus
 
 INGRESS_OPEN = gauge("formation_ingress_open", "Open ingress connections, to clients and to guests.")
 INGRESS_CONNECTIONS = counter("formation_ingress_connections_total", "Connections accepted by the ingress.")

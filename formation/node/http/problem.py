@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 from formation.core.errors import FormationError
+from formation.supervision import first_error
 
 HTTP_STATUS = {
     "usage": 400,
@@ -20,7 +21,6 @@ HTTP_STATUS = {
 
 
 MEDIA_TYPE = "application/problem+json"
-E = TypeVar("E", bound=BaseException)
 
 
 def problem_json(error: FormationError, *, status: int | None = None) -> dict[str, Any]:
@@ -48,9 +48,3 @@ def only_formation_error(group: BaseExceptionGroup[BaseException]) -> FormationE
     """Return the first error of a group that contains only `FormationError`s, otherwise None."""
     errors, others = group.split(FormationError)
     return first_error(errors) if errors is not None and others is None else None
-
-
-def first_error(group: BaseExceptionGroup[E]) -> E:
-    """Return the first exception in a group, which may be nested."""
-    first = group.exceptions[0]
-    return first_error(first) if isinstance(first, BaseExceptionGroup) else first

@@ -65,11 +65,14 @@ class Node:
     status: StatusReport
     dashboard: Dashboard = field(default_factory=Dashboard)
     faults: Faults = field(default_factory=Faults)
-    features: list[Feature] = field(default_factory=list)
+
+    @property
+    def features(self) -> list[Feature]:
+        """The features, in the order in which they start."""
+        return self.diagnostics.features
 
     def add(self, feature: Feature) -> None:
         """Add a feature before the node starts."""
-        self.features.append(feature)
         self.diagnostics.add(feature)
 
     def tasks(self) -> list[Task | Service]:

@@ -34,8 +34,9 @@ from formation.p2p.libp2p.setup import parse_id
 from formation.p2p.libp2p.stream import Libp2pStream
 from formation.p2p.nat.connections import Route, RouteCallback
 from formation.p2p.nat.wire import Limit, agent_in_identify, observed_in_identify, receive_message
-from formation.p2p.transport import READ_SIZE_MAX_BYTES, ByteStream, TaskStatus
+from formation.p2p.transport import READ_SIZE_MAX_BYTES, ByteStream
 from formation.p2p.wire.multiaddrs import Circuit, Scope, address_of, endpoint_of, family_of, is_direct, scope_of
+from formation.supervision import TaskStatus
 
 # Covers a relay, two NATs and a handshake, at 300 ms per round trip on the slowest expected links.
 UPGRADE_TIMEOUT_S = 10.0

@@ -49,13 +49,12 @@ from formation.p2p.transport import (
     Deliver,
     OffenceCallback,
     StreamHandler,
-    TaskStatus,
     TransportStatistics,
     Validate,
     Verdict,
 )
 from formation.p2p.wire.multiaddrs import Scope, is_circuit, parse_circuit, scope_of_address
-from formation.supervision import report_fault
+from formation.supervision import TaskStatus, report_fault
 
 # Per address. TCP, Noise and Yamux take 4 round trips, of 300 ms on the slowest expected links.
 DIAL_TIMEOUT_S = 5.0

@@ -28,7 +28,8 @@ from formation.core.errors import ConflictError, HostError
 from formation.core.linux.architecture import NATIVE, Architecture
 from formation.core.spec import PortMap, Snapshot
 from formation.net.lease import NicLease
-from formation.p2p.transport import ByteStream, TaskStatus
+from formation.p2p.transport import ByteStream
+from formation.supervision import TaskStatus
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.console import Console
 from formation.vmm.host.numa import CpuShare

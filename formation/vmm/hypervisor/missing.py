@@ -11,7 +11,7 @@ import trio
 
 from formation.core.errors import HostError, NotFoundError
 from formation.core.spec import Snapshot
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import DiskSpace
 from formation.vmm.hypervisor.interface import Capabilities

@@ -18,7 +18,7 @@ from pathlib import Path
 import trio
 
 from formation.core.errors import HostError
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.interface import Arrival, BootedVm, BootRequest, Hypervisor
 from formation.vmm.hypervisor.process.disk_files import has_reflinks

@@ -21,8 +21,7 @@ from formation.core.errors import ConflictError
 from formation.core.ids import NodeId
 from formation.core.model.sharing import SharingPolicy
 from formation.core.spec import Cordon, Desired
-from formation.p2p.transport import TaskStatus
-from formation.supervision import Task, start_tasks, supervise
+from formation.supervision import Task, TaskStatus, start_tasks, supervise
 from formation.vmm.allocator.autoscaler import Scaler
 from formation.vmm.allocator.cordon import LocalCordon
 from formation.vmm.allocator.local_sharing import LocalSharing

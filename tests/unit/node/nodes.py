@@ -28,9 +28,8 @@ from formation.node.settings import NodeSettings
 from formation.node.wiring.assembly import assemble
 from formation.node.wiring.node import Node
 from formation.p2p.service import P2pService
-from formation.p2p.transport import TaskStatus
 from formation.pack.service import PackService
-from formation.supervision import start_tasks
+from formation.supervision import TaskStatus, start_tasks
 from formation.testing.fabric import FakeFabric
 from formation.testing.host import FakeHost, FakeVm
 from formation.testing.hypervisor import FakeHypervisor

@@ -27,13 +27,13 @@ from formation.core.intent import NONCE_SIZE_BYTES, Intent, SignedIntent, sign_i
 from formation.core.manifest import Manifest, found_network
 from formation.core.spec import Desired, Resources, VmPhase
 from formation.p2p.service import P2pService
-from formation.p2p.transport import TaskStatus
 from formation.state.change_feed import Change, Level
 from formation.state.replica import gossip, sync_wire
 from formation.state.replica.effects import Tick, WakeAt
 from formation.state.replica.gossip import TOPICS, topic_name
 from formation.state.replica.journal import JournalKind
 from formation.state.service import StateService
+from formation.supervision import TaskStatus
 from formation.testing.store import MemoryDisk, MemoryStore
 from formation.testing.transport import LoopbackNetwork
 

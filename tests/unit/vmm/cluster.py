@@ -15,7 +15,8 @@ from formation.core.errors import FormationError
 from formation.core.ids import NodeId
 from formation.core.spec import Desired, VmPhase
 from formation.p2p.router.rpc import RequestHandler, Requests
-from formation.p2p.transport import ByteStream, StreamHandler, TaskStatus
+from formation.p2p.transport import ByteStream, StreamHandler
+from formation.supervision import TaskStatus
 from formation.testing.host import FakeHost, FakeVm, MemoryLog
 from formation.testing.hypervisor import FakeHypervisor
 from formation.testing.transport import LoopbackNetwork, LoopbackTransport, address_of

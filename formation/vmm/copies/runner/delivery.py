@@ -11,7 +11,7 @@ import trio
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.event.copies import Receipt
 from formation.core.ids import NodeId
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus
 from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.runner.candidates import Candidates
 from formation.vmm.copies.stores import Stores

@@ -24,7 +24,7 @@ from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import StarvedError
 from formation.core.linux.architecture import Architecture
 from formation.core.spec import Snapshot
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus
 from formation.vmm.guard import STOP_FILE
 from formation.vmm.guest.console import FileLog
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of

@@ -21,8 +21,7 @@ from formation.core.errors import ConflictError, FormationError, HostError, Unav
 from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import StarvedError, raise_if_starved
 from formation.core.model.guest_exec import BUSYBOX
-from formation.p2p.transport import TaskStatus
-from formation.supervision import supervise
+from formation.supervision import TaskStatus, supervise
 from formation.vmm.guard import ASKED_FILE
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.agent_wire import NONCE_SIZE_BYTES, SHUTDOWN, greeting

@@ -24,7 +24,7 @@ from formation.core.errors import ConflictError, HostError
 from formation.core.linux.architecture import Architecture
 from formation.net.held_traffic import HeldTraffic, temporary_forwards
 from formation.net.lease import NicLease
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus
 from formation.vmm.guest.console import FileLog
 from formation.vmm.hypervisor.hardware import NO_QUOTA, Quota, Volume
 from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Capabilities

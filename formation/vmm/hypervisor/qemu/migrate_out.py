@@ -23,7 +23,8 @@ import trio
 
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.units import MIB
-from formation.p2p.transport import ByteStream, TaskStatus
+from formation.p2p.transport import ByteStream
+from formation.supervision import TaskStatus
 from formation.vmm.hypervisor.interface import OpenChannel
 from formation.vmm.hypervisor.process.file_sync import END_OF_ROUND, RemoteDisk
 from formation.vmm.hypervisor.process.migrate import MACHINE, SENT, describe_guest, request_step

@@ -16,7 +16,7 @@ from formation.net.ingress.haproxy.process import stop_all
 from formation.net.ingress.service import IngressService
 from formation.net.ingress.settings import IngressSettings
 from formation.net.service import NetService
-from formation.p2p.transport import TaskStatus
+from formation.supervision import TaskStatus
 from tests.unit.net.ingress.world import (
     GET,
     HOST,

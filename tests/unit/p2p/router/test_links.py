@@ -13,8 +13,8 @@ from formation.core.ids import NodeId
 from formation.p2p.peers.presence import Presence
 from formation.p2p.router import links
 from formation.p2p.router.links import KEEPALIVE_INTERVAL_S, LINK_PROTOCOL, SILENCE_MAX_S, Links
-from formation.p2p.transport import TaskStatus
 from formation.p2p.wire.frames import FRAME_SIZE_MAX_BYTES, encode_frame
+from formation.supervision import TaskStatus
 from formation.testing.transport import LoopbackNetwork, LoopbackTransport, address_of
 
 KEEPALIVE_SIZE_BYTES = len(encode_frame(b""))

@@ -20,9 +20,9 @@ from pathlib import Path
 import trio
 
 from formation.net.lease import NicLease
-from formation.p2p.transport import TaskStatus
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
 from formation.pack.manifest import ImageManifest, parse_manifest
+from formation.supervision import TaskStatus
 from formation.vmm.hypervisor.detect import choose_hypervisor
 from formation.vmm.hypervisor.hardware import Volume
 from formation.vmm.hypervisor.interface import BootRequest, Hypervisor

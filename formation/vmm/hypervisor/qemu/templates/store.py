@@ -28,9 +28,8 @@ import trio
 from formation.core.errors import FormationError, HostError
 from formation.core.ids import vm_id_of
 from formation.core.units import GIB, MIB
-from formation.p2p.transport import TaskStatus
 from formation.pack.base.guest_runtime import INITRAMFS_SIZE_MAX_BYTES
-from formation.supervision import contain
+from formation.supervision import TaskStatus, contain
 from formation.vmm.hypervisor.interface import BootRequest
 from formation.vmm.hypervisor.process.handle import boot_id
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
