@@ -26,7 +26,7 @@ ROOT = Path(__file__).parents[2]
 # Two nodes, a few guests of 192 MiB, and the page cache for the shared directories.
 MEMORY_MIB = 3072
 DISK_SIZE_BYTES = 16 * GIB
-# The machine reports every five seconds that it is alive. Emulated nested virtualisation occasionally freezes.
+# The machine reports every five seconds that it is alive.
 SILENCE_MAX_S = 180.0
 _APT_TIMEOUT_S = 600
 _HEARTBEAT = "outer: alive"
@@ -72,9 +72,11 @@ exec >/dev/hvc0 2>&1 </dev/null
 mount --move . /
 exec chroot . /outer/busybox sh /outer/main
 """
+# No guest may run on CPU 0. Whenever any emulated CPU restores its FPU state, QEMU's `cpu_clear_ignne` rewrites a word of CPU 0
+# without a lock. That word also says whether nested paging is on, so a lost update resets the guest or the whole machine.
 _MAIN = """\
 while :; do echo '{heartbeat}'; /outer/busybox sleep 5; done &
-cd {root} && /outer/busybox env -i {command}
+cd {root} && /outer/busybox taskset -c 1,2 /outer/busybox env -i {command}
 echo "{exit}$?"
 /outer/busybox sleep 1
 /outer/busybox poweroff -f
@@ -208,7 +210,7 @@ def _qemu(tree: Path, shares: Sequence[tuple[Path, bool]], *, initramfs: str, di
         *("setpriv", "--pdeathsig", "KILL", "env", f"QEMU_MODULE_DIR={libraries}/qemu"),
         *(libraries / "ld-linux-x86-64.so.2", "--library-path", libraries, tree / "usr/bin/qemu-system-x86_64"),
         *("-L", tree / "usr/share/qemu", "-L", tree / "usr/share/seabios", "-nodefaults", "-no-user-config", "-no-reboot"),
-        *("-machine", "q35", "-accel", "tcg,thread=multi,tb-size=512", "-cpu", "EPYC,+svm,+npt,check=off", "-smp", "2"),
+        *("-machine", "q35", "-accel", "tcg,thread=multi,tb-size=512", "-cpu", "EPYC,+svm,+npt,check=off", "-smp", "3"),
         *("-m", str(MEMORY_MIB), "-display", "none", "-serial", f"file:{log}", "-device", "virtio-rng-pci"),
         *("-kernel", tree / "vmlinuz", "-initrd", initramfs, "-append", "console=ttyS0 loglevel=5 panic=-1 mitigations=off"),
         *("-drive", f"file={disk},format=raw,if=virtio,cache=unsafe"),
