@@ -367,7 +367,7 @@ def offered_capacity(settings: NodeSettings, *, stored_bytes: int = 0) -> Resour
         ) from exc
     reserve_mib = min(MEMORY_RESERVE_MIB, memory_mib // 4)
     return Resources(
-        vcpus=settings.vcpus or (os.cpu_count() or 1) * VCPUS_PER_CORE,
+        vcpus=settings.vcpus or len(os.sched_getaffinity(0)) * VCPUS_PER_CORE,
         memory_mib=settings.memory_mib or memory_mib - reserve_mib,
         disk_gib=settings.disk_gib or disk_gib,
     )

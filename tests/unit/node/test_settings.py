@@ -106,12 +106,12 @@ def test_the_default_capacity_follows_from_the_host(tmp_path: Path, monkeypatch:
     """It is twice the cores, the memory minus 1 GiB (at most a quarter), and 90% of the free disk space."""
     pages = {"SC_PAGE_SIZE": 4096, "SC_PHYS_PAGES": 8 * GIB // 4096}
     monkeypatch.setattr("os.sysconf", pages.__getitem__)
-    monkeypatch.setattr("os.cpu_count", lambda: 3)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 1, 2})
     monkeypatch.setattr("shutil.disk_usage", lambda _: type("Usage", (), {"free": 100 * GIB}))
     offered = offered_capacity(settings(data_dir=str(tmp_path)))
     assert (offered.vcpus, offered.memory_mib, offered.disk_gib) == (6, 7 * 1024, 90)
     pages["SC_PHYS_PAGES"] = 2 * GIB // 4096
-    monkeypatch.setattr("os.cpu_count", lambda: None)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: {4})
     offered = offered_capacity(settings(data_dir=str(tmp_path)))
     assert (offered.vcpus, offered.memory_mib) == (2, 1536)
 
