@@ -5,6 +5,7 @@ import json
 import re
 import shutil
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -149,3 +150,14 @@ def test_a_friends_problems_are_not_the_owners(monkeypatch):
     monkeypatch.setattr("formation.node.queries.problems.START_DELAY_S", 10)
     monkeypatch.setattr(World, "vms_of", lambda *_: [])
     play(story, monkeypatch)
+
+
+async def test_an_account_that_could_not_be_saved_is_saved_at_its_next_use(tmp_path):
+    owners, directory = SimpleNamespace(accounts=lambda: [USER.account_id]), tmp_path / "data"
+    household = Household(directory, owners, ())
+    directory.touch()
+    await household.note_use(OTHER.account_id)
+    directory.unlink()
+    directory.mkdir()
+    await household.note_use(OTHER.account_id)
+    assert Household(directory, owners, ()).includes(OTHER.account_id)

@@ -31,6 +31,7 @@ class Household:
         self._path, self._owners, self._operators = data_dir / FILE_NAME, owners, operators
         self._lock = trio.Lock()
         self._used: list[str] = []
+        self._is_saved = True
         # The next command of each account restores what a damaged file has lost.
         with suppress(UnreadableFileError):
             self._used = list(read_list(self._path, "accounts", str, fix=""))
@@ -48,10 +49,14 @@ class Household:
 
     async def note_use(self, account: str) -> None:
         """Remember an account whose intent has arrived on the unix socket. A full disk does not fail that intent."""
-        if account in self._used or account in self._owners.accounts():
-            return
-        self._used = [*self._used, account][-USED_COUNT_MAX:]
+        if account not in self._used and account not in self._owners.accounts():
+            self._used, self._is_saved = [*self._used, account][-USED_COUNT_MAX:], False
+        if not self._is_saved:
+            await self._save()
+
+    async def _save(self) -> None:
         async with self._lock:
-            data = encode_file({"accounts": self._used})
+            used = self._used
             with suppress(OSError):
-                await trio.to_thread.run_sync(partial(replace_durably, self._path, data, mode=0o600))
+                await trio.to_thread.run_sync(partial(replace_durably, self._path, encode_file({"accounts": used}), mode=0o600))
+                self._is_saved = used == self._used
