@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from formation.api.apps import GET_NODE_PORTS, NodePorts
+from formation.api.apps import GET_NODE_PORTS, NodePort, NodePorts
 from formation.api.cluster import LIST_PEERS
-from formation.api.dns import GET_INGRESS, IngressStatus
+from formation.api.dns import GET_INGRESS, IngressStatus, ShownPublication
 from formation.api.vms import ShownVm
 from formation.client.vms.condition import app_of, label_of, service_name, service_of
 from formation.core.errors import NotFoundError
@@ -57,28 +58,38 @@ def app_urls(api: Client, owner: str, members: Sequence[ShownVm]) -> tuple[Endpo
     ingress = api.fetch(GET_INGRESS)
     login = api.ssh.address.command if api.ssh else ""
     search = partial(api.fetch, LIST_PEERS, query={"role": "ingress"})
-    return urls_from(owner, members, ingress, node_ports(api), ingress_nodes=search, client_host=api.remote_host, login=login)
+    return NodeUrls(ingress, node_ports(api), ingress_nodes=search, client_host=api.remote_host, login=login).of_app(
+        owner, members
+    )
 
 
-def urls_from(
-    owner: str,
-    members: Sequence[ShownVm],
-    ingress: IngressStatus,
-    node: NodePorts,
-    *,
-    ingress_nodes: Callable[[], Sized],
-    client_host: str,
-    login: str = "",
-) -> tuple[Endpoint, ...]:
-    """Like `app_urls`, from a node's responses. `_ports` describes `client_host` and `login`."""
-    vms = [vm for vm in members if not vm["spec"].get("stands_in_for")]
-    services = {service_name(vm) or label_of(vm): service_of(vm) for vm in vms}
-    routes = [each for each in ingress["published"] if each["owner"] == owner and each["to"] in services]
-    missing = "" if not routes or ingress["is_ingress"] or ingress_nodes() else _NO_INGRESS
-    found = [Endpoint(services[each["to"]], _route_url(each, ingress), missing or each["lack"]) for each in routes]
-    routed = {(services[each["to"]], port) for each in routes for port in (each["port"], each["tls_port"])}
-    ports = (each for vm in vms for each in _ports(vm, routed, node, client_host=client_host, login=login))
-    return (*found, *dict.fromkeys(ports))
+class NodeUrls:
+    """Finds the addresses of any number of apps in one node's responses. `_ports` describes `client_host` and `login`."""
+
+    def __init__(
+        self, ingress: IngressStatus, node: NodePorts, *, ingress_nodes: Callable[[], Sized], client_host: str, login: str = ""
+    ) -> None:
+        self._ingress, self._ingress_nodes = ingress, ingress_nodes
+        self._ports_of = partial(_ports, node=node, client_host=client_host, login=login)
+        self._routes: dict[tuple[str, str], list[ShownPublication]] = defaultdict(list)
+        for route in ingress["published"]:
+            self._routes[route["owner"], route["to"]].append(route)
+        self._served: dict[tuple[str, str, str], list[NodePort]] = defaultdict(list)
+        for port in node["ports"]:
+            self._served[port["owner"], port["app"], port["service"]].append(port)
+
+    def of_app(self, owner: str, members: Sequence[ShownVm]) -> tuple[Endpoint, ...]:
+        """See `app_urls`."""
+        ingress, vms = self._ingress, [vm for vm in members if not vm["spec"].get("stands_in_for")]
+        services = {service_name(vm) or label_of(vm): service_of(vm) for vm in vms}
+        routes = sorted((each for name in services for each in self._routes[owner, name]), key=lambda each: each["name"])
+        missing = "" if not routes or ingress["is_ingress"] or self._ingress_nodes() else _NO_INGRESS
+        found = [Endpoint(services[each["to"]], _route_url(each, ingress), missing or each["lack"]) for each in routes]
+        routed = {(services[each["to"]], port) for each in routes for port in (each["port"], each["tls_port"])}
+        ports: list[Endpoint] = []
+        for vm in vms:
+            ports += self._ports_of(vm, routed, self._served[vm["owner"], app_of(vm), service_of(vm)])
+        return (*found, *dict.fromkeys(ports))
 
 
 _NO_INGRESS = "no known node has the ingress role; see docs/reference/ingress.md"
@@ -97,7 +108,7 @@ def _route_url(route: Mapping[str, Any], ingress: Mapping[str, Any]) -> str:
 
 
 def _ports(
-    vm: ShownVm, routed: set[tuple[str, int]], node: NodePorts, *, client_host: str, login: str = ""
+    vm: ShownVm, routed: set[tuple[str, int]], served: Sequence[NodePort], *, node: NodePorts, client_host: str, login: str = ""
 ) -> Iterator[Endpoint]:
     """Yield a VM's ports, at the connected node if that answers on them.
 
@@ -107,12 +118,7 @@ def _ports(
     if vm["phase"] != "running":
         return
     is_on_node = vm["placement"] is not None and vm["placement"]["node_id"] == node["node_id"]
-    own = (vm["owner"], app_of(vm), service)
-    known = {
-        (each["transport"], each["port"]): each
-        for each in node["ports"]
-        if (each["owner"], each["app"], each["service"]) == own
-    }
+    known = {(each["transport"], each["port"]): each for each in served}
     public = {(guest, transport): host for guest, transport, host in spec["publish"]}
     for guest, transport, host in vm["status"]["ports"]:
         # A free port that exists only for the ingress nodes is of no interest.

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
 import trio
 
 from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
-from formation.api.vms import ShownVm
 from formation.backup.folders.choice import include_command, mounted_folders
 from formation.client.apps.heartbeat import resume_command_from
 from formation.client.apps.status import summarise
-from formation.client.apps.urls import Endpoint, urls_from
+from formation.client.apps.urls import NodeUrls
 from formation.core.app import AppRecord, release_in_use
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import NotFoundError
@@ -40,7 +39,6 @@ INGRESS_SEARCH_INTERVAL_S, INGRESS_SEARCH_TIMEOUT_S = 60.0, 2.0
 
 _Targets = Sequence[tuple[str, str]]
 """These are the node id and the name of each of an account's backup targets."""
-_UrlsOf = Callable[[str, Sequence[ShownVm]], Sequence[Endpoint]]
 
 
 class OverviewApi:
@@ -79,9 +77,7 @@ class OverviewApi:
                 self._ingress_nodes = list(await local.p2p.find_providers(role_key("ingress"), count_max=1))
         ports = await self._ports.get_ports(request)
         # The URLs are those that `app show` prints on another device.
-        urls = partial(
-            urls_from, ingress=ingress, node=ports, ingress_nodes=self._ingress_nodes.copy, client_host=ports["address"]
-        )
+        urls = NodeUrls(ingress, ports, ingress_nodes=self._ingress_nodes.copy, client_host=ports["address"])
         status, now_ms = self._status.summary(owner), local.clock.now_ns() // NS_PER_MS
         members: dict[str, list[VmRecord]] = {}
         for vm in sorted((vm for vm in local.state.view.vms() if owner in ("", vm.owner)), key=lambda vm: vm.spec.name):
@@ -103,7 +99,7 @@ class OverviewApi:
             "vm_use": {vm_id: self.history.series(vm_id, now_ms // 1000) for vm_id in others},
         }
 
-    def _app(self, urls: _UrlsOf, app: AppRecord, targets: _Targets, members: list[VmRecord], now_ms: int) -> AppOverview:
+    def _app(self, urls: NodeUrls, app: AppRecord, targets: _Targets, members: list[VmRecord], now_ms: int) -> AppOverview:
         vms = [self._vm_views.show(vm) for vm in members]
         resume = resume_command_from(partial(StateQueries(self._local).value, app.owner, level=Level.CERTIFIED), app, now_ms)
         summary = summarise(app, vms, resume=resume)
@@ -116,7 +112,7 @@ class OverviewApi:
             "owner": app.owner,
             "state": state,
             "vms": states,
-            "urls": [{"url": each.url, "remark": each.remark} for each in urls(app.owner, vms)],
+            "urls": [{"url": each.url, "remark": each.remark} for each in urls.of_app(app.owner, vms)],
             "copy": copy_finding(vms, now_ms),
             "backup": self._with_left_out(app, self._backup(app, targets, now_ms)),
             "use": self.history.series(app_key(app.owner, app.name), now_ms // 1000),

@@ -36,7 +36,7 @@ async def deploy(world, user, name, version=0):
         "environment": {"SERVICE": name, "VERSION": str(version), "START_S": "0"},
         "expose": [PORT],
         "volumes": ["data:/data"],
-        "x-formation": {"failover": "off"},
+        "x-formation": {"failover": "off", "hostname": f"{name}.example.org", "port": PORT},
     }
     (directory := world.folder / "apps" / name).mkdir(parents=True, exist_ok=True)
     (directory / "compose.yaml").write_text(json.dumps({"services": {name: service}, "volumes": {"data": {}}}))
