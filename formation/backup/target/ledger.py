@@ -62,16 +62,17 @@ class Ledger:
     def __init__(self, storage: Storage, index: PackIndex, app: str, key: WriterKey, listed: Mapping[str, int]) -> None:
         self._storage, self._index, self._key = storage, index, key
         self._present: dict[BackupName, bool] = {}
-        self._files = set(listed)
+        prefix = f"{app}.{key.writer}."
+        self._files = {file for file in listed if file.startswith(prefix)}
         self._leftovers: list[str] = []
         # Version 0.3.0 kept a note for each record.
         for file in filter(parse_backup_name, index.notes()):
             index.set_record_state(file, State.STORED)
             index.set_note(file, None)
         states = index.record_states()
-        for file in sorted({*states, *listed}):
+        for file in sorted({*states, *self._files}):
             name = parse_backup_name(file.removesuffix(PARTIAL_SUFFIX))
-            if name is None or (name.app, name.writer) != (app, key.writer):
+            if name is None or not file.startswith(prefix):
                 continue
             is_listed, state = 0 < name.size_bytes == listed.get(file), states.get(file)
             if file.endswith(PARTIAL_SUFFIX) or (state == State.CHANGING and not is_listed):
@@ -91,9 +92,10 @@ class Ledger:
 
     def summary(self, name: BackupName) -> Summary | None:
         """Return None if the record cannot be read, and was never read."""
-        if not self._index.record_summary(str(name)) and self._present[name]:
-            self.verify(name)
         data = self._index.record_summary(str(name))
+        if not data and self._present[name]:
+            self.verify(name)
+            data = self._index.record_summary(str(name))
         return msgspec.json.decode(data, type=Summary) if data else None
 
     def open(self, name: BackupName) -> AppBackup | None:

@@ -82,7 +82,8 @@ class Visit:
             self._change_disk(marker)
         self.entry.update(seen_ms=self.local.now_ms())
         self.listed = sorted(filter(None, map(parse_backup_name, files)))
-        own = {name.app for name in self.listed if name.writer == self.target.key.writer}
+        writer = self.target.key.writer
+        own = {name.app for name in self.listed if name.writer == writer}
         self.apps = sorted(own | await self.run(self._open_cache))
 
     @asynccontextmanager
