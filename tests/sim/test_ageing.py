@@ -7,7 +7,7 @@ import trio
 
 from formation.state.change_feed import Feed
 from formation.state.replica.positions import Positions
-from tests.sim.nodes.ageing import deploy, live_a_day, measure, move_in, query_costs
+from tests.sim.nodes.ageing import DAY_S, container_sizes, deploy, live_a_day, measure, move_in, query_costs
 from tests.sim.nodes.run import play_story
 
 pytestmark = pytest.mark.slow
@@ -37,22 +37,45 @@ def test_each_further_app_adds_the_same_cost_to_a_query():
     assert {name for name in many if many[name] - more[name] > 1.1 * (more[name] - few[name])} == set()
 
 
+def test_a_voter_forgets_the_lanes_of_a_member_that_keeps_restarting():
+    async def story(world, user):
+        await world.found()
+        for _ in range(4):
+            await world.kill(1)
+            await world.boot_machines(1)
+            for _ in range(3):
+                await user._terminal.run(lambda cloud: cloud.put("note", b""), 1)
+                await trio.sleep(3)
+        sizes = container_sizes(world[0].state.replica)
+        assert world[0].state.replica.state.closed
+        assert (sizes["VoteStore.closed"], sizes["VoteStore.final_seqs"]) == (0, len(world[0].state.replica.state.lanes))
+
+    play_story(story, node_count=2)
+
+
 @pytest.mark.deep("seeds")
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize(("app_count", "day_count"), [(3, 36)])
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(("app_count", "day_count"), [(20, 90)])
 def test_nothing_grows_with_age_on_a_voter_or_a_follower(app_count, day_count, monkeypatch):
     samples = []
 
     async def story(world, user):
         await move_in(world, user, app_count)
+        replicas = [node.state.replica for node in world.running.values()]
         for day in range(1, day_count + 1):
             await live_a_day(world, user, day)
             gc.collect(0)
             if day % (day_count // 3) == 0:
                 samples.append(await measure(world))
+        assert replicas == [node.state.replica for node in world.running.values()], "a snapshot has reset what may have grown"
 
     for name, limit in WINDOWS.items():
         monkeypatch.setattr(f"formation.state.{name}", limit)
+    # The skipped part of a day must count as ordinary time: connections stay, and points expire.
+    monkeypatch.setattr("formation.p2p.router.links.SILENCE_MAX_S", 2 * DAY_S)
+    monkeypatch.setattr("formation.p2p.router.ping.SILENCE_MAX_S", 2 * DAY_S)
+    for module in ("apply", "time_steps"):
+        monkeypatch.setattr(f"formation.state.machine.{module}.GAP_MS_MAX", 2 * DAY_S * 1000)
     monkeypatch.setitem(Feed.__init__.__kwdefaults__, "count_max", 256)
     monkeypatch.setitem(Positions.__init__.__kwdefaults__, "block_count_max", 256)
     play_story(story, node_count=2)
