@@ -37,18 +37,20 @@ def test_each_further_app_adds_the_same_cost_to_a_query():
     assert {name for name in many if many[name] - more[name] > 1.1 * (more[name] - few[name])} == set()
 
 
-def test_a_voter_forgets_the_lanes_of_a_member_that_keeps_restarting():
+def test_consensus_forgets_closed_lanes_and_final_views():
     async def story(world, user):
         await world.found()
         for _ in range(4):
             await world.kill(1)
             await world.boot_machines(1)
+            await trio.sleep(1)
             for _ in range(3):
                 await user._terminal.run(lambda cloud: cloud.put("note", b""), 1)
                 await trio.sleep(3)
         sizes = container_sizes(world[0].state.replica)
         assert world[0].state.replica.state.closed
         assert (sizes["VoteStore.closed"], sizes["VoteStore.final_seqs"]) == (0, len(world[0].state.replica.state.lanes))
+        assert container_sizes(world[1].state.replica)["Learner.fresh"] == 0
 
     play_story(story, node_count=2)
 

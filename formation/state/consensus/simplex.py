@@ -373,6 +373,7 @@ class Spine:
                 self._notarize(now_ns)
                 self._run_timer(now_ns)
         else:
+            self._learner.fresh.clear()
             self._is_wanted, self._deadline_ns = False, None
         if self._learner.pending and not self._learner.is_ended:
             self._request_chain(self.final.view + 1, now_ns)
