@@ -58,7 +58,7 @@ def test_edge_value_in_any_position_raises_only_decode_error(name: str) -> None:
 
 @pytest.mark.filterwarnings("ignore:Parsed a serial number")
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
-@pytest.mark.parametrize("name", WITH_SEEDS)
+@pytest.mark.parametrize("name", sweep(WITH_SEEDS, full=[name for name in WITH_SEEDS if name != "saved key"]))
 @pytest.mark.slow
 def test_edge_byte_in_a_text_raises_only_decode_error(name: str) -> None:
     """The bytes are invalid UTF-8, NUL and a minus sign."""

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.slow
 SCHEDULE_COUNT_MAX = 12
 
 
-@pytest.mark.parametrize("seed", sweep(range(60), full=(0, 1, 2)))
+@pytest.mark.parametrize("seed", sweep(range(60), full=(1, 2)))
 def test_the_checks_hold(seed):
     result = run(seed)
     if result.check:

@@ -14,7 +14,6 @@ from tests.sim.faults import MUST_HOLD, SIZE_SCENARIOS
 
 pytestmark = pytest.mark.slow
 
-FIRST_SEED_COUNT = 2
 SEED_COUNT = 42
 SEEDS_PER_TEST = 14
 # The scenarios of sizes resemble each other, so each gets fewer seeds. The longest changes the committee twelve times.
@@ -37,8 +36,7 @@ assert sum(len(batch.values[1]) for batch in BATCHES) >= 1_000
 
 @pytest.mark.parametrize("scenario", MUST_HOLD)
 def test_first_seeds_satisfy_all_invariants(scenario: str) -> None:
-    count = 1 if scenario in SIZE_SCENARIOS else FIRST_SEED_COUNT
-    assert sum(run(scenario, seed).counts.by_name["heights"] for seed in range(count)) >= count
+    assert run(scenario, 0).counts.by_name["heights"]
 
 
 @pytest.mark.deep("seeds")

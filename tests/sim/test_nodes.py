@@ -44,7 +44,7 @@ def check_seed(seed):
     return result
 
 
-@pytest.mark.parametrize("seed", sweep(range(100), full=(0, 1, 4, 6, 7)))
+@pytest.mark.parametrize("seed", sweep(range(100), full=(0, 1, 4, 6, 77)))
 def test_the_checks_hold(seed):
     check_seed(seed)
 

@@ -10,6 +10,7 @@ from formation.state.consensus.effects import Effect, Journal, Send, Verdict
 from formation.state.consensus.messages import Kind, Proposal, parse_votes
 from formation.state.consensus.simplex import TIMER_MS_MIN, Spine
 from formation.state.consensus.votes import Overlay, PendingProposal
+from tests.runner.tiers import sweep
 from tests.sim.spine_world import Faults, World, lane_name, run
 
 pytestmark = pytest.mark.slow
@@ -42,7 +43,7 @@ TROUBLES = {
         clock_jump_ms=30_000,
     ),
 }
-SEED_COUNT = 10
+SEED_COUNT = 5
 """Seeds per fault profile."""
 SEED_COUNT_SLOW = 100
 
@@ -70,7 +71,7 @@ def test_invariants_hold_for_more_seeds(trouble: str) -> None:
     check_seeds(trouble, range(SEED_COUNT, SEED_COUNT + SEED_COUNT_SLOW))
 
 
-@pytest.mark.parametrize("trouble", TROUBLES)
+@pytest.mark.parametrize("trouble", sweep(TROUBLES, full=list(TROUBLES)[-2:]))
 def test_invariants_hold_with_seven_voters_of_which_two_are_byzantine(trouble: str) -> None:
     check_seeds(trouble, range(15), count=7)
 

@@ -30,6 +30,7 @@ from formation.p2p.wire.rpc import encode_response
 from formation.vmm.copies import stores
 from formation.vmm.copies.objects import server
 from formation.vmm.copies.objects.wire import HOLD_PROTOCOL, OBJECTS_PROTOCOL, HoldRequest, HoldUpdate, Open
+from tests.runner.tiers import sweep
 from tests.unit.backup.points import KEYRING, blocks_at
 from tests.unit.node.copies.holding import hand_runner, noise
 from tests.unit.node.nodes import USER, eventually
@@ -111,7 +112,7 @@ async def test_slow_link_is_never_asked_for_many_blocks_at_once(tmp_path, autoju
         assert max(counts[1:]) <= 4
 
 
-@pytest.mark.parametrize("fault", [corrupt, trickle, withhold])
+@pytest.mark.parametrize("fault", sweep([corrupt, trickle, withhold], "faults"))
 async def test_faulty_source_is_left_for_the_next(tmp_path, autojump_clock, fault):
     async with hand_runner(tmp_path) as vm:
         (bad, good), content = vm.others, noise(range(6))

@@ -168,7 +168,7 @@ async def test_holder_fetches_the_image_of_its_points_and_retries(tmp_path, auto
         assert (packs[holder].asked, packs[other].asked) == ([(NO_IMAGE, (vm.id(vm.runner),))] * 2, [])
 
 
-@pytest.mark.parametrize("fault", [corrupt, withhold])
+@pytest.mark.parametrize("fault", sweep([corrupt, withhold], "faults"))
 async def test_sampling_finds_the_faulty_holder_only(tmp_path, autojump_clock, monkeypatch, fault):
     monkeypatch.setattr(sampler, "SAMPLE_EVERY_S", 10)
     monkeypatch.setattr(sampler, "RESAMPLE_S", 10)

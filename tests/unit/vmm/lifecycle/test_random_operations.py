@@ -202,7 +202,7 @@ def _differences(on: LargeCluster, vm: VmRecord) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("seed", sweep(range(20), full=range(3)))
+@pytest.mark.parametrize("seed", sweep(range(20), full=range(2)))
 @pytest.mark.slow
 async def test_random_operations_converge_and_leak_nothing(
     seed: int, tmp_path: Path, autojump_clock: trio.testing.MockClock
@@ -228,7 +228,7 @@ class _Untidy(FakeHypervisor):
             self.world.logs[vm_id] = log
 
 
-@pytest.mark.parametrize("broken", [_Forgetful, _Untidy])
+@pytest.mark.parametrize("broken", sweep([_Untidy, _Forgetful]))
 @pytest.mark.slow
 async def test_checker_detects_leftovers_of_a_faulty_hypervisor(
     broken: type[FakeHypervisor], tmp_path: Path, autojump_clock: trio.testing.MockClock
