@@ -49,6 +49,7 @@ class Session(Account):
         return Observed(
             name=self.name,
             app=None if app is None else open_app(app, self.signer.key, files),
+            sealed_app=app,
             vms=self.vms(),
             volumes={row["name"]: _volume_of({**row, "is_imported": self._is_imported(row)}) for row in self.volumes()},
             networks={

@@ -39,9 +39,20 @@ def is_sealed(source: str) -> bool:
     return _SEALED.fullmatch(source) is not None
 
 
-def seal_services(services: Sequence[ServiceRelease], key: KeyPair) -> tuple[ServiceRelease, ...]:
-    """Return services as a release records them."""
-    return _with_sources(services, lambda path: _seal(path, key) if path.startswith("/") and not is_sealed(path) else path)
+def seal_services(services: Sequence[ServiceRelease], key: KeyPair, record: AppRecord | None) -> tuple[ServiceRelease, ...]:
+    """Return services as the next release of `record` has them.
+
+    A path keeps its box, because a new box differs each time, and the history compares releases without a key.
+    """
+    earlier = [source for release in (record.releases if record else ()) for source in _sources(release.services)]
+    forms = {_open(found, key): source for source in earlier if (found := _SEALED.fullmatch(source))}
+
+    def recorded(path: str) -> str:
+        if not path.startswith("/") or is_sealed(path):
+            return path
+        return forms.get(path) or _seal(path, key)
+
+    return _with_sources(services, recorded)
 
 
 def open_services(services: Sequence[ServiceRelease], key: KeyPair, guesses: Iterable[Path] = ()) -> tuple[ServiceRelease, ...]:

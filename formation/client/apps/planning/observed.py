@@ -162,6 +162,8 @@ class Observed:
 
     name: str
     app: AppRecord | None = None
+    sealed_app: AppRecord | None = None
+    """The record as the replicated state has it, before its paths were opened."""
     vms: Mapping[str, ObservedVm] = field(default_factory=dict)
     """All of the account's VMs, by name."""
     volumes: Mapping[str, ObservedVolume] = field(default_factory=dict)

@@ -126,7 +126,7 @@ def event_of(target: Target, observed: Observed, key: KeyPair, *, origin: str, r
     return release_event(
         name=observed.name,
         after=observed.number,
-        services=seal_services(target.services, key),
+        services=seal_services(target.services, key, observed.sealed_app),
         volumes=sorted(target.volumes),
         rollback_of=rollback_of,
         origin=origin,

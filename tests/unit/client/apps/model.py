@@ -86,6 +86,7 @@ class World:
         return Observed(
             name=APP,
             app=self.app and open_app(self.app, KEY),
+            sealed_app=self.app,
             vms=dict(self.vms),
             volumes=dict(self.volumes),
             networks=networks,

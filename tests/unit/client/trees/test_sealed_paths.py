@@ -6,6 +6,7 @@ import pytest
 from formation.backup.folders.choice import mounted_folders
 from formation.client.apps.planning.planner import plan_release
 from formation.client.apps.planning.targets import needs_release
+from formation.client.apps.status import app_history
 from formation.client.trees.sealed_paths import open_app, open_command, seal_command, without_paths
 from formation.core.crypto.keys import KeyPair
 from tests.unit.client.apps.data.project import Project
@@ -46,6 +47,12 @@ def test_the_files_identify_their_folder_after_the_key_was_replaced(project, tmp
     record, new_key = project.world.app, KeyPair.generate()
     assert open_app(record, new_key) == record
     assert open_app(record, new_key, project.load()) == open_app(record, KEY)
+
+
+def test_the_history_does_not_list_a_service_whose_folder_is_unchanged(project):
+    project.services["web"] = []
+    project.up()
+    assert app_history(project.world.app)[-1]["changes"] == ["+web"]
 
 
 def test_only_the_owner_reads_the_paths_of_a_command():
