@@ -56,7 +56,8 @@ class BindMount(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     source: str
     """The resolved path: relative to the project's directory, as in `./data`, if it is among the project's files.
 
-    Since version 0.4.0, the replicated state has any other path only in sealed form, unless it has a volume.
+    Since version 0.4.0, the replicated state has any other path only in sealed form, unless it has a volume, or an earlier
+    release has it open.
     """
     kind: MountKind
     volume: str = ""

@@ -5,7 +5,8 @@ in the Compose file are still recognised after that key was replaced. To version
 
 Paths are sealed when a release is recorded and opened when it is read, so plans compare only open ones. A source that is
 relative to the project says nothing about the machine, and stays as it is. So does the source of a volume: a client
-of 0.3.0 finds the volume by it, and could otherwise start the service without its data.
+of 0.3.0 finds the volume by it, and could otherwise start the service without its data. For the same reason, a path
+stays open once a kept release has it open. Every node has received that path already.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ def seal_services(services: Sequence[ServiceRelease], key: KeyPair, record: AppR
     """
     earlier = [source for release in (record.releases if record else ()) for source in _sources(release.services)]
     forms = {_open(found, key): source for source in earlier if (found := _SEALED.fullmatch(source))}
+    forms |= {source: source for source in earlier if not is_sealed(source)}
 
     def recorded(path: str) -> str:
         if not path.startswith("/") or is_sealed(path):

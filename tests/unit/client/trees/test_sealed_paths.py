@@ -55,6 +55,17 @@ def test_the_history_does_not_list_a_service_whose_folder_is_unchanged(project):
     assert app_history(project.world.app)[-1]["changes"] == ["+web"]
 
 
+@pytest.mark.parametrize("was_volume", [False, True])
+def test_a_path_that_older_clients_know_stays_readable(project, tmp_path, was_volume):
+    if was_volume:
+        project.settings["db"]["x-formation"]["mounts"]["/srv/db"] = "host"
+    else:
+        project.world.app = open_app(project.world.app, KEY)
+    project.up()
+    kinds = {each.source: each.kind for each in project.world.app.releases[-1].services[0].bind_mounts}
+    assert kinds.get(f"{tmp_path}/private/srv/db" if was_volume else f"{tmp_path}/private/photos") == "host"
+
+
 def test_only_the_owner_reads_the_paths_of_a_command():
     command = "formation up -p shop -f '../my private/a.yaml' -f b.yaml --project-directory private web"
     sealed = seal_command(command, KEY)
