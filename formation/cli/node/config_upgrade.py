@@ -7,6 +7,7 @@ from pathlib import Path
 
 from formation.core.config import FILE_SIZE_MAX_BYTES, with_settings
 from formation.core.files.atomic_write import replace_durably
+from formation.core.files.config_text import with_versioned_table
 from formation.core.files.os_errors import host_errors
 from formation.core.files.user_file import read_user_text, try_parse_toml
 
@@ -29,6 +30,9 @@ def upgrade_config(path: Path) -> None:
         if status.st_uid != os.geteuid() or not status.st_mode & 0o200:
             return
         text = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="shorten the file")
+        if with_versioned_table(text) != text:
+            # The file was converted before. Whoever has added a plain line since then expects to find it again.
+            return
         plain = (try_parse_toml(text) or {}).get("node", {})
         if changes := {f"node.{key}": plain[key] for key in _WRITTEN_KEYS if key in plain}:
             replace_durably(path, with_settings(text, changes, where=str(path)).encode(), mode=0o600)

@@ -43,6 +43,14 @@ def test_the_file_of_an_earlier_release_keeps_its_values_and_mode(path):
     assert (load_file(path), path.stat().st_mode & 0o777) == (before, 0o664)
 
 
+@pytest.mark.parametrize("line", ['route_ports = "off"\n', 'bootstrap = ["/b"]\n'])
+def test_a_script_can_remove_the_line_that_it_has_added(path, line):
+    path.write_text(with_settings("", NEW_NODE_SETTINGS, where="f") + line)
+    upgrade_config(path)
+    path.write_text(path.read_text().replace(line, ""))
+    assert load_file(path) == NEW_NODE_SETTINGS
+
+
 def test_a_read_only_file_is_left_alone(path):
     path.write_text(OF_0_3_0)
     path.chmod(0o444)
