@@ -252,6 +252,8 @@ class IngressService:
 
     async def _keep_haproxy(self, supervisor: Supervisor, relay: Relay) -> None:
         wanted, certificates = plan.Wanted(), plan.select_certificates(plan.Wanted(), {})
+        # After a restart of this task, `_config` is current while `wanted` is empty.
+        derived_from: ProxyConfig | None = None
         seen: object = None
         poll_at_s = trio.current_time()
         while True:
@@ -263,8 +265,9 @@ class IngressService:
             began_s, previous = trio.current_time(), wanted
             if seen != (inputs := self._inputs()):
                 seen, config = inputs, await self.orders()
-                if config != self._config:
+                if config != derived_from:
                     self._config, wanted = config, await trio.to_thread.run_sync(plan.derive, config.table)
+                    derived_from = config
             if wanted is not previous or pems != self._certificates.pems:
                 certificates = plan.select_certificates(wanted, self._certificates.pems)
                 self.served_certificates = tuple(certificates.values())

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
+from typing import IO
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -16,7 +21,7 @@ from formation.net.ingress.haproxy.process import stop_all
 from formation.net.ingress.service import IngressService
 from formation.net.ingress.settings import IngressSettings
 from formation.net.service import NetService
-from formation.supervision import TaskStatus
+from formation.supervision import Faults, TaskStatus
 from tests.unit.net.ingress.world import (
     GET,
     HOST,
@@ -129,3 +134,29 @@ async def test_routes_follow_the_state_and_outlive_the_node(tmp_path: Path) -> N
                 world.cancel_scope.cancel()
     finally:
         stop_all(tmp_path)
+
+
+@asynccontextmanager
+async def about_to_fail(tmp_path: Path, task_faults: IO[str]) -> AsyncIterator[IngressService]:
+    """Yield a service with one route, whose next update fails."""
+    net = NetService(data_dir=tmp_path, public_address="127.0.0.1", rng=random.SystemRandom())
+    names = zone(vm()).names
+    names.put_claim("ingress", HOST, lease(ADA, note="to=web:80"))
+    settings = IngressSettings(is_on=True, http_port=free_port(), https_port=0, data_dir=tmp_path)
+    with trio.fail_after(TIMEOUT_S), Faults().collecting():
+        async with trio.open_nursery() as nursery:
+            service = await nursery.start(running, names, net, settings)
+            await service.wait_applied()
+            with patch.object(service, "_look_at_mesh", side_effect=chain([KeyError], repeat(None))):
+                yield service
+            nursery.cancel_scope.cancel()
+    assert task_faults.read() == "ingress: KeyError\n"
+
+
+async def test_the_routes_survive_a_restart_of_the_task(tmp_path: Path, task_faults: IO[str]) -> None:
+    async with about_to_fail(tmp_path, task_faults) as service:
+        await until(lambda: service._look_at_mesh.await_count)
+        await service.wait_applied()
+        async with await asked(service.settings.http_port, CLOSING) as client:
+            # The route has no backend. Without the route, the status is 404.
+            assert status_of(await read_all(client)) == 503
