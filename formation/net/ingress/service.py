@@ -81,6 +81,8 @@ class IngressService:
         self._is_urgent = trio.Event()
         self._applied = trio.Event()
         """Set when HAProxy has everything that is known now."""
+        self._applying: trio.Event | None = None
+        """This is the `_applied` of the update in progress. If that update fails, the next one sets it."""
         self._proofs = Proofs(
             self.settings.resolvers or (),
             self.settings.data_dir / "proofs.json" if self.settings.data_dir is not None else None,
@@ -257,7 +259,9 @@ class IngressService:
         seen: object = None
         poll_at_s = trio.current_time()
         while True:
-            applied, self._applied, self._is_urgent = self._applied, trio.Event(), trio.Event()
+            if self._applying is None or self._applying.is_set():
+                self._applying, self._applied = self._applied, trio.Event()
+            self._is_urgent = trio.Event()
             problems, pems = {}, self._certificates.pems
             if is_polling := trio.current_time() >= poll_at_s:
                 await trio.to_thread.run_sync(self._read_certificates)
@@ -282,7 +286,7 @@ class IngressService:
             await supervisor.apply(self._config.places, wanted, certificates, self.mesh.namespace if self.mesh else None)
             relay.keep_only(wanted.relayed)
             self._hold_mesh(supervisor.is_running and has_routes)
-            applied.set()
+            self._applying.set()
             if is_polling:
                 began_s = trio.current_time()
                 await supervisor.poll()

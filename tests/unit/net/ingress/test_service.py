@@ -160,3 +160,9 @@ async def test_the_routes_survive_a_restart_of_the_task(tmp_path: Path, task_fau
         async with await asked(service.settings.http_port, CLOSING) as client:
             # The route has no backend. Without the route, the status is 404.
             assert status_of(await read_all(client)) == 503
+
+
+async def test_a_drain_finishes_although_its_update_has_failed(tmp_path: Path, task_faults: IO[str]) -> None:
+    async with about_to_fail(tmp_path, task_faults) as service:
+        await service.drain(vm_id(0))
+        assert service._look_at_mesh.await_count > 1
