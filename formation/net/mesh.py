@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import InitVar, dataclass
-from functools import partial
 from hashlib import sha256
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -166,11 +165,7 @@ class MeshService:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(supervise, "mesh device", self._watch, self._fabric)
                 if self.paths is not None and self.end is not None:
-                    nursery.start_soon(
-                        supervise,
-                        "mesh paths",
-                        partial(self.paths.run, self._fabric, secret=self._secret, port=self.end.port, ping=self.ping),
-                    )
+                    nursery.start_soon(supervise, "mesh paths", self._find_paths, self.paths, self._fabric, self.end.port)
                 await supervise("mesh", self._follow)
         finally:
             if not self._attached and not self.is_held:
@@ -364,6 +359,10 @@ class MeshService:
                 # Finish the rotation now; otherwise it would take effect unexpectedly at a later start.
                 with suppress(FormationError):
                     await self._tell(self.end)
+
+    async def _find_paths(self, paths: PathService, fabric: Fabric, port: int) -> None:
+        """Read the key at each start, because it may have been rotated since the first."""
+        await paths.run(fabric, secret=self._secret, port=port, ping=self.ping)
 
     async def _watch(self, fabric: Fabric) -> None:
         """Trigger a reconciliation as soon as the WireGuard process exits."""

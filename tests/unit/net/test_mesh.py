@@ -4,6 +4,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from ipaddress import IPv4Address
 from pathlib import Path
+from typing import IO
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -21,6 +23,7 @@ from formation.net.config.firewall import tap_of
 from formation.net.config.plan import SILENT_MS, SetPeers
 from formation.net.mesh import PORT, SWEEP_S, MeshService
 from formation.net.wireguard.device import Device, Peer, PortTakenError
+from formation.supervision import Faults
 from formation.testing.fabric import FakeFabric
 from tests.unit.net.mesh_values import NETWORK, member, vm, vm_id
 
@@ -277,3 +280,29 @@ async def test_key_rotation_without_quorum_keeps_the_old_key(tmp_path: Path, aut
     async with running(rig.service()):
         assert rig.secrets[-1] == new
     assert len(list(tmp_path.glob("*.key"))) == 1
+
+
+async def test_path_discovery_restarts_with_the_rotated_key(
+    tmp_path: Path, autojump_clock: MockClock, task_faults: IO[str]
+) -> None:
+    rig, secrets = Rig(tmp_path), []
+
+    async def find_paths(_fabric: Fabric, *, secret: bytes, **_: object) -> None:
+        secrets.append(secret)
+        if len(secrets) == 1:
+            await is_rotated.wait()
+            raise KeyError
+
+    async def tell(end: MeshEnd) -> None:
+        rig.own = msgspec.structs.replace(rig.own, mesh=end)
+
+    mesh, is_rotated = rig.service(), trio.Event()
+    mesh.paths = Mock(run=find_paths, relay=AsyncMock(), endpoints=dict)
+    with Faults().collecting():
+        async with running(mesh):
+            await trio.sleep(1)
+            await mesh.rotate_key(tell)
+            is_rotated.set()
+            await trio.sleep(SWEEP_S)
+    assert task_faults.read() == "mesh paths: KeyError\n"
+    assert secrets[0] != secrets[1] == rig.fabric.secret
