@@ -45,7 +45,9 @@ def _ingress(local: LocalNode, ingress: IngressService) -> Iterator[Problem]:
     for certificate in ingress.served_certificates:
         begins_s, ends_s = validity_of(certificate.pem)
         if problem := certificate_problem(certificate.hosts, begins_s=begins_s, ends_s=ends_s, now_s=now_s):
-            yield replace(problem, account=ingress.publisher_of(problem.subject))
+            # A certificate that serves several accounts is one of the operator's files.
+            account, *others = set(map(ingress.publisher_of, certificate.hosts))
+            yield problem if others else replace(problem, account=account)
     for what, why in ingress.problems().items():
         text = f"ingress: {what}: {why}"
         yield Problem(

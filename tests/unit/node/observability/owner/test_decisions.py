@@ -11,10 +11,12 @@ from formation.core.model.copies import CopyState
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.runs import JobRun, JobStatus, RunOutcome
 from formation.core.spec import Placement, VmPhase, VmRecord, VmSpec, VmStatus
+from formation.node.features.ingress import ingress_feature
 from formation.node.owner.entries import REMOVAL_COUNT_MAX, Entry, merged, values_of, written
 from formation.node.owner.notices import Reporter, compose
 from formation.node.owner.problem import Problem, Problems
 from formation.node.queries.problems import EVENT_MS, certificate_problem, vm_problems
+from tests.unit.net.ingress.world import make_pem
 
 
 @pytest.mark.parametrize(
@@ -81,6 +83,16 @@ def test_a_job_is_a_problem_until_it_succeeds(statuses, expected):
 @pytest.mark.parametrize(("days", "age", "is_problem"), [(90, 61, False), (90, 77, True), (6, 4, False), (6, 7, True)])
 def test_a_certificate_is_a_problem_well_after_its_renewal_was_due(days, age, is_problem):
     assert bool(certificate_problem(["a.test"], begins_s=0, ends_s=days * 86400, now_s=age * 86400)) is is_problem
+
+
+@pytest.mark.parametrize(("second", "account"), [("friend", "friend"), ("owner", "")])
+def test_another_accounts_hostname_does_not_hide_the_expiry_of_a_shared_certificate(second, account):
+    publishers = {"a.home.test": "friend", "b.home.test": second}
+    certificate = SimpleNamespace(pem=make_pem("*.home.test"), hosts=tuple(publishers))
+    ingress = SimpleNamespace(served_certificates=[certificate], publisher_of=publishers.get, problems=dict)
+    local = SimpleNamespace(clock=SimpleNamespace(now_ns=lambda: 2**63))
+    (source,) = ingress_feature(local, ingress, SimpleNamespace(routes=tuple), None).problems
+    assert [problem.account for problem in source()] == [account]
 
 
 def test_many_long_problems_fit_the_settings_and_one_message():
