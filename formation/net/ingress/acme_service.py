@@ -75,7 +75,8 @@ class AcmeService:
         assert settings.certificates is not None
         assert settings.data_dir is not None
         key_file = settings.acme_eab_key_file
-        self._acme = Acme(
+        # A restart of this task must not forget the authority's pauses or the accounts' quotas.
+        self._acme = self._acme or Acme(
             settings.acme,
             folder=settings.certificates,
             key_path=settings.data_dir / "acme.key",
