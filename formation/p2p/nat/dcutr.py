@@ -81,6 +81,10 @@ class Puncher:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
+                # After a restart of this task, the peers that are still relayed need new attempts.
+                self._retries.clear()
+                for route in self.routes.routes():
+                    self._note_route(route, True)
                 await trio.sleep_forever()
             finally:
                 self._nursery = None

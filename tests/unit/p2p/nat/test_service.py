@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass, field, replace
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -265,3 +266,14 @@ async def test_hole_punching_is_retried_until_the_circuit_closes(autojump_clock:
         await trio.sleep(100 * RETRY_FIRST_S)
         nursery.cancel_scope.cancel()
     assert [round(at_s - tried_s[0]) for at_s in tried_s] == [0, RETRY_FIRST_S, 3 * RETRY_FIRST_S]
+
+
+async def test_hole_punching_resumes_after_a_restart(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    routes, hopeless = FakeRoutes(to=(B,), is_relayed=True), Mock(return_value="no way")
+    circuit = replace(routes.routes(B)[0], is_outbound=False)
+    monkeypatch.setattr(FakeRoutes, "routes", lambda *_: (circuit,))
+    puncher = Puncher(LoopbackNetwork(1).transport(A), routes, own_addresses=tuple, hopeless=hopeless)
+    for count in (2, 4):
+        with trio.move_on_after(2 * RETRY_FIRST_S):
+            await puncher.run()
+        assert hopeless.call_count == count
