@@ -57,6 +57,14 @@ def runs_on_kvm(lab: Lab) -> None:
     assert reported == f"{lab.hypervisor}/kvm", f"the node reports {reported}"
 
 
+def uses_template(lab: Lab) -> None:
+    """A node boots a guest whose template has failed, which would hide the failure."""
+    log = (lab.logs / f"{lab.first.name}.log").read_text()
+    assert "vm.template_failed" not in log, "the template has failed"
+    if lab.hypervisor == "qemu" and NATIVE is not ARM64:
+        assert "vm.template_made" in log, "no template was made"
+
+
 def no_nested_virtualisation(lab: Lab) -> None:
     if NATIVE is ARM64:
         assert "All CPU(s) started at EL1" in shell(lab.vm, "dmesg"), "the guest runs at the level of a hypervisor"
@@ -249,6 +257,7 @@ SETUP: Sequence[tuple[str, Step]] = (("start a node", start_node), ("import the 
 """The other steps need these."""
 LIFE_CYCLE: Sequence[tuple[str, Step]] = (
     ("runs on KVM", runs_on_kvm),
+    ("template", uses_template),
     ("no nested virtualisation", no_nested_virtualisation),
     ("exec", run_command),
     ("published port", published_port),
