@@ -32,6 +32,7 @@ from formation.core.files.starvation import StarvedError
 from formation.core.units import GIB
 from formation.net.linux.namespace import open_tap
 from formation.net.mesh import MeshNic
+from formation.supervision import supervise
 from formation.vmm.guest.console import CHUNK_PAUSE_S
 from formation.vmm.host.cpus import find_threads
 from formation.vmm.hypervisor.capture import Capture
@@ -354,8 +355,8 @@ class CloudHypervisorVm(MutableVm):
         else:
             self._serial = await self._open(folder_fd, SERIAL_SOCKET)
             readers.start_soon(self._read_serial_socket, self._serial)
-        helpers.start_soon(self._keep_agent, folder_fd)
-        helpers.start_soon(self._watch_space)
+        helpers.start_soon(supervise, "guest agent", self._keep_agent, folder_fd)
+        helpers.start_soon(supervise, "disk space check", self._watch_space)
 
     def _start_error(self, text: str, error: HostError) -> HostError:
         if self._was_rejected:

@@ -21,7 +21,7 @@ from formation.core.errors import ConflictError, FormationError, HostError, Unav
 from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import StarvedError, raise_if_starved
 from formation.core.model.guest_exec import BUSYBOX
-from formation.supervision import TaskStatus, supervise
+from formation.supervision import TaskStatus, contain, supervise
 from formation.vmm.guard import ASKED_FILE
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.agent_wire import NONCE_SIZE_BYTES, SHUTDOWN, greeting
@@ -313,7 +313,7 @@ class VmProcess:
         try:
             while data := await stream.receive_some(CHUNK_SIZE_MAX_BYTES):
                 self._serial_tail = (self._serial_tail + data)[-PANIC_TAIL_SIZE_BYTES:]
-                await self.console.feed(bytes(data))
+                await contain("guest console", self.console.feed, bytes(data))
                 await trio.sleep(CHUNK_PAUSE_S)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as exc:
             log.debug("vm.console_ended", vm_id=self.vm_id, error=str(exc))

@@ -22,6 +22,7 @@ from formation.core.units import MIB
 from formation.net.held_traffic import HeldTraffic
 from formation.net.lease import GUEST_ADDRESS, NicLease
 from formation.p2p.router.handlers import CallerGoneError, run_while
+from formation.supervision import supervise
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import Feature, Size, Volume
@@ -385,8 +386,8 @@ class QemuVm(MutableVm):
         await qmp.greet()
         readers.start_soon(qmp.read_all)
         readers.start_soon(self._read_serial, serial)
-        readers.start_soon(self._read_agent, agent)
-        helpers.start_soon(self._wait_for_space)
+        readers.start_soon(supervise, "guest agent", self._read_agent, agent)
+        helpers.start_soon(supervise, "disk space check", self._wait_for_space)
         helpers.start_soon(self._release_agent_at_exit)
         await qmp.execute("qmp_capabilities")
         await limit_disks(qmp, self._disk_mib * MIB)
