@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from formation.core.errors import ConflictError, HostError, NotFoundError
+from formation.supervision import Faults
 from formation.testing.host import FakeHost
 from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.host_shutdown import StopOrder, running_by_kind, shut_down_all, shut_down_guests
@@ -32,6 +33,24 @@ async def test_boot_prints_and_stops(bench: Bench) -> None:
         assert await vm.stop(ask_guest=True) is StopHow.ALREADY
         assert hypervisor.inventory() == (VM,)
         assert await hypervisor.read_log(VM, tail_lines=10) == GREETING
+
+
+async def test_errors_in_the_console_and_the_agent_leave_the_driver_running(bench, monkeypatch, task_faults):
+    async def fail(*_):
+        raise RuntimeError
+
+    with (faults := Faults()).collecting():
+        async with bench.run() as hypervisor:
+            if not hypervisor.capabilities.name.startswith("qemu/"):
+                pytest.skip("only QEMU connects to the agent's port of a guest that has no agent")
+            monkeypatch.setattr("formation.vmm.guest.console.Console.feed", fail)
+            monkeypatch.setattr("formation.vmm.guest.agent.GuestAgent.serve", fail)
+            vm = await hypervisor.boot_vm(bench.request())
+            with trio.fail_after(30):
+                while len(faults.recent()) < 2:  # noqa: ASYNC110 - a process
+                    await trio.sleep(0.02)
+            assert await vm.stop(ask_guest=False) is StopHow.KILL
+    assert set(task_faults.read().splitlines()) == {"guest agent: RuntimeError", "guest console: RuntimeError"}
 
 
 async def test_stopped_vm_boots_again(bench: Bench) -> None:
