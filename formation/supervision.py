@@ -83,7 +83,8 @@ class Faults:
         now_s = trio.current_time()
         self._by_task = {fault.task: fault for fault in self.recent()}
         fault = self._by_task.setdefault(task, Fault(task))
-        fault.error_type, fault.failed_s = type(first_error(error)).__name__, now_s
+        cause = first_error(error) if isinstance(error, BaseExceptionGroup) else error
+        fault.error_type, fault.failed_s = type(cause).__name__, now_s
         fault.count += 1
         self.total_count += 1
         if now_s >= fault.logged_s + LOG_INTERVAL_S:
@@ -208,6 +209,7 @@ class _Readiness:
             self.status.started(value)
 
 
-def first_error(error: Error | BaseExceptionGroup[Error]) -> Error:
-    """Return an error itself, or the first one of a group, which may be nested."""
-    return first_error(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+def first_error(group: BaseExceptionGroup[Error]) -> Error:
+    """Return the first exception in a group, which may be nested."""
+    first = group.exceptions[0]
+    return first_error(first) if isinstance(first, BaseExceptionGroup) else first
