@@ -29,7 +29,7 @@ async def serve_one(handler: StreamHandler, node_id: NodeId, stream: ByteStream)
     """Run a handler on a stream, then close the stream. Return False if the handler raised."""
     try:
         await handler(node_id, stream)
-    except FormationError as exc:
+    except (FormationError, trio.TooSlowError) as exc:
         _logger.debug("stream handler ended", peer=node_id, error=str(exc))
         return False
     except Exception as exc:
