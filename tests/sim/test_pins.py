@@ -26,6 +26,8 @@ def run_episode(end, race, mutation=None):
     async def play(world, user):
         await world.found()
         await user.up()
+        # The world reads the records once per tick.
+        await eventually(lambda: any(vm.status.phase == "running" for vm in world.vms_of("db")))
         await cut_off_pinned(world, user, end=end and getattr(world, end), race=race)
         world.checks.ended.set()
 
