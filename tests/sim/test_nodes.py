@@ -55,6 +55,7 @@ def test_the_checks_hold_when(name):
 
 
 @pytest.mark.parametrize("name", sweep(MUTATIONS, full=("no-retention", "no-restore", "leases-never-end")))
+@pytest.mark.timeout(600)
 def test_a_check_notices_the_mutation(name):
     mutation = MUTATIONS[name]
     plans = variants(mutation.seed)
@@ -64,6 +65,7 @@ def test_a_check_notices_the_mutation(name):
 
 
 @pytest.mark.deep("seeds")
+@pytest.mark.timeout(600)
 def test_a_job_keeps_its_secrets_if_the_deploying_machine_is_destroyed():
     assert not any("no reachable node has the VM's secrets" in run(plan).describe(has_logs=True) for plan in variants(24707))
 
