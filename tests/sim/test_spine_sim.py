@@ -45,7 +45,7 @@ TROUBLES = {
 }
 SEED_COUNT = 5
 """Seeds per fault profile."""
-SEED_COUNT_SLOW = 100
+SEED_COUNT_SLOW = 105
 
 
 def check_seeds(trouble: str, seeds: range, *, count: int = 4) -> None:

@@ -6,6 +6,7 @@ import os
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from io import BufferedIOBase
 from typing import IO
 
@@ -73,7 +74,9 @@ def run_program(body: BufferedIOBase, write: Callable[[bytes], object]) -> None:
                 except OSError:
                     # The process closed its stdin.
                     pass
-                say(Kind.CREDIT, len(frame.data).to_bytes(4, "big"))
+                # The process may have ended, and the connection with it.
+                with suppress(OSError):
+                    say(Kind.CREDIT, len(frame.data).to_bytes(4, "big"))
 
     threading.Thread(target=take_input, daemon=True).start()
     for output in outputs:

@@ -15,7 +15,7 @@ from formation.vmm.hypervisor.host_shutdown import StopOrder, running_by_kind, s
 from formation.vmm.hypervisor.interface import BootRequest, StopHow
 from formation.vmm.hypervisor.missing import MissingHypervisor
 from formation.vmm.hypervisor.pvh import RESET
-from tests.unit.vmm.machines import GREETING, VM, Bench, until_printed
+from tests.unit.vmm.machines import GREETING, VM, Bench, qemu_only, until_printed
 
 
 async def test_boot_prints_and_stops(bench: Bench) -> None:
@@ -35,14 +35,15 @@ async def test_boot_prints_and_stops(bench: Bench) -> None:
         assert await hypervisor.read_log(VM, tail_lines=10) == GREETING
 
 
+@qemu_only
 async def test_errors_in_the_console_and_the_agent_leave_the_driver_running(bench, monkeypatch, task_faults):
+    """Only QEMU connects to the agent's port of a guest that has no agent."""
+
     async def fail(*_):
         raise RuntimeError
 
     with (faults := Faults()).collecting():
         async with bench.run() as hypervisor:
-            if not hypervisor.capabilities.name.startswith("qemu/"):
-                pytest.skip("only QEMU connects to the agent's port of a guest that has no agent")
             monkeypatch.setattr("formation.vmm.guest.console.Console.feed", fail)
             monkeypatch.setattr("formation.vmm.guest.agent.GuestAgent.serve", fail)
             vm = await hypervisor.boot_vm(bench.request())
