@@ -204,6 +204,7 @@ class GuestAgent:
                 try:
                     with suppress(*_PORT_ERRORS):
                         await self._read(port)
+                    log.debug("vm.agent_ended", vm_id=self.vm_id)
                     writing.cancel()
                 finally:
                     writing.deadline = self._acknowledged_s + LINGER_S

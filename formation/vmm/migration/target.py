@@ -114,7 +114,7 @@ class MigrationTarget:
             streams=self.streams,
             hypervisor=self.hypervisor,
             moves=self.moves,
-            check_room=self._check_room,
+            check_room=self._check_room_and_ports,
         )
         self.streams.serve_stream(PROTOCOL, self._serve)
         self.streams.serve_stream(DATA_PROTOCOL, self._serve_channel, is_bulk=True)
@@ -246,6 +246,10 @@ class MigrationTarget:
             raise UnavailableError("the target node is still removing old files of this VM", hint="try again in a moment")
         if lack := self.lack(record):
             raise UnavailableError(lack, hint=f"see which nodes can take it with: formation vm why {record.spec.name}")
+
+    def _check_room_and_ports(self, record: VmRecord) -> None:
+        """Check a move with a restart. Unlike a live one, it takes its ports only after the guest has shut down."""
+        self._check_room(record)
         if record.spec.desired is Desired.RUNNING:
             self.net.check_fixed_ports(record.vm_id, record.spec.publish, record.spec.local_ports)
 
