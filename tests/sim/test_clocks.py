@@ -225,3 +225,15 @@ def test_a_client_whose_clock_is_behind_loses_no_write(behind_s):
         assert world[0].state.view.value(USER.account_id, "colour").value == b"blue"
 
     play_story(story, node_count=1)
+
+
+def test_a_client_whose_clock_is_ahead_does_not_affect_other_writes():
+    async def story(world, user):
+        await world.found()
+        terminal = user._terminal
+        for error_s, key, value in ((45, "size", b"large"), (0, "colour", b"red"), (-2, "colour", b"blue")):
+            terminal.time = lambda error_s=error_s: terminal.time_ns() / 1e9 + error_s
+            await terminal.run(lambda cloud, key=key, value=value: cloud.put(key, value), 0)
+        assert world[0].state.view.value(USER.account_id, "colour").value == b"blue"
+
+    play_story(story, node_count=1)

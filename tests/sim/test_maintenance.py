@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from formation.client.keystore import Signer
 from formation.client.vm_request import request_like
 from formation.client.vms.maintenance import close_event, is_open, open_event, open_failure, opened
-from formation.core.errors import ConflictError, UsageError
+from formation.core.errors import ConflictError, QuorumError, UsageError
 from formation.core.event import VmRedefined
 from formation.core.health import HealthCheck
 from formation.core.model.workload.guest import GuestOptions, SharedMount
@@ -172,3 +172,20 @@ async def test_bad_requests_and_older_members_are_refused(tmp_path, autojump_clo
             await request(nodes, replace(event, desired=Desired.STOPPED), vm_id)
         with pytest.raises(ConflictError, match=r"0\.3\.0"):
             await request(nodes, event, vm_id)
+
+
+async def test_a_request_that_is_dated_before_the_last_one_leaves_no_maintenance_behind(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=1) as nodes:
+        vm_id = await nodes.run_vm()
+        stop = close_event(nodes.record(vm_id))
+        following = stop.generation + 1
+        early = nodes.sign(
+            replace(open_event(nodes.record(vm_id)), generation=following, maintenance_generation=following), vm_id
+        )
+        await trio.sleep(1)
+        await request(nodes, stop, vm_id)
+        with pytest.raises(QuorumError, match=r"is dated .* after this one"):
+            await nodes[0].submitter.submit(early.signed.raw)
+        await request(nodes, close_event(nodes.record(vm_id), Desired.RUNNING), vm_id)
+        spec = nodes.record(vm_id).spec
+        assert (spec.generation, spec.is_in_maintenance) == (following, False)

@@ -18,6 +18,9 @@ class LatestIntent:
         self.created_ms = 0
 
     def note(self, created_ms: int, *, now_ms: int) -> None:
-        """Record an intent. An earlier one from the far future shows that the clock was corrected, and no longer counts."""
-        is_corrected = self.created_ms > now_ms + FUTURE_MS_MAX
-        self.created_ms = created_ms if is_corrected else max(self.created_ms, created_ms)
+        """Record an intent. All accounts share the result, so a client whose clock is fast must not move it ahead."""
+        if self.created_ms > now_ms + FUTURE_MS_MAX:
+            # This node's clock was far ahead, and has been corrected.
+            self.created_ms = 0
+        limit_ms = max(now_ms, self.created_ms + 1)
+        self.created_ms = max(self.created_ms, min(created_ms, limit_ms))

@@ -53,6 +53,8 @@ class WriteChecks:
         _check_fields(replica, event)
         self._check_target(replica, signed, event, object_id)
         self._check_time(replica, signed, event, object_id, now_ms)
+        if isinstance(event, VmDesired):
+            _check_order(replica, signed, event, object_id)
         return event, object_id
 
     def _check_time(self, replica: Replica, signed: SignedIntent, event: Event, object_id: str, now_ms: int) -> None:
@@ -126,6 +128,24 @@ class WriteChecks:
         if request.account is not None:
             return event.topic, delegated_op(event, request.object_id, account=request.account)
         return event.topic, event_op(event, request.object_id)
+
+
+def _check_order(replica: Replica, signed: SignedIntent, event: VmDesired, vm_id: str) -> None:
+    """Reject a start or stop that follows the VM's last one, but is dated before it.
+
+    It would lose without an error, except in `maintenance_generation`, which would then keep a later start from its service.
+    """
+    vm, cell = replica.view.vm(vm_id, Level.CERTIFIED), replica.state.cell(event.record, vm_id)
+    if vm is None or cell is None or event.generation <= vm.spec.generation:
+        return
+    own = cell.fields.get("")
+    held = own.stamp("generation") if own is not None else None
+    if held is not None and held > signed.stamp:
+        ahead = format_duration((hlc_ms(held[0]) - signed.intent.created_ms) / 1000)
+        raise QuorumError(
+            f"nothing was written: the last request for {vm.spec.name} is dated {ahead} after this one",
+            hint="try again after that time, and compare the clocks of the machines that sent them: timedatectl",
+        )
 
 
 def _check_fields(replica: Replica, event: Event) -> None:
