@@ -30,6 +30,11 @@ pytest_plugins = ["tests.runner.virtual_time"]
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# The default formatter highlights the source of every frame, which takes seconds for each logged exception.
+structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
+# At the default threshold, the garbage collector takes 5 % of a test's time.
+gc.set_threshold(20_000)
+
 # Property tests share their cores with real guests, so the duration of an example says nothing about the code.
 # Every run draws the same examples. `--hypothesis-profile=random` draws new ones.
 settings.register_profile(

@@ -49,7 +49,7 @@ def test_the_checks_hold(seed):
     check_seed(seed)
 
 
-@pytest.mark.parametrize("name", sweep(REGRESSIONS, full=list(REGRESSIONS)[:3]))
+@pytest.mark.parametrize("name", sweep(REGRESSIONS))
 def test_the_checks_hold_when(name):
     check_seed(REGRESSIONS[name])
 

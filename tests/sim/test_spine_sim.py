@@ -118,7 +118,9 @@ def test_finality_takes_three_message_delays_on_slow_links(delay_ms: int) -> Non
     assert max(waits_ms(delay_ms=delay_ms, count=4)[1:]) < 3.5 * delay_ms
 
 
-@pytest.mark.parametrize(("count", "down_count"), [(3, 1), (6, 2), (9, 3), (31, 10)])
+@pytest.mark.parametrize(
+    ("count", "down_count"), [(3, 1), (6, 2), (9, 3), pytest.param(31, 10, marks=pytest.mark.deep("seeds"))]
+)
 def test_each_leader_that_is_down_costs_one_timeout(count: int, down_count: int) -> None:
     """The timeout does not double for n - q consecutive failed leaders, as in the outage of one site."""
     assert max(waits_ms(delay_ms=5, count=count, down_count=down_count)) < (down_count + 1) * TIMER_MS_MIN

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -120,6 +121,7 @@ def field_of(cls: type[Event], field: str) -> st.SearchStrategy[Any]:
     return values_of(next(each.type for each in info.fields if each.name == field))
 
 
+@cache
 def events_of(cls: type[Event]) -> st.SearchStrategy[Event]:
     return st.builds(cls, **{field: field_of(cls, field) for field in cls.__struct_fields__})
 
