@@ -13,12 +13,15 @@ import trio
 from trio.abc import Clock
 
 from formation import __version__
+from formation.api.node import SET_CORDON
+from formation.client.vm_request import request_like
 from formation.core.codec import encode
 from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.event import ClaimMade, Event, VmDeleted, VmDesired, VmScaled, VmUpdated
 from formation.core.health import HealthCheck
 from formation.core.ids import vm_id_of
-from formation.core.model.workload.reasons import POWERED_OFF, reports_move_with_restart
+from formation.core.model.workload.job import JobSpec
+from formation.core.model.workload.reasons import NO_TARGET_YET, POWERED_OFF, reports_move_with_restart
 from formation.core.scaling import Scaling
 from formation.core.spec import Cordon, Desired, PortMap, Restart, VolumeSpec
 from formation.net.rotation.announcer import NON_MEMBER_WAIT_S_MAX
@@ -30,6 +33,7 @@ from formation.state.change_feed import Level
 from formation.testing.guest_agent import FakeProgram
 from formation.testing.host import FakeVm
 from formation.vmm.lifecycle.traffic import DRAIN_S_MAX, SHORT_DRAIN_S_MAX
+from formation.vmm.migration.wire import MOVING_TO
 from tests.runner.tiers import sweep
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, Nodes, advertised, eventually, requested
@@ -600,3 +604,47 @@ async def test_a_restarted_node_does_not_take_the_shutdown_for_the_guests_own_ch
         assert not on.guest.has_ended
         await on.guest.wait_exit()
         assert await on.runs_with_its_data() is not on.guest
+
+
+@pytest.mark.parametrize("way", sweep(["restart", "live"], "faults"))
+async def test_a_drain_passes_over_a_target_on_which_another_program_has_the_port(tmp_path, autojump_clock, monkeypatch, way):
+    def is_port_free(*_):
+        return f"{MOVING_TO}{best.name}" not in on.reason
+
+    monkeypatch.setattr("formation.net.service.is_port_free", lambda *_: True)
+    async with unlike_machines(tmp_path, publish=(PortMap(80, "tcp", 8080),)) as on:
+        if way == "live":
+            for index in on.others:
+                on.nodes.worlds[index].processor = on.nodes.worlds[on.source].processor
+        best = on.vmm.why._places.pick(on.nodes.record(on.vm_id), "")
+        monkeypatch.setattr("formation.net.service.is_port_free", is_port_free)
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        assert (await on.runs_elsewhere()).memory == ("warm" if way == "live" else "")
+        assert on.nodes.record(on.vm_id).placement.node_id != best.node_id
+
+
+async def test_a_drain_says_why_no_node_has_room_and_continues_once_one_has(tmp_path, autojump_clock):
+    async with unlike_machines(tmp_path) as on:
+        for index in on.others:
+            await on.nodes.client(index).post(SET_CORDON.path, b'{"cordon": "cordoned"}')
+        await trio.sleep(2)
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        shown = on.nodes[on.source].vm_views.show(on.nodes.record(on.vm_id))
+        assert shown["reason"].startswith(NO_TARGET_YET)
+        assert "cordoned" in shown["reason"]
+        assert not shown["stays"]
+        await on.nodes.client(on.others[0]).post(SET_CORDON.path, b'{"cordon": "open"}')
+        await on.runs_elsewhere()
+
+
+async def test_a_job_moves_to_another_cpu_when_its_run_has_ended(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        spec = requested(NO_IMAGE, "job", failover_s=0, volumes=(DATA,), restart=Restart.NEVER).spec
+        vm_id = await nodes.submit(request_like(spec, job=JobSpec()))
+        await nodes.settle(vm_id)
+        on = UnlikeMachines(nodes, vm_id)
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await eventually(lambda: "when its run has ended" in on.vmm.why.stay_reason(on.vm_id))
+        assert not on.guest.has_ended
+        on.guest.crash(POWERED_OFF)
+        await eventually(lambda: on.nodes.holder(on.vm_id) != on.source, 120)

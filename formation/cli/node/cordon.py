@@ -13,7 +13,7 @@ from formation.cli.framework.context import Cli
 from formation.client.vms.condition import node_id_of
 from formation.core.errors import ConflictError, NotFoundError, QuorumError
 from formation.core.failover import HANDED_OVER
-from formation.core.model.workload.reasons import reports_move_with_restart
+from formation.core.model.workload.reasons import NO_TARGET_YET, reports_move_with_restart
 from formation.core.units import format_duration, format_names, parse_duration_s
 
 CORDON_EXAMPLES = ("formation cordon             accept no new VMs; existing ones stay",)
@@ -103,12 +103,13 @@ def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
 
 
 class _DrainProgress:
-    """Tells the user once of each VM that moves, and of each that restarts for it."""
+    """Tells the user once of each VM that waits for a target, moves, or restarts for its move."""
 
     def __init__(self, cli: Cli, node_id: str, before: list[ShownVm]) -> None:
         self.moving: set[str] = set()
         self._cli, self._node_id = cli, node_id
         self._phases_before = {vm["vm_id"]: vm["phase"] for vm in before if node_id_of(vm) == node_id}
+        self._waiting: set[str] = set()
         self._restarting: set[str] = set()
 
     def report(self, vms: list[ShownVm]) -> None:
@@ -117,7 +118,11 @@ class _DrainProgress:
             vm_id, name = vm["vm_id"], vm["spec"]["name"]
             if vm["stays"] or not (vm_id in self._phases_before or node_id_of(vm) == self._node_id):
                 continue
-            if vm_id not in self.moving:
+            if vm["reason"].startswith(NO_TARGET_YET):
+                if vm_id not in self._waiting:
+                    self._waiting.add(vm_id)
+                    self._cli.out.remark(f"{name}: {vm['reason']}")
+            elif vm_id not in self.moving:
                 self.moving.add(vm_id)
                 self._cli.out.remark(f"{name} is moving")
             if vm_id not in self._restarting and (text := self._describe_restart(vm)):

@@ -101,7 +101,9 @@ class VmViews:
         machine = self.names.machine(record.vm_id)
         shown["serving"] = phase is VmPhase.RUNNING and machine is not None and self.names.is_live(machine)
         # For a running VM, the reason that it cannot leave a draining node takes precedence.
-        shown["reason"] = shown["stays"] if shown["stays"] and phase is VmPhase.RUNNING else reason
+        if phase is VmPhase.RUNNING:
+            reason = shown["stays"] or self.why.wait_reason(record) or reason
+        shown["reason"] = reason
         shown["node"] = self.local.node_name(record.placement.node_id) if record.placement else ""
         shown["disks_on"] = record.placement.node_id if record.placement else parked_at(self.local.state.view, record)
         shown["owner_handle"] = self.local.handle_of(record.owner)

@@ -18,7 +18,7 @@ from formation.core.spec import VmPhase, VmRecord
 from formation.node.queries.local import LocalNode
 from formation.vmm.allocator.reservations import parked_at
 from formation.vmm.eviction import is_idle, shall_run
-from formation.vmm.migration.source import TRY_COUNT_MAX
+from formation.vmm.migration.attempts import TRY_COUNT_MAX
 from formation.vmm.service import VmmService
 
 log = structlog.get_logger(__name__)

@@ -61,6 +61,7 @@ from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
+from formation.vmm.migration.attempts import Attempts
 from formation.vmm.migration.choice import NoLiveTargetError, Pick, choose_live_target
 from formation.vmm.migration.moves import Moves
 from formation.vmm.migration.restart import send_with_restart
@@ -95,8 +96,6 @@ GONE_WAIT_S = 0.5
 GO_ON_S_MAX = 10.0
 # How soon a transfer ends after the VM's owner has excluded its target.
 RESTRICTION_POLL_S = 0.1
-# Attempts per VM during a drain.
-TRY_COUNT_MAX = 3
 
 ShutDown = Callable[[str], Awaitable[None]]
 """Durably reports that the VM is stopping for the given reason, and shuts its guest down."""
@@ -145,14 +144,11 @@ class Migration:
         self._sending: set[str] = set()
         self._restarting: set[str] = set()
         """The VMs among `_sending` that move without their memory."""
-        self._rejections: dict[str, dict[str, str]] = {}
-        """VM id -> node id -> why the live migration to that node has failed in this drain."""
         self._unseeded: set[str] = set()
         """The VMs whose next attempt sends the disks in full, because a hypervisor failed the last one, which had a seed."""
         self._promised: dict[str, Handover] = {}
         """VM id -> the target that acknowledged the complete transfer."""
-        self._failures: dict[str, tuple[int, str]] = {}
-        """VM id -> (failure count, last cause). After TRY_COUNT_MAX there are no automatic retries."""
+        self._attempts: dict[str, Attempts] = {}
         self.streams.serve_requests(ASK_PROTOCOL, self._serve_outcome, request_size_max_bytes=FRAME_SIZE_MAX_BYTES)
 
     # --- requests ---
@@ -198,6 +194,8 @@ class Migration:
                 return why
             if Feature.MIGRATE not in can.features:
                 return f"{can.name} does not support live migration"
+            if (attempts := self._attempts.get(vm_id)) is not None and attempts.no_live_target:
+                return _describe_no_live_target(record, attempts.no_live_target)
         return self._last_failure(vm_id)
 
     def may_restart(self, record: VmRecord) -> bool:
@@ -209,13 +207,12 @@ class Migration:
         return stopped_move_blocker(record, self.state.view)[0] or self._last_failure(record.vm_id)
 
     def _last_failure(self, vm_id: str) -> str:
-        count, why = self._failures.get(vm_id, (0, ""))
-        return f"migration failed: {why}" if count >= TRY_COUNT_MAX else ""
+        attempts = self._attempts.get(vm_id)
+        return f"migration failed: {attempts.failure}" if attempts is not None and attempts.failure else ""
 
     def reset_failures(self) -> None:
         """Forget earlier failures, after a new request from the operator."""
-        self._failures.clear()
-        self._rejections.clear()
+        self._attempts.clear()
 
     def is_undecided(self, vm_id: str) -> bool:
         """Whether a VM that this node appears to hold may have been transferred."""
@@ -236,14 +233,15 @@ class Migration:
         vm_id = record.vm_id
         request = self._requests.get(vm_id)
         failure: FormationError | None = None
+        attempts = self._attempts.setdefault(vm_id, Attempts(self.pick))
         self._sending.add(vm_id)
         try:
             async with self._limiter:
                 if vm is None:
-                    to = self.pick(record, request.to if request is not None else "")
+                    to = attempts.pick(record, "") if request is None else self.pick(record, request.to)
                     await self._send_disks(record, to, partial(send_disks, self.copies, record, to))
                 elif request is None:
-                    await self._drain(record, vm, shut_down)
+                    await self._drain(record, vm, attempts, shut_down)
                 else:
                     to = await choose_live_target(self.streams, self.pick, record, vm, to=request.to, rejections={})
                     await self._send_live(record, vm, to)
@@ -253,25 +251,24 @@ class Migration:
         finally:
             self._sending.discard(vm_id)
             # A drain has other ways left after these errors: another node, or a restart.
-            has_other_way = isinstance(failure, _LIVE_ONLY_ERRORS) or (request and isinstance(failure, NoLiveTargetError))
-            if failure is not None and not has_other_way:
-                count = self._failures.get(vm_id, (0, ""))[0] + 1 if failure.retryable else TRY_COUNT_MAX
-                self._failures[vm_id] = count, failure.message
+            if failure is not None and not isinstance(failure, (*_LIVE_ONLY_ERRORS, NoLiveTargetError)):
+                attempts.note_failure(record, failure)
             if vm_id not in self._promised:
                 meanwhile = ConflictError(
                     "the migration was cancelled because the VM's state changed", hint="check its state with: formation vm show"
                 )
                 self.refuse(vm_id, failure or meanwhile)
 
-    async def _drain(self, record: VmRecord, vm: BootedVm, shut_down: ShutDown) -> None:
+    async def _drain(self, record: VmRecord, vm: BootedVm, attempts: Attempts, shut_down: ShutDown) -> None:
         """Send a guest to a node on which it can continue, or else move the VM with a restart."""
-        vm_id, rejections = record.vm_id, self._rejections.setdefault(record.vm_id, {})
+        vm_id, rejections = record.vm_id, attempts.live_rejections
         try:
-            to = await choose_live_target(self.streams, self.pick, record, vm, to="", rejections=rejections)
+            to = await choose_live_target(self.streams, attempts.pick, record, vm, to="", rejections=rejections)
         except NoLiveTargetError as exc:
             if not self.may_restart(record):
+                attempts.no_live_target = exc.message
                 raise
-            await self._send_with_restart(record, shut_down, why=exc.message)
+            await self._send_with_restart(record, attempts.pick(record, "", restarts=True), shut_down, why=exc.message)
             return
         try:
             await self._send_live(record, vm, to)
@@ -280,8 +277,7 @@ class Migration:
                 rejections[to.node_id] = f"the live migration to {to.name} failed: {exc.message}"
             raise
 
-    async def _send_with_restart(self, record: VmRecord, shut_down: ShutDown, *, why: str) -> None:
-        to = self.pick(record, "", restarts=True)
+    async def _send_with_restart(self, record: VmRecord, to: NodeRecord, shut_down: ShutDown, *, why: str) -> None:
         reason = f"{MOVING_TO}{to.name}{WITH_RESTART}{why}"
         send = partial(send_with_restart, self.copies, self.streams, record, to, shut_down=partial(shut_down, reason))
         log.info("vm.moves_with_restart", vm_id=record.vm_id, to=to.node_id, reason=why)
@@ -450,8 +446,7 @@ class Migration:
         """Complete the pending request if the target now holds the VM, and return whether it does."""
         if self._holder_of(vm_id) != to:
             return False
-        self._failures.pop(vm_id, None)
-        self._rejections.pop(vm_id, None)
+        self._attempts.pop(vm_id, None)
         request = self._requests.pop(vm_id, None)
         if request is not None:
             request.went_to = to
@@ -475,3 +470,11 @@ async def _is_gone(stream: ByteStream) -> bool:
     with trio.move_on_after(GONE_WAIT_S) as waiting:
         await stream.wait_reset()
     return not waiting.cancelled_caught
+
+
+def _describe_no_live_target(record: VmRecord, why: str) -> str:
+    if record.spec.is_in_maintenance:
+        return f"it moves when its maintenance has ended, because {why}"
+    if record.spec.job is not None:
+        return f"it moves when its run has ended, because {why}"
+    return f"migration failed: {why}"

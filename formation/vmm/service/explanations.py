@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from formation.core.model.workload.reasons import LAPSED_REASON, SPARE_REASON, STALLED
+from formation.core.model.workload.reasons import LAPSED_REASON, NO_TARGET_YET, SPARE_REASON, STALLED
 from formation.core.spec import Cordon, Desired, VmRecord, VmSpec
 from formation.core.units import format_duration
 from formation.state.change_feed import Level
@@ -137,6 +137,14 @@ class Explanations:
         if may_begin_elsewhere(record) and not record.spec.snapshots:
             return ""
         return self._migration.why_not(vm_id)
+
+    def wait_reason(self, record: VmRecord) -> str:
+        """Explain why a running VM on this draining node has no target yet; empty if it has one or is not here."""
+        is_here = record.placement is not None and record.placement.node_id == self._node_id
+        if self._places.cordon is not Cordon.DRAINING or not is_here or self._migration.is_requested(record.vm_id):
+            return ""
+        decision = self._places.decide(record)
+        return "" if decision.node_id else f"{NO_TARGET_YET}{decision.why}"
 
     def _stopped_stay_reason(self, record: VmRecord) -> str:
         if record.spec.shares:

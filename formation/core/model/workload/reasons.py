@@ -26,6 +26,7 @@ EVICTED_BY = "evicted by the operator of "
 NO_ROOM_FOR_OWNER = "its new owner has no room for it on this node: "
 OVER_RESERVATION = "over its reservation: "
 FETCHING = "fetching its image: "
+NO_TARGET_YET = "it leaves as soon as another node can take it: "
 WITH_RESTART = " with a restart: "
 IN_MAINTENANCE = "in maintenance: the service is not running"
 

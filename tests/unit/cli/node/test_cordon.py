@@ -8,6 +8,7 @@ from formation.api.vms import LIST_VMS
 from formation.cli.node.cordon import drain
 from formation.core.errors import ConflictError, QuorumError
 from formation.core.failover import HANDED_OVER
+from formation.core.model.workload.reasons import NO_TARGET_YET
 
 MOVING = "it moves to n2 with a restart: another CPU"
 
@@ -40,3 +41,8 @@ def test_a_drain_fails_if_the_vm_does_not_start_again():
         remarks_of(("n1", "stopping", MOVING), ("n2", "failed", "port 80 is taken"))
     with pytest.raises(QuorumError, match="have not started on their new nodes"):
         remarks_of(("n2", "fetching", ""), timeout_s=0)
+
+
+def test_a_vm_without_a_target_is_not_said_to_move():
+    waiting = ("n1", "running", f"{NO_TARGET_YET}no node has room")
+    assert remarks_of(waiting, waiting, ("n2", "running", "")) == [f"db: {waiting[2]}", "db is moving"]

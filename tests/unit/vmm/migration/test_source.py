@@ -22,7 +22,8 @@ from formation.core.spec import Cordon, Desired, VmPhase
 from formation.p2p.router.framing import request_on, send_frame
 from formation.testing.hypervisor import CAPABILITIES
 from formation.vmm.devices.boot_request import boot_digest
-from formation.vmm.migration.source import STALL_S_MAX, TRY_COUNT_MAX
+from formation.vmm.migration.attempts import TRY_COUNT_MAX
+from formation.vmm.migration.source import STALL_S_MAX
 from formation.vmm.migration.wire import DATA_PROTOCOL, PROTOCOL, Channel, Offer, PlacementRef
 from tests.runner.tiers import sweep
 from tests.unit.vmm.cluster import AFTER_S, DONE, MEMORY, NODES, Cluster, cluster, other_than, want
