@@ -152,7 +152,7 @@ def sign_and_submit(client: Client, signer: Signer, network_id: NetworkId, event
 def _sign_event(client: Client, signer: Signer, network_id: NetworkId, event: Event, object_id: str) -> SignedIntent:
     from formation.core.event import event_body
 
-    body, after_ms = event_body(event), client.latest_intent_ms
+    body, after_ms = event_body(event), client.latest_intent_ms.get(signer.account_id, 0)
     return build_signed_intent(signer, network_id, verb=event.verb, body=body, object_id=object_id, after_ms=after_ms)
 
 

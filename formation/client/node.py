@@ -93,8 +93,8 @@ class Client:
           UsageError: `host` is invalid.
         """
         self.host = host
-        self.latest_intent_ms = 0
-        """When the node's latest intent was created, as of its last response; 0 if it does not say."""
+        self.latest_intent_ms: dict[str, int] = {}
+        """When each recent account's latest intent was created, as of the node's last response."""
         self._find_signer = find_signer
         self._timeout_s = timeout_s
         self._trace = trace or (lambda _: None)
@@ -335,7 +335,7 @@ class Client:
                 raise self._error(response)
             if response.headers.get(consistency.HEADER) == consistency.CURRENT:
                 self._consistency.note_current(mark)
-            self.latest_intent_ms = consistency.parse_time_ms(response.headers.get(consistency.LATEST_INTENT_HEADER, ""))
+            self.latest_intent_ms = consistency.parse_times_ms(response.headers.get(consistency.LATEST_INTENT_HEADER, ""))
             try:
                 yield response
             finally:

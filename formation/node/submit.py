@@ -140,7 +140,7 @@ class IntentSubmitter:
             return *self._check_intent(signed), self._state.prepare_intent(signed) if self._state.status().may_write else None
 
         object_id, trace_id, prepared = await self._state.checked(check, is_write=True)
-        self.latest.note(signed.intent.created_ms, now_ms=now_ms)
+        self.latest.note(signed.account_id, signed.intent.created_ms, now_ms=now_ms)
         if prepared is None:
             return await self._forward(raw)
         token = await self._in_time(partial(self._state.append_op, *prepared, Level.FINAL))

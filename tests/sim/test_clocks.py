@@ -4,8 +4,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
+from hypothesis import given
+from hypothesis import strategies as st
 
 from formation import __version__
+from formation.client.transport.consistency import parse_times_ms
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, QuorumError
 from formation.core.event import NodeAdmitted, ValuePut
@@ -17,7 +20,7 @@ from formation.state.machine.quota import Quotas
 from tests.sim.machines import cluster
 from tests.sim.nodes.run import play_story
 from tests.sim.test_jobs import EACH_MINUTE, job_cluster, rest, runs
-from tests.unit.node.nodes import USER, advertised, eventually
+from tests.unit.node.nodes import OTHER, USER, advertised, eventually
 from tests.unit.vmm.copies.test_keeping import point
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
@@ -227,13 +230,19 @@ def test_a_client_whose_clock_is_behind_loses_no_write(behind_s):
     play_story(story, node_count=1)
 
 
-def test_a_client_whose_clock_is_ahead_does_not_affect_other_writes():
+def test_a_client_whose_clock_is_ahead_costs_no_later_write():
     async def story(world, user):
         await world.found()
-        terminal = user._terminal
-        for error_s, key, value in ((45, "size", b"large"), (0, "colour", b"red"), (-2, "colour", b"blue")):
+        terminal, node = user._terminal, world[0]
+        node.submitter.latest.note(OTHER.account_id, node.local.now_ms() + 50_000, now_ms=node.local.now_ms())
+        for error_s, value in ((10, b"red"), (0, b"blue")):
             terminal.time = lambda error_s=error_s: terminal.time_ns() / 1e9 + error_s
-            await terminal.run(lambda cloud, key=key, value=value: cloud.put(key, value), 0)
-        assert world[0].state.view.value(USER.account_id, "colour").value == b"blue"
+            await terminal.run(lambda cloud, value=value: cloud.put("colour", value), 0)
+        assert node.state.view.value(USER.account_id, "colour").value == b"blue"
 
     play_story(story, node_count=1)
+
+
+@given(st.text("a=, 19-²٣"))
+def test_a_malformed_list_of_times_hides_no_valid_item(text):
+    assert parse_times_ms(f"{text}, own=7")["own"] == 7

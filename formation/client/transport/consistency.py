@@ -12,9 +12,10 @@ LATEST_INTENT_HEADER = "Formation-Latest-Intent"
 _TIME_DIGIT_COUNT_MAX = 15
 
 
-def parse_time_ms(text: str) -> int:
-    """Return the time in a header, or 0 if it has none."""
-    return int(text) if text.isdecimal() and len(text) <= _TIME_DIGIT_COUNT_MAX else 0
+def parse_times_ms(header: str) -> dict[str, int]:
+    """Return the times in a list of `ACCOUNT=TIME`, without any malformed item."""
+    items = (item.strip().partition("=") for item in header.split(","))
+    return {account: int(text) for account, _, text in items if text.isdecimal() and len(text) <= _TIME_DIGIT_COUNT_MAX}
 
 
 class Consistency:

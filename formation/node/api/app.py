@@ -160,7 +160,8 @@ def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp, latest: int
         answer = for_client(answer, request.headers.get(VERSION_HEADER, ""))
         response = _response(route, route_request, answer, wait_gone)
         response.headers[consistency.HEADER] = reached
-        response.headers[intent_time.HEADER] = str(latest.created_ms)
+        if latest.header:
+            response.headers[intent_time.HEADER] = latest.header
         return response
 
     return Route(route.path, endpoint, methods=[route.method])
