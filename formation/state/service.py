@@ -84,7 +84,7 @@ from formation.state.sync.barrier import Freshness, ReadBarrier
 from formation.state.sync.peer_selection import voters_to_ask
 from formation.state.sync.service import Syncer
 from formation.state.view import View
-from formation.supervision import TaskStatus
+from formation.supervision import TaskStatus, supervise
 
 # Minimum gap between the starts of two commits. Without it, voters with a 0.2 ms fsync would acknowledge every block
 # separately, and messages are the main cost. The first commit after an idle period starts at once. A commit of lazy
@@ -217,7 +217,8 @@ class StateService:
                 nursery.start_soon(self._commit_loop)
                 nursery.start_soon(self._timers.run, self._tick)
                 nursery.start_soon(self._syncer.run)
-                nursery.start_soon(self.lineage.run)
+                # Only the tasks that never change the replica are safe to restart.
+                nursery.start_soon(supervise, "cluster identity check", self.lineage.run)
                 nursery.start_soon(self.clocks.run)
                 if (
                     self._manifest.predecessor is not None
@@ -228,8 +229,8 @@ class StateService:
                     # Other nodes can join a successor only from a checkpoint, because it has no log from height 0.
                     self.append_event_nowait(CheckpointWanted(), "checkpoint")
                 nursery.start_soon(self._barrier.run)
-                nursery.start_soon(self._broadcaster.gossip_loop)
-                nursery.start_soon(self._broadcaster.relay_loop)
+                nursery.start_soon(supervise, "state gossip", self._broadcaster.gossip_loop)
+                nursery.start_soon(supervise, "gossip subscriptions", self._broadcaster.relay_loop)
                 self._commit_wanted.set()
                 self._handle(Tick())
                 self._syncer.want_nowait()

@@ -12,7 +12,7 @@ from tests.sim.nodes.inbox import claim
 from tests.sim.nodes.plan import Plan
 from tests.sim.nodes.run import run
 from tests.sim.nodes.system import RUNNING_AS
-from tests.sim.nodes.task_errors import VITAL, InjectedError, raise_in, waiting_tasks
+from tests.sim.nodes.task_errors import InjectedError, is_vital, raise_in, waiting_tasks
 from tests.sim.test_app_backups import DB, more_rows
 from tests.unit.node.nodes import USER, eventually
 
@@ -58,9 +58,9 @@ async def fail_every_task(world, user, index):
     node, guests = world[index], world.processes()
     await claim(node)
     await node.notifier.add(USER.account_id, Destination(url="ntfy://inbox.invalid/topic"))
-    keys = [key for key in await lasting_tasks(world, index) if key[0] != VITAL]
+    keys = [key for key in await lasting_tasks(world, index) if not is_vital(key)]
     # Only these have nothing to do without a real mesh.
-    assert {task.name for task in node.tasks()} - {service for service, _ in keys} == {VITAL, "published ports"}
+    assert {task.name for task in node.tasks()} - {service for service, _ in keys} == {"published ports"}
     for key in keys:
         count = node.faults.total_count
         world.trace(f"an error is raised in {key}")
@@ -96,7 +96,7 @@ def test_a_task_that_is_not_restarted_is_noticed():
 def test_an_error_in_the_replicated_state_ends_the_process_but_not_its_guests():
     async def story(world, _, index):
         guests = world.processes()
-        for key in [key for key in await lasting_tasks(world, index) if key[0] == VITAL]:
+        for key in [key for key in await lasting_tasks(world, index) if is_vital(key)]:
             node, world.hypervisors[index].may_end = world[index], True
             assert raise_in(await find(world, index, key))
             await eventually(lambda node=node: world.running.get(index, node) is not node)

@@ -8,7 +8,7 @@ from formation.core.errors import NotFoundError
 from tests.sim.nodes.hypervisor import KILLED
 from tests.sim.nodes.plan import SERVICE_FAULTS
 from tests.sim.nodes.starvation import Starvation
-from tests.sim.nodes.task_errors import VITAL, raise_in, waiting_tasks
+from tests.sim.nodes.task_errors import is_vital, raise_in, waiting_tasks
 
 # A fault that waits for events begins after this time without them.
 EVENT_WAIT_S = 8.0
@@ -97,7 +97,7 @@ class Faults:
         """An error hits a supervised task, and preferably one that is doing something for a VM."""
         world = self._world
         tasks = waiting_tasks(world, index) if index in world.running else {}
-        if keys := [key for key in tasks if key[0] != VITAL]:
+        if keys := [key for key in tasks if not is_vital(key)]:
             (key,) = world.rng.choices(keys, [20 if "Workers._work" in place else 1 for _, place in keys])
             world.trace(f"an error is raised in {key}: {raise_in(tasks[key])}")
         yield

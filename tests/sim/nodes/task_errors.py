@@ -5,12 +5,17 @@ import trio
 
 from tests.sim.nodes.system import RUNNING_AS
 
-# The tasks of this service end the process. Those of the other vital services are fakes here.
+# Most tasks of this service end the process. Those of the other vital services are fakes here.
 VITAL = "replicated state"
 
 
 class InjectedError(Exception):
     pass
+
+
+def is_vital(key):
+    service, place = key
+    return service == VITAL and not place.startswith(("Lineage.", "Broadcaster."))
 
 
 def is_injected(error):
