@@ -16,7 +16,13 @@ from pathlib import Path
 from typing import Any
 
 from formation.core.errors import UsageError
-from formation.core.files.config_text import VERSIONED_TABLE, edit_node_section, toml_value, with_versioned_table
+from formation.core.files.config_text import (
+    VERSIONED_TABLE,
+    edit_node_section,
+    toml_value,
+    versioned_line,
+    with_versioned_table,
+)
 from formation.core.files.user_file import MissingFileError, parse_user_toml, read_user_text
 from formation.core.linux.architecture import ARCHITECTURES
 from formation.core.linux.private_ranges import DEFAULT_MESH_RANGE
@@ -397,6 +403,10 @@ def load_settings(
     )
 
 
+# Scripts find the settings of these releases as plain lines in the output of `--print-config`.
+_PRINTED_AS_PLAIN_LINES = ("", "0.2.0", "0.3.0")
+
+
 def settings_to_toml(settings: Mapping[str, Value]) -> str:
     """Format settings as a configuration file, with each one's description and origin in a comment."""
     lines: list[str] = []
@@ -406,7 +416,11 @@ def settings_to_toml(settings: Mapping[str, Value]) -> str:
         if head != section:
             section = head
             lines += ["", f"[{section}]"] if lines else [f"[{section}]"]
-        lines += [f"# {SETTINGS[name].meaning} ({entry.origin})", f"{key} = {toml_value(entry.value)}"]
+        lines.append(f"# {SETTINGS[name].meaning} ({entry.origin})")
+        if (since := SETTINGS[name].since) in _PRINTED_AS_PLAIN_LINES:
+            lines.append(f"{key} = {toml_value(entry.value)}")
+        else:
+            lines.append(versioned_line(key, entry.value, since=since))
     return "\n".join(lines) + "\n"
 
 

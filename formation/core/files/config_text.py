@@ -51,11 +51,16 @@ def edit_node_section(text: str, changes: Mapping[str, Any], *, since: Mapping[s
             table.pop(key) if plain is None else table.update({key: plain})
         if key in since:
             first, end = _versioned_span_of(lines, key, start)
-            lines[first:end] = [] if value is None else [f"#since {since[key]}: {key} = {toml_value(value)}  {_REMARK}"]
+            lines[first:end] = [] if value is None else [versioned_line(key, value, since=since[key])]
     edited = "\n".join(lines) + "\n"
     if try_parse_toml(edited) != wanted:
         raise UsageError(f"cannot edit {where}", hint="write the node's settings as NAME = VALUE lines below a [node] line")
     return edited
+
+
+def versioned_line(key: str, value: Any, *, since: str) -> str:
+    """Format a setting so that older clients skip it."""
+    return f"#since {since}: {key} = {toml_value(value)}  {_REMARK}"
 
 
 def toml_value(value: Any) -> str:

@@ -214,7 +214,8 @@ def _suspend(host: Host) -> Finding:
         return ok("this machine does not suspend by itself")
     effect = "the machine may suspend when it is idle or its lid closes, which stops its apps and backups"
     if not host.settings.keeps_awake:
-        return Finding(Mark.NOTE, effect, fix='set node.keep_awake = "on", and restart the node')
+        fix = 'set node.keep_awake with the line `#since 0.4.0: keep_awake = "on"` below [node], and restart the node'
+        return Finding(Mark.NOTE, effect, fix=fix)
     if awake.is_on_battery():
         return Finding(Mark.WARN, f"on battery, {effect}", fix="connect the charger")
     with suppress(HostError):

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -209,6 +210,11 @@ def test_printed_settings_can_be_loaded(tmp_path: Path) -> None:
     path.write_text(settings_to_toml(found))
     assert load_file(path) == {name: entry.value for name, entry in found.items()}
     assert "# vCPUs offered to VMs; 0: twice the host's cores (flag)" in path.read_text()
+
+
+def test_printed_settings_hide_newer_keys_from_older_clients() -> None:
+    plain = tomllib.loads(settings_to_toml(merged({})))["node"]
+    assert ("route_ports" in plain, "keep_awake" in plain) == (True, False)
 
 
 def test_a_socket_path_has_a_limit() -> None:
