@@ -36,6 +36,7 @@ class Myself(TypedDict):
     version: str
     uptime_s: float
     data_dir: str
+    """Empty for an account outside the node's household."""
     task_count: int
 
 

@@ -142,6 +142,8 @@ def test_a_friends_problems_are_not_the_owners(monkeypatch):
         await trio.sleep(30)
         assert set(re.findall(r"friends-\w+", await report(1))) == {"friends-disk", "friends-vm"}
         assert not re.search("friends-|to fix", await report(0))
+        shown = [world[0].status.summary(key.account_id)["node"]["data_dir"] for key in (USER, OTHER)]
+        assert shown == [str(world[0].settings.data_dir), ""]
         # A second key on the owner's own machine is the owner's concern, also after a restart.
         await submit(ValuePut(value=b""), f"{OTHER.account_id}/note", 0)
         assert "friends-vm" in await report(0)

@@ -222,7 +222,7 @@ class ImageQueries:
         return by_digest[pick_by_name_or_prefix(prefix, candidates=((digest, "") for digest in by_digest), what="image")]
 
     def _account(self, wanted: str) -> str:
-        """Resolve a handle, or an id or label as `NodeQueries.find_account` does. Anyone can register any label."""
+        """Resolve a handle, or an id or label as `LocalNode.find_account` does. Anyone can register any label."""
         lease = self._view.lease("handle", wanted)
         if lease is None:
             return self._local.find_account(wanted)

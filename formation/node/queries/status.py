@@ -34,6 +34,7 @@ class StatusReport:
         """Return a summary of the node, cluster, state, host and VMs, with warnings."""
         local = self.local
         state = local.state.status()
+        is_household = not viewer or local.household.includes(viewer)
         phases = [(vm, self.vm_views.phase(vm)[0]) for vm in local.state.view.vms()]
         return {
             "node": {
@@ -41,7 +42,7 @@ class StatusReport:
                 "name": local.settings.name,
                 "version": __version__,
                 "uptime_s": round(local.uptime_s(), 1),
-                "data_dir": str(local.settings.data_dir),
+                "data_dir": str(local.settings.data_dir) if is_household else "",
                 "task_count": trio.lowlevel.current_statistics().tasks_living,
             },
             "network": {
