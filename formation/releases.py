@@ -49,6 +49,7 @@ class Capability(Enum):
     STRICT_DISMISSAL = "0.3.0", "A voter that is being removed cannot undo that through the nodes it admits."
     COMMON_CAPTURE = "0.4.0", "Nodes capture all of an app's volumes at one moment."
     FOLDER_BACKUPS = "0.4.0", "A node backs up host folders to its targets."
+    LASTING_RECOVERY = "0.4.0", "A volume keeps the point chosen for its VM, if it leaves before that VM is placed."
     MOVE_PREFLIGHT = "0.4.0", "A node says whether it can take a running guest, and reserves capacity for a move."
     SALVAGE = "0.4.0", "A node restores what is intact of a damaged backup."
     TARGET_BROWSING = "0.4.0", "A node serves single objects of its targets."

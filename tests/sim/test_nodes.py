@@ -26,6 +26,7 @@ REGRESSIONS = {
     "the clock is set back just after another machine has died": 23442,
     "a status changes while a clock is wrong": 1133,
     "the clock is set back between the stop and the start of an update": 5710025,
+    "the app is taken down after an interrupted restore": 5710548,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -9,6 +9,7 @@ import trio
 from formation.cli.main import run_command_line
 from formation.client.backup_sets.resolver import Resolver
 from formation.core.crypto.keys import write_key_file
+from tests.runner.tiers import sweep
 from tests.sim.nodes.app_backups import rows_of
 from tests.sim.nodes.plan import APP
 from tests.sim.test_app_backups import more_rows, play
@@ -55,6 +56,33 @@ def test_a_service_returns_to_a_point_of_an_earlier_vm():
         await more_rows(world)
         assert (set() < saved <= rows_of(world), later & rows_of(world)) == (True, set())
         assert await user.up()
+
+    play(story)
+
+
+@pytest.mark.parametrize("source", sweep(["own", "earlier"], "faults"))
+def test_down_and_up_complete_a_restore_whose_vm_was_never_started(source):
+    def restore_without_start(cloud):
+        with pytest.MonkeyPatch.context() as patch:
+            vm = cloud.vms.get("shop-db")
+            patch.setattr(type(vm), "start", lambda _: None)
+            vm.recover(point="good")
+
+    async def story(world, user, do):
+        point = await do(lambda cloud: cloud.backups.create(cloud.vms.get("shop-db").id, name="good"))
+        later = await more_rows(world)
+        if source == "earlier":
+            await user.redeploy("db")
+        vm_id = await do(lambda cloud: cloud.vms.get("shop-db").id)
+        await do(lambda cloud: cloud.backups.create(vm_id))
+        await do(lambda cloud: cloud.vms.get(vm_id).stop().wait("stopped"))
+        saved = world.checks.allow_restore("db", vm_id, b64decode(point["root"]))
+        await do(restore_without_start)
+        await do(lambda cloud: cloud.apps.down(APP))
+        await trio.sleep(60)
+        assert await user.up(), user.last_error
+        await more_rows(world)
+        assert (set() < saved <= rows_of(world), later & rows_of(world)) == (True, set())
 
     play(story)
 

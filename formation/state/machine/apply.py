@@ -248,6 +248,7 @@ class State:
             find_set=self.backups.get,
             change_vm=self._vms.change,
             on_detach=self._copies.follow_detachment,
+            has_level=self.features.has,
         )
         self._members = MemberRules(
             committee=committee,

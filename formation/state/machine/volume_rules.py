@@ -51,8 +51,9 @@ from formation.core.model.copies import BackupSet, Point, PointRef
 from formation.core.model.guest_path import check_guest_path
 from formation.core.model.restriction import check_only_on, is_within, permits
 from formation.core.model.volume import Release, VolumeRecord, release_disk_id, volume_id_of
-from formation.core.spec import VmSpec, VolumeSpec, check_volumes
+from formation.core.spec import Recovery, VmSpec, VolumeSpec, check_volumes
 from formation.core.spec.architectures import architecture_of, running_architecture
+from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
@@ -82,6 +83,7 @@ class VolumeRules:
     """Applies a change to the VM of an operation, and returns the void reason."""
     on_detach: Callable[[str, str], None]
     """Called with the ids of a VM and of a volume that was one of its disks."""
+    has_level: Callable[[str], bool]
 
     def point_of(self, volume: VolumeRecord) -> Point | None:
         """Return a volume's newest point, unless the owner has removed it or given its VM away."""
@@ -473,8 +475,23 @@ class VolumeRules:
             # If the VM has moved, a missing file does not mean that the volume was never written.
             previous = volume.disk_id or ("" if node_id == volume.node_id else disk_id)
             releases += (Release(node_id=node_id, vm_id=op.object_id, disk_id=disk_id, previous_disk_id=previous),)
+        elif spec.recovery is not None and (point := self._chosen_point(volume, spec.recovery)) is not None:
+            # The VM has not carried out its recovery, so the volume's next VM does.
+            detached, node_id = replace(detached, point=point), spec.recovery.node_id
         changes = {"releases": releases[-RELEASE_COUNT_MAX:], "only_on": spec.only_on, "used_mib": 0, "written_ms": 0}
         self.volumes.put(replace(detached, node_id=node_id, disk_id=disk_id, **changes))
+
+    def _chosen_point(self, volume: VolumeRecord, recovery: Recovery) -> PointRef | None:
+        """Return the point from which a volume's VM is to be recovered, if it belongs to the volume's history."""
+        own = self.find_set(volume.vm_id)
+        if own is None or own.head is None or not recovery.node_id or not self.has_level(Capability.LASTING_RECOVERY.since):
+            return None
+        source = self.find_set(own.head.set_id)
+        if source is None or source.owner != volume.owner or (point := source.point(own.head.number)) is None:
+            return None
+        if source.set_id == own.set_id:
+            return own.head if volume.taken_ms <= point.taken_ms else None
+        return own.head if point.number <= (source.former_volumes or {}).get(volume.volume_id, 0) else None
 
     # --- lookups ---
 

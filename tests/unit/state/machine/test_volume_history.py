@@ -3,9 +3,9 @@
 import pytest
 
 from formation.core.codec import decode, encode
-from formation.core.event import CopiesPlanned, VmDeleted
+from formation.core.event import CopiesPlanned, VmDeleted, VmRecoveredFromPoint
 from formation.core.event.volumes import VolumeDeleted, VolumeDetached
-from formation.core.model.copies import CopyPolicy
+from formation.core.model.copies import CopyPolicy, PointRef
 from formation.state.machine.copies.retention import DAY_MS
 from formation.state.machine.time_steps import GAP_MS_MAX
 from tests.unit.state.machine.copied_vm import CLAIM, DAY_S, HOLDER, box
@@ -125,3 +125,12 @@ def test_points_from_after_a_detachment_are_not_the_volumes():
     assert not service.submit(VmDeleted())
     service.rest(2)
     assert service.numbers == [1, 2, 3]
+
+
+@pytest.mark.parametrize(("level", "expected"), [("0.4.0", (False, 1)), ("0.3.0", (True, 2))])
+def test_a_volume_keeps_the_point_chosen_for_its_vm_from_the_feature_level_on(level, expected):
+    service = Service(level)
+    service.work(2)
+    assert not service.submit(VmRecoveredFromPoint(node_id=node_id(HOLDER), point=PointRef(service.vm_id, 1)))
+    assert not service.submit(VmDeleted())
+    assert (service.volume.is_lost, service.volume.point.number) == expected
