@@ -27,6 +27,7 @@ REGRESSIONS = {
     "a status changes while a clock is wrong": 1133,
     "the clock is set back between the stop and the start of an update": 5710025,
     "the app is taken down after an interrupted restore": 5710548,
+    "the only voter's disk is full, and the runner's record has an old version": 5710703,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

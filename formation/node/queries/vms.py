@@ -155,7 +155,8 @@ class VmViews:
         """Return the state of a VM's copies."""
         view, has_quorum = self.local.state.view, record.spec.copies is None or self.local.state.status().has_quorum
         runner = view.node(record.placement.node_id) if record.placement else None
-        if runner is None or not Capability.NODE_REPORTS.is_in(runner.version):
+        # This node's own record keeps its old version if there has been no quorum since its upgrade.
+        if runner is None or not (runner.node_id == self.local.node_id or Capability.NODE_REPORTS.is_in(runner.version)):
             # The disks of an unplaced VM do not change. An older runner only reports falling behind, which needs a quorum.
             is_confirmed = has_quorum
         else:
