@@ -28,6 +28,7 @@ REGRESSIONS = {
     "the clock is set back between the stop and the start of an update": 5710025,
     "the app is taken down after an interrupted restore": 5710548,
     "the only voter's disk is full, and the runner's record has an old version": 5710703,
+    "a VM with a runaway tmpfs is slow to end": 5710725,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -12,6 +12,7 @@ Only measurements on the host count, so a guest gains nothing by lying or by ign
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -72,6 +73,8 @@ class Pool:
     members: Sequence[VmMemory]
     is_critical: bool = False
     """The host's kernel is about to choose a victim itself, so no overhead is forgiven."""
+    available_mib: float = math.inf
+    """What is left until the kernel does so, the reserve included. Only the host's pool has such a limit."""
 
     def above_mib(self, vm: VmMemory) -> int:
         """Return how far a member counts as above its reservation."""
@@ -120,7 +123,14 @@ def pools_of(vms: Sequence[VmMemory], *, host: HostMemory | None, offer_mib: int
     if host is not None:
         reserve_mib = _part(host.total_mib, _HOST_RESERVE)
         left_mib, is_critical = host.available_mib - reserve_mib, host.available_mib < reserve_mib // 2
-        yield Pool(name="its node", size_mib=host.total_mib, left_mib=left_mib, members=vms, is_critical=is_critical)
+        yield Pool(
+            name="its node",
+            size_mib=host.total_mib,
+            left_mib=left_mib,
+            members=vms,
+            is_critical=is_critical,
+            available_mib=host.available_mib,
+        )
     yield _limited("its node", offer_mib, vms)
 
 
@@ -185,5 +195,10 @@ class Relief:
             return
         is_same = kill is not None and kill.vm_id == victim.vm_id and kill.at_s >= self._reclaims[victim.vm_id][0]
         count = kill.fruitless_count if kill is not None and is_same else 0
+        grown_mib = victim.used_mib - kill.used_mib if kill is not None and count else 0
+        # If the victim grew as much again, the host would not outlast another fruitless kill.
+        is_last_chance = any(grown_mib > each.available_mib for each in pools if each.is_critical)
         self._kill = _Kill(now_s, victim.vm_id, victim.used_mib, count + 1)
-        yield Action(Remedy.KILL_VM if count >= FRUITLESS_KILL_COUNT_MAX else Remedy.KILL_PROCESS, victim, pool)
+        yield Action(
+            Remedy.KILL_VM if count >= FRUITLESS_KILL_COUNT_MAX or is_last_chance else Remedy.KILL_PROCESS, victim, pool
+        )

@@ -41,6 +41,13 @@ def test_a_vm_that_gives_memory_back_is_never_killed_whole():
     assert {remedy for remedy, _ in remedies} == {Remedy.RECLAIM, Remedy.KILL_PROCESS}
 
 
+@pytest.mark.parametrize(("grown_mib", "remedy"), [(20, Remedy.KILL_PROCESS), (70, Remedy.KILL_VM)])
+def test_a_second_process_is_killed_only_if_the_host_would_outlast_that(grown_mib, remedy):
+    relief = Relief()
+    assert (Remedy.KILL_PROCESS, "hog") in step(relief, 0, vm("hog", 4000), available_mib=120)
+    assert step(relief, SETTLE_S / 2, vm("hog", 4000 + grown_mib), available_mib=120 - grown_mib) == [(remedy, "hog")]
+
+
 def test_many_small_borrowers_do_not_leave_the_choice_to_the_kernel():
     relief, vms = Relief(), (vm("db", 2000, reserved_mib=2048), *(vm(f"s{n}", 260 + n) for n in range(15)))
     assert {remedy for now_s in range(20) for remedy, _ in step(relief, now_s, *vms, available_mib=200)} == {Remedy.RECLAIM}
