@@ -29,6 +29,7 @@ REGRESSIONS = {
     "the app is taken down after an interrupted restore": 5710548,
     "the only voter's disk is full, and the runner's record has an old version": 5710703,
     "a VM with a runaway tmpfs is slow to end": 5710725,
+    "a member that advertises an old version needs to hear of a full disk": 5710973,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -88,7 +88,9 @@ class Reports(Generic[T]):
         """Start sending the report to the members that need it, longest waiting first. Call this regularly."""
         for node_id in [one for one in self._received if self.of(one) is self._empty]:
             self._forget(node_id)
-        nodes = (node for node in self._state.view.nodes() if Capability.NODE_REPORTS.is_in(node.version))
+        # The feature level proves what every member runs, whatever version its record has.
+        is_general = self._state.view.has_level(Capability.NODE_REPORTS.since)
+        nodes = (node for node in self._state.view.nodes() if is_general or Capability.NODE_REPORTS.is_in(node.version))
         members = (NodeId(node.node_id) for node in nodes if node.node_id != self._node_id)
         self._sent = {one: self._sent.get(one) or _Sent() for one in members}
         due = sorted((sent.at_s, one) for one, sent in self._sent.items() if self._is_live(one) and self._is_due(sent, report))

@@ -17,7 +17,7 @@ def _free_bytes(world, process, name):
 
 
 def _is_warned(world, process):
-    """A node that advertises an old version gets no measurements from the others."""
+    """Below the feature level, a node that advertises an old version gets no measurements from the others."""
     liar, _ = world.plan.liar or (None, "")
     index = min(set(world.running) - {liar} | {process.index})
     return bool(world[index].vm_views.show(world.records[process.vm_id])["warnings"])
