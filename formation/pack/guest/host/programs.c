@@ -24,6 +24,8 @@ enum {
     HANG_UP_GRACE_MS = 2000,
     /* The longest that the agent blocks for a new program's session, in a guest that is short of CPU or memory. */
     SESSION_TIMEOUT_MS = 1000,
+    /* A pass over /proc misses the children that are forked meanwhile. A killed process forks no more. */
+    KILL_PASS_COUNT_MAX = 4,
     START_HEAD_SIZE = 7,
     /* The user, the working directory and the program's name. */
     START_STRING_COUNT_MIN = 3,
@@ -80,7 +82,8 @@ void let_go(struct program *program) {
 void forget_all(void) {
     for (struct program *program = programs; program < programs + PROGRAM_COUNT_MAX; program++) {
         if (!program->pid) continue;
-        signal_session(program->pid, SIGKILL);
+        for (int pass = 0; pass < KILL_PASS_COUNT_MAX; pass++)
+            if (!signal_session(program->pid, SIGKILL)) break;
         shut(&program->in);
         shut(&program->out);
         shut(&program->err);
