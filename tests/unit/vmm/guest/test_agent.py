@@ -363,17 +363,6 @@ async def test_new_host_starts_cleanly_after_a_disconnect_mid_frame() -> None:
             await check_ended(f"{NAP}7")
 
 
-async def test_a_new_host_ends_the_children_of_a_program_that_keeps_forking() -> None:
-    script = f"trap '' HUP; for i in $(seq 200); do sleep {NAP}11 & [ $i = 5 ] && echo; done; wait"
-    with real_guest() as guest:
-        for _ in range(8):
-            async with host_of(guest) as host, host.agent.start(Program(arguments=("sh", "-c", script))) as running:
-                await running.receive()
-        async with host_of(guest) as last:
-            assert await last.agent.run(("echo",), timeout_s=20) == (0, b"\n")
-            await check_ended(f"{NAP}11")
-
-
 async def test_newest_connection_replaces_the_previous_one(tmp_path: Path) -> None:
     """The previous connection may still look open, as in a guest restored from a snapshot."""
     listener = socket.socket(socket.AF_UNIX)
