@@ -112,11 +112,18 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     @property
     def needed_release(self) -> str:
         """The oldest release that can decode this event. It is newer than `since` if a later field is set."""
+        if any(value is not msgspec.UNSET for value in self.container_fields):
+            return Capability.APP_VMS.since
         return self.since if all(value is msgspec.UNSET for value in self.later_fields) else Capability.SIZING.since
 
     @property
     def later_fields(self) -> tuple[object, ...]:
         """The values of the fields that version 0.3.0 has added to a released event."""
+        return ()
+
+    @property
+    def container_fields(self) -> tuple[object, ...]:
+        """The same for the fields that came with app VMs."""
         return ()
 
 

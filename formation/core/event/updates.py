@@ -28,6 +28,11 @@ class VmRedefined(VmChange, frozen=True, kw_only=True):
     """The event is void unless the spec has this revision."""
 
     @property
+    def container_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.definition.guest.container,) if self.definition.guest else ()
+
+    @property
     def later_fields(self) -> tuple[object, ...]:
         """See `Event`."""
         new, guest = self.definition, self.definition.guest

@@ -25,7 +25,7 @@ from formation.core.model.process import ProcessSpec
 from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.job import JobSpec
-from formation.core.model.workload.member import AppMember, Dependency
+from formation.core.model.workload.member import AppMember, Dependency, Name
 from formation.core.model.workload.sizing import Sizing
 from formation.core.scaling import Scaling
 from formation.core.share import ShareSpec, has_volume_inside
@@ -116,6 +116,14 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
     local_ports: tuple[PortMap, ...] = ()
     sleep_after_s: int = 0
     sizing: Sizing | msgspec.UnsetType = msgspec.UNSET
+    is_app_vm: bool | msgspec.UnsetType = msgspec.UNSET
+    runs_in: Name | msgspec.UnsetType = msgspec.UNSET
+    runs_in_id: Name | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def container_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.is_app_vm, self.runs_in, self.runs_in_id, self.guest.container if self.guest else msgspec.UNSET)
 
     @property
     def later_fields(self) -> tuple[object, ...]:

@@ -13,6 +13,7 @@ from formation.core.model.guest_path import check_volume_path
 from formation.core.model.process import check_process
 from formation.core.model.restriction import check_only_on
 from formation.core.model.vm_networks import check_networks
+from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.model.workload.guest import check_guest_options
 from formation.core.model.workload.member import DEPENDENCY_COUNT_MAX
 from formation.core.model.workload.sleep import check_sleep_after
@@ -80,7 +81,7 @@ def check_vm_spec(spec: VmSpec) -> VmSpec:
     _check_sleep(spec)
     if spec.guest is not None:
         check_guest_options(spec.guest)
-    check_volumes(spec.volumes)
+    check_volumes(spec.volumes, count_max=APP_VM_VOLUME_COUNT_MAX if spec.is_app_vm else VOLUME_COUNT_MAX)
     if len({volume.name for volume in spec.volumes}.intersection(spec.named_volumes)) != len(spec.named_volumes):
         raise UsageError("named_volumes: a name is repeated, or is not in volumes", hint="list each named volume in both")
     check_shares(spec.shares, volume_paths=[volume.path for volume in spec.volumes])
@@ -170,10 +171,10 @@ def check_single_line_env(env: Mapping[str, str]) -> None:
             )
 
 
-def check_volumes(volumes: tuple[VolumeSpec, ...]) -> None:
+def check_volumes(volumes: tuple[VolumeSpec, ...], *, count_max: int = VOLUME_COUNT_MAX) -> None:
     """Raise UsageError if a volume is invalid or there are too many."""
-    if len(volumes) > VOLUME_COUNT_MAX:
-        raise UsageError(f"volumes: too many ({len(volumes)})", hint=f"a VM can have at most {VOLUME_COUNT_MAX}")
+    if len(volumes) > count_max:
+        raise UsageError(f"volumes: too many ({len(volumes)})", hint=f"a VM can have at most {count_max}")
     for volume in volumes:
         check_label(volume.name, what="volume")
         if len(volume.name) > VOLUME_NAME_LENGTH_MAX or volume.name == ROOT_DISK:

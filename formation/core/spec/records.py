@@ -352,6 +352,12 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The digests of the same software for other architectures, by their names. Only a VM without data has any."""
     placed_architecture: str | UnsetType = UNSET
     """With `other_images`, the architecture of its latest placement. The state machine sets it. Absent: that of `image`."""
+    is_app_vm: bool | UnsetType = UNSET
+    """Whether the VM runs an app's services as containers. It has their volumes and shares, and reserves for them."""
+    runs_in: str | UnsetType = UNSET
+    """The name of the app VM in which this service is a container. Its placement is that VM's, and it has no disks."""
+    runs_in_id: str | UnsetType = UNSET
+    """That VM's id. A release has only the name."""
 
     @property
     def is_in_maintenance(self) -> bool:
@@ -425,6 +431,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         Args:
           is_awake: return what the running guest is entitled to. That is more for a VM without a limit that sleeps when idle.
         """
+        if self.runs_in:
+            return Resources(vcpus=0, memory_mib=0, disk_gib=0)
         size, sizing = self.resources if size is None else size, self.sizing
         if self.sleep_after_s and self.growing_disks:
             # A VM that is mostly asleep needs no margin for its disks to grow into.

@@ -10,6 +10,7 @@ import msgspec
 
 from formation.core.errors import UsageError
 from formation.core.model.guest_path import check_guest_file, check_volume_path, is_at_or_below
+from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.copied import TREE_DIRECTORY
 
 # Every node stores the options in the VM's record.
@@ -69,7 +70,7 @@ class CopiedMount(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class SharedMount(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A volume of another VM, the app's file server, which the guest mounts through the network."""
+    """A volume of another VM: the app VM in which this container runs, or a file server that is reached with NFS."""
 
     server: str
     """The name of a VM in one of this VM's networks."""
@@ -118,6 +119,8 @@ class GuestOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     bound: tuple[BoundMount, ...] | msgspec.UnsetType = msgspec.UNSET
     ulimits: tuple[tuple[str, int, int], ...] | msgspec.UnsetType = msgspec.UNSET
     """(name, soft limit, hard limit) for the service and for commands; -1: unlimited."""
+    container: ContainerOptions | msgspec.UnsetType = msgspec.UNSET
+    """Set if and only if the service runs in an app VM."""
 
     @property
     def writes_to_shared(self) -> bool:

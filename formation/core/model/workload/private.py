@@ -9,6 +9,7 @@ import msgspec
 from formation.core.errors import UsageError
 from formation.core.model.guest_path import check_guest_file
 from formation.core.model.process import ProcessSpec
+from formation.core.model.workload.container import HOOK_COUNT_MAX, Hook
 
 # With the spec's variables, these fit the guest's limits: 2048 variables, in a file of 256 KiB (pack/guest/begin.c, home.c).
 VARIABLE_COUNT_MAX = 1500
@@ -51,6 +52,9 @@ class PrivateConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     args: tuple[str, ...] | None = None
     health_command: tuple[str, ...] = ()
     """Replaces the command of the spec's health check, which still provides the timing."""
+    post_start: tuple[Hook, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Only a container has hooks."""
+    pre_stop: tuple[Hook, ...] | msgspec.UnsetType = msgspec.UNSET
 
     def __repr__(self) -> str:
         """Omit the values."""
@@ -69,12 +73,25 @@ def check_private(config: PrivateConfig) -> None:
     _check_command(config.health_command, what="health check", size_max_bytes=HEALTH_COMMAND_SIZE_MAX_BYTES)
     if config.health_command[:1] == ("",):
         raise UsageError("health check: the command is empty", hint="name a program")
+    _check_hooks(config.post_start or (), what="post_start")
+    _check_hooks(config.pre_stop or (), what="pre_stop")
 
 
 def private_process(process: ProcessSpec | None, config: PrivateConfig) -> ProcessSpec | None:
     """Return a VM's overrides with its private entrypoint and arguments in place of the public ones."""
     given = {name: words for name, words in (("entrypoint", config.entrypoint), ("args", config.args)) if words is not None}
     return msgspec.structs.replace(process or ProcessSpec(), **given) if given else process
+
+
+def _check_hooks(hooks: tuple[Hook, ...], *, what: str) -> None:
+    if len(hooks) > HOOK_COUNT_MAX:
+        raise UsageError(f"{what}: more than {HOOK_COUNT_MAX} hooks", hint="put the commands into one script")
+    for hook in hooks:
+        if not any(hook.command[:1]):
+            raise UsageError(f"{what}: the command is empty", hint="name a program")
+        _check_variables(hook.env)
+        words = (*hook.command, hook.user, hook.workdir, *hook.env, *hook.env.values())
+        _check_command(words, what=what, size_max_bytes=HEALTH_COMMAND_SIZE_MAX_BYTES)
 
 
 def _check_variables(env: Mapping[str, str]) -> None:

@@ -1,0 +1,71 @@
+"""The settings of a service that runs as a container in its app's VM."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from formation.core.model.workload.member import Name
+
+CONTAINERS_VARIABLE = "FORMATION_CONTAINERS"
+"""An image that is built with this variable gets crun, and the kernel modules that containers need."""
+SHARES_DIRECTORY = "/.formation-shares"
+"""An app VM mounts each host directory here, under the share's name. Its volumes are in `EXPORTS_DIRECTORY`."""
+# The services of the largest app, and the stand-ins of those that are updated at one time.
+CONTAINER_COUNT_MAX = 80
+# Each volume is a PCI device, and a bus has 32 slots.
+APP_VM_VOLUME_COUNT_MAX = 24
+# Linux 6.1 has 41.
+CAPABILITY_COUNT_MAX = 64
+# Every node stores the options in the container's record.
+MOUNT_COUNT_MAX = 32
+HOOK_COUNT_MAX = 16
+
+_Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 31) - 1)]
+_Path = Annotated[str, msgspec.Meta(max_length=4096)]
+_Capability = Annotated[str, msgspec.Meta(pattern=r"\A[A-Z_]{1,32}\Z")]
+_Capabilities = Annotated[tuple[_Capability, ...], msgspec.Meta(max_length=CAPABILITY_COUNT_MAX)]
+_MountOptions = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9_=,%]{0,255}\Z")]
+
+
+class Hook(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A command that runs in a container after its start or before its stop. It travels among the secrets."""
+
+    command: tuple[str, ...]
+    user: str = ""
+    """Empty: the service's."""
+    workdir: str = ""
+    env: dict[str, str] = {}
+    is_privileged: bool = False
+
+    def __repr__(self) -> str:
+        """Omit the values."""
+        return "Hook()"
+
+
+class ContainerOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """What only a container can have. The defaults are Docker's."""
+
+    memory_limit_mib: _Count = 0
+    """0: it may use all of its VM's memory."""
+    process_count_max: _Count = 0
+    """0: no limit."""
+    added_capabilities: _Capabilities = ()
+    """Names without `CAP_`, or `ALL`."""
+    dropped_capabilities: _Capabilities = ()
+    is_privileged: bool = False
+    has_seccomp: bool = True
+    may_gain_privileges: bool = True
+    has_terminal: bool = False
+    has_open_input: bool = False
+    network_of: Name = ""
+    """The name of the container whose network namespace this one uses; empty: it has its own."""
+    pid_of: Name = ""
+    """The same for the PID namespace."""
+    ipc_of: Name = ""
+    """The same for the IPC namespace and /dev/shm."""
+    tmpfs_options: Annotated[dict[_Path, _MountOptions], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = {}
+    """Mount options such as `mode=700,uid=33,exec`, by the path of one of `GuestOptions.tmpfs`."""
+    unfilled_paths: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()
+    """The mount points of the volumes that are not filled from the image."""
