@@ -112,6 +112,11 @@ class Fields(_Registers):
         """Remove a field in final order. Only for a field that no later commutative operation writes."""
         self._cells.pop(name, None)
 
+    def get(self, name: str) -> Any:
+        """Return one field's value; None if it is absent."""
+        cell = self._cells.get(name)
+        return None if cell is None else cell[1]
+
     def read(self) -> dict[str, Any]:
         """Return the field values."""
         return {name: cell[1] for name, cell in self._cells.items()}

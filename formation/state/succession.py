@@ -172,7 +172,7 @@ def _mark_unplaced(state: State) -> None:
         if cell is None or cell.is_deleted or "" not in cell.fields:
             continue
         spec = read_spec(cell.fields[""])
-        if spec.recovery is not None or is_disposable(spec) or (spec.failover_s and not spec.volumes):
+        if spec.runs_in or spec.recovery is not None or is_disposable(spec) or (spec.failover_s and not spec.volumes):
             continue
         if cell.placed is not None:
             status, backups = cell.fields.get(cell.placed[0]), state.backups.get(vm_id)
@@ -183,6 +183,7 @@ def _mark_unplaced(state: State) -> None:
             cell.placed = None
         write_spec(cell.fields[""], spec, replace(spec, recovery=UNKNOWN_PLACEMENT), (0, state.hash))
         state.objects.touch(VM, vm_id, cell)
+        state.membership.follow_change(vm_id, (0, state.hash))
 
 
 def _is_dropped(section: str, identity: str) -> bool:

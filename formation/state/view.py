@@ -47,12 +47,13 @@ from formation.state.crdt import Fields, follows
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.apply import State
 from formation.state.machine.claims import Lease
+from formation.state.machine.containers.membership import container_ids_of
+from formation.state.machine.containers.requests import WHOLE_VM_EVENTS
 from formation.state.machine.jobs import read_job
 from formation.state.machine.members.features import UNRECORDED_LEVEL, UPGRADE_HINT, needs_version
 from formation.state.machine.members.invitations import Invitation
 from formation.state.machine.objects import ObjectState
-from formation.state.machine.placement_rules import pin_of
-from formation.state.machine.vms import ready_status
+from formation.state.machine.placement_rules import pin_of, ready_status
 
 R = TypeVar("R")
 # Cached records: enough for all VMs of a large cluster.
@@ -93,14 +94,14 @@ class View:
     def vms(self, level: Level = Level.CERTIFIED) -> tuple[VmRecord, ...]:
         """Return all undeleted VMs, sorted by id. At the certified level, the same tuple is returned until one changes."""
         if level is Level.FINAL:
-            return self._all(RecordKind.VM, level, self._vm)
+            return tuple(filter(None, (self.vm(vm_id, level) for vm_id in sorted(self._ids(RecordKind.VM, level)))))
         certified = self._certified_vms()
-        observed = set() if level is Level.CERTIFIED else set(self._observed.observed_ids(RecordKind.VM))
+        observed = set() if level is Level.CERTIFIED else self.with_containers(self._observed.observed_ids(RecordKind.VM))
         if not observed:
             return certified
         found = {vm.vm_id: vm for vm in certified if vm.vm_id not in observed}
         for vm_id in observed:
-            if (vm := self._one(RecordKind.VM, vm_id, level, self._vm)) is not None:
+            if (vm := self.vm(vm_id, level)) is not None:
                 found[vm_id] = vm
         return tuple(found[vm_id] for vm_id in sorted(found))
 
@@ -111,8 +112,8 @@ class View:
             changed = self._state.object_ids(RecordKind.VM)
         elif not changed:
             return self._listed_vms
-        for vm_id in changed:
-            vm = self._one(RecordKind.VM, vm_id, Level.CERTIFIED, self._vm)
+        for vm_id in self.with_containers(changed):
+            vm = self.vm(vm_id)
             self._last_holders.pop(vm_id, None)
             if vm is None:
                 self._vms.pop(vm_id, None)
@@ -125,7 +126,18 @@ class View:
 
     def vm(self, vm_id: str, level: Level = Level.CERTIFIED) -> VmRecord | None:
         """Return a VM; None if it is unknown or deleted."""
-        return self._one(RecordKind.VM, vm_id, level, self._vm)
+        record = self._one(RecordKind.VM, vm_id, level, self._vm)
+        if record is None or not record.spec.runs_in:
+            return record
+        return _within(record, self._one(RecordKind.VM, record.spec.runs_in_id or "", level, self._vm))
+
+    def with_containers(self, vm_ids: Iterable[str]) -> set[str]:
+        """Return these ids and those of their containers, whose records change with their app VM's."""
+        return {each for vm_id in vm_ids for each in (vm_id, *container_ids_of(self._state.final_cell(RecordKind.VM, vm_id)))}
+
+    def addressee(self, event: Event, vm_id: str) -> str:
+        """Return the id of the record that an event changes. For a container, that may be its app VM."""
+        return (isinstance(event, WHOLE_VM_EVENTS) and self._state.forwarding.app_vm_id(vm_id)) or vm_id
 
     def vm_is_deleted(self, vm_id: str, level: Level = Level.CERTIFIED) -> bool:
         """Whether the VM is deleted. Stays true until its lease holder reports it gone."""
@@ -289,7 +301,11 @@ class View:
 
     def check_volumes(self, event: Event, object_id: str, account: str) -> None:
         """Raise `FormationError` if the rules of named volumes would void an account's event now."""
-        self._state.volume_rules.check(event, object_id, account)
+        forwarding = self._state.forwarding
+        if not (app_vm_id := forwarding.app_vm_id(object_id)):
+            self._state.volume_rules.check(event, object_id, account)
+        elif (part := forwarding.divide(event, object_id).for_app_vm) is not None:
+            self._state.volume_rules.check(part, app_vm_id, account)
 
     def apps(self) -> tuple[AppRecord, ...]:
         """Return all apps from the final state, sorted by owner and name."""
@@ -409,6 +425,19 @@ class View:
             labels=() if cell.labels is None else cell.labels.read(),
             descriptions=() if cell.words is None else cell.words.read(),
         )
+
+
+def _within(container: VmRecord, app_vm: VmRecord | None) -> VmRecord | None:
+    """Return a container as it is in its app VM; None if it names a VM that it cannot join, and so is about to be void."""
+    replace = msgspec.structs.replace
+    if app_vm is None or app_vm.owner != container.owner or not app_vm.spec.is_app_vm:
+        return None
+    if container.spec.restore:
+        # The state machine has passed that request on.
+        container = replace(container, spec=replace(container.spec, restore=""))
+    if app_vm.status.is_asleep and container.status.phase is VmPhase.RUNNING:
+        container = replace(container, status=replace(container.status, is_asleep=True))
+    return container
 
 
 def _is_sleep_current(reported: Fields) -> bool:

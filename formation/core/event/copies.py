@@ -13,6 +13,7 @@ from formation.core.event.base import Effect, Event, OpClass, RecordKind, Topic,
 from formation.core.event.vm_status import HolderEvent
 from formation.core.ids import NetworkId, public_key_of_node, vm_id_of
 from formation.core.model.copies import COPY_COUNT_MAX, CopyStatus, ObjectId, SealedKeys
+from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.spec import VOLUME_COUNT_MAX
 
 # The planned copy holders, the runner itself, and the target of a move.
@@ -30,6 +31,8 @@ _Numbers = Annotated[tuple[_Number, ...], msgspec.Meta(max_length=NUMBER_COUNT_M
 _NodeId = Annotated[str, msgspec.Meta(max_length=64)]
 _Holders = Annotated[tuple[_NodeId, ...], msgspec.Meta(max_length=HOLDER_COUNT_MAX)]
 _Sealed = Annotated[tuple[SealedKeys, ...], msgspec.Meta(max_length=SEALED_COUNT_MAX)]
+_DISK_COUNT_MAX = 1 + VOLUME_COUNT_MAX
+_FURTHER_DISK_COUNT_MAX = APP_VM_VOLUME_COUNT_MAX - VOLUME_COUNT_MAX
 _Name = Annotated[str, msgspec.Meta(max_length=63)]
 _Image = Annotated[str, msgspec.Meta(max_length=71)]
 
@@ -103,8 +106,27 @@ class PointRecorded(BackupEvent, frozen=True, kw_only=True):
     size_bytes: _Amount
     image: _Image
     receipts: Annotated[tuple[Receipt, ...], msgspec.Meta(max_length=HOLDER_COUNT_MAX)]
-    disks: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=1 + VOLUME_COUNT_MAX)] = ()
+    disks: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=_DISK_COUNT_MAX)] = ()
     """The names of the disks in the point."""
+    further_disks: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=_FURTHER_DISK_COUNT_MAX)] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
+    """Those of an app VM that exceed the limit of `disks`."""
+
+    @property
+    def all_disks(self) -> tuple[str, ...]:
+        """The names in both fields."""
+        return (*self.disks, *(self.further_disks or ()))
+
+    @property
+    def container_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.further_disks,)
+
+    def with_disks(self, names: tuple[str, ...]) -> PointRecorded:
+        """Return the event with these as `all_disks`."""
+        first, further = names[:_DISK_COUNT_MAX], names[_DISK_COUNT_MAX:]
+        return msgspec.structs.replace(self, disks=first, further_disks=further or msgspec.UNSET)
 
 
 class CopyReported(HolderEvent, frozen=True, kw_only=True):

@@ -20,6 +20,7 @@ from formation.core.model.workload.sleep import check_sleep_after
 from formation.core.scaling import REPLICA_COUNT_MAX, check_scaling
 from formation.core.share import check_shares
 from formation.core.spec.architectures import check_architectures
+from formation.core.spec.containers import check_containment
 from formation.core.spec.records import (
     DISK_GIB_MAX,
     ENV_COUNT_MAX,
@@ -112,6 +113,7 @@ def check_vm_spec(spec: VmSpec) -> VmSpec:
         raise UsageError(f"expose: more than {PUBLISH_COUNT_MAX} ports", hint="open the other ports with formation net allow")
     _check_ports(spec.host_ports)
     _check_membership(spec)
+    check_containment(spec)
     return spec
 
 

@@ -4,7 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from formation.core.spec.records import VmRecord
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from formation.core.errors import UsageError
+from formation.core.ids import check_label
+from formation.core.spec.definition import without_history
+from formation.core.spec.records import VmRecord, VmSpec
+
+_NOT_IN_CONTAINER = (
+    *("is_app_vm", "volumes", "copies", "snapshots", "source", "from_point", "failover_s", "sleep_after_s"),
+    *("gpus", "cpu_pin", "scaling", "other_images"),
+)
+_NOT_IN_APP_VM = ("job", "scaling", "other_images", "publish", "local_ports")
 
 
 def enclosing_vm_id(record: VmRecord) -> str:
@@ -20,3 +32,32 @@ def containers_of(vm_id: str, records: Iterable[VmRecord]) -> list[VmRecord]:
 def without_containers(records: Iterable[VmRecord]) -> list[VmRecord]:
     """Return the records that are placed, leased, copied and moved by themselves."""
     return [record for record in records if not record.spec.runs_in]
+
+
+def mounted_volumes(spec: VmSpec) -> frozenset[str]:
+    """Return the names of the volumes of its app VM that a container mounts."""
+    return frozenset(each.volume for each in (spec.guest.shared if spec.guest else ()) if each.server == spec.runs_in)
+
+
+def as_own_vm(spec: VmSpec) -> VmSpec:
+    """Return a container's spec as that of a VM. Its mounts stay, so that it does not start without its data."""
+    guest = spec.guest and replace(spec.guest, container=UNSET)
+    return replace(without_history(spec), runs_in=UNSET, runs_in_id=UNSET, guest=guest, restore="")
+
+
+def check_containment(spec: VmSpec) -> None:
+    """Raise `UsageError` if a container or an app VM has what it cannot have. Part of the replicated rules."""
+    has_options = bool(spec.guest and spec.guest.container)
+    if has_options != bool(spec.runs_in) or (spec.runs_in_id and not spec.runs_in):
+        raise UsageError(
+            f"{spec.name} has only some of the fields of a container", hint="set both runs_in and guest.container, or neither"
+        )
+    if spec.runs_in:
+        check_label(spec.runs_in, what="runs_in")
+        if field := next((name for name in _NOT_IN_CONTAINER if getattr(spec, name)), ""):
+            raise UsageError(
+                f"{field}: {spec.name} is a container in {spec.runs_in}, and cannot have this",
+                hint="give the service a VM of its own with x-formation: {vm: own}",
+            )
+    elif spec.is_app_vm and (field := next((name for name in _NOT_IN_APP_VM if getattr(spec, name)), "")):
+        raise UsageError(f"{field}: {spec.name} is an app VM, and cannot have this", hint="set it for one of its services")

@@ -47,6 +47,7 @@ from formation.core.event import (
     VmClaimed,
     VmDeleted,
     VmDescribed,
+    VmDesired,
     VmFailoverConfirmed,
     VmGone,
     VmLabelled,
@@ -90,6 +91,8 @@ from formation.state.machine.cells.federation import apply_cell_event, import_ac
 from formation.state.machine.cells.root_link import OBJECT_ID as ROOT_ID
 from formation.state.machine.cells.root_link import RootLink
 from formation.state.machine.claims import Claims
+from formation.state.machine.containers.forwarding import Forwarding
+from formation.state.machine.containers.membership import Membership, void_container, void_transfer
 from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.copies.sets import BackupSets
 from formation.state.machine.copies.sets import charge_of as backups_charge_of
@@ -227,6 +230,7 @@ class State:
             verify=verify,
             has_level=self.features.has,
         )
+        self.membership = Membership(self.objects)
         self._vms = VmRules(
             self.objects,
             self.claims,
@@ -235,10 +239,12 @@ class State:
             writers,
             self.addresses,
             self._copies,
+            self.membership,
             lambda: self.time_ms,
             self._is_upgraded,
             self.features.has,
         )
+        self.forwarding = Forwarding(self.objects, self.membership, self._vms, self.void_reason)
         self.volume_rules = VolumeRules(
             self.volumes,
             self.objects,
@@ -446,6 +452,8 @@ class State:
                 self.addresses.assign_devices()
         if event.effect is _NOTE:
             return self._vms.forget(op) if isinstance(event, VmGone) else ""
+        if op.is_ordered and self.forwarding.app_vm_id(op.object_id):
+            return self.forwarding.apply(op, partial(self._apply_ordered, fence=(self.height, index)))
         if op.is_ordered:
             return self._apply_ordered(op, (self.height, index))
         return self._join(op)
@@ -490,6 +498,9 @@ class State:
         if is_new and isinstance(event, VmSubmitted):
             self._copies.set_head(op.object_id, event.from_point)
             self.volume_rules.follow_spec(op)
+            self.membership.follow_creation(op.object_id, op.stamp)
+        if isinstance(event, VmDesired):
+            self.forwarding.follow_start(op, event)
         if isinstance(event, NodeAdvertised):
             self.addresses.assign_node(op.node_id)
         if event.record_key == VALUE and DEVICE_INFIX in op.object_id:
@@ -502,7 +513,9 @@ class State:
         return ""
 
     def _void_source(self, event: Event, owner: str) -> str:
-        """Return why a new VM may not get the backup point or the snapshot that it names, or ""."""
+        """Return why a new VM may not get the app VM, the backup point or the snapshot that it names, or ""."""
+        if isinstance(event, VmSubmitted) and event.runs_in:
+            return void_container(event.spec, owner, self.objects.find(VM, event.runs_in_id or ""))
         if isinstance(event, VmSubmitted) and event.from_point is not None:
             return self.backups.void_source(event.from_point, owner=owner, only_on=event.only_on)
         if not isinstance(event, VmRequested) or not event.source:
@@ -602,6 +615,8 @@ class State:
 
     def _hand_over(self, op: ValidatedOp, event: OwnershipTransferred) -> str:
         """Apply an ownership offer or acceptance. Only the acceptance moves the object and its quota charge."""
+        if void := void_transfer(self.objects.find(VM, op.object_id)):
+            return void
         if self.accounts.heir_of(op.object_id) == op.account == event.to:
             held = self.network_cells.get(cell_name(op.object_id)) or self.objects.find(VM, op.object_id)
             if held is not None:

@@ -28,6 +28,9 @@ from formation.state.crdt import Elements, Fields, MultiValue, ORSet, ORValue, P
 from formation.state.log.block import ValidatedOp
 from formation.state.log.validate import written_fields
 
+CONTAINERS_WRITER = "containers"
+"""The key among an app VM's fields under which the ids of its containers are. No node has this id."""
+
 # Constant parts of the dump of an object that holds only a value: the head of the 11-element array, no owner, not created,
 # deleted or placed; (the charge;) no fields, holders, labels or description; (the value;) no counter.
 _VALUE_BEGINNING = item_head(ARRAY, 11) + encode(["", None, False, None])[1:]

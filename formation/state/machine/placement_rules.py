@@ -15,15 +15,19 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from formation.core.event import VmRecovered
+from formation.core.event.jobs import JOB_WRITER
 from formation.core.event.pins import PIN_WRITER, Pin
 from formation.core.failover import has_default_policy, policy_of
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.restriction import is_within, permits
 from formation.core.spec import Recovery, VmPhase, VmSpec, WhenCutOff
 from formation.core.spec.kept_data import is_disposable
-from formation.state.crdt import Stamp
+from formation.state.crdt import Fields, Stamp
 from formation.state.machine.claims import Lease
-from formation.state.machine.objects import ObjectState
+from formation.state.machine.objects import CONTAINERS_WRITER, ObjectState
+
+# The key of a former holder's status among a VM's fields. No node has this id.
+_FORMER_HOLDER = "former"
 
 
 def void_holder(cell: ObjectState, node_id: str) -> str:
@@ -109,3 +113,29 @@ def recovered_spec(spec: VmSpec, event: VmRecovered, fence: tuple[int, int], *, 
     """The spec after a recovery. The snapshots that `source` and `restore` name stay with the previous disks."""
     recovery = Recovery(fence=fence, signer=signer, node_id=event.node_id, disk_id=event.disk_id)
     return msgspec.structs.replace(spec, recovery=recovery, source="", from_point=None, restore="")
+
+
+def ready_status(cell: ObjectState) -> Fields | None:
+    """Return a status that proves that a VM's guest has been ready, if there is one."""
+    return next((fields for writer, fields in sorted(cell.fields.items()) if writer and "boot_ms" in fields.read()), None)
+
+
+def keep_status_of(cell: ObjectState, node_id: str) -> None:
+    """Drop the status that nodes other than `node_id` reported for a VM, and their pin.
+
+    A VM with dependencies keeps one as proof that it has run, because its first boot waits for them without a limit.
+    """
+    proof = ready_status(cell) if "" in cell.fields and cell.fields[""].read().get("depends_on") else None
+    kept: tuple[str, ...] = ("", JOB_WRITER, CONTAINERS_WRITER, node_id)
+    if pin_of(cell) is not Pin.NONE:
+        kept += (PIN_WRITER,)
+    cell.fields = {writer: fields for writer, fields in cell.fields.items() if writer in kept}
+    if proof is not None:
+        cell.fields[_FORMER_HOLDER] = proof.copy()
+
+
+def hand_over_status(cell: ObjectState, *, source: str, target: str) -> None:
+    """Let a migrated VM keep its status until its new holder reports."""
+    if (status := cell.fields.get(source)) is not None:
+        cell.fields.setdefault(target, Fields()).merge(status)
+    keep_status_of(cell, target)

@@ -14,12 +14,15 @@ from formation.core.model.workload.trial import Revert, Trial
 from formation.core.spec import Definition, Desired, VmSpec, definition_of, with_definition
 from formation.core.spec.architectures import architecture_field, images_of, running_architecture, running_image, spec_on
 from formation.core.spec.kept_data import keeps_data
+from formation.state.machine.containers.changes import reach_of, with_kept_options
 
 IMAGE_NAME_LENGTH_MAX = 256
 _GENERATION_MAX = (1 << 63) - 1
 # A running guest need not restart for these.
 _LIVE_FIELDS = frozenset({"image_name", "expose", "depends_on", "require", "apart", "spread"})
-# It restarts for these only if the image of its own architecture changes.
+# Nor does an app VM for its size, which changes whenever a service is added or removed.
+_LIVE_APP_VM_FIELDS = _LIVE_FIELDS | {"vcpus", "memory_mib", "sizing"}
+# A guest restarts for these only if the image of its own architecture changes.
 _IMAGE_FIELDS = frozenset({"image", "architecture", "other_images"})
 
 
@@ -30,7 +33,7 @@ def redefined(spec: VmSpec, definition: Definition, *, has_fresh_root: bool, tri
       ConflictError, UsageError: the change is not possible.
     """
     current, revision, trial = definition_of(spec), spec.revision + 1, spec.trial
-    definition = _on_own_architecture(spec, definition)
+    definition = _on_own_architecture(spec, with_kept_options(spec, definition) if spec.runs_in else definition)
     if definition == current and not has_fresh_root:
         return replace(spec, reverted=None)
     if trial is not None and definition == spec.previous and not has_fresh_root:
@@ -44,7 +47,8 @@ def redefined(spec: VmSpec, definition: Definition, *, has_fresh_root: bool, tri
         raise UsageError(f"image_name: more than {IMAGE_NAME_LENGTH_MAX} characters", hint="use a shorter name")
     changed = {name for name in Definition.__struct_fields__ if getattr(definition, name) != getattr(current, name)}
     after = with_definition(spec, definition)
-    needs_boot = has_fresh_root or bool(changed - _LIVE_FIELDS - _IMAGE_FIELDS) or running_image(after) != running_image(spec)
+    live = _LIVE_APP_VM_FIELDS if spec.is_app_vm else _LIVE_FIELDS
+    needs_boot = has_fresh_root or bool(changed - live - _IMAGE_FIELDS) or running_image(after) != running_image(spec)
     new_trial = Trial(
         revision=revision,
         timeout_s=trial_timeout_s,
@@ -76,7 +80,7 @@ def _on_own_architecture(spec: VmSpec, definition: Definition) -> Definition:
             f"{spec.name} {cause} {own}, and the new image is given as {' and '.join(sorted(wanted))}",
             hint=f"use an image for linux/{own}, with a client from version 0.3.0 on; to change the architecture, {fix}",
         )
-    return spec_on(definition, own) if keeps_data(spec) else definition
+    return spec_on(definition, own) if keeps_data(spec) or spec.runs_in else definition
 
 
 def reverted(spec: VmSpec, revert: Revert) -> VmSpec:
@@ -135,4 +139,6 @@ def void_for_manager(before: VmSpec, after: VmSpec) -> str:
         return "only the vm's owner can give it other secrets"
     if not set(after.shares) <= {share for one in known for share in one.shares}:
         return "only the vm's owner can give it other shared directories"
+    if after.runs_in and reach_of(after) not in map(reach_of, known):
+        return "only a container's owner can change its mounts, namespaces and privileges"
     return ""

@@ -49,6 +49,7 @@ from formation.core.spec import (
 )
 from formation.core.spec.architectures import images_of, running_architecture, settled, spec_on
 from formation.state.crdt import Fields, Stamp
+from formation.state.machine.containers.changes import with_limits, with_mount, without_mounts
 from formation.state.machine.redefinition import check_may_snapshot, check_no_snapshots, redefined, started_again
 
 # Bytes that a volume adds to a VM's record, with a path of typical length.
@@ -104,6 +105,10 @@ def changed_spec(spec: VmSpec, event: VmChange) -> VmSpec:
       ConflictError, NotFoundError, UsageError: the change is not possible.
     """
     if isinstance(event, VmRenamed):
+        if spec.is_app_vm:
+            raise ConflictError(
+                f"cannot rename {spec.name}: its services refer to it", hint="deploy the app under another name"
+            )
         return check_vm_spec(msgspec.structs.replace(spec, name=event.name))
     if isinstance(event, NetworkAttached | NetworkDetached):
         # Only the node's packet filter changes, not the VM, so the revision stays the same.
@@ -146,7 +151,12 @@ def _changed(spec: VmSpec, event: VmChange) -> VmSpec:
                 "disk_gib": event.disk_gib or spec.disk_gib,
                 "is_root_growing": event.is_root_growing or spec.is_root_growing,
             }
-            return msgspec.structs.replace(_resized(spec, event), **root, previous=previous)
+            resized = msgspec.structs.replace(_resized(spec, event), **root, previous=previous)
+            return with_limits(resized, event) if spec.runs_in else resized
+        case VolumeAdded(volume=volume) if spec.runs_in:
+            return with_mount(spec, volume)
+        case VolumeRemoved(name=name) if spec.runs_in:
+            return without_mounts(spec, name)
         case VmRedefined():
             if event.expected_revision not in (None, spec.revision):
                 raise ConflictError(f"{spec.name} was changed by another request meanwhile", hint="try again")

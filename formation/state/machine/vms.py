@@ -23,7 +23,6 @@ from formation.core.event import (
     VmRestricted,
     VmTrialEnded,
 )
-from formation.core.event.jobs import JOB_WRITER
 from formation.core.event.pins import PIN_WRITER, Pin, VmPinned
 from formation.core.event.sharing import SHARING_WRITER
 from formation.core.event.state import ClaimEvent
@@ -48,10 +47,13 @@ from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
 from formation.state.machine.addresses import Addresses
 from formation.state.machine.claims import SPACES, Claims, Lease
+from formation.state.machine.containers.membership import Membership, app_vm_id_of
 from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
 from formation.state.machine.placement_rules import (
+    hand_over_status,
+    keep_status_of,
     pin_of,
     recovered_spec,
     void_claim,
@@ -65,8 +67,6 @@ from formation.state.machine.vm_changes import changed_spec, grown_by, handed_ov
 from formation.state.machine.writers import Writers
 
 PLACEMENT = "placement"
-# The key of a former holder's status among a VM's fields. No node has this id.
-_FORMER_HOLDER = "former"
 
 
 @dataclass(eq=False)
@@ -80,6 +80,7 @@ class VmRules:
     writers: Writers
     addresses: Addresses
     copies: CopyRules
+    membership: Membership
     time_ms: Callable[[], int]
     is_upgraded: Callable[[], bool]
     has_level: Callable[[str], bool]
@@ -89,8 +90,12 @@ class VmRules:
         """Returns why a VM's named volumes keep a node from getting its placement."""
 
     def placement(self, vm_id: str) -> Lease | None:
-        """Return a VM's placement lease, if it has not expired by the spine's time."""
-        return self.claims.holder(PLACEMENT, vm_id, self.time_ms())
+        """Return a VM's placement lease, if it has not expired by the spine's time. A container has that of its app VM."""
+        return self.claims.holder(PLACEMENT, app_vm_id_of(self.objects.find(VM, vm_id)) or vm_id, self.time_ms())
+
+    def _touch(self, vm_id: str, cell: ObjectState, op: ValidatedOp) -> None:
+        self.objects.touch(VM, vm_id, cell)
+        self.membership.follow_change(vm_id, op.stamp)
 
     def place(self, op: ValidatedOp, event: VmClaimed, fence: tuple[int, int]) -> str:
         """Apply `vm.claimed`: grant a node the VM's placement lease."""
@@ -127,8 +132,8 @@ class VmRules:
         if cell.placed is None or cell.placed[3:] != lease.fence:
             # A new grant gets a new fence even for the previous holder, so that fenced resources can tell the two apart.
             cell.placed = (op.node_id, why, op.hlc, *lease.fence)
-            _keep_status_of(cell, op.node_id)
-        self.objects.touch(VM, op.object_id, cell)
+            keep_status_of(cell, op.node_id)
+        self._touch(op.object_id, cell, op)
         return ""
 
     def _labels_of(self, node_id: str) -> dict[str, str] | None:
@@ -184,7 +189,7 @@ class VmRules:
         cell.fields.pop(PIN_WRITER, None)
         if event.pin is not Pin.NONE:
             cell.fields.setdefault(PIN_WRITER, Fields()).replace(op.node_id, event.pin.value, op.stamp)
-        self.objects.touch(VM, op.object_id, cell)
+        self._touch(op.object_id, cell, op)
         return ""
 
     def _has_other_host(self, cell: ObjectState, holder: str) -> bool:
@@ -218,7 +223,7 @@ class VmRules:
         self.quotas.refund(cell.owner, objects=0, size_bytes=refund)
         cell.charged -= refund
         write_spec(cell.fields[""], before, after, op.stamp)
-        self.objects.touch(VM, op.object_id, cell)
+        self._touch(op.object_id, cell, op)
         return ""
 
     def recover_from_point(self, op: ValidatedOp, event: VmRecoveredFromPoint, fence: tuple[int, int]) -> str:
@@ -250,12 +255,16 @@ class VmRules:
         self._end_placement(op.object_id)
         cell.placed = None
         self.copies.set_head(op.object_id, head)
-        _keep_status_of(cell, "")
-        self.objects.touch(VM, op.object_id, cell)
+        keep_status_of(cell, "")
+        self._touch(op.object_id, cell, op)
         return ""
 
-    def change(self, op: ValidatedOp, event: VmChange) -> str:
-        """Apply a change to a VM's spec."""
+    def change(self, op: ValidatedOp, event: VmChange, *, together_with: Callable[[], str] = lambda: "") -> str:
+        """Apply a change to a VM's spec.
+
+        Args:
+          together_with: applies the operation's part for another VM, and returns its void reason. Both apply, or neither.
+        """
         cell = self.objects.find(VM, op.object_id)
         if cell is None or "" not in cell.fields:
             return "no such vm"
@@ -280,6 +289,9 @@ class VmRules:
         void = self.quotas.charge(cell.owner, objects=0, size_bytes=growth)
         if void:
             return void
+        if void := together_with():
+            self.quotas.refund(cell.owner, objects=0, size_bytes=growth)
+            return void
         cell.charged += growth
         write_spec(own, before, after, op.stamp)
         if is_restricted:
@@ -296,7 +308,7 @@ class VmRules:
             # Withdraw any ownership offer, because its recipient checked the old name for conflicts.
             self.accounts.withdraw(op.object_id)
         self.copies.follow(op.object_id)
-        self.objects.touch(VM, op.object_id, cell)
+        self._touch(op.object_id, cell, op)
         return ""
 
     def delete(self, op: ValidatedOp, *, retains_disks: bool = False) -> str:
@@ -306,6 +318,7 @@ class VmRules:
             return "no such vm"
         if cell.is_deleted:
             return "the vm is deleted"
+        self.membership.follow_deletion(op.object_id, op.stamp)
         cell.is_deleted = True
         if retains_disks and cell.placed is not None:
             cell.placed = (cell.placed[0], DISKS_RETAINED, *cell.placed[2:])
@@ -314,7 +327,7 @@ class VmRules:
         self.addresses.release(op.object_id)
         self.quotas.refund(cell.owner, objects=1, size_bytes=cell.charged)
         self._end_placement(op.object_id)
-        self.objects.touch(VM, op.object_id, cell)
+        self._touch(op.object_id, cell, op)
         return ""
 
     def forget(self, op: ValidatedOp) -> str:
@@ -354,11 +367,8 @@ class VmRules:
                 void = self.claims.transfer(space, key, op.actor, to=event.to, fence=fence, now_ms=now_ms)
                 if not void and cell is not None:
                     cell.placed = (event.to, HANDED_OVER, op.hlc, *fence)
-                    if (status := cell.fields.get(op.node_id)) is not None:
-                        # A live-migrated VM keeps its status until the new holder reports.
-                        cell.fields.setdefault(event.to, Fields()).merge(status)
-                    _keep_status_of(cell, event.to)
-                    self.objects.touch(VM, key, cell)
+                    hand_over_status(cell, source=op.node_id, target=event.to)
+                    self._touch(key, cell, op)
                 return void
         raise AssertionError(f"no handler for the claim operation {op.verb}")
 
@@ -370,22 +380,3 @@ class VmRules:
             write_spec(own, spec, after, op.stamp)
         self.copies.follow(op.object_id)
         self.objects.touch(VM, op.object_id, held)
-
-
-def ready_status(cell: ObjectState) -> Fields | None:
-    """Return a status that proves that a VM's guest has been ready, if there is one."""
-    return next((fields for writer, fields in sorted(cell.fields.items()) if writer and "boot_ms" in fields.read()), None)
-
-
-def _keep_status_of(cell: ObjectState, node_id: str) -> None:
-    """Drop the status that nodes other than `node_id` reported for a VM, and their pin.
-
-    A VM with dependencies keeps one as proof that it has run, because its first boot waits for them without a limit.
-    """
-    proof = ready_status(cell) if "" in cell.fields and cell.fields[""].read().get("depends_on") else None
-    kept: tuple[str, ...] = ("", JOB_WRITER, node_id)
-    if pin_of(cell) is not Pin.NONE:
-        kept += (PIN_WRITER,)
-    cell.fields = {writer: fields for writer, fields in cell.fields.items() if writer in kept}
-    if proof is not None:
-        cell.fields[_FORMER_HOLDER] = proof.copy()

@@ -454,7 +454,7 @@ class VolumeRules:
         for volume in self.volumes.of_vm(ref.set_id):
             is_in_use = volume.vm_id == ref.set_id and 0 < volume.taken_ms <= point.taken_ms
             is_leaving = volume.release is not None and volume.release.vm_id == ref.set_id and not volume.is_removed
-            if volume.name in point.disks and (is_in_use or is_leaving):
+            if volume.name in point.all_disks and (is_in_use or is_leaving):
                 self.volumes.put(replace(volume, point=ref))
 
     def follow_repeat(self, before: PointRef, after: PointRef) -> None:

@@ -209,7 +209,7 @@ class CopyRules:
             )
             points = (*backups.points, point)
         head, last_number = PointRef(backups.set_id, point.number), max(point.number, backups.last_number)
-        backups = replace(backups, points=points, head=head, last_number=last_number, newest_disks=event.disks)
+        backups = replace(backups, points=points, head=head, last_number=last_number, newest_disks=event.all_disks)
         void = self.sets.put(self.sets.pruned(backups, now_ms))
         if not void:
             self.on_point(head, event)

@@ -1,0 +1,1 @@
+"""The replicated rules of app VMs and their containers."""

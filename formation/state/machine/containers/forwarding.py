@@ -1,0 +1,81 @@
+"""Applies the operations that name a container, in the parts that `requests` makes of them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from formation.core.errors import FormationError
+from formation.core.event import Event, VmChange, VmClaimed, VmDesired, VmFailoverConfirmed, event_fields
+from formation.core.event.pins import VmPinned
+from formation.core.spec import VmSpec
+from formation.state.log.block import ValidatedOp
+from formation.state.machine.containers.membership import Membership, app_vm_id_of
+from formation.state.machine.containers.requests import Parts, divide, start_of_app_vm
+from formation.state.machine.object_table import VM, ObjectTable
+from formation.state.machine.vm_changes import read_spec
+from formation.state.machine.vms import VmRules
+
+
+@dataclass(eq=False)
+class Forwarding:
+    """Passes requests on to app VMs."""
+
+    objects: ObjectTable
+    membership: Membership
+    vms: VmRules
+    void_reason: Callable[[ValidatedOp], str]
+    """Returns why an operation's signer may not write it."""
+
+    def app_vm_id(self, vm_id: str) -> str:
+        """Return the id of a container's app VM; empty for any other id."""
+        return app_vm_id_of(self.objects.find(VM, vm_id))
+
+    def divide(self, event: Event, container_id: str) -> Parts:
+        """Divide an account's event for a container. Raises `FormationError` if it would be void."""
+        app_vm_id = self.app_vm_id(container_id)
+        specs = {vm_id: read_spec(cell.fields[""]) for vm_id, cell in self.membership.containers(app_vm_id)}
+        container = specs.pop(container_id)
+        return divide(event, container, self._spec(app_vm_id), list(specs.values()))
+
+    def apply(self, op: ValidatedOp, apply_part: Callable[[ValidatedOp], str]) -> str:
+        """Apply an ordered operation on a container, and return its void reason."""
+        assert op.event is not None
+        if isinstance(op.event, VmClaimed | VmPinned | VmFailoverConfirmed):
+            return "a container has the placement of its app VM"
+        if not op.account:
+            return apply_part(op)
+        try:
+            outer, inner = self.divide(op.event, op.object_id)
+        except FormationError as exc:
+            return exc.message
+        if outer is None and inner is op.event:
+            return apply_part(op)
+        forwarded = replace(op, object_id=self.app_vm_id(op.object_id), event=outer or op.event)
+        if void := self.void_reason(forwarded):
+            return f"this changes all of {self._spec(forwarded.object_id).name}: {void}"
+        if not isinstance(inner, VmChange):
+            return apply_part(forwarded)
+        return self.vms.change(op, inner, together_with=lambda: "" if outer is None else apply_part(forwarded))
+
+    def follow_start(self, op: ValidatedOp, event: VmDesired) -> None:
+        """Start a container's app VM with it. Call it when the event is final."""
+        app_vm_id, cell = self.app_vm_id(op.object_id), self.objects.find(VM, op.object_id)
+        app_vm = self.objects.find(VM, app_vm_id)
+        if app_vm is None or cell is None or cell.fields[""].stamp("desired") != op.stamp:
+            return
+        own = app_vm.fields[""]
+        is_outdated = not event.restore and (own.stamp("desired") or op.stamp) > op.stamp
+        start = start_of_app_vm(event, read_spec(own))
+        if start is None or is_outdated or self.void_reason(replace(op, object_id=app_vm_id)):
+            return
+        for name, value in event_fields(start).items():
+            own.replace(name, value, op.stamp)
+        self.objects.touch(VM, app_vm_id, app_vm)
+
+    def _spec(self, vm_id: str) -> VmSpec:
+        cell = self.objects.find(VM, vm_id)
+        assert cell is not None
+        return read_spec(cell.fields[""])

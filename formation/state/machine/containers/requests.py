@@ -1,0 +1,80 @@
+"""Divides an account's request for a container between the container and its app VM. Pure.
+
+Scripts and older clients know a service as a VM, and sign their requests with its id. No node can change a signed request, so
+the state machine passes on what only a whole VM can do. The signer needs its role on both records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from formation.core.errors import ConflictError, NotFoundError
+from formation.core.event import (
+    Event,
+    SnapshotRemoved,
+    SnapshotWished,
+    VmCopiesSet,
+    VmDesired,
+    VmFailoverSet,
+    VmRecovered,
+    VmRecoveredFromPoint,
+    VmResized,
+    VmRestricted,
+    VmSleepSet,
+    VolumeAdded,
+    VolumeGrown,
+    VolumeRemoved,
+)
+from formation.core.event.volumes import VolumeAttached, VolumeDetached, VolumeKept
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY
+from formation.core.spec import Desired, VmSpec
+from formation.core.spec.containers import mounted_volumes
+from formation.state.machine.redefinition import started_again
+
+WHOLE_VM_EVENTS = (
+    *(SnapshotWished, SnapshotRemoved, VmCopiesSet, VmFailoverSet, VmSleepSet, VmRestricted),
+    *(VmRecovered, VmRecoveredFromPoint, VolumeGrown, VolumeKept),
+)
+
+
+class Parts(NamedTuple):
+    """The events into which a request is divided. Both take effect, or neither."""
+
+    for_app_vm: Event | None
+    for_container: Event | None
+
+
+def divide(event: Event, container: VmSpec, app_vm: VmSpec, siblings: Sequence[VmSpec]) -> Parts:
+    """Divide an ordered event. Raises `ConflictError` or `NotFoundError` if it would take data from another service."""
+    match event:
+        case VolumeAdded(volume=volume) | VolumeAttached(volume=volume):
+            is_present = isinstance(event, VolumeAttached) and volume.name in app_vm.named_volumes
+            exported = replace(volume, path=f"{EXPORTS_DIRECTORY}/{volume.name}", is_read_only=False)
+            return Parts(None if is_present else replace(event, volume=exported), VolumeAdded(volume=volume))
+        case VolumeRemoved(name=name) | VolumeDetached(name=name):
+            users = [each.name for each in siblings if name in mounted_volumes(each)]
+            if users and isinstance(event, VolumeRemoved):
+                raise ConflictError(f"{users[0]} also uses volume {name}", hint=f"formation vm volume list {app_vm.name}")
+            return Parts(None if users else event, VolumeRemoved(name=name))
+        case VolumeGrown(name=name) | VolumeKept(name=name) if name not in mounted_volumes(container):
+            raise NotFoundError(f"{container.name} has no volume {name!r}", hint=f"formation vm volume list {container.name}")
+        case VmResized() if event.disk_gib > app_vm.disk_gib or event.is_root_growing:
+            return Parts(VmResized(disk_gib=max(event.disk_gib, app_vm.disk_gib), is_root_growing=event.is_root_growing), event)
+        case VmRecoveredFromPoint() if others := {each.name for each in app_vm.volumes} - mounted_volumes(container):
+            raise ConflictError(
+                f"{container.name} runs in {app_vm.name}, so this would also restore volume {min(others)}",
+                hint=f"use a client from version 0.4.0 on, or restore all services: formation backup restore {app_vm.name}",
+            )
+    return Parts(event, None) if isinstance(event, WHOLE_VM_EVENTS) else Parts(None, event)
+
+
+def start_of_app_vm(event: VmDesired, app_vm: VmSpec) -> VmDesired | None:
+    """Return what a container's start asks of its app VM: to run at all, or to restore a snapshot."""
+    if event.desired is not Desired.RUNNING or (app_vm.desired is Desired.RUNNING and not event.restore):
+        return None
+    generation = started_again(replace(app_vm, desired=Desired.RUNNING)).generation
+    boot_generation = generation if event.restore else app_vm.boot_generation
+    return VmDesired(desired=Desired.RUNNING, generation=generation, boot_generation=boot_generation, restore=event.restore)
