@@ -140,6 +140,13 @@ int mount_private_files(const char *directory);
 /* Set the owner of each private file. These ids apply where the file specifies none. */
 void own_private_files(uid_t user, gid_t group);
 
+/* ---- setup/layers.c */
+
+/* Store the path of the virtio disk with this serial, such as `/dev/vdb`, in `device`. Returns whether it was found. */
+bool find_virtio_disk(const char *serial, char *device, size_t size);
+/* The same for an image layer that the host has plugged into an app VM. Waits for the disk to appear. */
+bool find_plugged_layer(const char *serial, char *device, size_t size);
+
 /* ---- setup/tree.c, setup/tree_change.c */
 
 /* `agent volumes tree ROOT read|write` serves a client that transfers files. Returns the exit status. */

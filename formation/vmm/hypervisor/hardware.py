@@ -5,13 +5,20 @@ The disk named `root` is the one that every VM has; all others are volumes.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from enum import StrEnum
+from hashlib import sha256
 from pathlib import Path
 
 from formation.backup.ext4.space import FileSystemSpace
 from formation.core.spec import ROOT_DISK as ROOT_DISK
 from formation.net.config.egress import EgressTarget
+
+# 41 images that share none of their six layers. It fits one SCSI target, and eight PCI segments of Cloud Hypervisor.
+PLUGGED_LAYER_COUNT_MAX = 248
+# A virtio disk's serial has 20 bytes. No volume's name has a dot.
+_LAYER_SERIAL = re.compile(r"l\.[0-9a-f]{18}")
 
 
 class Feature(StrEnum):
@@ -116,3 +123,13 @@ class HostUsage:
     """The resident set size; from `BootedVm.footprint`, the proportional one."""
     waited_s: float = 0.0
     """Time that its threads were runnable but waited for a CPU."""
+
+
+def layer_serial_of(path: Path) -> str:
+    """Return the serial of a layer in an app VM. It depends only on the digest, which is the last two parts of the path."""
+    return "l." + sha256((path.parent.name + path.name).encode()).hexdigest()[:18]
+
+
+def is_layer_serial(text: str) -> bool:
+    """Whether a text has the form of `layer_serial_of`."""
+    return _LAYER_SERIAL.fullmatch(text) is not None

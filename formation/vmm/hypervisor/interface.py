@@ -17,7 +17,7 @@ runs either `Arrival.take` on the target or `BootedVm.resume` on the source, nev
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -144,6 +144,17 @@ class BootRequest:
     """Whether the host may use transparent huge pages. The guest is then faster, but returns less memory."""
     owner: str = ""
     """The account whose templates the VM may start from; empty: it always boots."""
+    is_app_vm: bool = False
+    """Whether it runs containers, and so takes layers, ports and more volumes while it runs."""
+    plugged_layers: tuple[Path, ...] = ()
+    """The layers that an incoming app VM may have. A sleeping guest and a snapshot keep their own."""
+
+
+def check_kind(request: BootRequest, *, is_app_vm: bool, what: str) -> None:
+    """Raise `ConflictError` if only one of a saved guest and its VM is an app VM."""
+    if is_app_vm != request.is_app_vm:
+        verb = "has" if is_app_vm else "lacks"
+        raise ConflictError(f"{what} {verb} the hardware of an app VM, unlike the VM", hint="stop the VM, then start it")
 
 
 OpenChannel = Callable[[str], Awaitable[ByteStream]]
@@ -257,6 +268,18 @@ class BootedVm(Protocol):
 
     async def remove_disk(self, name: str) -> None:
         """Detach a volume once the guest has released it, and keep its file. Needs PLUG_DISK."""
+
+    async def plug_layers(self, paths: Sequence[Path]) -> tuple[str, ...]:
+        """Give an app VM these image layers as read-only disks, and return `layer_serial_of` each.
+
+        After a failure, some may be plugged in until `keep_layers`.
+        """
+
+    async def keep_layers(self, serials: Collection[str]) -> None:
+        """Unplug all other layers of `plug_layers`. The guest must have unmounted them."""
+
+    async def set_stop_timeout(self, timeout_s: int) -> None:
+        """Replace `BootRequest.stop_timeout_s`, also for the guard, for adoption and for a sleep."""
 
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
         """Listen for the published ports on another IPv4 address. Open connections stay. Idempotent."""

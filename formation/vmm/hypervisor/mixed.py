@@ -5,7 +5,7 @@ still fit. If that one is no longer usable, the VM's next boot uses the preferre
 always controlled by the driver of its process, whatever the settings say now.
 
 Unless it has memory snapshots, a VM boots in QEMU if it sleeps when idle, or has copies on a file system without reflinks. So
-does a VM whose image has another architecture than the node offers.
+does a VM whose image has another architecture than the node offers, and an app VM where Cloud Hypervisor cannot plug disks.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import trio
 from formation.core.errors import HostError
 from formation.supervision import TaskStatus
 from formation.vmm.hypervisor.capture import Capture
+from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Arrival, BootedVm, BootRequest, Hypervisor
 from formation.vmm.hypervisor.process.disk_files import has_reflinks
 from formation.vmm.hypervisor.process.layout import DISK_FILE, QMP_SOCKET
@@ -97,7 +98,8 @@ class MixedHypervisor:
         else:
             wanted = QEMU if (request.snapshot / SHAPE_FILE).exists() else CLOUD_HYPERVISOR
         kind = wanted if wanted is not None and wanted in self._usable else self._usable[0]
-        if request.architecture is not self.capabilities.architecture and QEMU in self._drivers:
+        lacks_hotplug = request.is_app_vm and Feature.PLUG_DISK not in self._drivers[kind].capabilities.features
+        if (lacks_hotplug or request.architecture is not self.capabilities.architecture) and QEMU in self._drivers:
             kind = QEMU
         vm = await self._drivers[kind].boot_vm(request)
         _record(folder, kind)

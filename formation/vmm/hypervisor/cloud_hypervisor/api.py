@@ -27,7 +27,7 @@ from formation.vmm.hypervisor.process.handle import check_peer
 
 # Measured: under 10 ms, even for a boot. The rest is margin for a busy host.
 COMMAND_DEADLINE_S = 10.0
-# The largest response, `vm.info`, has about 10 KB.
+# The largest response, `vm.info`, has about 10 KB, and 1 KB more for each disk.
 RESPONSE_SIZE_MAX_BYTES = 1024 * 1024
 _CONNECT_RETRY_S = 0.02
 # Sends a request if its input ends without a line, and keeps the connection open until the hypervisor has acted on it.

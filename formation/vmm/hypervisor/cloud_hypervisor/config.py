@@ -16,7 +16,7 @@ from formation.core.units import MIB
 from formation.net.mesh import MeshNic
 from formation.pack.guest import kernel_arguments, layer_serial
 from formation.vmm.hypervisor.cloud_hypervisor.wire import MESH_ID, WORLD_ID, VmConfig
-from formation.vmm.hypervisor.hardware import ROOT_DISK, Feature
+from formation.vmm.hypervisor.hardware import PLUGGED_LAYER_COUNT_MAX, ROOT_DISK, Feature
 from formation.vmm.hypervisor.interface import BootRequest
 from formation.vmm.hypervisor.process.layout import (
     ADDED_MEMORY_MIB_MAX,
@@ -24,6 +24,7 @@ from formation.vmm.hypervisor.process.layout import (
     RUN_FOLDER,
     VCPU_COUNT_MAX,
     disk_file,
+    layer_file,
 )
 from formation.vmm.sandbox import slirp
 from formation.vmm.sandbox.virtiofsd import share_socket
@@ -53,6 +54,11 @@ TRAITS = {
         checks_processor=False,
     ),
 }
+
+# There is no SCSI controller, and a PCI segment has only 31 slots. So an app VM has further segments.
+_SEGMENT_SLOT_COUNT = 31
+_VOLUME_SEGMENT = 1
+LAYER_SEGMENTS = range(2, 2 + PLUGGED_LAYER_COUNT_MAX // _SEGMENT_SLOT_COUNT)
 
 # Context ids below 3 are reserved. Each process has its own socket, so all guests can share one id.
 _GUEST_CID = 3
@@ -111,6 +117,7 @@ def vm_config(request: BootRequest, *, disk_mib: int = 0) -> dict[str, Any]:
     writable = (".", "/dev/vfio") if request.gpus else (".",)
     return {
         "payload": payload_config(request),
+        **({"platform": {"num_pci_segments": LAYER_SEGMENTS.stop}} if request.is_app_vm else {}),
         "cpus": {
             "boot_vcpus": request.vcpus,
             "max_vcpus": _socket_count(request.vcpus, request.architecture),
@@ -128,7 +135,10 @@ def vm_config(request: BootRequest, *, disk_mib: int = 0) -> dict[str, Any]:
         "disks": [
             disk_config(ROOT_DISK, mib_per_s=disk_mib),
             *layer_configs(request),
-            *(disk_config(v.name, is_read_only=v.is_read_only, mib_per_s=disk_mib) for v in request.volumes),
+            *(
+                disk_config(v.name, is_read_only=v.is_read_only, mib_per_s=disk_mib, is_app_vm=request.is_app_vm)
+                for v in request.volumes
+            ),
         ],
         "net": tap_config(request),
         "fs": [{"tag": share.name, "socket": f"./{share_socket(RUN_FOLDER, share.name)}"} for share in request.shares] or None,
@@ -156,7 +166,11 @@ def restored_config(machine: VmConfig, request: BootRequest, *, disk_mib: int) -
     config["memory"] |= {"size": machine.memory.size, "hotplugged_size": machine.memory.hotplugged_size}
     config["vsock"]["id"] = machine.vsock.id if machine.vsock is not None else None
     layers = {layer["id"]: layer for layer in layer_configs(request)}
-    disks = [layers.get(d.id) or disk_config(d.id, is_read_only=d.readonly, mib_per_s=disk_mib) for d in machine.disks]
+    layers |= {serial: plugged_layer_config(serial, segment) for serial, segment in machine.plugged_layers.items()}
+    disks = [
+        layers.get(d.id) or disk_config(d.id, is_read_only=d.readonly, mib_per_s=disk_mib, is_app_vm=request.is_app_vm)
+        for d in machine.disks
+    ]
     return config | {"disks": disks, "net": restored_net_config(request)}
 
 
@@ -196,13 +210,19 @@ def restored_net_config(request: BootRequest) -> list[dict[str, Any]] | None:
 
 def layer_configs(request: BootRequest) -> list[dict[str, Any]]:
     """Configure the image layers as read-only disks. Their ids cannot collide with volume names."""
-    return [
-        {"id": serial, "path": str(path.absolute()), "readonly": True, "image_type": "Raw", "serial": serial}
-        for serial, path in ((layer_serial(index), path) for index, path in enumerate(request.layer_paths))
-    ]
+    return [_layer_config(layer_serial(index), path=str(path.absolute())) for index, path in enumerate(request.layer_paths)]
 
 
-def disk_config(name: str, *, is_read_only: bool = False, mib_per_s: int = 0) -> dict[str, Any]:
+def plugged_layer_config(serial: str, segment: int) -> dict[str, Any]:
+    """Configure a layer of an app VM's container, on one of `LAYER_SEGMENTS`."""
+    return _layer_config(serial, path=layer_file(serial)) | {"pci_segment": segment}
+
+
+def _layer_config(serial: str, *, path: str) -> dict[str, Any]:
+    return {"id": serial, "path": path, "readonly": True, "image_type": "Raw", "serial": serial}
+
+
+def disk_config(name: str, *, is_read_only: bool = False, mib_per_s: int = 0, is_app_vm: bool = False) -> dict[str, Any]:
     """Configure a disk for `VmConfig` or `vm.add-disk`. The guest finds it by serial; `mib_per_s` 0 is unlimited."""
     config: dict[str, Any] = {
         "id": name,
@@ -211,6 +231,8 @@ def disk_config(name: str, *, is_read_only: bool = False, mib_per_s: int = 0) ->
         "image_type": "Raw",
         "serial": name,
     }
+    if is_app_vm and name != ROOT_DISK:
+        config["pci_segment"] = _VOLUME_SEGMENT
     if mib_per_s:
         config["rate_limiter_config"] = {"bandwidth": {"size": mib_per_s * MIB, "refill_time": _REFILL_MS}}
     return config

@@ -38,6 +38,7 @@ from formation.vmm.hypervisor.cloud_hypervisor.snapshot import (
 )
 from formation.vmm.hypervisor.cloud_hypervisor.vm import CloudHypervisorVm, Step
 from formation.vmm.hypervisor.cloud_hypervisor.wire import MESH_ID
+from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.interface import Arrival, BootRequest, PortLostError
 from formation.vmm.hypervisor.process.disk_copy import restore_disks
 from formation.vmm.hypervisor.process.driver import ProcessHypervisor
@@ -55,6 +56,11 @@ class CloudHypervisor(ProcessHypervisor[CloudHypervisorVm]):
 
     async def boot_vm(self, request: BootRequest) -> CloudHypervisorVm:
         """See `Hypervisor`."""
+        if request.is_app_vm and Feature.PLUG_DISK not in self.capabilities.features:
+            raise HostError(
+                f"Cloud Hypervisor cannot run an app VM on {request.architecture}, where it cannot add disks to a guest",
+                hint="install QEMU, then: formation node --hypervisor auto",
+            )
         if request.snapshot is not None:
             machine = await trio.to_thread.run_sync(read_machine, request.snapshot)
             if request.nic is not None and not machine.is_on_mesh:

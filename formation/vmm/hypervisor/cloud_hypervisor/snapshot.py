@@ -27,11 +27,12 @@ from formation.core.files.os_errors import CHECK_SPACE, host_errors
 from formation.core.linux.syscalls import OwnedFd
 from formation.core.units import MIB
 from formation.vmm.hypervisor.cloud_hypervisor.config import (
+    LAYER_SEGMENTS,
     restored_config,
     restored_net_config,
 )
 from formation.vmm.hypervisor.cloud_hypervisor.wire import VmConfig
-from formation.vmm.hypervisor.interface import BootRequest
+from formation.vmm.hypervisor.interface import BootRequest, check_kind
 from formation.vmm.hypervisor.process.layout import RUN_FOLDER
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, remove_tree
 
@@ -122,7 +123,10 @@ def _read(snapshot: Path) -> bytes:
 
 
 def check_machine(machine: VmConfig, request: BootRequest) -> None:
-    """Raise `ConflictError` unless the snapshot's NICs, vCPUs and memory fit the VM."""
+    """Raise `ConflictError` unless the snapshot's devices, vCPUs and memory fit the VM."""
+    check_kind(request, is_app_vm=machine.is_app_vm, what="the snapshot")
+    if not all(machine.is_app_vm and segment in LAYER_SEGMENTS for segment in machine.plugged_layers.values()):
+        raise ConflictError("the snapshot describes an unsupported machine", hint="use the Formation version that created it")
     had_count, may_count = len(machine.net or ()), len(restored_net_config(request) or ())
     if had_count != may_count:
         what = "has" if had_count > may_count else "has no"
@@ -147,7 +151,9 @@ def bring_memory(request: BootRequest, vm_folder: VmDirectory, *, disk_mib: int)
                     os.link(source, name, dst_dir_fd=folder_fd)
                 except OSError:
                     shutil.copyfile(source, vm_folder.path / MEMORY_FOLDER / name)
-        config = restored_config(read_machine(request.snapshot), request, disk_mib=disk_mib)
+        machine = read_machine(request.snapshot)
+        vm_folder.layers.restore(machine.plugged_layers, request)
+        config = restored_config(machine, request, disk_mib=disk_mib)
         (vm_folder.path / MEMORY_FOLDER / MACHINE_FILE).write_bytes(msgspec.json.encode(config))
         vm_folder.give(f"{MEMORY_FOLDER}/{MACHINE_FILE}", is_read_only=True)
 

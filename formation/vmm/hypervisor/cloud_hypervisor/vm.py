@@ -16,7 +16,8 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -42,8 +43,10 @@ from formation.vmm.hypervisor.cloud_hypervisor.config import (
     AGENT_PORT,
     API_SOCKET,
     EVENTS_PIPE,
+    LAYER_SEGMENTS,
     VSOCK_SOCKET,
     disk_config,
+    plugged_layer_config,
 )
 from formation.vmm.hypervisor.cloud_hypervisor.console import hang_up, open_input, open_output
 from formation.vmm.hypervisor.cloud_hypervisor.migrate import (
@@ -68,7 +71,7 @@ from formation.vmm.hypervisor.cloud_hypervisor.wire import (
     describe_causes,
     printed_causes,
 )
-from formation.vmm.hypervisor.hardware import Feature, Size, Volume
+from formation.vmm.hypervisor.hardware import Size, Volume, is_layer_serial
 from formation.vmm.hypervisor.interface import Capabilities, OpenChannel
 from formation.vmm.hypervisor.process.disk_copy import copy_disks
 from formation.vmm.hypervisor.process.handle import ProcessHandle
@@ -248,7 +251,9 @@ class CloudHypervisorVm(MutableVm):
                 hint="unmount it in the guest, or restart the VM",
             )
         made = await trio.to_thread.run_sync(partial(self._folder.make_disk, volume.size_gib, name=volume.name))
-        config = disk_config(volume.name, is_read_only=volume.is_read_only, mib_per_s=self._disk_mib)
+        config = disk_config(
+            volume.name, is_read_only=volume.is_read_only, mib_per_s=self._disk_mib, is_app_vm=info.config.is_app_vm
+        )
         try:
             await self._control.put("vm.add-disk", config)
         except HostError:
@@ -257,32 +262,50 @@ class CloudHypervisorVm(MutableVm):
             raise
 
     async def _unplug_disk(self, name: str) -> None:
-        if name not in await self._disks():
-            return
+        if name in await self._disks():
+            await self._remove_device(name, what=f"volume {name}")
+
+    async def _plug_layers(self, serials: Sequence[str]) -> None:
+        info = await self._info()
+        plugged = info.config.plugged_layers
+        counts = Counter(plugged.values())
+        for serial in (serial for serial in serials if serial not in plugged):
+            if serial in (info.device_tree or {}):
+                # An earlier removal was interrupted, and the guest may still act on it.
+                await self._remove_device(serial, what="an image layer")
+            segment = min(LAYER_SEGMENTS, key=lambda segment: counts[segment])
+            await self._control.put("vm.add-disk", plugged_layer_config(serial, segment))
+            counts[segment] += 1
+
+    async def _keep_layers(self, serials: Collection[str]) -> None:
+        for name in sorted(await self._disks()):
+            if is_layer_serial(name) and name not in serials:
+                await self._remove_device(name, what="an image layer")
+
+    async def _remove_device(self, name: str, *, what: str) -> None:
         await self._control.put("vm.remove-device", {"id": name})
         with trio.move_on_after(UNPLUG_DEADLINE_S):
             while name in await self._disks():  # noqa: ASYNC110 - it says so itself since v54 only
                 await trio.sleep(UNPLUG_POLL_S)
             return
         raise ConflictError(
-            f"cannot remove volume {name}: the guest has not released it", hint="unmount it in the guest, or stop the VM"
+            f"cannot remove {what}: the guest has not released it", hint="unmount it in the guest, or stop the VM"
         )
 
     async def _disks(self) -> frozenset[str]:
         """Return the ids of the guest's devices. A removed disk stays listed until the guest releases it."""
         return frozenset((await self._info()).device_tree or {})
 
-    async def snapshot(self, folder: Path) -> None:
-        """See `BootedVm`. The guest is paused while its disks are copied, which is instant with reflinks."""
-        async with self._changing(Feature.SNAPSHOT):
-            disks = (await self._info()).config.disk_names()
-            partial_folder = await trio.to_thread.run_sync(make_partial, folder)
-            try:
-                await self._keep_memory(partial_folder, disks=disks)
-                await trio.to_thread.run_sync(finish_snapshot, folder, partial_folder)
-            finally:
-                with trio.CancelScope(shield=True):
-                    await trio.to_thread.run_sync(partial(shutil.rmtree, partial_folder, ignore_errors=True))
+    async def _snapshot(self, folder: Path) -> None:
+        """The guest is paused while its disks are copied, which is instant with reflinks."""
+        disks = (await self._info()).config.disk_names()
+        partial_folder = await trio.to_thread.run_sync(make_partial, folder)
+        try:
+            await self._keep_memory(partial_folder, disks=disks)
+            await trio.to_thread.run_sync(finish_snapshot, folder, partial_folder)
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(partial(shutil.rmtree, partial_folder, ignore_errors=True))
 
     async def _keep_memory(self, target: Path, *, disks: Sequence[str] = ()) -> None:
         """Write the snapshot files, and consistent copies of these disks, into a directory."""

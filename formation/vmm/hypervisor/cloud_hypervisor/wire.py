@@ -26,6 +26,7 @@ from formation.core.ids import check_label
 from formation.pack.guest import layer_serial
 from formation.pack.manifest import LAYER_COUNT_MAX
 from formation.vmm.guest.exit_reason import REASON_LENGTH_MAX, printable
+from formation.vmm.hypervisor.hardware import is_layer_serial
 
 VERSION_MIN = 52
 """The first version with `--no-shutdown`, which distinguishes a guest power-off from a hypervisor failure."""
@@ -109,6 +110,13 @@ class Disk(msgspec.Struct, frozen=True):
 
     id: str
     readonly: bool = False
+    pci_segment: Count = 0
+
+
+class Platform(msgspec.Struct, frozen=True):
+    """The machine's settings."""
+
+    num_pci_segments: int = 1
 
 
 class Vsock(msgspec.Struct, frozen=True):
@@ -130,6 +138,17 @@ class VmConfig(msgspec.Struct, frozen=True):
     """Shared directories."""
     devices: tuple[dict[str, Any], ...] | None = None
     """Host devices that are passed through."""
+    platform: Platform | None = None
+
+    @property
+    def is_app_vm(self) -> bool:
+        """Whether the guest has the hardware of an app VM."""
+        return self.platform is not None and self.platform.num_pci_segments > 1
+
+    @property
+    def plugged_layers(self) -> dict[str, int]:
+        """The PCI segment of each plugged layer, by serial."""
+        return {disk.id: disk.pci_segment for disk in self.disks if is_layer_serial(disk.id)}
 
     @property
     def is_on_mesh(self) -> bool:
@@ -138,7 +157,8 @@ class VmConfig(msgspec.Struct, frozen=True):
 
     def disk_names(self) -> tuple[str, ...]:
         """Return the names of the disks other than image layers. They become file names, so invalid ones raise `UsageError`."""
-        return tuple(check_label(disk.id, what="disk") for disk in self.disks if disk.id not in LAYER_IDS)
+        layers = LAYER_IDS.union(self.plugged_layers)
+        return tuple(check_label(disk.id, what="disk") for disk in self.disks if disk.id not in layers)
 
 
 class VmInfo(msgspec.Struct, frozen=True):

@@ -25,11 +25,10 @@ from formation.core.files.starvation import StarvedError
 from formation.core.linux.architecture import Architecture
 from formation.core.spec import Snapshot
 from formation.supervision import TaskStatus
-from formation.vmm.guard import STOP_FILE
 from formation.vmm.guest.console import FileLog
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of
 from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, DiskSpace, Quota
-from formation.vmm.hypervisor.interface import AGENT_STOP_DEADLINE_S, KILL_DEADLINE_S, BootRequest, Capabilities
+from formation.vmm.hypervisor.interface import KILL_DEADLINE_S, BootRequest, Capabilities
 from formation.vmm.hypervisor.process.disk_check import DiskChecker
 from formation.vmm.hypervisor.process.disk_files import open_idle_disks, precopy_of
 from formation.vmm.hypervisor.process.disk_meter import measure_disks, measure_host
@@ -114,6 +113,8 @@ class ProcessHypervisor(Generic[V]):
         folder.make()
         folder.drop_saved_memory()
         folder.drop_base()
+        if request.is_app_vm:
+            folder.layers.make()
 
     def _started_ms(self, request: BootRequest) -> int:
         """Return when the guest of a starting process was booted."""
@@ -170,8 +171,7 @@ class ProcessHypervisor(Generic[V]):
             made = self._make_vm(folder, process, state, request)
             # This overlaps with the hypervisor's start.
             await trio.to_thread.run_sync(folder.write_state, state)
-            stop_s = AGENT_STOP_DEADLINE_S + (request.stop_timeout_s or 0)
-            folder.write_shutdown(stop_s, *made.shutdown_dialogue(), name=STOP_FILE)
+            made.write_stop_file()
             vm = await self._watch(made, stderr_fd, deadline_s=START_DEADLINE_S)
             self._drop_after_start(folder)
             if request.cpus is not None:
@@ -397,6 +397,8 @@ class ProcessHypervisor(Generic[V]):
         )
         if sandbox is not None:
             sandbox.has_huge_pages |= request.has_huge_pages
+            # The ports of its containers are not known yet, and a running process cannot gain a capability.
+            sandbox.low_ports |= request.is_app_vm
         return sandbox
 
     def _prepare(self, folder: VmDirectory, request: BootRequest) -> tuple[Start, int]:

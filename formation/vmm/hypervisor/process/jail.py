@@ -42,7 +42,7 @@ from formation.net.host.resolver import machine_resolvers
 from formation.vmm.guard import BASE_FOLDER, LEASE_FILE
 from formation.vmm.hypervisor.hardware import Share
 from formation.vmm.hypervisor.process.handle import guard_arguments
-from formation.vmm.hypervisor.process.layout import RUN_FOLDER
+from formation.vmm.hypervisor.process.layout import LAYERS_FOLDER, RUN_FOLDER
 from formation.vmm.sandbox.confine import Sandbox
 from formation.vmm.sandbox.limits import cgroup_of, find_groups
 
@@ -253,7 +253,9 @@ def _sandbox(jail: Jail, folder: Path, program: Path, reach: Iterable[EgressTarg
     libraries = f"/usr/lib/{getattr(sys.implementation, '_multiarch', '')}"
     # Without Debian's multiarch directory, expose all of /usr/lib.
     sandbox.read = [libraries if Path(libraries, "libc.so.6").exists() else "/usr/lib", str(program), str(folder / NODE_FOLDER)]
-    sandbox.read += [path for path in (*_LIBRARIES, _RESOLVER, _OVERCOMMIT, str(folder / BASE_FOLDER)) if Path(path).exists()]
+    # These have hard links to files that other VMs use too.
+    linked = (str(path) for path in (folder / BASE_FOLDER, folder / LAYERS_FOLDER) if not path.is_symlink())
+    sandbox.read += [path for path in (*_LIBRARIES, _RESOLVER, _OVERCOMMIT, *linked) if Path(path).exists()]
     sandbox.device = list(_DEVICES)
     if jail.has_groups:
         sandbox.place, sandbox.is_scope = str(cgroup_of(folder)), find_groups().is_systemds

@@ -42,7 +42,7 @@ SENT = b"sent"
 OK = b"ok\n"
 # `no` and a reason.
 RESPONSE_SIZE_MAX_BYTES = 1024
-# Each of up to 31 volumes takes 100 bytes.
+# Each of up to 31 volumes takes 100 bytes, and each of up to 248 layers 27.
 SHAPE_SIZE_MAX_BYTES = 16 * 1024
 
 V = TypeVar("V", bound=MutableVm)

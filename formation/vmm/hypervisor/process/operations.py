@@ -13,9 +13,10 @@ from __future__ import annotations
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from functools import partial
+from pathlib import Path
 
 import structlog
 import trio
@@ -25,10 +26,19 @@ from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.spec import PortMap
 from formation.core.units import GIB
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
-from formation.vmm.hypervisor.hardware import ROOT_DISK, Feature, HostUsage, Size, Volume
+from formation.vmm.hypervisor.hardware import (
+    PLUGGED_LAYER_COUNT_MAX,
+    ROOT_DISK,
+    Feature,
+    HostUsage,
+    Size,
+    Volume,
+    layer_serial_of,
+)
 from formation.vmm.hypervisor.interface import DISK_FULL_REASON, Capabilities, OpenChannel, StopHow
 from formation.vmm.hypervisor.process.disk_files import precopy_of
 from formation.vmm.hypervisor.process.handle import ProcessHandle
+from formation.vmm.hypervisor.process.snapshots import release_layers
 from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE, VmDirectory, VmState
 from formation.vmm.sandbox.limits import limit_process, weigh_process
@@ -214,6 +224,41 @@ class MutableVm(VmProcess, ABC):
             await self._end_capture()
             await self._unplug_disk(name)
 
+    async def plug_layers(self, paths: Sequence[Path]) -> tuple[str, ...]:
+        """See `BootedVm`."""
+        wanted, links = {layer_serial_of(path): path for path in paths}, self._folder.layers
+        async with self._changing(Feature.PLUG_DISK):
+            if not links.exists():
+                raise ConflictError(f"{self.vm_id} is not running as an app VM", hint="formation vm restart")
+            if len(links.serials().union(wanted)) > PLUGGED_LAYER_COUNT_MAX:
+                raise ConflictError(
+                    f"the images in the app's VM have more than {PLUGGED_LAYER_COUNT_MAX} different layers",
+                    hint="give some services a VM of their own, with `x-formation: {vm: own}`",
+                )
+            await trio.to_thread.run_sync(links.add, wanted)
+            await self._plug_layers(tuple(wanted))
+        return tuple(map(layer_serial_of, paths))
+
+    async def keep_layers(self, serials: Collection[str]) -> None:
+        """See `BootedVm`."""
+        self.check()
+        kept = frozenset(serials)
+        if not self._folder.layers.serials() <= kept:
+            async with self._changing():
+                await self._keep_layers(kept)
+                await trio.to_thread.run_sync(self._folder.layers.keep, kept)
+
+    async def snapshot(self, folder: Path) -> None:
+        """See `BootedVm`."""
+        async with self._changing(Feature.SNAPSHOT):
+            try:
+                await trio.to_thread.run_sync(self._folder.layers.hold_for_snapshot, folder.name)
+                await self._snapshot(folder)
+            except BaseException:
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(release_layers, self._folder)
+                raise
+
     @abstractmethod
     async def describe_needs(self) -> bytes:
         """See `BootedVm`."""
@@ -305,6 +350,18 @@ class MutableVm(VmProcess, ABC):
     @abstractmethod
     async def _unplug_disk(self, name: str) -> None:
         """Detach a volume if it is attached. Raises `ConflictError` if the guest does not release it."""
+
+    @abstractmethod
+    async def _plug_layers(self, serials: Sequence[str]) -> None:
+        """Attach those of these linked layers that are not attached."""
+
+    @abstractmethod
+    async def _keep_layers(self, serials: Collection[str]) -> None:
+        """Detach and close all other plugged layers."""
+
+    @abstractmethod
+    async def _snapshot(self, folder: Path) -> None:
+        """Write a snapshot, and resume the guest. On failure, leave no files."""
 
     @abstractmethod
     async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None], *, is_seeded: bool) -> None:

@@ -48,6 +48,7 @@ def finish_saving(folder: VmDirectory, saved: SavedGuest) -> SavedGuest:
             for file in files:
                 sync_file(file)
             sync_directory(folder.path / BASE_FOLDER)
+        folder.layers.sync()
         saved = msgspec.structs.replace(saved, marks=(*disk_marks(folder).values(), *_file_marks(scratch, folder)))
         folder.sleep_record.parent.mkdir(mode=0o700, exist_ok=True)
         replace_durably(folder.sleep_record, encode_file(saved))

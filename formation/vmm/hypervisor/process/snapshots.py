@@ -119,6 +119,12 @@ def drop_snapshot(folder: VmDirectory, name: str) -> None:
             path.rename(partial)
         if partial.exists():
             shutil.rmtree(partial)
+    release_layers(folder)
+
+
+def release_layers(folder: VmDirectory) -> None:
+    """Release the image layers of the snapshots that do not exist. Blocks, and raises `HostError`."""
+    folder.layers.keep_snapshots(path.name for path in (folder.path / SNAPSHOTS_FOLDER).glob("*"))
 
 
 def _recreate(partial: Path) -> None:

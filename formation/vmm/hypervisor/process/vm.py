@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import select
+import threading
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import ClassVar
@@ -22,7 +23,7 @@ from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import StarvedError, raise_if_starved
 from formation.core.model.guest_exec import BUSYBOX
 from formation.supervision import TaskStatus, contain, supervise
-from formation.vmm.guard import ASKED_FILE
+from formation.vmm.guard import ASKED_FILE, STOP_FILE
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.agent_wire import NONCE_SIZE_BYTES, SHUTDOWN, greeting
 from formation.vmm.guest.console import CHUNK_PAUSE_S, CHUNK_SIZE_MAX_BYTES, Console, FileLog
@@ -76,6 +77,7 @@ class VmProcess:
         self._folder = folder
         self._process = process
         self._state = state
+        self._state_lock = threading.Lock()
         self.capabilities = can
         self._clock = clock
         self._readiness = Readiness(
@@ -181,12 +183,27 @@ class VmProcess:
         await self._exited.wait()
         return self._exit_reason
 
+    @property
+    def _stop_deadline_s(self) -> float:
+        return AGENT_STOP_DEADLINE_S + (self._state.stop_timeout_s or 0)
+
+    def write_stop_file(self) -> None:
+        """Tell the guard how to shut the guest down after a signal. Raises `HostError`."""
+        self._folder.write_shutdown(self._stop_deadline_s, *self.shutdown_dialogue(), name=STOP_FILE)
+
+    async def set_stop_timeout(self, timeout_s: int) -> None:
+        """See `BootedVm`."""
+        self.check()
+        if timeout_s != self._state.stop_timeout_s:
+            await trio.to_thread.run_sync(lambda: self._change_state(stop_timeout_s=timeout_s))
+        self.write_stop_file()
+
     async def stop(self, *, ask_guest: bool) -> StopHow:
         """See `BootedVm`."""
         if self.has_ended:
             return StopHow.ALREADY
         if ask_guest:
-            with trio.move_on_after(AGENT_STOP_DEADLINE_S + (self._state.stop_timeout_s or 0)):
+            with trio.move_on_after(self._stop_deadline_s):
                 if self.agent.shut_down_nowait():
                     await self._exited.wait()
                     return StopHow.AGENT
@@ -337,7 +354,13 @@ class VmProcess:
         await self.console.feed_service_output(data)
 
     def _keep_boot_ms(self, boot_ms: int) -> None:
-        self._folder.write_state(msgspec.structs.replace(self._state, boot_ms=boot_ms))
+        self._change_state(boot_ms=boot_ms)
+
+    def _change_state(self, **changes: int) -> None:
+        with self._state_lock:
+            state = msgspec.structs.replace(self._state, **changes)
+            self._folder.write_state(state)
+            self._state = state
 
     def _serial_input(self) -> trio.abc.SendStream:
         """Return the stream to the guest's serial port. Raises `UnavailableError` if there is none."""

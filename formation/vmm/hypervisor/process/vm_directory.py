@@ -14,6 +14,7 @@
 | `arriving` | incoming migration | marker: the files are an incomplete copy and may be deleted |
 | `sleep/`, `sleep.tmp/` | until the guest runs | its saved memory; the second is incomplete or outdated |
 | `base/` | process, sleep | hard links to the memory of the template that the guest started from; read-only |
+| `layers/` | process, sleep, snapshot | hard links to the image layers of an app VM's containers; read-only |
 | `node/cloning` | until a clone has its configuration | marker: the guest has not used its disks, and cannot be adopted |
 | `node/seed/` | incoming migration | disks from a point, until they become the VM's |
 | `node/lease` | process | the guard's first deadline, in nanoseconds of CLOCK_BOOTTIME |
@@ -60,7 +61,8 @@ from formation.vmm.guard import BASE_FOLDER, LEASE_FILE, LEASE_SOCKET, SHUTDOWN_
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
 from formation.vmm.hypervisor.process.handle import ProcessIdentity
 from formation.vmm.hypervisor.process.jail import NODE_FOLDER, give, own_folder
-from formation.vmm.hypervisor.process.layout import INITRD_FILE, RUN_FOLDER, disk_file, scratch_file
+from formation.vmm.hypervisor.process.layer_links import LayerLinks
+from formation.vmm.hypervisor.process.layout import INITRD_FILE, PLUGGED_FOLDER, RUN_FOLDER, disk_file, scratch_file
 
 log = structlog.get_logger(__name__)
 
@@ -123,6 +125,7 @@ class VmDirectory:
         assert is_vm_id(vm_id), vm_id
         self.vm_id = vm_id
         self.path = root / vm_id
+        self.layers = LayerLinks(self.path)
         self.sleep_record = root / SLEEP_RECORDS_FOLDER / f"{vm_id}.json"
 
     def make(self) -> None:
@@ -394,7 +397,7 @@ class VmDirectory:
         self._drop_entries((*RUNTIME_FILES, *self._names_like(sending_socket("*"))))
         self.drop_scratch_files()
         if not self.is_marked(SLEEP_FOLDER):
-            self._drop_entries((BASE_FOLDER,))
+            self._drop_links()
 
     def retire_saved_memory(self) -> None:
         """Durably make the saved memory unusable, before the guest changes its disks. Raises `HostError`."""
@@ -415,9 +418,12 @@ class VmDirectory:
             self.sleep_record.unlink(missing_ok=True)
 
     def drop_base(self) -> None:
-        """Remove the links to a template's memory. Raises `HostError`."""
+        """Remove the links to a template's memory and to the plugged layers. Raises `HostError`."""
         with disk_errors(self.path):
-            self._drop_entries((BASE_FOLDER,))
+            self._drop_links()
+
+    def _drop_links(self) -> None:
+        self._drop_entries((BASE_FOLDER, PLUGGED_FOLDER))
 
     def _names_like(self, pattern: str) -> list[str]:
         # `Path.glob` raises if another task removes the directory meanwhile.

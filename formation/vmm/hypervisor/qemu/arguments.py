@@ -30,8 +30,9 @@ from formation.vmm.hypervisor.process.layout import (
     SERIAL_SOCKET,
     VCPU_COUNT_MAX,
     disk_file,
+    layer_file,
 )
-from formation.vmm.hypervisor.qemu.boards import BOARDS, Board
+from formation.vmm.hypervisor.qemu.boards import Board, board_of
 from formation.vmm.sandbox.virtiofsd import share_socket
 
 DISKS_SOCKET = f"{RUN_FOLDER}/disks.sock"
@@ -46,7 +47,9 @@ MACHINE_VERSION = "7.2"
 ADDED_MEMORY = "memory-added"
 ADDED_MEMORY_HOST = "memory-added-host"
 BALLOON = "balloon"
-EXTRAS = (ADDED_MEMORY, BALLOON)
+LAYER_BUS = "layers"
+"""The SCSI controller of an app VM."""
+EXTRAS = (ADDED_MEMORY, BALLOON, LAYER_BUS)
 """The ids of the devices that only some guests have."""
 BLOCK_MIB = 2
 """The unit in which memory is hot-plugged."""
@@ -81,6 +84,8 @@ class Machine:
     has_disk: bool = True
     layers: tuple[str, ...] = ()
     """Absolute paths of the image layers, lowest first."""
+    plugged_layers: Mapping[str, int] = field(default_factory=dict)
+    """The LUNs on `LAYER_BUS`, by serial."""
     gpus: tuple[str, ...] = ()
     """PCI addresses on the host."""
     shares: tuple[str, ...] = ()
@@ -99,7 +104,7 @@ class Machine:
     @property
     def board(self) -> Board:
         """The facts about its architecture."""
-        return BOARDS[self.architecture]
+        return board_of(self.architecture, is_app_vm=LAYER_BUS in self.extras)
 
 
 def processor_arguments(machine: Machine) -> tuple[str, ...]:
@@ -162,6 +167,7 @@ def _main_devices(machine: Machine) -> tuple[str, ...]:
         *("-object", "rng-random,id=entropy0,filename=/dev/urandom"),
         *("-device", "virtio-rng-pci,rng=entropy0"),
         *(argument for device in machine.board.slots.devices() for argument in ("-device", device)),
+        *(_layer_bus(machine.plugged_layers) if LAYER_BUS in machine.extras else ()),
     )
     # The order decides the PCI addresses. A template's devices come first, so that they are the same in all of its clones.
     # Guests of Formation 0.2.0, which have no balloon, keep their addresses.
@@ -174,6 +180,9 @@ def _boot(machine: Machine) -> tuple[str, ...]:
         # QEMU would keep a private copy of the kernel, for a reset that never comes.
         return ()
     shortcuts = machine.needless_mitigations if machine.accelerator == "kvm" else (board.emulation_shortcuts,)
+    if LAYER_BUS in machine.extras:
+        # Otherwise the kernel probes 256 empty targets.
+        shortcuts += ("scsi_mod.scan=manual",)
     return (
         *("-kernel", machine.kernel_path),
         *("-initrd", INITRD_FILE),
@@ -239,6 +248,29 @@ def _layer(index: int, path: str) -> tuple[str, ...]:
     file = {"driver": "file", "filename": path, "locking": "off"}
     device = {"driver": "virtio-blk-pci", "id": name, "drive": name, "serial": layer_serial(index), "num-queues": 1}
     return _drive({"driver": "raw", "node-name": name, "read-only": True, "file": file}, device)
+
+
+def _layer_bus(luns: Mapping[str, int]) -> tuple[str, ...]:
+    # `hotplug` controls only the events for the guest; see pack/guest/setup/layers.c.
+    controller = f"virtio-scsi-pci,id={LAYER_BUS},num_queues=1,hotplug=off"
+    drives = (_drive(plugged_layer_node(serial), plugged_layer_device(serial, lun)) for serial, lun in luns.items())
+    return ("-device", controller, *(argument for drive in drives for argument in drive))
+
+
+def lun_id(lun: int) -> str:
+    """Return QEMU's id for a device on `LAYER_BUS`."""
+    return f"lun-{lun}"
+
+
+def plugged_layer_node(serial: str) -> dict[str, object]:
+    """Return a plugged layer's block node for `-blockdev` and `blockdev-add`."""
+    return {"driver": "file", "node-name": serial, "filename": layer_file(serial), "read-only": True, "locking": "off"}
+
+
+def plugged_layer_device(serial: str, lun: int) -> dict[str, object]:
+    """Return a plugged layer's device for `-device` and `device_add`."""
+    place = {"bus": f"{LAYER_BUS}.0", "scsi-id": 0, "lun": lun}
+    return {"driver": "scsi-hd", "id": lun_id(lun), "drive": serial, "serial": serial, **place}
 
 
 def _volume(volume: Volume, slot: int, board: Board) -> tuple[str, ...]:

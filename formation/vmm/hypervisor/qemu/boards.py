@@ -7,9 +7,10 @@ Sources: QEMU, docs/system/arm/virt.rst, hw/arm/virt.c and docs/pcie.txt.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from formation.core.linux.architecture import AMD64, ARM64, Architecture
+from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.spec import VOLUME_COUNT_MAX
 from formation.vmm.hypervisor.hardware import Feature
 
@@ -17,7 +18,7 @@ PLUG_BUS = "plug"
 DISK_SLOT_COUNT_MAX = 29
 # PCI has 8 functions per device, and the root ports take the last devices of the root bus.
 _FUNCTION_COUNT = 8
-_PORT_DEVICE_FIRST = 0x1E
+_DEVICE_LAST = 0x1F
 _GICV2_VCPU_COUNT_MAX = 8
 
 
@@ -50,13 +51,16 @@ class Bridge:
 class RootPorts(Bridge):
     """One PCI Express root port per slot, for a guest without ACPI. Each prolongs the boot, so there are no spare ones."""
 
-    disk_slot_count = VOLUME_COUNT_MAX
     slot_property = "parent_bus"
     is_powered_when_empty = False
 
+    def __init__(self, disk_slot_count: int) -> None:
+        self.disk_slot_count = disk_slot_count
+        self._first_device = _DEVICE_LAST - disk_slot_count // _FUNCTION_COUNT
+
     def devices(self) -> tuple[str, ...]:
         """See `Bridge`."""
-        first = _PORT_DEVICE_FIRST * _FUNCTION_COUNT
+        first = self._first_device * _FUNCTION_COUNT
         places = (divmod(first + index, _FUNCTION_COUNT) for index in range(self.disk_slot_count + 1))
         return tuple(
             f"pcie-root-port,id={PLUG_BUS}{slot},chassis={slot},addr={device:x}.{function},multifunction=on"
@@ -69,7 +73,7 @@ class RootPorts(Bridge):
 
     def balloon_place(self) -> str:
         """See `Bridge`."""
-        return f"addr={_PORT_DEVICE_FIRST - 1:x}"
+        return f"addr={self._first_device - 1:x}"
 
     def parse_slot(self, value: object) -> int | None:
         """See `Bridge`."""
@@ -153,7 +157,7 @@ BOARDS: dict[Architecture, Board] = {
         emulated_cpu="neoverse-n1,pmu=off",
         memory_block="mach-virt.ram",
         blank_blocks=("virt.flash0", "virt.flash1"),
-        slots=RootPorts(),
+        slots=RootPorts(VOLUME_COUNT_MAX),
         features=frozenset(Feature) - {Feature.ADD_VCPUS, Feature.REMOVE_VCPUS},
         has_firmware=False,
         kernel_arguments="pci=noaer",
@@ -161,3 +165,9 @@ BOARDS: dict[Architecture, Board] = {
         emulation_shortcuts=f"mitigations=off kpti=0 {_NO_TRACER_CHECK}",
     ),
 }
+_APP_VM_BOARDS = BOARDS | {ARM64: replace(BOARDS[ARM64], slots=RootPorts(APP_VM_VOLUME_COUNT_MAX))}
+
+
+def board_of(architecture: Architecture, *, is_app_vm: bool) -> Board:
+    """Return a VM's machine. That of an app VM differs from `BOARDS` only in its slots."""
+    return (_APP_VM_BOARDS if is_app_vm else BOARDS)[architecture]

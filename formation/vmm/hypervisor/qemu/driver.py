@@ -42,7 +42,7 @@ from formation.vmm.hypervisor.process.vm_directory import (
     VmDirectory,
     VmState,
 )
-from formation.vmm.hypervisor.qemu.arguments import BALLOON, Machine, qemu_arguments
+from formation.vmm.hypervisor.qemu.arguments import Machine, qemu_arguments
 from formation.vmm.hypervisor.qemu.boards import BOARDS
 from formation.vmm.hypervisor.qemu.machine_types import machine_versions
 from formation.vmm.hypervisor.qemu.memory.base import MAPPED_FILE, check_mapped, link_base
@@ -53,7 +53,14 @@ from formation.vmm.hypervisor.qemu.snapshot import load_memory, read_snapshot_sh
 from formation.vmm.hypervisor.qemu.templates.handoff import hand_off
 from formation.vmm.hypervisor.qemu.templates.maker import TemplateMaker
 from formation.vmm.hypervisor.qemu.templates.store import TEMPLATES_FOLDER, Templates
-from formation.vmm.hypervisor.qemu.topology import Shape, architecture_of, check_shape, find_mismatch, volumes_of
+from formation.vmm.hypervisor.qemu.topology import (
+    Shape,
+    architecture_of,
+    check_shape,
+    find_mismatch,
+    initial_extras,
+    volumes_of,
+)
 from formation.vmm.hypervisor.qemu.transfer import close_fdsets
 from formation.vmm.hypervisor.qemu.vm import QemuVm
 from formation.vmm.hypervisor.sleeping import SavedGuest, SleepingVm, UnusableMemoryError
@@ -268,8 +275,10 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
             runs_until_s=runs_until_s,
             boot_ms=saved.boot_ms,
             stop_timeout_s=saved.stop_timeout_s,
+            is_app_vm=shape.is_app_vm,
         )
-        if not all(path.exists() for path in (request.kernel_path, *request.layer_paths)):
+        has_layers = folder.layers.serials().issuperset(shape.layers or ())
+        if not has_layers or not all(path.exists() for path in (request.kernel_path, *request.layer_paths)):
             raise UnusableMemoryError("the files of its image are missing")
         return WakeRequest(**_values_of(_takeover(request, shape)), sleeping=sleeping, disk_marks=marks)
 
@@ -296,6 +305,8 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
             folder.make()
         else:
             super()._make_folder(folder, request)
+            if isinstance(request, ResumeRequest):
+                folder.layers.restore(request.shape.layers or (), request)
         folder.unmark(MAPPED_FILE)
         folder.unmark(CLONING_FILE)
         if isinstance(request, CloneRequest):
@@ -367,8 +378,8 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
                 memory_node=request.cpus.memory_node if request.cpus is not None else None,
                 layers=tuple(str(path.absolute()) for path in request.layer_paths),
                 volumes=_volumes(request),
-                # A GPU would keep writing to the pages that the balloon has returned.
-                extras=shape.extras if shape else () if request.gpus or request.suits_older_nodes else (BALLOON,),
+                plugged_layers=shape.layers if shape and shape.layers else {},
+                extras=shape.extras if shape else initial_extras(request),
                 is_taken_over=isinstance(request, ResumeRequest | CloneRequest),
                 needless_mitigations=needless_mitigations(),
             )

@@ -14,7 +14,8 @@ import msgspec
 
 from formation.core.errors import HostError
 
-# Far above the largest response that we request: the block nodes of 30 disks during a capture take about 200 KB.
+# Far above the largest response that we request: the block nodes of 30 disks during a capture take about 200 KB, and
+# those of 248 layers as much again.
 LINE_SIZE_MAX_BYTES = 1024 * 1024
 
 

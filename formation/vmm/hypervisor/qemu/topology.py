@@ -18,11 +18,12 @@ from formation.core.linux.architecture import AMD64, ARCHITECTURES, Architecture
 from formation.core.spec import VOLUME_NAME_LENGTH_MAX
 from formation.core.units import GIB, MIB
 from formation.vmm.host.processor import Processor, interrupt_controller, read_processor
-from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
-from formation.vmm.hypervisor.interface import UNKNOWN_NEEDS, BootRequest, Capabilities
-from formation.vmm.hypervisor.qemu.arguments import EXTRAS, MESH_NIC
-from formation.vmm.hypervisor.qemu.boards import BOARDS, DISK_SLOT_COUNT_MAX
+from formation.vmm.hypervisor.hardware import PLUGGED_LAYER_COUNT_MAX, ROOT_DISK, Volume, is_layer_serial
+from formation.vmm.hypervisor.interface import UNKNOWN_NEEDS, BootRequest, Capabilities, check_kind
+from formation.vmm.hypervisor.qemu.arguments import BALLOON, EXTRAS, LAYER_BUS, MESH_NIC
+from formation.vmm.hypervisor.qemu.boards import BOARDS, DISK_SLOT_COUNT_MAX, board_of
 from formation.vmm.hypervisor.qemu.disks import list_disks, slots_of
+from formation.vmm.hypervisor.qemu.layers import list_layers
 from formation.vmm.hypervisor.qemu.machine_types import read_machine_version
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
 from formation.vmm.hypervisor.qemu.resize import has_device, list_extras, read_size
@@ -79,6 +80,13 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     disks: tuple[DiskShape, ...]
     is_on_mesh: bool = False
     """Whether the VM has a mesh interface."""
+    layers: dict[str, Annotated[int, msgspec.Meta(ge=1, le=PLUGGED_LAYER_COUNT_MAX)]] | msgspec.UnsetType = msgspec.UNSET
+    """The LUN of each plugged layer of an app VM, by serial."""
+
+    @property
+    def is_app_vm(self) -> bool:
+        """Whether the guest has the hardware of an app VM."""
+        return LAYER_BUS in self.extras
 
 
 class Needs(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,18 +117,21 @@ async def read_shape(qmp: QmpConnection, can: Capabilities) -> Shape:
     size = await read_size(qmp)
     added_mib = (await qmp.execute("query-memory-size-summary"))["plugged-memory"] // MIB
     disks = await list_disks(qmp)
-    slots = await slots_of(qmp, BOARDS[can.architecture].slots, disks)
+    extras = await list_extras(qmp)
+    is_app_vm = LAYER_BUS in extras
+    slots = await slots_of(qmp, board_of(can.architecture, is_app_vm=is_app_vm).slots, disks)
     return Shape(
         host=await _read_host(qmp, can),
         vcpus=size.vcpus,
         memory_mib=size.memory_mib - added_mib,
         added_memory_mib=added_mib,
-        extras=await list_extras(qmp),
+        extras=extras,
         disks=tuple(
             DiskShape(name=name, size_bytes=disk.size_bytes, is_read_only=disk.is_read_only, slot=slots.get(name, 0))
             for name, disk in disks.items()
         ),
         is_on_mesh=await has_device(qmp, MESH_NIC),
+        layers=await list_layers(qmp) if is_app_vm else msgspec.UNSET,
     )
 
 
@@ -139,10 +150,22 @@ def parse_shape(data: bytes, *, what: str) -> Shape:
     extras = {*shape.extras}
     are_distinct = len(names) == len(slots) == len(shape.disks) and len(extras) == len(shape.extras)
     are_known = slots.get(0) == ROOT_DISK and max(map(len, names)) <= VOLUME_NAME_LENGTH_MAX and extras <= {*EXTRAS}
-    architecture = architecture_of(shape)
-    if not are_distinct or not are_known or architecture is None or max(slots) > BOARDS[architecture].slots.disk_slot_count:
+    if not (are_distinct and are_known and _fits_board(shape) and _has_valid_layers(shape)):
         raise ConflictError(f"{what} describes an unsupported machine", hint="use the Formation version that created it")
     return shape
+
+
+def _fits_board(shape: Shape) -> bool:
+    if (architecture := architecture_of(shape)) is None:
+        return False
+    slot_count = board_of(architecture, is_app_vm=shape.is_app_vm).slots.disk_slot_count
+    return all(disk.slot <= slot_count for disk in shape.disks)
+
+
+def _has_valid_layers(shape: Shape) -> bool:
+    if not shape.layers:
+        return True
+    return shape.is_app_vm and all(map(is_layer_serial, shape.layers)) and len({*shape.layers.values()}) == len(shape.layers)
 
 
 def architecture_of(shape: Shape) -> Architecture | None:
@@ -162,6 +185,7 @@ def check_shape(shape: Shape, request: BootRequest, can: Capabilities, *, versio
             f"{what} is of an {shape.host.architecture} machine, but the VM's image is for {request.architecture}",
             hint="use an image of the same architecture",
         )
+    check_kind(request, is_app_vm=shape.is_app_vm, what=what)
     has_processor = request.is_processor_checked or shape.host.processor == _processor(can).digest
     if mismatch := _host_mismatch(shape.host, can, versions, has_processor=has_processor):
         raise ConflictError(f"{what} needs {mismatch}", hint="use a node with the same hardware and QEMU")
@@ -173,6 +197,13 @@ def check_shape(shape: Shape, request: BootRequest, can: Capabilities, *, versio
         raise ConflictError(
             f"{what} needs the mesh network, but this node is not on it", hint="run formation doctor on that node"
         )
+
+
+def initial_extras(request: BootRequest) -> tuple[str, ...]:
+    """Return those of `EXTRAS` that a new guest has."""
+    # A GPU would keep writing to the pages that the balloon has returned.
+    balloon = () if request.gpus or request.suits_older_nodes else (BALLOON,)
+    return (*balloon, LAYER_BUS) if request.is_app_vm else balloon
 
 
 def volumes_of(shape: Shape) -> dict[int, Volume]:

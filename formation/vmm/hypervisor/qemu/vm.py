@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -35,10 +35,11 @@ from formation.vmm.hypervisor.process.saved_memory import begin_saving, finish_s
 from formation.vmm.hypervisor.process.vm import DRAIN_DEADLINE_S
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
 from formation.vmm.hypervisor.qemu.arguments import disk_id
-from formation.vmm.hypervisor.qemu.boards import BOARDS, Board
+from formation.vmm.hypervisor.qemu.boards import BOARDS, Board, board_of
 from formation.vmm.hypervisor.qemu.capture import begin_capture, count_changes, end_capture
 from formation.vmm.hypervisor.qemu.code_cache import free_code_regions
 from formation.vmm.hypervisor.qemu.disks import limit_disks, list_disks, plug_disk, unplug_disk
+from formation.vmm.hypervisor.qemu.layers import keep_layers, plug_layers
 from formation.vmm.hypervisor.qemu.migrate_out import send_guest
 from formation.vmm.hypervisor.qemu.qmp import QmpEvent
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
@@ -112,7 +113,7 @@ class QemuVm(MutableVm):
 
     @property
     def _board(self) -> Board:
-        return BOARDS[self.capabilities.architecture]
+        return board_of(self.capabilities.architecture, is_app_vm=self._folder.layers.exists())
 
     @property
     def early_port(self) -> trio.SocketStream:
@@ -168,6 +169,12 @@ class QemuVm(MutableVm):
     async def _unplug_disk(self, name: str) -> None:
         await unplug_disk(self.control, name)
 
+    async def _plug_layers(self, serials: Sequence[str]) -> None:
+        await plug_layers(self.control, serials)
+
+    async def _keep_layers(self, serials: Collection[str]) -> None:
+        await keep_layers(self.control, serials)
+
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
         """See `BootedVm`. If one port is taken on the new address, all return to the old one."""
         async with self._changing():
@@ -193,16 +200,14 @@ class QemuVm(MutableVm):
     async def _monitor(self, command: str) -> str:
         return str(await self.control.execute("human-monitor-command", {"command-line": command}))
 
-    async def snapshot(self, folder: Path) -> None:
-        """See `BootedVm`."""
-        async with self._changing(Feature.SNAPSHOT):
-            await self._end_capture()
-            try:
-                shape = await read_shape(self.control, self.capabilities)
-                await write_snapshot(self.control, shape, folder, let_run=self.leave_snapshot)
-            except BaseException:
-                await self._go_on()
-                raise
+    async def _snapshot(self, folder: Path) -> None:
+        await self._end_capture()
+        try:
+            shape = await read_shape(self.control, self.capabilities)
+            await write_snapshot(self.control, shape, folder, let_run=self.leave_snapshot)
+        except BaseException:
+            await self._go_on()
+            raise
 
     async def leave_snapshot(self) -> None:
         """Continue after writing or loading a snapshot, and close its files, so that removing it frees their space.

@@ -13,12 +13,13 @@ from formation.vmm.hypervisor.process.driver import ProcessHypervisor
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.jail import show_prefix
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
-from formation.vmm.hypervisor.qemu.arguments import BALLOON, Machine, qemu_arguments
+from formation.vmm.hypervisor.qemu.arguments import Machine, qemu_arguments
 from formation.vmm.hypervisor.qemu.boards import BOARDS
 from formation.vmm.hypervisor.qemu.machine_types import machine_versions
 from formation.vmm.hypervisor.qemu.mitigations import needless_mitigations
 from formation.vmm.hypervisor.qemu.sleep import write_stream
 from formation.vmm.hypervisor.qemu.templates.handoff import WAITING, expect
+from formation.vmm.hypervisor.qemu.topology import initial_extras
 from formation.vmm.hypervisor.qemu.vm import QemuVm
 from formation.vmm.sandbox.confine import Sandbox
 
@@ -63,7 +64,7 @@ class TemplateMaker(ProcessHypervisor[QemuVm]):
                 accelerator=can.accelerator,
                 version=machine_versions(program, BOARDS[request.architecture])[0],
                 has_disk=False,
-                extras=(BALLOON,),
+                extras=initial_extras(request),
                 needless_mitigations=needless_mitigations(),
             )
         )

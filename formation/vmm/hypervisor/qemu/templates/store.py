@@ -207,6 +207,7 @@ def _blank(request: BootRequest, vm_id: str) -> BootRequest:
         # The save reads all unused memory, which otherwise costs a page fault for every 4 KiB.
         has_huge_pages=True,
         nic=None,
+        is_app_vm=request.is_app_vm,
     )
 
 

@@ -532,7 +532,11 @@ class Vmm:
         if len(read(disk["path"], "Error from device manager", size=SECTOR_SIZE)) < SECTOR_SIZE:
             causes = ("Cannot open disk path", "I/O error (op=detect_image_type)", "failed to fill whole buffer")
             raise RefusedError(500, "Error from device manager", *causes)
-        if FIXED_DEVICE_COUNT + len(self.devices) >= PCI_SLOT_COUNT:
+        segment = disk.get("pci_segment", 0)
+        if segment >= self.config.get("platform", {}).get("num_pci_segments", 1):
+            raise RefusedError(500, "Failed to validate config", f"Invalid PCI segment id: {segment}")
+        taken_count = sum(device.get("pci_segment", 0) == segment for device in self.devices.values())
+        if (0 if segment else FIXED_DEVICE_COUNT) + taken_count >= PCI_SLOT_COUNT:
             causes = ("Failed to find an available PCI device ID", "Could not find an available device slot on the PCI bus")
             raise RefusedError(500, "Error from device manager", *causes)
         self.devices[disk["id"]] = disk
