@@ -20,6 +20,7 @@ from formation.core.errors import ConflictError, HostError, NotFoundError, Usage
 from formation.core.files.containment import stays_inside
 from formation.core.ids import Digest, NodeId, check_digest, check_label
 from formation.core.linux.architecture import ARCHITECTURES, NATIVE, Architecture
+from formation.core.model.workload.container import CONTAINERS_VARIABLE
 from formation.core.model.workload.guest import NFS_VARIABLE
 from formation.core.units import format_size
 from formation.p2p.kad.wire import image_key
@@ -297,7 +298,7 @@ class PackService:
             for warning in build_warnings(plan, files):
                 progress(BuildProgress(step="warning", text=warning))
             base = await self._prepare_base(architecture, progress)
-            paths = (base.kernel_path, base.initramfs_path, *_extra_archives(base, plan.config))
+            paths = (base.kernel_path, base.initramfs_path, *await _extra_archives(base, plan.config))
             digests = [await self._digest_of_file(path) for path in paths]
             new_bytes = sum(p.stat().st_size for p, d in zip(paths, digests, strict=True) if not self._store.has_blob(d))
 
@@ -334,7 +335,7 @@ class PackService:
                 )
                 parts = await trio.to_thread.run_sync(build)
             # What the image inherits from its base may need more, such as a user the SSH server.
-            for inherited_path in [each for each in _extra_archives(base, parts.config) if each not in paths]:
+            for inherited_path in [each for each in await _extra_archives(base, parts.config) if each not in paths]:
                 paths, digests = (*paths, inherited_path), [*digests, await self._digest_of_file(inherited_path)]
             size_bytes = sum(layer.size_bytes for layer in parts.layers)
             progress(BuildProgress(step="layer", text=f"{len(parts.layers)} layers of {format_size(size_bytes)}"))
@@ -559,6 +560,14 @@ def read_inputs(context_dir: Path, path: Path, name: str | None) -> tuple[BuildP
     return plan, files
 
 
-def _extra_archives(base: BaseFiles, config: ImageConfig) -> list[Path]:
-    has_nfs = any(variable.key == NFS_VARIABLE for variable in config.env)
-    return [path for path, is_needed in ((base.ssh_path, has_ssh(config)), (base.nfs_path, has_nfs)) if is_needed]
+async def _extra_archives(base: BaseFiles, config: ImageConfig) -> list[Path]:
+    variables = {variable.key for variable in config.env}
+    paths = []
+    # The containers of an app VM use its SSH server.
+    if has_ssh(config) or CONTAINERS_VARIABLE in variables:
+        paths.append(base.ssh_path)
+    if NFS_VARIABLE in variables:
+        paths.append(base.nfs_path)
+    if CONTAINERS_VARIABLE in variables:
+        paths += [base.container_modules_path, await trio.to_thread.run_sync(base.prepare_crun)]
+    return paths

@@ -20,19 +20,8 @@ from formation.pack.base.cross import GCC_VERSION, CrossPackages
 from formation.pack.base.packages import CACHE_HINT, unpack_packages
 from formation.pack.host_tools import run_tool
 
-AGENT_SOURCES = (
-    *("agent.h", "main.c", "home.c", "begin.c", "use.c"),
-    *("host/agent.c", "host/port.c", "host/programs.h", "host/programs.c", "host/log.c", "host/refresh.c"),
-    *("setup/shares.c", "setup/watches.h", "setup/watches.c", "setup/stand_ins.c"),
-    *("supervisor.c", "service.c", "ready.c", "setup/prepare.c", "mesh.c", "button.c"),
-    *("setup/volumes.c", "setup/volume_fill.c", "setup/template.c", "setup/cache.c"),
-    *("net/connect.c", "net/listeners.c", "net/dns.h", "net/resolver.c", "net/answers.c", "net/redirect.c"),
-    *("net/relay.c", "setup/options.c", "setup/files.c", "setup/copied.h", "setup/copied.c", "setup/copied_tree.c"),
-    *("net/nfs.h", "net/nfs_modules.c", "net/nfs_client.c", "net/nfs_server.c", "net/interfaces.c"),
-    *("setup/tree.h", "setup/tree.c", "setup/tree_change.c", "setup/sha256.c"),
-    *("net/backlog.c", "net/bpf.h", "net/handshake.c", "setup/bound.c"),
-    *("setup/one_off.c", "setup/one_off_root.c", "setup/container.c"),
-)
+_GUEST = Path(__file__).parents[1] / "guest"
+AGENT_SOURCES = tuple(sorted(str(path.relative_to(_GUEST)) for path in _GUEST.rglob("*.[ch]")))
 # The output does not depend on the build directory or the time. `char` is unsigned on arm64 by default.
 _FLAGS = ("-std=gnu11", "-Os", "-static", "-s", "-fsigned-char")
 # Compiling takes two seconds on an idle host, and minutes on a busy or emulated one.

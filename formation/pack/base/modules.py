@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from pathlib import Path
 
 from formation.core.errors import HostError
@@ -20,13 +21,26 @@ MODULES_LATER = ("vmw_vsock_virtio_transport", "virtio_rng", "virtio_balloon", "
 MODULES_SHARES = ("virtiofs",)
 # In an archive of their own, because they are larger than all the rest of the initramfs.
 MODULES_NFS = {"client": "nfsv4", "server": "nfsd"}
+# Only the image of an app VM has these, in a further archive.
+MODULES_CONTAINERS = ("erofs", "virtio_scsi", "sd_mod", "veth")
+_BASE_LISTS = {"first": MODULES_FIRST, "layers": MODULES_LAYERS, "later": MODULES_LATER, "shares": MODULES_SHARES}
 
 
 def module_entries(tree: Path) -> Iterator[CpioEntry]:
     """Yield the modules and a `modules.dep`, which lets busybox's modprobe load them all in one process."""
+    return _listed_entries(tree, _BASE_LISTS)
+
+
+def container_module_entries(tree: Path) -> Iterator[CpioEntry]:
+    """Yield what an app VM needs on top of `module_entries`."""
+    base = set(module_entries(tree))
+    return (entry for entry in _listed_entries(tree, {**_BASE_LISTS, "containers": MODULES_CONTAINERS}) if entry not in base)
+
+
+def _listed_entries(tree: Path, lists: Mapping[str, tuple[str, ...]]) -> Iterator[CpioEntry]:
     release, path_of, built_in = _find_modules(tree)
     depends: dict[str, tuple[str, ...]] = {}
-    for name in (*MODULES_FIRST, *MODULES_LAYERS, *MODULES_LATER, *MODULES_SHARES):
+    for name in chain.from_iterable(lists.values()):
         _collect_module(name, path_of, built_in, depends)
     lines = []
     for name, needs in depends.items():
@@ -34,7 +48,6 @@ def module_entries(tree: Path) -> Iterator[CpioEntry]:
         # modprobe needs all transitive dependencies, nearest first.
         lines.append(f"{name}.ko:{''.join(f' {need}.ko' for need in reversed(_all_needs(needs, depends)))}\n")
     yield regular_file(f"lib/modules/{release.name}/modules.dep", "".join(lines).encode())
-    lists = {"first": MODULES_FIRST, "layers": MODULES_LAYERS, "later": MODULES_LATER, "shares": MODULES_SHARES}
     for file, wanted in lists.items():
         yield regular_file(f"lib/modules/{file}", (" ".join(name for name in wanted if name in depends) + "\n").encode())
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from formation.core.errors import HostError
 from formation.core.linux.architecture import Architecture
-from formation.pack.base import ssh_server
+from formation.pack.base import crun, ssh_server
 from formation.pack.base.apt import DebianSuite
 from formation.pack.host_tools import run_tool
 
@@ -35,8 +35,18 @@ def base_packages(folder: Path, suite: DebianSuite, report: Callable[[str], None
     if (found := packages_in(folder, (_KERNEL_FILES, *others))) is not None:
         return found
     suite.refresh(report)
-    report(f"downloading {kernel_metapackage(suite.architecture)}, {BUSYBOX_PACKAGE} and an SSH server (33 MB, once)")
-    return download_packages(folder, suite, (kernel_package(suite), *others))
+    report(f"downloading {kernel_metapackage(suite.architecture)}, {BUSYBOX_PACKAGE}, crun and an SSH server (35 MB, once)")
+    names = (kernel_package(suite), *others)
+    return download_packages(folder, suite, tuple(dict.fromkeys((*names, *crun.PACKAGES))))[: len(names)]
+
+
+def crun_packages(folder: Path, suite: DebianSuite, report: Callable[[str], None]) -> tuple[Path, ...]:
+    """Return crun's package files. They are downloaded only if a version before 0.4.0 has filled `folder`."""
+    if found := packages_in(folder, crun.PACKAGES) or packages_in(folder / "crun", crun.PACKAGES):
+        return found
+    suite.refresh(report)
+    report("downloading crun (5 MB, once)")
+    return download_packages(folder / "crun", suite, crun.PACKAGES)
 
 
 def download_packages(folder: Path, suite: DebianSuite, names: Sequence[str]) -> tuple[Path, ...]:

@@ -23,15 +23,25 @@ import structlog
 
 from formation.core.codec import encode
 from formation.core.errors import HostError
+from formation.core.files.atomic_write import disk_errors
 from formation.core.linux.architecture import ARCHITECTURES, NATIVE, Architecture
-from formation.pack.base import ssh_server
+from formation.pack.base import crun, ssh_server
 from formation.pack.base.agent_binary import Compiler, agent_key, compile_agent, find_compiler
 from formation.pack.base.apt import DebianSuite
 from formation.pack.base.cross import CrossPackages
 from formation.pack.base.guest_runtime import RUNTIME_VERSION, SCRIPTS, agent_sources, guest_file
 from formation.pack.base.initramfs import base_entries, list_applets
-from formation.pack.base.modules import MODULES_FIRST, MODULES_LATER, MODULES_LAYERS, MODULES_NFS, MODULES_SHARES, nfs_entries
-from formation.pack.base.packages import BASE_SUITE, base_packages, locked, unpack_packages
+from formation.pack.base.modules import (
+    MODULES_CONTAINERS,
+    MODULES_FIRST,
+    MODULES_LATER,
+    MODULES_LAYERS,
+    MODULES_NFS,
+    MODULES_SHARES,
+    container_module_entries,
+    nfs_entries,
+)
+from formation.pack.base.packages import BASE_SUITE, base_packages, crun_packages, locked, unpack_packages
 from formation.pack.base.users import BASE_ETC_FILES
 from formation.pack.base.vmlinux import read_kernel
 from formation.pack.fs.cpio import with_parents, write_cpio
@@ -41,7 +51,7 @@ from formation.pack.store.caches import TEMPORARY, WEEK_S, Cache, cache_of, mark
 # Increment this when the same packages should give different output. Guest files are already part of the key.
 BASE_VERSION = 2
 _KEY_PATTERN = "[0-9a-f]" * 16
-_BASE_FILES = ("vmlinux", "initramfs.cpio", "ssh.cpio", "nfs.cpio")
+_BASE_FILES = ("vmlinux", "initramfs.cpio", "ssh.cpio", "nfs.cpio", "containers.cpio")
 # A JSON object with the digest of each of these files.
 _SUMS_FILE = "sums.json"
 # Included in the base unchanged, and part of its key.
@@ -60,6 +70,10 @@ class BaseFiles:
     """The extra archive for images with an SSH server."""
     nfs_path: Path
     """The extra archive for images that mount or serve shared volumes."""
+    container_modules_path: Path
+    """The extra kernel modules for the image of an app VM."""
+    prepare_crun: Callable[[], Path]
+    """Returns the archive with crun, for that image. It blocks, may download, and raises HostError."""
     sources: tuple[str, ...]
     """The file names of the kernel and busybox packages."""
     cached: bool
@@ -97,6 +111,8 @@ def prepare_base(
                 initramfs_path=place / "initramfs.cpio",
                 ssh_path=place / "ssh.cpio",
                 nfs_path=place / "nfs.cpio",
+                container_modules_path=place / "containers.cpio",
+                prepare_crun=partial(_prepare_crun, directory, place, suite, report),
                 sources=tuple(path.name for path in packages[:2]),
                 cached=_is_whole(place),
             )
@@ -110,6 +126,23 @@ def prepare_base(
         raise HostError(
             f"cannot prepare the base image in {cache_dir}: {exc}", hint="check that the disk has 200 MiB free and is writable"
         ) from exc
+
+
+def _prepare_crun(directory: Path, place: Path, suite: DebianSuite, report: Callable[[str], None]) -> Path:
+    """Add crun's archive to a base. It is made on demand, so that the cache of an older version builds other images offline."""
+    with disk_errors(directory), locked(directory / "base.lock"):
+        for path in place.glob("crun-*.cpio"):
+            if path.name == _crun_name(path):
+                return path
+        with tempfile.TemporaryDirectory(dir=place.parent, prefix="building-") as name:
+            tree, made = Path(name) / "tree", Path(name) / "made"
+            unpack_packages(crun_packages(directory / "packages", suite, report), tree)
+            _write(made, write_cpio(with_parents(crun.crun_entries(tree, suite.architecture))))
+            return made.replace(place / _crun_name(made))
+
+
+def _crun_name(path: Path) -> str:
+    return f"crun-{digest_of_file(path)[-16:]}.cpio"
 
 
 def base_caches(cache_dir: Path) -> Iterator[Cache]:
@@ -162,6 +195,7 @@ def _build_base(
         _write(result / "initramfs.cpio", write_cpio(with_parents(base_entries(tree, agent, applets))))
         _write(result / "ssh.cpio", write_cpio(with_parents(ssh_server.ssh_entries(tree, guest_file, architecture))))
         _write(result / "nfs.cpio", write_cpio(with_parents(nfs_entries(tree))))
+        _write(result / "containers.cpio", write_cpio(with_parents(container_module_entries(tree))))
         sums = {path.name: digest_of_file(path) for path in sorted(result.iterdir())}
         _write(result / _SUMS_FILE, json.dumps(sums).encode())
         # Replace a corrupt base. Existing hard links and open files are unaffected.
@@ -185,7 +219,7 @@ def _is_whole(place: Path) -> bool:
 def _base_key(packages: Sequence[Path], compiler: Compiler) -> str:
     """Return a hash of all inputs of the base, as 16 hex digits."""
     digest = hashlib.sha256(f"{BASE_VERSION} {MODULES_FIRST} {MODULES_LAYERS} {MODULES_LATER} {MODULES_SHARES}".encode())
-    digest.update(encode([RUNTIME_VERSION, dict(BASE_ETC_FILES), MODULES_NFS]))
+    digest.update(encode([RUNTIME_VERSION, dict(BASE_ETC_FILES), MODULES_NFS, MODULES_CONTAINERS]))
     for name in GUEST_FILES:
         digest.update(guest_file(name))
     digest.update(agent_key(agent_sources(), compiler))

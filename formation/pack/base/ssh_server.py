@@ -36,16 +36,21 @@ def ssh_entries(tree: Path, read_guest_file: Callable[[str], bytes], architectur
     yield regular_file("ssh/server.tar.gz", _packed(tree, sorted((*_FILES, architecture.loader))))
 
 
+def unpacked_file(tree: Path, name: str) -> Path:
+    """Find a program or library among unpacked packages, or raise HostError."""
+    for path in sorted(tree.rglob(name)):
+        # An absolute link leads to the host's own file.
+        if path.is_file() and path.resolve().is_relative_to(tree.resolve()):
+            return path
+    raise HostError(f"the downloaded Debian packages do not contain {name}", hint="clear the cache directory, then try again")
+
+
 def _packed(tree: Path, names: Iterable[str]) -> bytes:
     data = io.BytesIO()
     # Omit timestamps, for reproducible output.
     with gzip.GzipFile(fileobj=data, mode="wb", mtime=0) as packed, tarfile.open(fileobj=packed, mode="w") as archive:
         for name in names:
-            path = next((path for path in sorted(tree.rglob(name)) if path.is_file()), None)
-            if path is None:
-                raise HostError(
-                    f"the downloaded Debian packages do not contain {name}", hint="clear the cache directory, then try again"
-                )
+            path = unpacked_file(tree, name)
             member = tarfile.TarInfo(name)
             member.mode = 0o755
             member.size = path.stat().st_size

@@ -19,6 +19,7 @@
 | `supervisor.c` | PID 1 after `init`: restarts the service, reports its problems, shuts the guest down |
 | `service.c`, `begin.c` | the service's cgroup and namespaces; a command's user, environment and directory |
 | `setup/one_off.c`, `setup/one_off_root.c` | `agent run`: a command beside the service, in a root that is discarded |
+| `container/` | `agent containers`: the containers of an app VM, which has the file `/formation/vm/app_vm` |
 | `ready.c` | decides when the service is ready |
 | `host/` | the connection to the host: exec, the service's log, time and randomness |
 | `button.c` | turns the power button into a stop request |
@@ -66,6 +67,7 @@ the host only. It forwards these status messages, which the supervisor writes to
 | `failed REASON` | the boot failed, or the entrypoint exited and will be restarted with backoff |
 | `problem TEXT` | a crash loop, an out-of-memory kill or a closed port; empty: none; repeated on each new host connection |
 | `exited STATUS [CAUSE]` | the service has ended for good, maybe by `oom` or `timeout`; follows its log; repeated likewise |
+| `stopped STATUS` | the service of a container has ended on request; follows its log |
 | `stopping` | shutdown has begun: stop signal, SIGKILL after the stop timeout, sync, log flush, power off |
 
 Two more messages are for the agent only: `note TEXT` adds a line to the log, and `flush` delivers the rest of the log.
@@ -73,7 +75,7 @@ Two more messages are for the agent only: `note TEXT` adds a line to the log, an
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv4Interface, ip_address
 
@@ -84,6 +86,7 @@ from formation.core.ids import check_label, is_vm_id
 from formation.core.linux.architecture import AMD64, ARM64, Architecture
 from formation.core.model import guest_exec
 from formation.core.model.process import ProcessSpec
+from formation.core.model.workload.container import Hook
 from formation.core.model.workload.copied import archive_name, archive_path, hidden_path
 from formation.core.model.workload.guest import BoundMount, GuestOptions, ServiceRestart, SharedMount
 from formation.core.model.workload.job import JobSpec
@@ -208,6 +211,13 @@ class VmGuestConfig:
     service_restart: ServiceRestart = ServiceRestart.ALWAYS
     process: ProcessSpec | None = field(default=None, repr=False)
     """Overrides of the image's service."""
+    is_app_vm: bool = False
+    """Whether the guest runs containers."""
+    post_start: tuple[Hook, ...] = ()
+    """Only a container has hooks."""
+    pre_stop: tuple[Hook, ...] = ()
+    stops_before: tuple[str, ...] = ()
+    """The names of the containers that keep running until this one has ended, when their app VM shuts down."""
 
 
 def kernel_arguments(architecture: Architecture) -> str:
@@ -217,6 +227,12 @@ def kernel_arguments(architecture: Architecture) -> str:
 
 def vm_config_cpio(config: VmGuestConfig, image: ImageManifest) -> bytes:
     """Return the per-VM archive to append to the initramfs. Raises UsageError for an invalid name or address."""
+    serials = [layer_serial(index) for index in range(len(image.layers))]
+    return write_cpio(with_parents(config_entries(config, image, layer_serials=serials)))
+
+
+def config_entries(config: VmGuestConfig, image: ImageManifest, *, layer_serials: Sequence[str]) -> list[CpioEntry]:
+    """Return the files that configure a guest or a container. `layer_serials` begins with the lowest layer."""
     options = config.options or GuestOptions()
     config, copied_entries = _separate_copied(config, options)
     effective = apply_options(apply_process(image.config, config.process), options)
@@ -225,7 +241,7 @@ def vm_config_cpio(config: VmGuestConfig, image: ImageManifest) -> bytes:
         # To every version of the runtime, the image then has no service and no port to wait for.
         values |= {"vm/maintenance": encode_list(effective.entrypoint), "vm/expose": b""}
         effective = msgspec.structs.replace(effective, entrypoint=())
-    values = _image_values(effective, layer_count=len(image.layers)) | values
+    values = _image_values(effective, layer_serials=layer_serials) | values
     # systemd would take /.dockerenv to mean that it does not own the machine.
     if options_of(image.config).is_pid_1 and "image/own_init" not in values:
         values["image/container"] = b""
@@ -239,7 +255,7 @@ def vm_config_cpio(config: VmGuestConfig, image: ImageManifest) -> bytes:
         entries += [regular_file(f"formation/vm/seed/{name}", data, 0o600) for name, data in seed.items()]
         files = own_init.run_files(image.config, config.env, console=image.architecture.console)
         entries += [regular_file(f"run/systemd/{name}", data) for name, data in files.items()]
-    return write_cpio(with_parents([directory("formation", 0o700), *entries]))
+    return [directory("formation", 0o700), *entries]
 
 
 def configure_ipv4_program(address: str, ipv4_range: str) -> tuple[str, ...]:
@@ -271,6 +287,11 @@ def encode_list(values: list[str] | tuple[str, ...]) -> bytes:
 def access_of(is_read_only: bool) -> str:
     """Return the access mode argument of `agent volumes`."""
     return "ro" if is_read_only else "rw"
+
+
+def cpu_max(limit_millis: int) -> str:
+    """Return a cgroup's `cpu.max` for a limit in thousandths of a vCPU."""
+    return f"{max(limit_millis, CPU_LIMIT_MILLIS_MIN) * 100} {_CPU_PERIOD_US}"
 
 
 def encode_expose(ports: tuple[tuple[int, str], ...]) -> bytes:
@@ -307,10 +328,10 @@ def _bound_entry(mount: BoundMount) -> tuple[str, str, str, str]:
     return kind, mount.path, access_of(mount.is_read_only), f"{mount.source}/./{mount.subpath}"
 
 
-def _image_values(config: ImageConfig, *, layer_count: int) -> dict[str, bytes]:
+def _image_values(config: ImageConfig, *, layer_serials: Sequence[str]) -> dict[str, bytes]:
     service_env = [v for v in config.env if v.scope == "system" or v.scope.startswith("service:")]
-    # overlayfs lists the topmost layer first. `base` is the busybox directory.
-    layers = [layer_serial(index) for index in reversed(range(layer_count))] + (["base"] if config.base == BUSYBOX else [])
+    # overlayfs lists the topmost layer first, and refuses one that is repeated. `base` is the busybox directory.
+    layers = list(dict.fromkeys(reversed(layer_serials))) + (["base"] if config.base == BUSYBOX else [])
     values = {
         "name": config.name.encode() + b"\n",
         "layers": "".join(f"{name}\n" for name in layers).encode(),
@@ -390,7 +411,9 @@ def _vm_values(config: VmGuestConfig) -> dict[str, bytes]:
     if config.process is not None and config.process.stop_timeout_s is not None:
         values["stop_timeout_s"] = b"%d\n" % config.process.stop_timeout_s
     if config.cpu_limit_millis:
-        values["cpu_max"] = b"%d %d\n" % (max(config.cpu_limit_millis, CPU_LIMIT_MILLIS_MIN) * 100, _CPU_PERIOD_US)
+        values["cpu_max"] = f"{cpu_max(config.cpu_limit_millis)}\n".encode()
+    if config.is_app_vm:
+        values["app_vm"] = b""
     if config.trims_cache:
         values["trims_cache"] = b""
     if config.job is not None:

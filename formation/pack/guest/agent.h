@@ -165,7 +165,7 @@ const char *fill_shared_volume(const char *root, const char *source);
 /* Run an applet, and return whether it succeeded. */
 bool run_busybox(char *const *arguments);
 
-/* ---- setup/watches.c */
+/* ---- host/watches.c */
 
 /* If the VM has host folders, give their events to the inotify watches of this process's descendants. */
 void redirect_watches(void);

@@ -20,7 +20,7 @@ from formation.core.ids import digest_of
 from formation.core.model.images.kernel import KernelBuild
 from formation.pack.base.guest_runtime import INITRAMFS_SIZE_MAX_BYTES
 from formation.pack.fs.cpio import read_cpio, regular_file, write_cpio
-from formation.pack.kernel.files import KERNEL_FILE, MODULES_FILE, NFS_FILE, PROGRAM_FILES, Update, kernel_in
+from formation.pack.kernel.files import CONTAINERS_FILE, KERNEL_FILE, MODULES_FILE, NFS_FILE, PROGRAM_FILES, Update, kernel_in
 
 # Images share their kernels and archives, whose files are named by their digests.
 _REMEMBERED_COUNT_MAX = 64
@@ -47,6 +47,7 @@ class _Archive:
     """The names in its lists of modules to load."""
     program_digests: Mapping[str, str]
     has_nfs: bool
+    has_container_modules: bool
 
 
 def own_files(kernel_path: Path, initrd_paths: Sequence[Path]) -> BootFiles:
@@ -74,7 +75,10 @@ def with_update(own: BootFiles, update: Update, directory: Path) -> BootFiles:
         paths = (*own.initrd_paths, *programs)
         return BootFiles(kernel_path=own.kernel_path, initrd_paths=paths, kernel=kernel, update=update) if programs else own
     kept = [directory / NFS_FILE if archives[path].has_nfs and not archives[path].modules else path for path in archives]
-    paths = (*kept, *_emptying_archive(directory, kernel.release), directory / MODULES_FILE, *programs)
+    modules = [directory / MODULES_FILE]
+    if any(archive.has_container_modules for archive in archives.values()):
+        modules.append(directory / CONTAINERS_FILE)
+    paths = (*kept, *_emptying_archive(directory, kernel.release), *modules, *programs)
     return BootFiles(kernel_path=directory / KERNEL_FILE, initrd_paths=paths, kernel=update.kernel, update=update)
 
 
@@ -103,4 +107,5 @@ def _read_archive(path: Path) -> _Archive:
         modules=frozenset(lists[:_LIST_SIZE_MAX_BYTES].decode(errors="replace").split()),
         program_digests={entry.name: digest_of(entry.data) for entry in entries if entry.name in PROGRAM_FILES},
         has_nfs=any(entry.name == "lib/modules/nfs/client" for entry in entries),
+        has_container_modules=any(entry.name == "lib/modules/containers" for entry in entries),
     )

@@ -21,13 +21,21 @@ from formation.pack.base.packages import BUSYBOX_PACKAGE, download_packages, ker
 from formation.pack.base.vmlinux import read_kernel
 from formation.pack.fs.cpio import regular_file, with_parents, write_cpio
 
-KERNEL_FILE, MODULES_FILE, NFS_FILE = "vmlinux", "modules.cpio", "nfs.cpio"
+KERNEL_FILE, MODULES_FILE, NFS_FILE, CONTAINERS_FILE = "vmlinux", "modules.cpio", "nfs.cpio", "containers.cpio"
 BUSYBOX_PATH, SSH_PATH = "base/bin/busybox", "ssh/server.tar.gz"
 PROGRAM_FILES = {BUSYBOX_PATH: "busybox.cpio", SSH_PATH: "ssh.cpio"}
 """For a program's path in an initramfs, the archive that replaces it."""
 KERNEL_PACKAGE = "linux"
 """Stands for the kernel's package, whose name changes with each release."""
-MODULES = frozenset((*modules.MODULES_FIRST, *modules.MODULES_LAYERS, *modules.MODULES_LATER, *modules.MODULES_SHARES))
+MODULES = frozenset(
+    (
+        *modules.MODULES_FIRST,
+        *modules.MODULES_LAYERS,
+        *modules.MODULES_LATER,
+        *modules.MODULES_SHARES,
+        *modules.MODULES_CONTAINERS,
+    )
+)
 # A kernel has this text two or three times. An image from a peer may have it any number of times.
 _BANNER_COUNT_MAX = 16
 
@@ -84,14 +92,15 @@ def make_update(suite: DebianSuite, packages: dict[str, str], *, work: Path, res
 
 def _contents(tree: Path, architecture: Architecture) -> tuple[bytes, ...]:
     ssh = next(entry.data for entry in ssh_server.ssh_entries(tree, guest_file, architecture) if entry.name == SSH_PATH)
-    base, nfs = (write_cpio(with_parents(entries(tree))) for entries in (modules.module_entries, modules.nfs_entries))
-    return read_kernel(tree, architecture), base, nfs, busybox_in(tree).read_bytes(), ssh
+    parts = (modules.module_entries(tree), modules.nfs_entries(tree), modules.container_module_entries(tree))
+    archives = (write_cpio(with_parents(entries)) for entries in parts)
+    return read_kernel(tree, architecture), *archives, busybox_in(tree).read_bytes(), ssh
 
 
 def write_update(directory: Path, contents: Sequence[bytes], *, packages: dict[str, str], checked_s: float) -> Update:
-    """Create a directory from the kernel, the archives of its base and NFS modules, busybox and the SSH server."""
-    kernel, base, nfs, busybox, ssh = contents
-    files = {KERNEL_FILE: kernel, MODULES_FILE: base, NFS_FILE: nfs}
+    """Create a directory from the kernel, the archives of its base, NFS and app VM modules, busybox and the SSH server."""
+    kernel, base, nfs, containers, busybox, ssh = contents
+    files = {KERNEL_FILE: kernel, MODULES_FILE: base, NFS_FILE: nfs, CONTAINERS_FILE: containers}
     programs = {BUSYBOX_PATH: (busybox, 0o755), SSH_PATH: (ssh, 0o644)}
     files |= {PROGRAM_FILES[path]: write_cpio([regular_file(path, data, mode)]) for path, (data, mode) in programs.items()}
     directory.mkdir()

@@ -24,6 +24,7 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, DecodeError, FormationError, UnavailableError
 from formation.core.model.guest_exec import PAYLOAD_SIZE_MAX_BYTES, Frame, Kind, Program, start_payload
 from formation.vmm.guest.agent_wire import (
+    CONTAINER_SLOTS,
     GUEST_INDEX,
     INPUT_WINDOW_BYTES,
     NONCE_SIZE_BYTES,
@@ -241,8 +242,11 @@ class GuestAgent:
             self.send_nowait(refresh(self.clock.now_ns() // NS_PER_MS, secrets.token_bytes(SEED_SIZE_BYTES)))
 
     @asynccontextmanager
-    async def start(self, program: Program) -> AsyncIterator[GuestProgram]:
+    async def start(self, program: Program, *, is_for_containers: bool = False) -> AsyncIterator[GuestProgram]:
         """Start a program in the guest. Leaving the block kills it if it is still running.
+
+        Args:
+          is_for_containers: use one of an app VM's further slots, which the commands of users cannot exhaust.
 
         Raises:
           UsageError: the program is invalid.
@@ -251,10 +255,11 @@ class GuestAgent:
         """
         payload = start_payload(program)
         await self._wait_greeted()
-        place = next((n for n in range(PROGRAM_COUNT_MAX) if n not in self._programs and n not in self._abandoned), None)
+        slots = CONTAINER_SLOTS if is_for_containers else range(PROGRAM_COUNT_MAX)
+        place = next((n for n in slots if n not in self._programs and n not in self._abandoned), None)
         if place is None:
             raise UnavailableError(
-                f"this VM is already running the maximum of {PROGRAM_COUNT_MAX} commands", hint="end one of those commands"
+                f"this VM is already running the maximum of {len(slots)} commands", hint="end one of those commands"
             )
         running = self._programs[place] = GuestProgram(self, place)
         try:

@@ -33,6 +33,8 @@ from formation.core.model.guest_exec import FRAME_SIZE_MAX_BYTES, Frame, FrameDe
 NONCE_SIZE_BYTES = 16
 # These must match the agent: its number of program slots, and the flow control windows per program.
 PROGRAM_COUNT_MAX = 16
+CONTAINER_SLOTS = range(PROGRAM_COUNT_MAX, PROGRAM_COUNT_MAX + 176)
+"""The further slots of an app VM: a tunnel and a command for each container, and some to spare."""
 INPUT_WINDOW_BYTES = 64 * 1024
 OUTPUT_WINDOW_BYTES = 256 * 1024
 GUEST_INDEX = 255

@@ -16,7 +16,7 @@ from formation.pack.guest import BUSYBOX_PROGRAM
 _SCRIPT = f"""
 left=$(($# / 2))
 while [ $# -gt 0 ]; do
-    for mounted in /sys/fs/ext4/vd?; do
+    for mounted in /sys/fs/ext4/vd*; do
         device=${{mounted##*/}} serial={ROOT_DISK}
         [ $device = vda ] || read -r serial </sys/block/$device/serial
         [ "$serial" = "$1" ] && echo $2 >$mounted/reserved_clusters && left=$((left - 1))

@@ -42,7 +42,7 @@ seen=/dev/vda
 while read -r device path type options rest; do
     case "$seen " in *"$device "*) continue ;; esac
     path=${{path//\\040/ }}
-    case "$device $type $options" in /dev/vd?" ext4 rw"*) [ -d "$path" ] || continue ;; *) continue ;; esac
+    case "$device $type $options" in /dev/vd*" ext4 rw"*) [ -d "$path" ] || continue ;; *) continue ;; esac
     seen="$seen $device"
     set -- "$@" "$path"
 done </proc/self/mounts

@@ -1,6 +1,6 @@
 """Forwards the host's inotify events to a guest, for the files and directories that its programs watch.
 
-virtio-fs has no such notifications. The guest reports each watch (`pack/guest/setup/watches.c`), this node watches the same
+virtio-fs has no such notifications. The guest reports each watch (`pack/guest/host/watches.c`), this node watches the same
 inode, and the guest replays the events without touching the folder. Requests come from the guest, so they are untrusted.
 
 | message | content, little-endian |

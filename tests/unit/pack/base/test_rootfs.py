@@ -12,6 +12,7 @@ from formation.core.errors import HostError
 from formation.core.linux.architecture import AMD64, ARM64, NATIVE
 from formation.pack.base import ssh_server
 from formation.pack.base.modules import (
+    MODULES_CONTAINERS,
     MODULES_FIRST,
     MODULES_LATER,
     MODULES_LAYERS,
@@ -75,7 +76,10 @@ def test_module_dependencies_are_read_from_modinfo() -> None:
     assert module_depends(b"ELF") == ()
 
 
-_BUILT_IN = sorted({*MODULES_FIRST, *MODULES_LAYERS, *MODULES_LATER, *MODULES_SHARES, *MODULES_NFS.values()} - {"virtio_net"})
+_BUILT_IN = sorted(
+    {*MODULES_FIRST, *MODULES_LAYERS, *MODULES_LATER, *MODULES_SHARES, *MODULES_CONTAINERS, *MODULES_NFS.values()}
+    - {"virtio_net"}
+)
 TOOLS = {
     "apt-cache": f'echo "Depends: linux-image-6.1.0-1-cloud-{NATIVE} (= 1)"',
     "apt-get": """

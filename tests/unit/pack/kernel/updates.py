@@ -27,6 +27,10 @@ def nfs(number):
     return {"lib/modules/nfs/client": b"nfsv4\n", "lib/modules/nfs/nfsv4.ko": b"nfs %d" % number}
 
 
+def containers(number):
+    return {"lib/modules/containers": b"veth\n", f"lib/modules/{release(number)}/veth.ko": b"veth %d" % number}
+
+
 def image_files(folder, number, *, has_extras=True, names=b"overlay\n"):
     """Return the paths of an image's kernel and archives."""
     folder.mkdir()
@@ -40,7 +44,14 @@ def image_files(folder, number, *, has_extras=True, names=b"overlay\n"):
 def add_update(store, number, *, checked_s=None, contents=None):
     """Store an update as if it had been downloaded."""
     store.directory.mkdir(exist_ok=True)
-    contents = contents or (banner(number), archive(modules(number)), archive(nfs(number)), b"new", b"new")
+    contents = contents or (
+        banner(number),
+        archive(modules(number)),
+        archive(nfs(number)),
+        archive(containers(number)),
+        b"new",
+        b"new",
+    )
     update = write_update(store.directory / "new", contents, packages={}, checked_s=checked_s or time.time() + 1)
     (store.directory / "new").rename(store.directory / update.name)
     store._save(NATIVE, [update, *store._of(NATIVE.name)])

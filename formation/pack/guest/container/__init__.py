@@ -1,0 +1,123 @@
+"""The containers of an app VM, and the archive that configures one.
+
+Each container has a *sub-guest*: a supervisor and an agent in namespaces of their own, which look like the inside of a plain
+guest. Its root is the container's, and its `/run/formation` is the unpacked archive. The same code as in a plain guest
+therefore mounts volumes, tmpfs and files, and the host's programs (`cp`, `ssh`, `agent run`) see them also while the service is
+down. crun runs the service on that root, but without the sub-guest's own mounts, processes and privileges.
+
+| file | purpose |
+|---|---|
+| `commands.c`, `tunnel.c` | `agent containers`, which `vmm/guest/containers.py` runs; the order of a shutdown |
+| `keeper.c`, `archive.c` | the process that starts a sub-guest, and removes what it leaves |
+| `root.c`, `volumes.c` | a sub-guest's root and mounts |
+| `crun.c`, `oci.py`, `seccomp.py` | the call of crun, and its configuration |
+| `launch.c` | `agent launch`, the first program in a container |
+| `join.c`, `hooks.c` | further programs in a running container |
+| `streams.c` | the service's terminal and input |
+
+Besides the files of a plain guest, the archive has these below `/formation/container`:
+
+| file | content |
+|---|---|
+| `name`, `stops_before`, `pid_of`, `ipc_of` | the container's name, and those of others |
+| `sources` | the app VM's mount points that the container uses |
+| `oci`, `oci_process`, `oci_linux` | the members of crun's configuration that the host knows |
+| `capabilities`, `seccomp`, `no_new_privileges` | the same restrictions for `join.c` |
+| `terminal`, `input` | whether the service has a terminal, and an input that stays open |
+| `post_start.N`, `pre_stop.N` | hooks, as payloads of a START frame |
+
+Its upper layers are in `containers/ID` on the app VM's root disk, with the layout of a plain guest's root disk.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from formation.core.model.guest_exec import Program, start_payload
+from formation.core.model.workload.container import SHARES_DIRECTORY, ContainerOptions, Hook
+from formation.core.model.workload.copied import hidden_path
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions, SharedMount
+from formation.pack.fs.cpio import CpioEntry, character_device, directory, regular_file, symbolic_link, with_parents, write_cpio
+from formation.pack.guest import VmGuestConfig, access_of, config_entries, encode_list
+from formation.pack.guest.container.oci import oci_values
+from formation.pack.manifest import ImageManifest
+
+# The sub-guest follows links that the container has made, so it has no disks in its /dev.
+_DEVICES = {"null": (1, 3), "zero": (1, 5), "random": (1, 8), "urandom": (1, 9), "tty": (5, 0), "fuse": (10, 229)}
+# Flags of a START frame that only the guest uses; see begin.c.
+_IS_PRIVILEGED, _IS_HOOK = 4, 8
+
+
+def container_cpio(config: VmGuestConfig, image: ImageManifest, *, layer_serials: Sequence[str]) -> bytes:
+    """Return the archive for `GuestContainers.start`. Raises UsageError for an invalid setting.
+
+    Args:
+      config: its `hostname` is the name by which other containers refer to this one.
+      layer_serials: those of the image's plugged layers, lowest first.
+    """
+    options = config.options
+    assert options is not None
+    assert isinstance(options.container, ContainerOptions)
+    assert len(layer_serials) == len(image.layers)
+    # A copied path finds its volume among these.
+    config = replace(config, volumes=tuple((mount.volume, mount.path, False) for mount in options.shared))
+    values = _container_values(config, options, options.container) | oci_values(config, options, image.architecture)
+    entries = [
+        *config_entries(config, image, layer_serials=layer_serials),
+        regular_file("formation/vm/volumes", _volume_list(options, options.container), 0o600),
+        *(regular_file(f"formation/container/{name}", data, 0o600) for name, data in values.items()),
+        *_runtime_entries(),
+    ]
+    return write_cpio(with_parents(entries))
+
+
+def _container_values(config: VmGuestConfig, options: GuestOptions, container: ContainerOptions) -> dict[str, bytes]:
+    sources = {f"{EXPORTS_DIRECTORY}/{mount.volume}" for mount in options.shared}
+    sources |= {f"{SHARES_DIRECTORY}/{name}" for name, _, _ in config.shares}
+    values = {
+        "name": config.hostname.encode(),
+        "stops_before": encode_list(config.stops_before),
+        "sources": encode_list(sorted(sources)),
+    }
+    if container.pid_of and not config.is_in_maintenance:
+        values["pid_of"] = container.pid_of.encode()
+    if container.ipc_of and not config.is_in_maintenance:
+        values["ipc_of"] = container.ipc_of.encode()
+    if container.has_terminal:
+        values["terminal"] = b""
+    if container.has_open_input:
+        values["input"] = b""
+    for kind, hooks in (("post_start", config.post_start), ("pre_stop", config.pre_stop)):
+        values |= {f"{kind}.{index}": _hook_payload(hook) for index, hook in enumerate(hooks)}
+    return values
+
+
+def _hook_payload(hook: Hook) -> bytes:
+    variables = tuple(f"{name}={value}" for name, value in hook.env.items())
+    payload = start_payload(Program(arguments=hook.command, user=hook.user, folder=hook.workdir, variables=variables))
+    return bytes([_IS_HOOK | (_IS_PRIVILEGED if hook.is_privileged else 0)]) + payload[1:]
+
+
+def _volume_list(options: GuestOptions, container: ContainerOptions) -> bytes:
+    """Encode the rows for `volumes.c`. They are sorted by path, so that a parent is mounted before a volume inside it."""
+    rows = sorted({_volume_row(mount, options, container) for mount in options.shared})
+    return encode_list([text for row in rows for text in row])
+
+
+def _volume_row(mount: SharedMount, options: GuestOptions, container: ContainerOptions) -> tuple[str, ...]:
+    if any((copied.volume, copied.path) == (mount.volume, mount.path) for copied in options.copied):
+        return hidden_path(mount.volume), mount.volume, mount.subpath, "rw", ""
+    is_filled = not mount.is_copied and mount.path not in container.unfilled_paths
+    return mount.path, mount.volume, mount.subpath, access_of(mount.is_read_only), "fill" if is_filled else ""
+
+
+def _runtime_entries() -> Iterator[CpioEntry]:
+    for name in ("base", "disk", "ssh", "dev/pts", "dev/shm", "formation/cgroup"):
+        yield directory(name)
+    for name, (major, minor) in _DEVICES.items():
+        yield character_device(f"dev/{name}", major, minor, 0o666)
+    yield symbolic_link("dev/ptmx", "pts/ptmx")
+    for name in ("log", "words"):
+        yield CpioEntry(name=f"formation/{name}", mode=stat.S_IFIFO | 0o600)

@@ -1,0 +1,135 @@
+"""The configuration of crun for one container, with Docker's defaults.
+
+`crun.c` adds what only the guest knows: the user's ids, the cgroup and the namespaces. The command and its variables bypass
+crun, so that no secret is in its files or messages. Source: OCI runtime specification 1.0, config.md and config-linux.md.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Collection, Mapping
+
+import msgspec
+
+from formation.core.errors import UsageError
+from formation.core.linux.architecture import Architecture
+from formation.core.model.workload.container import ContainerOptions
+from formation.core.model.workload.guest import GuestOptions
+from formation.core.units import MIB
+from formation.pack.guest import VmGuestConfig, cpu_max
+from formation.pack.guest.container.seccomp import seccomp_filter
+
+CAPABILITIES = (
+    *("CHOWN", "DAC_OVERRIDE", "DAC_READ_SEARCH", "FOWNER", "FSETID", "KILL", "SETGID", "SETUID", "SETPCAP", "LINUX_IMMUTABLE"),
+    *("NET_BIND_SERVICE", "NET_BROADCAST", "NET_ADMIN", "NET_RAW", "IPC_LOCK", "IPC_OWNER", "SYS_MODULE", "SYS_RAWIO"),
+    *("SYS_CHROOT", "SYS_PTRACE", "SYS_PACCT", "SYS_ADMIN", "SYS_BOOT", "SYS_NICE", "SYS_RESOURCE", "SYS_TIME"),
+    *("SYS_TTY_CONFIG", "MKNOD", "LEASE", "AUDIT_WRITE", "AUDIT_CONTROL", "SETFCAP", "MAC_OVERRIDE", "MAC_ADMIN", "SYSLOG"),
+    *("WAKE_ALARM", "BLOCK_SUSPEND", "AUDIT_READ", "PERFMON", "BPF", "CHECKPOINT_RESTORE"),
+)
+"""In the order of Linux's numbers for them."""
+_DEFAULT_CAPABILITIES = (
+    *("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "SETGID", "SETUID", "SETPCAP", "NET_BIND_SERVICE", "NET_RAW"),
+    *("SYS_CHROOT", "MKNOD", "AUDIT_WRITE", "SETFCAP"),
+)
+_ALL = "ALL"
+_MASKED_PATHS = ("/proc/acpi", "/proc/kcore", "/proc/keys", "/proc/timer_list", "/sys/firmware")
+_READ_ONLY_PATHS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
+# As in container.h.
+_ROOT, _OWN_DEV, _TOOLS = "/run/formation/newroot", "/run/formation/dev", "/run/formation/crun/tools"
+_UNLIMITED = 2**64 - 1
+# The kernel's fs.nr_open.
+_OPEN_FILE_COUNT_MAX = 1024 * 1024
+
+
+def oci_values(config: VmGuestConfig, options: GuestOptions, architecture: Architecture) -> dict[str, bytes]:
+    """Return the files that restrict a container, by name. Raises UsageError for an unknown capability."""
+    container = options.container or ContainerOptions()
+    capabilities = capabilities_of(container)
+    top: dict[str, object] = {"ociVersion": "1.0.2", "root": {"path": _ROOT}, "mounts": _mounts(container)}
+    values = {"capabilities": b"%x" % sum(1 << CAPABILITIES.index(name) for name in capabilities)}
+    if container.has_seccomp and not container.is_privileged:
+        values["seccomp"] = seccomp_filter(architecture, capabilities)
+        top["annotations"] = {"run.oci.seccomp_bpf_data": base64.b64encode(values["seccomp"]).decode()}
+    if not container.may_gain_privileges:
+        values["no_new_privileges"] = b""
+    return values | {
+        "oci": _members(top),
+        "oci_process": _members(_process(options, container, capabilities)),
+        "oci_linux": _members(_linux(container, cpu_limit_millis=config.cpu_limit_millis)),
+    }
+
+
+def capabilities_of(container: ContainerOptions) -> frozenset[str]:
+    """Return a container's capabilities, by Docker's rules. Raises UsageError for an unknown one."""
+    added, dropped = frozenset(container.added_capabilities), frozenset(container.dropped_capabilities)
+    if unknown := sorted((added | dropped) - {*CAPABILITIES, _ALL}):
+        raise UsageError(f"{unknown[0]} is not a capability", hint="check cap_add and cap_drop against capabilities(7)")
+    if container.is_privileged:
+        return frozenset(CAPABILITIES)
+    if _ALL in added:
+        return frozenset(CAPABILITIES) - dropped
+    return added if _ALL in dropped else (frozenset(_DEFAULT_CAPABILITIES) - dropped) | added
+
+
+def _process(options: GuestOptions, container: ContainerOptions, capabilities: Collection[str]) -> dict[str, object]:
+    names = [f"CAP_{name}" for name in sorted(capabilities)]
+    limits = {"nproc": (-1, -1)} | {name: (soft, hard) for name, soft, hard in options.ulimits or ()}
+    return {
+        "args": ["/run/formation/init", "launch"],
+        # crun would look it up otherwise.
+        "env": ["HOME=/"],
+        "cwd": "/",
+        "capabilities": {"bounding": names, "effective": names, "permitted": names},
+        "noNewPrivileges": not container.may_gain_privileges,
+        "rlimits": [
+            {"type": f"RLIMIT_{name.upper()}", "soft": _limit(name, soft), "hard": _limit(name, hard)}
+            for name, (soft, hard) in limits.items()
+        ],
+    }
+
+
+def _limit(name: str, value: int) -> int:
+    ceiling = _OPEN_FILE_COUNT_MAX if name == "nofile" else _UNLIMITED
+    return ceiling if value < 0 else min(value, ceiling)
+
+
+def _linux(container: ContainerOptions, *, cpu_limit_millis: int) -> dict[str, object]:
+    limits = {}
+    if container.memory_limit_mib:
+        limits["memory.max"] = str(container.memory_limit_mib * MIB)
+    if container.process_count_max:
+        limits["pids.max"] = str(container.process_count_max)
+    if cpu_limit_millis:
+        limits["cpu.max"] = cpu_max(cpu_limit_millis)
+    if container.is_privileged:
+        return {"resources": {"unified": limits}}
+    # crun adds the devices that every container may use.
+    resources = {"unified": limits, "devices": [{"allow": False, "access": "rwm"}]}
+    return {"resources": resources, "maskedPaths": _MASKED_PATHS, "readonlyPaths": _READ_ONLY_PATHS}
+
+
+def _mounts(container: ContainerOptions) -> list[dict[str, object]]:
+    inert = ("nosuid", "noexec", "nodev")
+    if container.is_privileged:
+        access, devices = "rw", _mount("/dev", "bind", "/dev", "bind")
+    else:
+        access, devices = "ro", _mount("/dev", "tmpfs", "tmpfs", "nosuid", "mode=755", "size=65536k")
+    return [
+        _mount("/proc", "proc", "proc", *inert),
+        devices,
+        _mount("/dev/pts", "bind", f"{_OWN_DEV}/pts", "bind"),
+        _mount("/dev/shm", "bind", f"{_OWN_DEV}/shm", "rbind"),  # noqa: S108 - in the guest
+        _mount("/dev/mqueue", "mqueue", "mqueue", *inert),
+        _mount("/sys", "sysfs", "sysfs", *inert, access),
+        _mount("/sys/fs/cgroup", "cgroup", "cgroup", *inert, access),
+        _mount("/run/formation", "bind", _TOOLS, "rbind", "ro"),
+    ]
+
+
+def _mount(path: str, kind: str, source: str, *options: str) -> dict[str, object]:
+    return {"destination": path, "type": kind, "source": source, "options": options}
+
+
+def _members(value: Mapping[str, object]) -> bytes:
+    """Encode a JSON object without its braces."""
+    return msgspec.json.encode(value)[1:-1]
