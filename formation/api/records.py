@@ -93,6 +93,23 @@ class BoundMountJson(TypedDict):
     is_awaited: NotRequired[bool]
 
 
+class ContainerOptionsJson(TypedDict):
+    memory_limit_mib: NotRequired[int]
+    process_count_max: NotRequired[int]
+    added_capabilities: NotRequired[list[str]]
+    dropped_capabilities: NotRequired[list[str]]
+    is_privileged: NotRequired[bool]
+    has_seccomp: NotRequired[bool]
+    may_gain_privileges: NotRequired[bool]
+    has_terminal: NotRequired[bool]
+    has_open_input: NotRequired[bool]
+    network_of: NotRequired[str]
+    pid_of: NotRequired[str]
+    ipc_of: NotRequired[str]
+    tmpfs_options: NotRequired[dict[str, str]]
+    unfilled_paths: NotRequired[list[str]]
+
+
 class GuestOptionsJson(TypedDict):
     hostname: NotRequired[str]
     extra_hosts: NotRequired[list[tuple[str, str]]]
@@ -108,6 +125,7 @@ class GuestOptionsJson(TypedDict):
     shared: NotRequired[list[SharedMountJson]]
     bound: NotRequired[list[BoundMountJson]]
     ulimits: NotRequired[list[tuple[str, int, int]]]
+    container: NotRequired[ContainerOptionsJson]
 
 
 class JobSpecJson(TypedDict):
@@ -249,6 +267,9 @@ class VmSpecJson(TypedDict):
     architecture: NotRequired[str]
     other_images: NotRequired[dict[str, str]]
     placed_architecture: NotRequired[str]
+    is_app_vm: NotRequired[bool]
+    runs_in: NotRequired[str]
+    runs_in_id: NotRequired[str]
 
 
 class RouteJson(TypedDict):

@@ -1,7 +1,7 @@
 """VMs: their records, placement, secrets and sleep."""
 
 from collections.abc import Sequence
-from typing import NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from formation.api import Operation
 from formation.api.records import CopySummaryJson, KernelBuildJson, RunLogChunkJson, VmRecordJson, VmUseJson
@@ -23,6 +23,17 @@ class FullDisk(TypedDict):
 
     text: str
     hint: str
+
+
+class AppVm(TypedDict):
+    """The VM in which a container runs, and what the container has through it."""
+
+    vm_id: str
+    name: str
+    spec: dict[str, Any]
+    """Fields of a spec: the volumes that the service mounts, and the VM's snapshots and policies."""
+    status: dict[str, Any]
+    """The corresponding fields of a status."""
 
 
 class ShownVm(VmRecordJson):
@@ -66,6 +77,8 @@ class ShownVm(VmRecordJson):
     """What its guest runs. Null if there is none, or that is not known."""
     next_kernel: NotRequired[KernelBuildJson | None]
     """The newer one that a restart would bring."""
+    app_vm: NotRequired[AppVm]
+    """Present for a container. Its fields are also in `spec` and `status`, except in lists for Formation's own clients."""
     warnings: NotRequired[list[FullDisk]]
     names: NotRequired[Sequence[str]]
     """The DNS names that lead other VMs to it. Lists of VMs omit them."""

@@ -42,7 +42,7 @@ from formation.core.ids import NodeId, TraceId, trace_id_of, vm_id_of
 from formation.core.intent import SignedIntent, check_intent, parse_intent
 from formation.core.model.vm_networks import DEFAULT_NETWORK, network_key
 from formation.core.model.workload.job import check_job
-from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, check_vm_spec
+from formation.core.spec import Desired, Placement, VmPhase, VmRecord, VmSpec, check_vm_spec
 from formation.core.spec.mounts import lacks_bound_mounts
 from formation.node.http.intent_time import LatestIntent
 from formation.node.http.route import CLIENT_VERSION_HINT
@@ -50,6 +50,7 @@ from formation.node.queries.compatibility import ArchitectureChecks
 from formation.node.queries.local import LocalNode
 from formation.node.queries.storage import blocking_disk
 from formation.node.queries.vms import VmViews
+from formation.node.sharing.containers import check_app_vm_follows, check_new_member, check_release
 from formation.node.sharing.early_checks import check_start, check_transfer
 from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
@@ -212,15 +213,17 @@ class IntentSubmitter:
         view = self._state.view
         if not self._state.has_acted(signed):
             view.check_volumes(event, signed.intent.object_id, signed.account_id)
-            self._architectures.check_recovery(event, signed.intent.object_id)
+            self._architectures.check_recovery(event, view.addressee(event, signed.intent.object_id))
             if isinstance(event, AppEvent):
                 self._check_app(event, signed.account_id)
         if not isinstance(event, VmRequested):
             vm = view.vm(signed.intent.object_id, Level.CERTIFIED) if signed.intent.object_id.startswith("vm-") else None
+            if vm is not None and isinstance(event, VmDesired):
+                check_app_vm_follows(self._local, vm, event, signed.account_id)
             if vm is not None and isinstance(event, VmDesired) and vm.owner == signed.account_id:
                 self._check_verb(vm, event)
             if vm is not None and isinstance(event, VmChange) and not self._state.has_acted(signed):
-                self._check_change(vm, event)
+                self._check_parts(vm, event)
             if vm is not None and isinstance(event, OwnershipTransferred) and event.to == signed.account_id:
                 # If two of an account's VMs had the same name, the name would resolve to the older one.
                 hint = f"rename your own VM first: formation vm rename {vm.spec.name} NAME"
@@ -239,6 +242,10 @@ class IntentSubmitter:
         self._check_name(spec.name, vm_id, signed.account_id)
         self._check_networks(spec.networks, signed.account_id)
         check_clone(self._local, spec)
+        if view.vm(vm_id) is None:
+            check_new_member(self._local, spec, signed.account_id)
+        if spec.runs_in_id:
+            self._check_ports(vm_id, spec, view.claim(spec.runs_in_id))
         if spec.from_point is not None and view.vm(vm_id) is None:
             backups = self._state.replica.state.backups
             if void := backups.void_source(spec.from_point, owner=signed.account_id, only_on=spec.only_on):
@@ -254,6 +261,7 @@ class IntentSubmitter:
                 check_content(event.content)
             except DecodeError as exc:
                 raise UsageError(exc.message, hint=CLIENT_VERSION_HINT) from exc
+            check_release(self._local, event, owner)
 
     def _check_verb(self, vm: VmRecord, event: VmDesired) -> None:
         """Reject a start, stop or pause that is invalid in the VM's phase. A resubmitted intent passes, since it
@@ -261,7 +269,8 @@ class IntentSubmitter:
         """
         if event.generation <= vm.spec.generation:
             return
-        if event.restore and event.restore not in {snapshot.name for snapshot in vm.status.snapshots}:
+        enclosing = self._local.enclosing_vm(vm)
+        if event.restore and event.restore not in {snapshot.name for snapshot in enclosing.status.snapshots}:
             raise NotFoundError(
                 f"{vm.spec.name} has no snapshot {event.restore!r}", hint=f"formation vm snapshot list {vm.spec.name}"
             )
@@ -283,13 +292,22 @@ class IntentSubmitter:
         if not (may_start or may_stop):
             check_verb(verb, phase, name=vm.spec.name)
         if event.desired is Desired.RUNNING:
-            check_start(self._local, self._why, self._reservations, vm)
+            check_start(self._local, self._why, self._reservations, enclosing)
         if verb is Verb.PAUSE and vm.status.generation < vm.spec.generation:
             # The VM may be about to stop for a restart, which would leave no memory to keep.
             raise ConflictError(
                 f"cannot pause {vm.spec.name}: an earlier request is still in progress",
                 hint=f"formation vm wait {vm.spec.name}",
             )
+
+    def _check_parts(self, vm: VmRecord, event: VmChange) -> None:
+        """Check a change for each record that it reaches. That of a container may be meant for its app VM, or for both."""
+        forwarding = self._state.replica.state.forwarding
+        outer, inner = forwarding.divide(event, vm.vm_id) if forwarding.app_vm_id(vm.vm_id) else (None, event)
+        if isinstance(inner, VmChange):
+            self._check_change(vm, inner)
+        if isinstance(outer, VmChange):
+            self._check_change(self._local.enclosing_vm(vm), outer)
 
     def _check_change(self, vm: VmRecord, event: VmChange) -> None:
         """Reject a change that consensus would void, or that exceeds the capacity of the VM's node."""
@@ -300,14 +318,14 @@ class IntentSubmitter:
         if isinstance(event, VmRedefined) and lacks_bound_mounts(spec) and not lacks_bound_mounts(vm.spec):
             raise _no_mounts(spec.name)
         if isinstance(event, VmUpdated | VmRedefined):
-            self._check_ports(vm, spec)
+            self._check_ports(vm.vm_id, spec, vm.placement)
         if isinstance(event, VmRestricted):
             check_holder_stays(self._local, vm, event.only_on)
         elif isinstance(event, VmRenamed):
             self._check_name(spec.name, vm.vm_id, vm.owner)
         elif isinstance(event, NetworkAttached):
             self._check_networks((event.name,), vm.owner)
-        elif lack := self._why.capacity_shortfall(vm, spec):
+        elif not spec.runs_in and (lack := self._why.capacity_shortfall(vm, spec)):
             assert vm.placement is not None
             raise ConflictError(
                 f"node {self._local.node_name(vm.placement.node_id)} lacks the capacity for this change: {lack}",
@@ -317,18 +335,18 @@ class IntentSubmitter:
                 ),
             )
 
-    def _check_ports(self, vm: VmRecord, spec: VmSpec) -> None:
+    def _check_ports(self, vm_id: str, spec: VmSpec, placement: Placement | None) -> None:
         """Reject a fixed host port that another VM on the same node already publishes."""
         wanted = {(port.transport, port.host_port) for port in spec.host_ports if port.host_port}
-        if not wanted or vm.placement is None:
+        if not wanted or placement is None:
             return
         for other in self._state.view.vms():
-            if other.vm_id == vm.vm_id or other.placement is None or other.placement.node_id != vm.placement.node_id:
+            if other.vm_id == vm_id or other.placement is None or other.placement.node_id != placement.node_id:
                 continue
             for transport, number in sorted(wanted & {(port.transport, port.host_port) for port in other.spec.host_ports}):
                 raise ConflictError(
                     f"another VM on the same node already publishes port {number}/{transport}",
-                    hint=f"choose another port, or move the VM: formation vm migrate {spec.name}",
+                    hint=f"choose another port, or move the VM: formation vm migrate {spec.runs_in or spec.name}",
                 )
 
     def _check_name(self, name: str, vm_id: str, owner: str, *, hint: str = "") -> None:

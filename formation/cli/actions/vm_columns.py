@@ -25,6 +25,7 @@ from formation.cli.actions.usage_columns import kernel_text, root_size_cell, siz
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import PHASE_STYLES, Column, Printer, Row
 from formation.client.vms.condition import app_of, label_of, reason_of, running_digest, shown_phase, shown_state
+from formation.client.vms.containers import app_vm_name, is_app_vm
 from formation.core.linux.architecture import AMD64
 from formation.core.model.gpu import gpus_text
 from formation.core.model.images.origin import builders_text
@@ -48,6 +49,8 @@ def _image(spec: VmSpecJson | DefinitionJson | None) -> str:
 
 
 def _membership(vm: ShownVm) -> str:
+    if is_app_vm(vm):
+        return f"{app_of(vm)}, whose services run in this VM"
     return f"{member['app']}, service {member['service']}" if (member := vm["spec"].get("app")) else ""
 
 
@@ -206,7 +209,20 @@ def list_columns(vms: Sequence[ShownVm], out: Printer) -> Sequence[Column[ShownV
     if out.has_chosen_columns:
         return (*VM_COLUMNS, app)
     columns = _with_copies(vms, out)
-    return (app, *columns) if out.is_terminal and any(map(app_of, vms)) else columns
+    if not (out.is_terminal and any(map(app_of, vms))):
+        return columns
+    name, *others = columns
+    return (app, replace(name, text=nested_name) if out.is_for_people else name, *others)
+
+
+def nested_name(vm: ShownVm) -> str:
+    """Return the name for a list in `nested_order`, in which a container is indented."""
+    return f"  {label_of(vm)}" if app_vm_name(vm) else label_of(vm)
+
+
+def nested_order(vm: ShownVm) -> tuple[str, bool, str]:
+    """Return a key that sorts by name, with containers right after their app VM."""
+    return app_vm_name(vm) or label_of(vm), bool(app_vm_name(vm)), label_of(vm)
 
 
 def _with_copies(vms: Sequence[ShownVm], out: Printer) -> Sequence[Column[ShownVm]]:
@@ -277,6 +293,7 @@ VM_FIELDS: tuple[Column[ShownVm], ...] = (
     Column("Kernel", kernel_text),
     Column("Use", lambda vm: use_text(vm.get("use"))),
     Column("Warnings", lambda vm: "\n".join(f"{one['text']}: {one['hint']}" for one in vm.get("warnings") or ())),
+    Column("Runs in", app_vm_name),
 )
 
 
@@ -286,3 +303,9 @@ def print_vm(cli: Cli, vm: ShownVm, text: str, *, is_last_step: bool = True) -> 
         cli.out.line(text)
     elif is_last_step:
         cli.out.record(vm, VM_FIELDS, name="vm_id")
+
+
+def note_whole_vm(cli: Cli, vm: ShownVm) -> None:
+    """Tell the user if a command that names a container reaches the other services too."""
+    if name := app_vm_name(vm):
+        cli.out.remark(f"{label_of(vm)} runs in {name}, so this applies to all services in that VM.")

@@ -8,7 +8,15 @@ import typer
 
 from formation.cli.actions.copy_columns import copy_cell, copy_style
 from formation.cli.actions.lookup import own_id
-from formation.cli.actions.usage_columns import SIZE_COLUMN, USED_COLUMN, cpu_cell, memory_cell, print_warnings, root_cell
+from formation.cli.actions.usage_columns import (
+    SIZE_COLUMN,
+    USED_COLUMN,
+    cpu_cell,
+    disks_cell,
+    memory_cell,
+    print_warnings,
+    root_cell,
+)
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
@@ -61,6 +69,25 @@ def _release(release: ReleaseStatus | None) -> str:
     return f"{text}: {release['reason']}" if release["reason"] else text
 
 
+def _current_release(app: AppSummary) -> str:
+    release = app["release"]
+    if release is None or (release["outcome"], app["state"]) != ("failed", "running"):
+        return _release(release)
+    created = f"created {since_text(release['created_ms'])} ago"
+    return f"{release['number']}, {created}; its services became ready late, and formation up completes it"
+
+
+def _app_vm(app: AppSummary) -> str:
+    if (vm := app["app_vm"]) is None:
+        return ""
+    place = f" on {vm['node']}" if vm["node"] else ""
+    names = ", ".join(each["name"] for each in app["services"] if any(member["runs_in"] for member in each["vms"]))
+    lines = [f"{vm['name']}, {vm['state']}{place}, with {names or 'no service'}", vm["reason"]]
+    if memory_cell(use := vm["use"]):
+        lines.append(f"{cpu_cell(use)} CPU, {memory_cell(use)} memory and {disks_cell(use)} of data in total")
+    return "\n".join(filter(None, lines))
+
+
 def _left_over(app: AppSummary) -> str:
     if not (found := app["interruption"]):
         return ""
@@ -99,10 +126,11 @@ _FIELDS: tuple[Column[AppStatus], ...] = (
     Column("Name", lambda row: row["name"]),
     Column("State", lambda row: row["state"], style=lambda row: _STYLES.get(row["state"], "")),
     Column("Ready", lambda app: f"{_ready(app)} services" if app["services"] else ""),
-    Column("Release", lambda app: _release(app["release"])),
+    Column("Release", _current_release),
     Column("Last attempt", lambda app: "" if app["newest_release"] == app["release"] else _release(app["newest_release"])),
     Column("URLs", _urls),
     Column("Left over", _left_over),
+    Column("App VM", _app_vm),
 )
 _FOLDER_COLUMNS: tuple[Column[AppFolder], ...] = (
     Column("HOST FOLDER", lambda row: row["path"], whole=True),
@@ -172,7 +200,7 @@ def list_apps(cli: Cli) -> None:
 )
 def show_app(cli: Cli, app: App = None) -> None:
     """Show an app's services, URLs and volumes, and what they use."""
-    from formation.client.apps.status import app_status
+    from formation.client.apps.status import app_status, members_of
 
     status = app_status(cli.client, own_id(cli), find_app_name(app))
     cli.out.record(status, _FIELDS, name="name")
@@ -183,7 +211,8 @@ def show_app(cli: Cli, app: App = None) -> None:
         for each in status["services"]
         for vm in each["vms"] or [cast("MemberStatus", {"state": each["state"]})]
     ]
-    copies = {vm["vm_id"]: vm["copies"] for each in status["services"] for vm in each["vms"]}
+    members = members_of(status)
+    copies = {vm["vm_id"]: vm["copies"] for vm in members}
     volumes: list[_VolumeRow] = [{**volume, "copies": copies.get(volume["vm_id"])} for volume in status["volumes"]]
     if vms:
         cli.out.line("")
@@ -194,7 +223,7 @@ def show_app(cli: Cli, app: App = None) -> None:
     if status["folders"] and not cli.out.has_chosen_columns:
         cli.out.line("")
         cli.out.rows(status["folders"], _FOLDER_COLUMNS, name="path")
-    print_warnings(cli.out, vms)
+    print_warnings(cli.out, members)
     if status["state"] == "degraded":
         cli.out.hint(f"Find the cause: formation app logs {status['name']}. Start what is stopped or missing: formation up")
 

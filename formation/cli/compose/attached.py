@@ -12,8 +12,9 @@ from formation.api.vms import ShownVm
 from formation.cli.apps.applying import live_progress
 from formation.cli.compose.logs import ROUTINE, LogPrinter
 from formation.cli.compose.project import Project
-from formation.cli.compose.states import exit_status_of, has_ended, is_file_server
+from formation.cli.compose.states import exit_status_of, has_ended, is_auxiliary
 from formation.client.vms.condition import service_of
+from formation.client.vms.containers import is_app_vm
 from formation.client.vms.log_lines import format_time
 from formation.core.errors import EXIT_INTERRUPTED, InterruptedByUserError
 
@@ -61,9 +62,13 @@ class _Watcher:
         for name, status in self._statuses.items():
             self._project.cli.out.remark(f"{name} exited with code {status}")
         if wanted := self._attachment.exit_code_from:
-            # The status of a service that was stopped is not recorded, and must not pass for a success.
-            return self._statuses.get(wanted, 128 + signal.SIGTERM)
+            return self._statuses[wanted] if wanted in self._statuses else self._status_after_stop(wanted)
         return self._statuses.get(self._cause, 0)
+
+    def _status_after_stop(self, service: str) -> int:
+        """Only a container records it. One that is unknown must not pass for a success."""
+        statuses = map(exit_status_of, self._project.vms([service]))
+        return next((status for status in statuses if status is not None), 128 + signal.SIGTERM)
 
     def print_logs(self, *, follow: bool) -> None:
         from formation.client.apps.logs import app_logs
@@ -73,7 +78,7 @@ class _Watcher:
             return
         printer = LogPrinter(project, [vm for vm in vms if service_of(vm) in shown], **self._attachment.style)
         api, signer, since = project.cli.client, project.cli.signer(), format_time(self._since_ms)
-        names = sorted({*map(service_of, vms)} & {*self._attachment.services})
+        names = sorted({service_of(vm) for vm in vms if not is_app_vm(vm)} & {*self._attachment.services})
         for line in app_logs(
             api, signer, project.name, names, since=since, follow=follow, is_over=self._is_over, omitted=ROUTINE
         ):
@@ -85,9 +90,9 @@ class _Watcher:
         project = self._project
         existing = {service_of(vm): vm for vm in project.vms()}
         others = [vm for name, vm in existing.items() if name not in self._attachment.services and not has_ended(vm)]
-        # Services that this command did not start may still need the file server.
+        # Services that this command did not start may still need the app VM or the file server.
         names = [
-            name for name, vm in existing.items() if name in self._attachment.services and not (others and is_file_server(vm))
+            name for name, vm in existing.items() if name in self._attachment.services and not (others and is_auxiliary(vm))
         ]
         if names:
             with live_progress(project.messages, project.name) as on_progress:
@@ -97,7 +102,7 @@ class _Watcher:
     def _is_over(self, vms: Sequence[ShownVm]) -> bool:
         if self._cause:
             return True
-        own = [vm for vm in vms if not (is_file_server(vm) or vm["spec"].get("stands_in_for") or vm["phase"] == "standby")]
+        own = [vm for vm in vms if not (is_auxiliary(vm) or vm["spec"].get("stands_in_for") or vm["phase"] == "standby")]
         needed = {each["name"] for vm in own for each in vm["spec"].get("depends_on", ()) if each["condition"] == "completed"}
         for vm in sorted(own, key=lambda vm: vm["status"].get("since_ms", 0)):
             name, status, abort_on = service_of(vm), exit_status_of(vm), self._attachment.abort_on

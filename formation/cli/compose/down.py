@@ -12,7 +12,7 @@ from formation.cli.apps.project import named_volumes
 from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import StopTimeout, stop_timeout_of
 from formation.cli.compose.project import Project, Services
-from formation.cli.compose.states import has_ended, is_file_server
+from formation.cli.compose.states import has_ended, is_auxiliary
 from formation.cli.framework.command import Yes
 from formation.cli.framework.confirm import is_confirmed
 from formation.client.vms.condition import service_of
@@ -93,7 +93,7 @@ def remove_stopped(
     from formation.client.apps.removal import prepare_removal
     from formation.client.apps.services.removal import narrowed, remove_services
 
-    cli, vms = project.messages, [vm for vm in project.vms(services) if not is_file_server(vm)]
+    cli, vms = project.messages, [vm for vm in project.vms(services) if not is_auxiliary(vm)]
     names = set(map(service_of, vms)) - {service_of(vm) for vm in vms if not (stop or has_ended(vm))}
     removal = narrowed(prepare_removal(project.session, volumes=volumes), names, only_anonymous=True)
     if project.is_dry_run or not names:

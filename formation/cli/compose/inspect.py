@@ -16,7 +16,7 @@ from formation.cli.actions.lookup import own_id
 from formation.cli.compose.group import verb
 from formation.cli.compose.listing import Format, print_rows
 from formation.cli.compose.project import Index, Project, Service, Services
-from formation.cli.compose.states import STATES, is_file_server, publishers_of, state_of, summary_of
+from formation.cli.compose.states import STATES, is_auxiliary, publishers_of, state_of, summary_of
 from formation.cli.framework.output import to_json_line
 from formation.client.vms.condition import app_of, running_digest, service_of
 from formation.core.errors import NotFoundError, UsageError
@@ -61,7 +61,7 @@ def list_services(
     for vm in project.vms(services):
         row = summary_of(vm, now_ms=time.time_ns() // 1_000_000)
         is_healthy = row["State"] in (*_RESTING, "running") and row["Health"] != "unhealthy" and vm["phase"] != "failed"
-        is_hidden = is_file_server(vm) and not services and is_healthy
+        is_hidden = is_auxiliary(vm) and not services and is_healthy
         # One that waits for a node or a dependency has been started, and must not vanish.
         is_active = row["State"] != "exited" and vm["spec"].get("desired") != "stopped" and vm["phase"] != "standby"
         if not is_hidden and (row["State"] in states if states else all_ or is_active):
@@ -91,7 +91,7 @@ def list_projects(
     owner = own_id(cli)
     for vm in cli.client.fetch(LIST_VMS):
         spec, state = vm["spec"], state_of(vm)
-        is_member = vm["owner"] == owner and app_of(vm) and not (spec.get("stands_in_for") or is_file_server(vm))
+        is_member = vm["owner"] == owner and app_of(vm) and not (spec.get("stands_in_for") or is_auxiliary(vm))
         if is_member and filter_.removeprefix("name=") in app_of(vm) and (all_ or state not in _RESTING):
             apps.setdefault(app_of(vm), Counter())[state] += 1
     rows = [
@@ -124,7 +124,7 @@ def list_images(project: Project, services: Services = None, quiet: Quiet = Fals
     """List the images that the services run."""
     sizes = {image["digest"]: image["size_bytes"] for image in project.cli.client.fetch(LIST_IMAGES)}
     rows = []
-    for spec in (vm["spec"] for vm in project.vms(services) if services or not is_file_server(vm)):
+    for spec in (vm["spec"] for vm in project.vms(services) if services or not is_auxiliary(vm)):
         path, slash, last = spec["image_name"].partition("@")[0].rpartition("/")
         name, _, tag = last.partition(":")
         size = sizes.get(digest := running_digest(spec), 0)
@@ -141,7 +141,7 @@ def list_processes(project: Project, services: Services = None) -> int:
     """List the processes of the running services."""
     from formation.cli.vm.guest.top import show_guest_usage
 
-    vms = [vm for vm in project.vms(services) if state_of(vm) == "running" and (services or not is_file_server(vm))]
+    vms = [vm for vm in project.vms(services) if state_of(vm) == "running" and (services or not is_auxiliary(vm))]
     status = 0
     for number, vm in enumerate(vms):
         separator = "\n" if number else ""

@@ -12,7 +12,7 @@ from formation.cli.apps.up import Prefer
 from formation.cli.compose.edits import deliver_edits
 from formation.cli.compose.group import verb
 from formation.cli.compose.project import Project, Services
-from formation.cli.compose.states import has_ended, is_file_server
+from formation.cli.compose.states import has_ended, is_auxiliary
 from formation.cli.framework.command import Yes
 from formation.client.vms.condition import service_of
 from formation.core.errors import FormationError, UsageError
@@ -129,7 +129,7 @@ def pause_services(project: Project, services: Services = None) -> int:
     """Pause services, keeping their memory."""
     from formation.cli.vm.lifecycle import pause_vm
 
-    vms = [vm for vm in project.vms(services) if vm["phase"] == "running" and (services or not is_file_server(vm))]
+    vms = [vm for vm in project.vms(services) if vm["phase"] == "running" and (services or not is_auxiliary(vm))]
     return pause_vm(project.messages, [vm["vm_id"] for vm in vms]) if vms else 0
 
 
@@ -144,7 +144,7 @@ def resume_services(project: Project, services: Services = None) -> int:
 
 def _chosen(project: Project, services: Sequence[str] | None, action: str) -> list[str]:
     """Return the services that exist and are to be changed. A dry run only prints them."""
-    names = list(dict.fromkeys(service_of(vm) for vm in project.vms(services) if services or not is_file_server(vm)))
+    names = list(dict.fromkeys(service_of(vm) for vm in project.vms(services) if services or not is_auxiliary(vm)))
     if project.is_dry_run:
         project.cli.out.remark(f"This would {action} {', '.join(names) or 'nothing'}.")
         return []

@@ -14,7 +14,7 @@ from formation.api.vms import ShownVm
 from formation.cli.apps.logs import COLOURS, print_log_text
 from formation.cli.compose.group import verb
 from formation.cli.compose.project import Index, Project, Services, replica_of
-from formation.cli.compose.states import has_ended, is_file_server
+from formation.cli.compose.states import has_ended, is_auxiliary
 from formation.cli.framework.output import paint
 from formation.client.vms.condition import service_of
 from formation.client.vms.log_lines import TAIL_COUNT_MAX, format_time
@@ -84,7 +84,7 @@ def show_logs(
     lines = min(int(tail), TAIL_COUNT_MAX) if tail.isdecimal() else TAIL_COUNT_MAX
     start, until_ms = format_time(_time_ms(since, "--since")) if since else "", _time_ms(until, "--until") if until else None
     vms = [project.vm(services[0], index)] if services and index else project.vms(services)
-    if not (vms := [vm for vm in vms if services or not is_file_server(vm)]):
+    if not (vms := [vm for vm in vms if services or not is_auxiliary(vm)]):
         return 0
     printer = LogPrinter(project, vms, has_color=not no_color, has_prefix=not no_log_prefix, has_times=timestamps)
     names, status = sorted(set(map(service_of, vms))), 0

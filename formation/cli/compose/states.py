@@ -9,6 +9,7 @@ from typing import Any, TypedDict
 
 from formation.api.vms import ShownVm
 from formation.client.vms.condition import app_of, health_of, is_failing, service_of, shown_state
+from formation.client.vms.containers import as_vm, is_app_vm
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.units import format_duration, format_endpoint
@@ -28,9 +29,11 @@ class Publisher(TypedDict):
     Protocol: str
 
 
-def is_file_server(vm: ShownVm) -> bool:
-    """Whether a VM serves the app's shared volumes. The verbs show it only if it is named, or has a problem."""
-    return any(volume["path"].startswith(f"{EXPORTS_DIRECTORY}/") for volume in vm["spec"].get("volumes") or ())
+def is_auxiliary(vm: ShownVm) -> bool:
+    """Whether a VM is an app VM or a file server. The verbs show it only if it is named, or has a problem."""
+    return is_app_vm(vm) or any(
+        volume["path"].startswith(f"{EXPORTS_DIRECTORY}/") for volume in vm["spec"].get("volumes") or ()
+    )
 
 
 def state_of(vm: ShownVm) -> str:
@@ -54,7 +57,7 @@ def has_ended(vm: ShownVm) -> bool:
 
 
 def exit_status_of(vm: ShownVm) -> int | None:
-    """Return the status with which the service last ended by itself, also if its guest restarts it; None if it has not."""
+    """Return the status with which the service last ended, also if its guest restarts it; None if none is recorded."""
     if has_ended(vm):
         status = vm["status"].get("exit_status")
         return 1 if status is None and vm["phase"] == "failed" else status
@@ -103,7 +106,7 @@ def summary_of(vm: ShownVm, *, now_ms: int) -> dict[str, Any]:
             for each in publishers
         ),
         "Publishers": publishers,
-        "Mounts": ",".join(volume["name"] for volume in spec.get("volumes") or ()),
+        "Mounts": ",".join(volume["name"] for volume in as_vm(vm)["spec"].get("volumes") or ()),
         "Networks": ",".join(spec.get("networks") or ()),
         "Node": vm["node"],
         "Reason": vm["reason"],

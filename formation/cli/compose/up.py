@@ -18,7 +18,7 @@ from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import StopTimeout, WaitTimeout, stop_timeout_of
 from formation.cli.compose.logs import NoColor, NoPrefix
 from formation.cli.compose.project import Project, Services
-from formation.cli.compose.states import has_ended, is_file_server
+from formation.cli.compose.states import has_ended, is_auxiliary
 from formation.cli.framework.command import Yes, inherit_options
 from formation.client.vms.condition import service_of
 from formation.core.errors import NotFoundError, UsageError
@@ -185,7 +185,7 @@ def _plan(project: Project, model: Model, request: _Request, *, is_attached: boo
     _refuse_both(request.no_recreate and (request.force_recreate or request.recreates_deps), "--no-recreate", "recreation")
     app, vms, declared = _definition(project, model, request), project.vms(), model.section("services")
     existing, running = set(map(service_of, vms)), {service_of(vm) for vm in vms if not has_ended(vm)}
-    orphans = {service_of(vm) for vm in vms if not is_file_server(vm)} - {*declared, *model.inactive_services}
+    orphans = {service_of(vm) for vm in vms if not is_auxiliary(vm)} - {*declared, *model.inactive_services}
     removes = request.remove_orphans or _is_set(model, "COMPOSE_REMOVE_ORPHANS")
     if orphans and not (removes or _is_set(model, "COMPOSE_IGNORE_ORPHANS")):
         project.cli.out.warn(f"found orphan services ({', '.join(sorted(orphans))}); remove them with --remove-orphans")

@@ -11,6 +11,7 @@ from formation.cli.actions.flags import Timeout
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.client.vms.condition import node_id_of
+from formation.client.vms.containers import app_vm_name
 from formation.core.errors import ConflictError, NotFoundError, QuorumError
 from formation.core.failover import HANDED_OVER
 from formation.core.model.workload.reasons import NO_TARGET_YET, reports_move_with_restart
@@ -80,9 +81,9 @@ def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
     from formation.client.polling import poll
 
     node = cli.client.fetch(GET_STATUS)["node"]
-    progress = _DrainProgress(cli, node["id"], cli.client.fetch(LIST_VMS))
+    progress = _DrainProgress(cli, node["id"], _movable(cli))
     cli.client.post(SET_CORDON, body={"cordon": "draining"})
-    for vms in poll(lambda: cli.client.fetch(LIST_VMS), timeout_s=timeout_s):
+    for vms in poll(lambda: _movable(cli), timeout_s=timeout_s):
         progress.report(vms)
         moving = [vm["spec"]["name"] for vm in vms if node_id_of(vm) == node["id"] and not vm["stays"]]
         starting = [vm["spec"]["name"] for vm in vms if progress.is_starting_elsewhere(vm)]
@@ -100,6 +101,11 @@ def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
         cli.out.remark(f"{label} stays: {why}")
     progress.check_started(vms)
     return len(progress.moving - {vm["vm_id"] for vm in vms if vm["stays"]}), staying
+
+
+def _movable(cli: Cli) -> list[ShownVm]:
+    """Containers move with their app VM."""
+    return [vm for vm in cli.client.fetch(LIST_VMS) if not app_vm_name(vm)]
 
 
 class _DrainProgress:

@@ -12,6 +12,7 @@ from formation.api.vms import LIST_VMS, ShownVm
 from formation.cli.actions.flags import Names, whole_units
 from formation.cli.actions.lookup import find_account, find_vm, own_account
 from formation.cli.actions.usage_columns import ACCOUNT_COLUMN, AMOUNT_COLUMNS, account_text
+from formation.cli.actions.vm_columns import note_whole_vm
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.confirm import is_confirmed
@@ -127,6 +128,11 @@ def evict_vms(
     here = [vm for vm in every if vm["disks_on"] == node_id]
     account_id = account and find_account(cli, account)
     found = [vm for vm in here if vm["owner"] == account_id] if account else [_find(cli, name, here) for name in vms or ()]
+    for vm in () if account else found:
+        note_whole_vm(cli, vm)
+    whole_ids = dict.fromkeys(vm["spec"].get("runs_in_id", vm["vm_id"]) for vm in found)
+    by_id = {vm["vm_id"]: vm for vm in (*every, *found)}
+    found = [by_id[vm_id] for vm_id in whole_ids]
     results: dict[str, EvictionResult] = {}
     for vm in found:
         if vm["phase"] == "running":

@@ -10,10 +10,12 @@ from formation.api.overview import AppOverview, Finding, UseSeries
 from formation.api.vms import ShownVm
 from formation.cli.actions.tracker import port_texts
 from formation.cli.actions.usage_columns import cpu_cell, disks_cell, memory_cell
+from formation.cli.actions.vm_columns import nested_name
 from formation.cli.framework.output import PHASE_STYLES, printable
 from formation.cli.tui.lines import Line, Span, crop
 from formation.cli.tui.model import Model, Pane, cursor_of, vms_of
 from formation.client.vms.condition import reason_of, shown_state
+from formation.client.vms.containers import is_app_vm
 from formation.core.units import MIB, format_count, format_size
 
 _STYLES = {"good": "green", "busy": "yellow", "bad": "red"}
@@ -38,7 +40,7 @@ def apps_screen(model: Model, width: int, line_count: int) -> list[Line]:
         return []
     head = _warnings(model.status["warnings"], width, line_count // 2)
     vms, lines, cursor_line = vms_of(model, Pane.APPS), list[Line](), 0
-    name_width = min(_NAME_WIDTH_MAX, max((len(vm["spec"]["name"]) for vm in vms), default=0))
+    name_width = min(_NAME_WIDTH_MAX, max((len(nested_name(vm)) for vm in vms), default=0))
     selected = vms[cursor_of(model, Pane.APPS)] if vms else None
     apps = model.overview["apps"] if model.overview else []
     in_apps = {vm_id for app in apps for vm_id in app["vms"]}
@@ -121,8 +123,10 @@ def _vm(vm: ShownVm, app: AppOverview | None, marks: str, name_width: int) -> Li
     style = _STYLES.get(app["vms"][vm["vm_id"]]["tone"], "dim") if app else PHASE_STYLES.get(state, "")
     used = vm.get("use")
     use = f"{cpu_cell(used):>4} {memory_cell(used):>8} {disks_cell(used):>8}  {'' if app else ', '.join(port_texts(vm))}"
+    if is_app_vm(vm) and used:
+        use += "in total"
     return (
-        Span(f"{marks}{crop(printable(vm['spec']['name']), name_width):<{name_width}}", "reverse" if ">" in marks else ""),
+        Span(f"{marks}{crop(printable(nested_name(vm)), name_width):<{name_width}}", "reverse" if ">" in marks else ""),
         Span(printable(f"  {state:<10}"), style),
         Span(printable(f"  {vm['node'] or '-':<8}  {reason_of(vm) or use}")),
     )

@@ -14,7 +14,7 @@ from formation.api.vms import ShownVm
 from formation.cli.actions.copy_columns import copy_cell
 from formation.cli.actions.tracker import port_texts, short_id
 from formation.cli.actions.usage_columns import cpu_cell, disks_cell, memory_cell
-from formation.cli.actions.vm_columns import cpu_limit_cell, memory_limit_cell
+from formation.cli.actions.vm_columns import cpu_limit_cell, memory_limit_cell, nested_order
 from formation.cli.events import clock_text, event_detail, event_key, has_happened, is_lease_renewal
 from formation.cli.framework.output import to_yaml
 from formation.client.vms.condition import app_of, reason_of, shown_state
@@ -210,7 +210,9 @@ def vms_of(model: Model, pane: Pane) -> tuple[ShownVm, ...]:
     """Return the VMs that match the filter. In the apps pane, they are in the order of their apps."""
     apps = model.overview["apps"] if model.overview and pane is Pane.APPS else []
     ranks = {vm_id: rank for rank, app in enumerate(apps) for vm_id in app["vms"]}
-    found = (vm for vm in model.vms if not model.filter or _passes(vm_cells(vm), model.filter))
+    found = [vm for vm in model.vms if not model.filter or _passes(vm_cells(vm), model.filter)]
+    if apps:
+        found.sort(key=nested_order)
     return tuple(sorted(found, key=lambda vm: ranks.get(vm["vm_id"], len(apps))))
 
 

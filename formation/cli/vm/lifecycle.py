@@ -19,14 +19,15 @@ from formation.cli.actions.lookup import (
     with_image,
 )
 from formation.cli.actions.usage_columns import print_warnings
-from formation.cli.actions.vm_columns import VM_FIELDS, list_columns, print_vm
+from formation.cli.actions.vm_columns import VM_FIELDS, list_columns, nested_order, note_whole_vm, print_vm
 from formation.cli.framework.command import Yes, command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.vm.group import group
 from formation.cli.vm.placement import print_placement
 from formation.cli.vm.service import SERVICE_FIELDS, find_service, roll
-from formation.client.vms.condition import app_of, is_standby, label_of, schedule_of, shown_phase
+from formation.client.vms.condition import STARTING_PHASES, app_of, is_standby, label_of, schedule_of, shown_phase
+from formation.client.vms.containers import app_vm_name, as_vm, check_has_no_containers, is_app_vm
 from formation.core.errors import EXIT_PENDING, ConflictError
 from formation.core.model.workload.sleep import SLEEPING
 from formation.core.units import parse_duration_s
@@ -62,12 +63,12 @@ def list_vms(
     app: Annotated[str | None, typer.Option("--app", metavar="APP", help="List only the VMs of this app of yours.")] = None,
 ) -> None:
     """List the cluster's VMs."""
-    rows = sorted(cli.client.fetch(LIST_VMS), key=lambda vm: (label_of(vm), vm["vm_id"]))
+    rows = sorted(map(as_vm, cli.client.fetch(LIST_VMS)), key=lambda vm: (label_of(vm), vm["vm_id"]))
     if app is not None:
         owner = own_id(cli)
         rows = [vm for vm in rows if app and app_of(vm) == app and vm["owner"] == owner]
     if cli.out.is_terminal:
-        rows.sort(key=lambda vm: (app_of(vm), vm["owner"] if app_of(vm) else ""))
+        rows.sort(key=lambda vm: (app_of(vm), vm["owner"] if app_of(vm) else "", nested_order(vm)))
     cli.out.rows(
         rows,
         list_columns(rows, cli.out),
@@ -96,7 +97,9 @@ def explain_vm(cli: Cli, vm: Name) -> None:
     if (service := find_service(cli, vm)) is not None:
         cli.out.record(service, SERVICE_FIELDS, name="name")
         return
-    print_placement(cli, cli.client.fetch(EXPLAIN_PLACEMENT, find_vm(cli, vm)["vm_id"]))
+    found = find_vm(cli, vm)
+    note_whole_vm(cli, found)
+    print_placement(cli, cli.client.fetch(EXPLAIN_PLACEMENT, found["vm_id"]))
 
 
 @command(group, "start", examples=("formation vm start web", "formation vm start web db --timeout 2m"))
@@ -168,6 +171,7 @@ def _sleep_or_wake(cli: Cli, vm: ShownVm, action: Literal["sleep", "wake"]) -> N
     if is_standby(vm):
         cli.out.remark(f"{label_of(vm)} is on standby")
         return
+    note_whole_vm(cli, vm)
     changed = request_sleep_action(cli.client, vm["vm_id"], action, permit=cli.permit(f"vm.{action}", vm["vm_id"]))
     print_vm(cli, changed, f"{label_of(vm)} is {shown_phase(changed)}")
 
@@ -203,7 +207,10 @@ def delete_vm(
     from formation.core.event import VmDeleted
 
     timeout_s = parse_duration_s(timeout, what="--timeout")
-    found = find_vms(cli, vms)
+    found = sorted(find_vms(cli, vms), key=is_app_vm)
+    deleted_ids = {vm["vm_id"] for vm in found}
+    for vm in filter(is_app_vm, found):
+        check_has_no_containers(vm, (each for each in cli.client.fetch(LIST_VMS) if each["vm_id"] not in deleted_ids))
     names = ", ".join(label_of(vm) for vm in found)
     if not (yes or force) and cli.is_interactive():
         kept = " except named volumes" if any(map(named_volumes, found)) else ""
@@ -221,7 +228,7 @@ def delete_vm(
             )
     status = 0
     for vm in found:
-        if not no_wait:
+        if not (no_wait or app_vm_name(vm)):
             take_last_point(
                 cli, vm, stop=partial(change_vm, cli, vm, "stopped", no_wait=False, timeout_s=timeout_s, is_silent=True)
             )
@@ -231,13 +238,21 @@ def delete_vm(
             cli.out.remark("The VM's node is unreachable and will clean up when it returns.")
         else:
             status = status or done
-        if event.retains_disks and may_have_disks(vm):
-            cli.out.remark(RETAINED_TEXT)
-        if named_volumes(vm):
-            cli.out.remark(f"Named volumes are kept: {', '.join(named_volumes(vm))}")
-        if backups := outliving_text(vm):
-            cli.out.remark(backups)
+        _say_what_is_kept(cli, vm, event)
     return status
+
+
+def _say_what_is_kept(cli: Cli, vm: ShownVm, event: VmDeleted) -> None:
+    if app_vm_name(vm):
+        if volumes := ", ".join(each["name"] for each in vm["spec"]["volumes"]):
+            cli.out.remark(f"Its volumes stay in {app_vm_name(vm)}: {volumes}")
+        return
+    if event.retains_disks and may_have_disks(vm):
+        cli.out.remark(RETAINED_TEXT)
+    if named_volumes := ", ".join(vm["spec"].get("named_volumes") or ()):
+        cli.out.remark(f"Named volumes are kept: {named_volumes}")
+    if backups := outliving_text(vm):
+        cli.out.remark(backups)
 
 
 @command(group, "logs", examples=LOGS_EXAMPLES, output=False)
@@ -287,8 +302,14 @@ def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, time
     timeout_s, found = parse_duration_s(timeout, what="--timeout"), find_vms(cli, wanted)
     # No replica of a service that never ran is placed, so wait for its minimum number of replicas.
     is_new = all(is_standby(vm) for vm in found)
+    has_app_vm = any(is_app_vm(vm) or app_vm_name(vm) for vm in found)
+    # An app VM starts before its containers, and stops after them.
+    found.sort(key=lambda vm: is_app_vm(vm) is not (phase == "running"))
 
     def change_one(vm: ShownVm) -> int:
+        if has_app_vm:
+            # An app VM and its containers start and stop each other.
+            vm = find_vm(cli, vm["vm_id"])
         spec = vm["spec"]
         if is_standby(vm) and (phase == "paused" or spec["desired"] == phase):
             cli.out.remark(f"{label_of(vm)} is on standby")
@@ -301,6 +322,8 @@ def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, time
             if not cli.out.is_for_people:
                 cli.out.record(vm, VM_FIELDS, name="vm_id")
             return 0
+        if app_vm_name(vm) and spec["desired"] == phase == "running" and vm["phase"] in STARTING_PHASES and not is_restart:
+            return _await_container(cli, vm, no_wait=no_wait, timeout_s=timeout_s)
         is_needed = spec["scaling"] is not None and spec["replica"] <= spec["scaling"]["replicas_min"]
         is_waited_for = not is_standby(vm) or (is_new and phase == "running" and is_needed)
         done = change_vm(cli, vm, phase, no_wait=no_wait or not is_waited_for, timeout_s=timeout_s, is_restart=is_restart)
@@ -310,6 +333,16 @@ def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, time
         return roll(cli, found, change_one, no_wait=no_wait, timeout_s=timeout_s)
     # Start standby replicas last and stop them first; otherwise they would replace the replicas that stop.
     return max(map(change_one, sorted(found, key=lambda vm: is_standby(vm) is (phase == "running"))), default=0)
+
+
+def _await_container(cli: Cli, vm: ShownVm, *, no_wait: bool, timeout_s: float) -> int:
+    """Wait for a container that is already starting, as all do when one of them starts their app VM."""
+    from formation.client.vms.waiting import await_phase
+
+    if not (no_wait or vm["spec"].get("job")):
+        vm = await_phase(cli.client, vm["vm_id"], "running", timeout_s=timeout_s)
+    print_vm(cli, vm, f"{label_of(vm)} is {shown_phase(vm)}")
+    return EXIT_PENDING if no_wait else 0
 
 
 def change_vm(

@@ -13,7 +13,7 @@ from formation.api.vms import MIGRATE_VM, MigrationTarget, ShownVm
 from formation.cli.actions.flags import Name, Timeout
 from formation.cli.actions.lookup import find_node_id, find_vm
 from formation.cli.actions.progress import FRAME_S, Progress
-from formation.cli.actions.vm_columns import print_vm
+from formation.cli.actions.vm_columns import note_whole_vm, print_vm
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
@@ -53,6 +53,10 @@ def migrate_vm(
     from formation.client.vms.waiting import watch_vm
 
     timeout_s, found = parse_duration_s(timeout, what="--timeout"), find_vm(cli, vm)
+    note_whole_vm(cli, found)
+    named_id = found["vm_id"]
+    if "app_vm" in found:
+        found = find_vm(cli, found["app_vm"]["vm_id"])
     label, vm_id = label_of(found), found["vm_id"]
     if not found["placement"]:
         raise ConflictError(f"{label} has not been placed on a node yet", hint=f"formation vm why {label}")
@@ -65,7 +69,7 @@ def migrate_vm(
         if node_id_of(moved) == target["node_id"] and reports_arrival(moved["reason"]):
             break
     state = "stopped" if is_stopped else "starting" if moved["phase"] == "booting" else "running"
-    print_vm(cli, moved, f"{label} is {state} on {target['node']}")
+    print_vm(cli, moved if named_id == vm_id else find_vm(cli, named_id), f"{label} is {state} on {target['node']}")
     if cli.out.is_for_people and (reason := moved["reason"]):
         cli.out.remark(f"{reason[:1].upper()}{reason[1:]}.")
 

@@ -13,7 +13,7 @@ from formation.api.vms import ShownVm
 from formation.cli.actions.copy_flags import choose_copies
 from formation.cli.actions.flags import Name, NoWait, Timeout
 from formation.cli.actions.lookup import find_vm, resolver_of
-from formation.cli.actions.vm_columns import print_vm, since_text
+from formation.cli.actions.vm_columns import note_whole_vm, print_vm, since_text
 from formation.cli.framework.command import Yes, command, new_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
@@ -22,6 +22,7 @@ from formation.cli.vm.group import group
 from formation.cli.vm.lifecycle import change_vm
 from formation.cli.vm.resize import apply_change
 from formation.client.vms.condition import is_change_applied, label_of
+from formation.client.vms.containers import app_vm_name
 from formation.core.errors import EXIT_PENDING, ConflictError, HostError, UsageError
 from formation.core.units import format_size, parse_duration_s
 
@@ -61,7 +62,9 @@ def create_snapshot(
     from formation.core.ids import check_label
 
     name = check_label(time.strftime("at-%Y%m%d-%H%M%S") if name is None else name, what="SNAPSHOT")
-    changed = apply_change(cli, find_vm(cli, vm), SnapshotWished(name=name), no_wait=no_wait, timeout=timeout)
+    found = find_vm(cli, vm)
+    note_whole_vm(cli, found)
+    changed = apply_change(cli, found, SnapshotWished(name=name), no_wait=no_wait, timeout=timeout)
     taken = None if no_wait else _taken(cli, changed, name)
     if taken is None:
         cli.out.remark(
@@ -86,7 +89,9 @@ def remove_snapshot(cli: Cli, vm: Name, name: SnapshotName, no_wait: NoWait = Fa
     """Remove a snapshot."""
     from formation.core.event import SnapshotRemoved
 
-    changed = apply_change(cli, find_vm(cli, vm), SnapshotRemoved(name=name), no_wait=no_wait, timeout=timeout)
+    found = find_vm(cli, vm)
+    note_whole_vm(cli, found)
+    changed = apply_change(cli, found, SnapshotRemoved(name=name), no_wait=no_wait, timeout=timeout)
     print_vm(cli, changed, f"{name} {'will be' if no_wait else 'is'} removed")
     return EXIT_PENDING if no_wait else 0
 
@@ -107,8 +112,10 @@ def restore_vm(
         found = find_vm(cli, vm)
     if resolver.names_point(found, name):
         return recover_vm(cli, found["vm_id"], point=name, yes=yes, no_wait=no_wait, timeout=timeout)
-    refusal = UsageError(f"this would discard the current state of {label_of(found)}", hint="confirm it: --yes")
-    if not yes and not is_confirmed(cli, f"Restore {label_of(found)} to {name} and discard its state?", refusal=refusal):
+    note_whole_vm(cli, found)
+    label = app_vm_name(found) or label_of(found)
+    refusal = UsageError(f"this would discard the current state of {label}", hint="confirm it: --yes")
+    if not yes and not is_confirmed(cli, f"Restore {label} to {name} and discard its state?", refusal=refusal):
         return 1
     timeout_s = parse_duration_s(timeout, what="--timeout")
     return change_vm(cli, found, "running", restore=name, no_wait=no_wait, timeout_s=timeout_s)
@@ -137,13 +144,16 @@ def clone_vm(
 
     from formation.cli.vm.launch import launch_vm
     from formation.client.vm_request import request_like
+    from formation.client.vms.updates import spec_of
     from formation.core.event import SnapshotRemoved, SnapshotWished
     from formation.core.ids import check_label
     from formation.core.spec import Desired, VmSpec
+    from formation.core.spec.containers import check_may_clone
 
     started_s, timeout_s = time.monotonic(), parse_duration_s(timeout, what="--timeout")
     check_label(name, what="NEW_NAME")
     found = find_vm(cli, vm)
+    check_may_clone(spec_of(found))
     vm_id = found["vm_id"]
     taken = snapshot or f"clone-{secrets.token_hex(4)}"
     if not snapshot:

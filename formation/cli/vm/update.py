@@ -26,7 +26,7 @@ from formation.cli.actions.lookup import (
     with_image,
 )
 from formation.cli.actions.process_flags import Args, Entrypoint, ProcessOptions, StopTimeout, User, Workdir
-from formation.cli.actions.vm_columns import VM_FIELDS, failover_text, only_on_text, print_vm, sleep_text
+from formation.cli.actions.vm_columns import VM_FIELDS, failover_text, note_whole_vm, only_on_text, print_vm, sleep_text
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.image.lookup import look_up_image
@@ -152,6 +152,8 @@ def update_vm(
     trial_timeout_s = _trial_timeout_s(cli, revert_after, no_revert=no_revert) if is_restart else 0
     if is_restart:
         _warn_about_app(cli, vms[0])
+    if has_policy or copy_fields or only_on or anywhere or sleep_after_s is not None:
+        note_whole_vm(cli, vms[0])
 
     def update_one(one: ShownVm) -> int:
         from msgspec.structs import replace
@@ -203,7 +205,8 @@ def _set_policy(cli: Cli, vm: ShownVm, failover: str | None, when_cut_off: str |
     from formation.client.vms.waiting import watch_vm
     from formation.core.event import VmFailoverSet
 
-    cli.account.submit(VmFailoverSet(policy=changed_policy(spec_of(vm), failover, when_cut_off)), vm["vm_id"])
+    enclosing = find_vm(cli, vm["app_vm"]["vm_id"]) if "app_vm" in vm else vm
+    cli.account.submit(VmFailoverSet(policy=changed_policy(spec_of(enclosing), failover, when_cut_off)), vm["vm_id"])
     for shown in watch_vm(cli.client, vm["vm_id"], timeout_s=wait_s):
         if not (shown["spec"].get("next_failover") and shown["placement"] and shown["phase"] != "unknown"):
             break

@@ -24,6 +24,7 @@ from formation.client.intents import network_id_of, sign_permit
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.vms.condition import ENDED_PHASES, service_of
+from formation.client.vms.containers import is_app_vm
 from formation.client.vms.log_lines import TAIL_COUNT_MAX, LogCursor
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError
 
@@ -91,7 +92,7 @@ def app_logs(
     network_id = network_id_of(api)
 
     def selected(found: Iterable[ShownVm]) -> list[ShownVm]:
-        return [vm for vm in found if not services or service_of(vm) in services]
+        return [vm for vm in found if (service_of(vm) in services if services else not is_app_vm(vm))]
 
     def request(vm_id: str, query: Mapping[str, str]) -> Iterator[bytes]:
         permit = sign_permit(signer, network_id, "vm.attach", vm_id)

@@ -13,7 +13,16 @@ from formation.api.vms import LIST_VMS, FullDisk, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
 from formation.client.apps.heartbeat import resume_command
 from formation.client.apps.records import get_app, list_apps
-from formation.client.vms.condition import STARTING_PHASES, app_of, health_of, running_digest, service_of, shown_state
+from formation.client.vms.condition import (
+    STARTING_PHASES,
+    app_of,
+    health_of,
+    is_failing,
+    running_digest,
+    service_of,
+    shown_state,
+)
+from formation.client.vms.containers import app_vm_name, is_app_vm
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.sleep import SLEEPING
@@ -55,6 +64,8 @@ class MemberStatus(TypedDict):
     image: str
     image_name: str
     is_stand_in: bool
+    runs_in: str
+    """The name of its app VM; empty if it is a VM of its own."""
     copies: CopySummaryJson | None
     use: VmUseJson | None
     warnings: list[FullDisk]
@@ -87,6 +98,8 @@ class AppSummary(TypedDict):
     release: ReleaseStatus | None
     newest_release: ReleaseStatus | None
     services: list[ServiceStatus]
+    app_vm: MemberStatus | None
+    """The VM in which services run as containers. Its use includes theirs."""
 
 
 class AppStatus(AppSummary):
@@ -141,8 +154,9 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
 def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "") -> AppSummary:
     """Describe an app from its record and its VMs. `resume` is the result of `resume_command`."""
     history, current = app_history(record, resume=resume), _current_release(record)
-    wanted = [] if current is None or current.outcome is Outcome.REMOVED else [service.name for service in current.services]
-    names = dict.fromkeys((*wanted, *(service_of(vm) for vm in vms)))
+    released = () if current is None or current.outcome is Outcome.REMOVED else current.services
+    wanted = [service.name for service in released if not service.spec.is_app_vm]
+    names = dict.fromkeys((*wanted, *(service_of(vm) for vm in vms if not is_app_vm(vm))))
     services = [_service(name, [vm for vm in vms if service_of(vm) == name]) for name in names]
     ready_count = sum(service["state"] in _READY for service in services)
     if resume:
@@ -152,7 +166,8 @@ def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "") ->
     elif not vms:
         state = "down"
     elif ready_count == len(services):
-        state = "running"
+        is_incomplete = current is not None and current.outcome is Outcome.FAILED and not _works_as_released(current, vms)
+        state = "degraded" if is_incomplete else "running"
     else:
         state = "stopped" if {service["state"] for service in services} <= {"stopped", "completed"} else "degraded"
     specs = [vm["spec"] for vm in vms]
@@ -170,7 +185,13 @@ def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "") ->
         "release": next((each for each in history if each["is_current"]), None),
         "newest_release": history[-1] if history else None,
         "services": services,
+        "app_vm": next((_vm(vm) for vm in vms if is_app_vm(vm)), None),
     }
+
+
+def members_of(app: AppSummary) -> list[MemberStatus]:
+    """Return the app VM, if there is one, and the VMs and containers of all services."""
+    return [*filter(None, [app["app_vm"]]), *(vm for service in app["services"] for vm in service["vms"])]
 
 
 def app_history(record: AppRecord, *, resume: str = "") -> list[ReleaseStatus]:
@@ -189,7 +210,7 @@ def app_history(record: AppRecord, *, resume: str = "") -> list[ReleaseStatus]:
                 "rollback_of": release.rollback_of,
                 "is_current": release is current,
                 "changes": [] if before is None else _changes(before, services),
-                "images": {name: service.spec.image for name, service in services.items()},
+                "images": {name: service.spec.image for name, service in services.items() if not service.spec.is_app_vm},
             }
         )
         if release.outcome not in (Outcome.REVERTED, Outcome.FAILED):
@@ -202,16 +223,23 @@ def _current_release(record: AppRecord) -> AppRelease | None:
     return next((release for release in reversed(record.releases) if release.outcome is not Outcome.REVERTED), None)
 
 
+def _works_as_released(release: AppRelease, vms: Sequence[ShownVm]) -> bool:
+    """Whether every service has the release's image and configuration, and none keeps ending."""
+    versions = {(service_of(vm), running_digest(vm["spec"]), vm["spec"].get("secrets", "")) for vm in vms}
+    released = {(each.name, image, each.spec.secrets) for each in release.services for image in images_of(each.spec).values()}
+    return versions <= released and not any(is_failing(vm["phase"], vm["reason"]) for vm in vms)
+
+
 def _changes(before: Mapping[str, ServiceRelease], after: Mapping[str, ServiceRelease]) -> list[str]:
     changes = []
     for name, service in after.items():
         if (old := before.get(name)) is None:
-            changes.append(f"+{name}")
+            changes += [] if service.spec.is_app_vm else [f"+{name}"]
         elif images_of(old.spec) != images_of(service.spec):
             changes.append(f"{name} (image)")
         elif msgspec.structs.replace(old, source=service.source) != service:
             changes.append(f"{name} (settings)")
-    return changes + [f"-{name}" for name in before if name not in after]
+    return changes + [f"-{name}" for name in before if name not in after and not before[name].spec.is_app_vm]
 
 
 def _members(vms: Sequence[ShownVm], owner: str, name: str) -> list[ShownVm]:
@@ -250,6 +278,7 @@ def _vm(vm: ShownVm) -> MemberStatus:
         "image": running_digest(spec),
         "image_name": spec["image_name"],
         "is_stand_in": bool(spec.get("stands_in_for")),
+        "runs_in": app_vm_name(vm),
         "copies": vm.get("copies"),
         "use": vm.get("use"),
         "warnings": [*(vm.get("warnings") or ()), *filter(None, [vm.get("no_standby")])],

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from formation.api.vms import GET_VM, ShownVm
+from formation.api.vms import GET_VM, LIST_VMS, ShownVm
 from formation.client.backup_sets.resolver import Resolver
 from formation.client.facts import Finished, VmFacts, vm_fields
 from formation.client.images.api import Images
@@ -20,6 +20,7 @@ from formation.client.intents import Account
 from formation.client.session import run_program
 from formation.client.vm_request import desire_of
 from formation.client.vms import updates
+from formation.client.vms.containers import as_vm, check_has_no_containers, is_app_vm
 from formation.client.vms.copy_policy import changed_copy_policy
 from formation.client.vms.jobs import RunOutput, await_job, await_start, job_status, run_request
 from formation.client.vms.private import change_secrets, named_secrets
@@ -284,7 +285,13 @@ class Vm(VmFacts):
         return self.refresh() if record["spec"]["desired"] == "running" else self.start()
 
     def delete(self) -> None:
-        """Request that the VM and its disks are deleted. Its backups and named volumes are kept."""
+        """Request that the VM and its disks are deleted. Its backups and named volumes are kept.
+
+        Raises:
+          ConflictError: it is an app VM that still has containers.
+        """
+        if is_app_vm(self.record):
+            check_has_no_containers(self.record, self._cloud.api.fetch(LIST_VMS))
         self._cloud.submit(VmDeleted(), self.id)
 
     def logs(self, *, lines: int = 200, follow: bool = False) -> Iterator[bytes]:
@@ -311,7 +318,7 @@ class Vm(VmFacts):
 
 def vm_of(account: Account, record: ShownVm) -> Vm:
     """Wrap a VM's API record."""
-    return Vm(**vm_fields(record), _cloud=account)
+    return Vm(**vm_fields(as_vm(record)), _cloud=account)
 
 
 def image_for(session: ImageSession, reference: str) -> ImageToRun:

@@ -49,8 +49,13 @@ class UpdateResult:
 
 
 def spec_of(vm: Vm) -> VmSpec:
-    """Return a VM's typed spec."""
-    return vm.spec if isinstance(vm, VmRecord) else msgspec.convert(vm["spec"], VmSpec)
+    """Return a VM's typed spec as it is stored. A container's lacks what it has through its app VM."""
+    if isinstance(vm, VmRecord):
+        return vm.spec
+    if "app_vm" not in vm:
+        return msgspec.convert(vm["spec"], VmSpec)
+    own = {name: value for name, value in vm["spec"].items() if name not in vm["app_vm"]["spec"]}
+    return msgspec.convert(own | {"failover_s": 0}, VmSpec)
 
 
 def nodes_without_trials(nodes: Iterable[ShownNode]) -> list[str]:
@@ -66,9 +71,10 @@ def with_image(
     def health_of(record: Mapping[str, Any]) -> HealthCheck | None:
         return msgspec.convert(record["health"], HealthCheck) if record.get("health") else None
 
+    is_container = bool(definition.guest and definition.guest.container)
     return msgspec.structs.replace(
         definition,
-        **image_fields_of(image, keeps_data=keeps_data),
+        **image_fields_of(image, keeps_data=keeps_data or is_container),
         image_name=str(image.get("name") or ""),
         health=health_of(image) if definition.health == health_of(old_image) else definition.health,
         expose=tuple((int(port), transport) for port, transport in image.get("expose") or ()),

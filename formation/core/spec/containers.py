@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.core.errors import UsageError
+from formation.core.errors import ConflictError, UsageError
 from formation.core.ids import check_label
 from formation.core.spec.definition import without_history
 from formation.core.spec.records import VmRecord, VmSpec
@@ -37,6 +37,15 @@ def without_containers(records: Iterable[VmRecord]) -> list[VmRecord]:
 def mounted_volumes(spec: VmSpec) -> frozenset[str]:
     """Return the names of the volumes of its app VM that a container mounts."""
     return frozenset(each.volume for each in (spec.guest.shared if spec.guest else ()) if each.server == spec.runs_in)
+
+
+def check_may_clone(spec: VmSpec) -> None:
+    """Raise `ConflictError` for a container or an app VM, whose snapshots contain several services."""
+    if spec.runs_in or spec.is_app_vm:
+        raise ConflictError(
+            f"cannot clone {spec.name}: the disks of {spec.runs_in or spec.name} belong to all of its services",
+            hint="deploy a second app with formation up -p NAME, and copy data with formation volume export and import",
+        )
 
 
 def as_own_vm(spec: VmSpec) -> VmSpec:

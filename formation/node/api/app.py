@@ -31,7 +31,7 @@ from formation.core.units import format_size
 from formation.node.api.openapi import check_flags, description_route
 from formation.node.http import consistency, intent_time
 from formation.node.http.caller import Caller, caller_of, with_caller
-from formation.node.http.older_clients import VERSION_HEADER, for_client
+from formation.node.http.older_clients import VERSION_HEADER, for_client, is_own_client
 from formation.node.http.problem import MEDIA_TYPE, only_formation_error, problem_json
 from formation.node.http.request_body import RequestBody
 from formation.node.http.route import (
@@ -144,6 +144,7 @@ def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp, latest: int
             chunks=stream.pieces,
             permit=_permit(request),
             items=request.query_params.multi_items(),
+            is_own_client=is_own_client(request.headers),
             last_event_id=request.headers.get("last-event-id", ""),
             wait_gone=partial(_wait_disconnect, request.receive),
         )

@@ -195,7 +195,9 @@ class DiskApi:
         return {"id": disk_id}
 
     def _locate(self, object_id: str) -> LocatedDiskSet:
-        return self._disk_sets.of_vm(self._local.find_vm(object_id)) if is_vm_id(object_id) else self._disk_sets.find(object_id)
+        if not is_vm_id(object_id):
+            return self._disk_sets.find(object_id)
+        return self._disk_sets.of_vm(self._local.enclosing_vm(self._local.find_vm(object_id)))
 
     def _authorize(self, raw: bytes) -> LocatedDiskSet:
         """Return the disks that a permit names, after checking that its signer may access them."""

@@ -11,7 +11,7 @@ import trio
 from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
 from formation.backup.folders.choice import include_command, mounted_folders
 from formation.client.apps.heartbeat import resume_command_from
-from formation.client.apps.status import summarise
+from formation.client.apps.status import members_of, summarise
 from formation.client.apps.urls import NodeUrls
 from formation.core.app import AppRecord, release_in_use
 from formation.core.clock import NS_PER_MS
@@ -103,7 +103,7 @@ class OverviewApi:
         vms = [self._vm_views.show(vm) for vm in members]
         resume = resume_command_from(partial(StateQueries(self._local).value, app.owner, level=Level.CERTIFIED), app, now_ms)
         summary = summarise(app, vms, resume=resume)
-        states = {vm["vm_id"]: state_finding(vm["state"], vm["reason"]) for each in summary["services"] for vm in each["vms"]}
+        states = {vm["vm_id"]: state_finding(vm["state"], vm["reason"]) for vm in members_of(summary)}
         state = state_finding(summary["state"], resume)
         if any(each["tone"] == "bad" for each in states.values()):
             state["tone"] = "bad"

@@ -46,10 +46,12 @@ class PlacementApi:
     async def get_why(self, request: RouteRequest) -> PlacementExplanation:
         """Explain a VM's placement. Includes the node that would be chosen now, and each node's eligibility."""
         vm = self._local.find_vm(request.path["ref"])
-        shown, spec = self._vm_views.show(vm), vm.spec
+        enclosing = self._local.enclosing_vm(vm)
+        shown, spec = self._vm_views.show(vm), enclosing.spec
         if disk_id := request.query.get("disk"):
             spec = msgspec.structs.replace(spec, recovery=Recovery(fence=(0, 0), signer="", node_id="", disk_id=disk_id))
         return {
+            **self._explained(enclosing.vm_id, vm.owner, spec),
             "vm_id": vm.vm_id,
             "name": vm.spec.name,
             "phase": shown["phase"],
@@ -57,7 +59,6 @@ class PlacementApi:
             "node": shown["node"],
             "why": vm.placement.why if vm.placement is not None else "",
             "service": shown["service"],
-            **self._explained(vm.vm_id, vm.owner, spec),
         }
 
     async def post_placement(self, request: RouteRequest) -> PlacementPreview:
@@ -74,6 +75,8 @@ class PlacementApi:
         if not isinstance(event, VmRequested):
             raise UsageError(f"cannot preview a placement for a {event.verb} intent", hint="send a vm.requested intent")
         spec = check_vm_spec(event.spec)
+        if spec.runs_in:
+            raise UsageError(f"{spec.name} has the placement of {spec.runs_in}", hint=f"formation vm why {spec.runs_in}")
         return self._explained(vm_id_of(signed.digest), signed.account_id, spec)
 
     async def post_cordon(self, request: RouteRequest) -> CordonState:

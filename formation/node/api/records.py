@@ -62,9 +62,11 @@ class RecordsApi:
         """List the registered accounts."""
         return [{"account_id": a.account_id, "label": a.label} for a in self._local.state.view.accounts()]
 
-    async def get_vms(self, _: RouteRequest) -> list[ShownVm]:
+    async def get_vms(self, request: RouteRequest) -> list[ShownVm]:
         """List the VMs of all accounts."""
-        return [self._vm_views.show(record) for record in self._local.state.view.vms()]
+        # The planners of all releases compare this list with their files. They must not find a volume in two VMs.
+        show = self._vm_views.show if request.is_own_client else self._vm_views.show_as_vm
+        return [show(record) for record in self._local.state.view.vms()]
 
     async def get_vm(self, request: RouteRequest) -> ShownVm:
         """Get a VM, with the names that other VMs can use for it.
@@ -73,7 +75,7 @@ class RecordsApi:
           NotFoundError, ConflictError: no VM matches, or several do.
         """
         vm = self._local.find_vm(request.path["ref"])
-        return self._vm_views.show(vm) | {"names": self._zone.guest_names(vm.vm_id)}
+        return self._vm_views.show_as_vm(vm) | {"names": self._zone.guest_names(vm.vm_id)}
 
     async def post_intent(self, request: RouteRequest) -> Accepted:
         """Submit a signed intent, and wait until it takes effect. Submitting the same intent again, on any node, is safe.

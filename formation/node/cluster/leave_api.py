@@ -9,6 +9,7 @@ from formation.core.errors import ConflictError, UsageError
 from formation.core.event.voters import NodeLeft
 from formation.core.ids import NodeId, public_key_of_node
 from formation.core.spec import Cordon
+from formation.core.spec.containers import without_containers
 from formation.core.units import format_names
 from formation.node.cluster.proposer import write_final
 from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, check_admin, json_object, json_route
@@ -116,7 +117,7 @@ class LeaveApi:
         local = self._local
         names = [
             vm.spec.name
-            for vm in local.state.view.vms()
+            for vm in without_containers(local.state.view.vms())
             if (vm.placement is not None and vm.placement.node_id == local.node_id) or self._why.stay_reason(vm.vm_id)
         ]
         if names:

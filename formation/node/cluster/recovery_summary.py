@@ -6,13 +6,14 @@ from formation.api.cluster import AffectedVm, NamedNode, SuccessorSummary
 from formation.core.event import RecordKind
 from formation.core.event.pins import Pin
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import without_containers
 from formation.core.spec.kept_data import keeps_data
 from formation.state.replica.replica import Replica
 
 
 def summarise(old: Replica, new: Replica, *, own_id: str) -> SuccessorSummary:
     """Compare the successor's state with this node's: what is kept, which nodes are lost, and which VMs are affected."""
-    members, vms = frozenset(new.view.member_ids()), new.view.vms()
+    members, vms = frozenset(new.view.member_ids()), without_containers(new.view.vms())
     names = {node.node_id: node.name for view in (old.view, new.view) for node in view.nodes()}
     for replica in (old, new):
         names |= {

@@ -15,6 +15,7 @@ from formation.api.overview import UseSeries
 from formation.core.clock import NS_PER_S
 from formation.core.model.workload.use import VmUse
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import without_containers
 from formation.node.queries.local import LocalNode
 from formation.vmm.service.use import ROUND_S, Uses
 
@@ -49,7 +50,9 @@ class UseHistory:
         """Take samples until cancelled."""
         while True:
             await trio.sleep(ROUND_S)
-            self.record(((vm, uses.of(vm)) for vm in local.state.view.vms()), local.clock.now_ns() // NS_PER_S)
+            # An app VM's use includes that of its containers.
+            vms = without_containers(local.state.view.vms())
+            self.record(((vm, uses.of(vm)) for vm in vms), local.clock.now_ns() // NS_PER_S)
 
     def record(self, measured: Iterable[tuple[VmRecord, VmUse | None]], now_s: int) -> None:
         """Add a sample of every VM. An app with an unmeasured VM gets none, because a partial sum would look like a drop."""

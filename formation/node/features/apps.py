@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from formation.core.spec.containers import without_containers
 from formation.net.dns.zone import Zone
 from formation.net.ingress.service import IngressService
 from formation.net.routed.service import RoutedPorts
@@ -12,11 +13,14 @@ from formation.node.apps.ports import PortsApi
 from formation.node.apps.records import AppRecords
 from formation.node.apps.routing import RoutingApi
 from formation.node.feature import Feature, Findings
+from formation.node.observability.doctor import Finding, Mark
+from formation.node.observability.findings import some_names
 from formation.node.observability.network.checks import network_checks
 from formation.node.observability.network.evidence import PortTests
 from formation.node.observability.network.risks import visitors_finding
 from formation.node.queries.local import LocalNode
 from formation.node.queries.probes.survey import Survey
+from formation.releases import Capability
 from formation.supervision import Task
 
 if TYPE_CHECKING:
@@ -44,7 +48,7 @@ def apps_feature(
         port_tasks=port_tasks,
         routes=[*AppRecords(local).routes(), *routing.routes(), *ports.routes()],
         probes=[partial(network_checks, local, ingress, tests)],
-        checks=[partial(_visitors, local, zone, survey)],
+        checks=[partial(_visitors, local, zone, survey), partial(_file_servers, local)],
     )
 
 
@@ -56,3 +60,15 @@ def _visitors(local: LocalNode, zone: Zone, survey: Survey) -> Findings:
         name_of=local.node_name,
     )
     return {} if finding is None else {"visitors": finding}
+
+
+def _file_servers(local: LocalNode) -> Findings:
+    specs = (vm.spec for vm in without_containers(local.household_vms()))
+    names = sorted({spec.app.app for spec in specs if spec.app and spec.guest and spec.guest.shared})
+    if not names:
+        return {}
+    text = f"services share volumes through a file server, on which SQLite, locks and appends lose data: {some_names(names)}"
+    fix = f"run them in one VM: formation app regroup {names[0]}"
+    if not local.state.view.has_level(Capability.APP_VMS.since):
+        fix = f"upgrade all nodes to version {Capability.APP_VMS.since}, then {fix}"
+    return {"shared volumes": Finding(Mark.WARN, text, fix=fix)}

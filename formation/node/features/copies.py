@@ -11,6 +11,7 @@ from formation.api.node import Trouble
 from formation.backup.archive import MEDIA_TYPE
 from formation.core.clock import NS_PER_S
 from formation.core.model.copies import CopyState, CopySummary
+from formation.core.spec.containers import without_containers
 from formation.node.backups.access import is_read_permitted
 from formation.node.backups.create import PointRequests
 from formation.node.backups.export import PointExports
@@ -131,7 +132,7 @@ def _put_copies(local: LocalNode, vm_views: VmViews, copies: Copies, snapshot: M
     snapshot.put(COPY_CAPTURES, copier.capture_count)
     snapshot.put(COPY_PAUSE, copier.pause_ms / 1000)
     now_s = local.clock.now_ns() / NS_PER_S
-    vms = [(vm, vm_views.copies(vm)) for vm in local.state.view.vms()]
+    vms = [(vm, vm_views.copies(vm)) for vm in without_containers(local.state.view.vms())]
     states = Counter(summary.state for _, summary in vms)
     snapshot.put_all(VM_COPIES, {state.value: states[state] for state in CopyState})
     behind_s = [now_s - summary.behind_since_ms / 1000 for _, summary in vms if summary.state is CopyState.LATE]

@@ -12,6 +12,7 @@ from formation.core.failover import EMPTY_DISKS, reports_empty_disks
 from formation.core.model.copies import is_automatic
 from formation.core.model.workload.reasons import reports_unusable_disk
 from formation.core.spec import VmPhase, VmRecord
+from formation.core.spec.containers import containers_of, without_containers
 from formation.core.spec.kept_data import is_disposable
 from formation.net.dns.zone import Zone
 from formation.node.api.placement import PlacementApi
@@ -91,7 +92,11 @@ def _vms(local: LocalNode, vm_views: VmViews) -> Iterator[Problem]:
     # Without a quorum, a node's reports about its VMs stay uncertified.
     for vm in local.state.view.vms(Level.OBSERVED):
         node_name = local.node_name(vm.placement.node_id) if vm.placement else ""
-        yield from vm_problems(vm, *vm_views.phase(vm), vm_views.copies(vm), node_name=node_name, now_ms=now_ms)
+        phase, reason = vm_views.phase(vm, Level.OBSERVED)
+        problems = vm_problems(vm, phase, reason, vm_views.copies(vm), node_name=node_name, now_ms=now_ms)
+        # An app VM that is down is one problem, however many containers it has.
+        is_covered = vm_views.inherited_phase(vm, Level.OBSERVED) is not None
+        yield from (problem for problem in problems if problem.kind == "job" or not is_covered)
         yield from vm_views.full_disks(vm)
         yield from filter(None, [vm_views.missing_standby(vm), vm_views.sole_image(vm)])
 
@@ -109,7 +114,7 @@ def _advice(local: LocalNode, vmm: VmmService, advertiser: Advertiser) -> Iterat
 
 
 def _checks(local: LocalNode, vm_views: VmViews) -> Findings:
-    view, vms = local.state.view, local.household_vms()
+    view, vms = local.state.view, without_containers(local.household_vms())
     findings = {"VM data": _empty_starts(vms), "failover": _failover(vms)}
     without_standby = {vm.vm_id: problem for vm in vms if (problem := vm_views.missing_standby(vm))}
     if without_standby:
@@ -160,11 +165,17 @@ def _put_vms(local: LocalNode, vm_views: VmViews, vmm: VmmService, snapshot: Met
 
 def _put_use(local: LocalNode, vm_views: VmViews, uses: Uses, snapshot: MetricSnapshot) -> None:
     snapshot.put(DISKS_FULL, sum(len(vm_views.full_disks(vm)) for vm in local.state.view.vms()))
-    for vm in local.placed_vms()[:MEASURED_VM_COUNT_MAX]:
+    here = local.placed_vms()[:MEASURED_VM_COUNT_MAX]
+    for vm in here:
         if (use := uses.of(vm)) is None:
             continue
-        snapshot.put(VM_CPU, use.cpu_percent / 100, vm.vm_id, vm.spec.name)
-        snapshot.put(VM_MEMORY, use.memory_bytes, vm.vm_id, vm.spec.name)
+        inner = containers_of(vm.vm_id, here) if vm.spec.is_app_vm else []
+        parts = list(filter(None, map(uses.of, inner)))
+        # An app VM's series have only what its containers' lack, so that a sum counts nothing twice.
+        cpu_percent = max(0, use.cpu_percent - sum(part.cpu_percent for part in parts))
+        memory_bytes = max(0, use.memory_bytes - sum(part.memory_bytes for part in parts))
+        snapshot.put(VM_CPU, cpu_percent / 100, vm.vm_id, vm.spec.name)
+        snapshot.put(VM_MEMORY, memory_bytes, vm.vm_id, vm.spec.name)
         for disk in use.disks:
             snapshot.put(DISK_USED, disk.used_bytes, vm.vm_id, vm.spec.name, disk.name)
             snapshot.put(DISK_FREE, disk.free_bytes, vm.vm_id, vm.spec.name, disk.name)

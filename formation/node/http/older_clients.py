@@ -1,8 +1,8 @@
-"""Leaves the fields out of a response that the client of version 0.2.0 would reject, because it decodes specs strictly."""
+"""Leaves the fields out of a response that an older client would reject, because it decodes specs strictly."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from formation.releases import Capability
@@ -21,28 +21,45 @@ _LATER_FIELDS = {
 }
 
 
-def is_older_client(version: str) -> bool:
-    """Whether a client lacks those fields. The version is empty if the client sent none."""
-    return not Capability.SIZING.is_in(version)
+def is_own_client(headers: Mapping[str, str]) -> bool:
+    """Whether a request comes from Formation's client library. That of version 0.2.0 does not name its version."""
+    is_like_0_2 = headers.get("User-Agent", "").startswith("python-httpx/") and headers.get("Accept-Encoding") == "identity"
+    return VERSION_HEADER in headers or is_like_0_2
 
 
 def for_client(answer: Any, version: str) -> Any:
-    """Return a JSON value as a client of this version can decode it."""
-    return _without_later_fields(answer) if is_older_client(version) else answer
+    """Return a JSON value as a client of this version can decode it. The version is empty if the client sent none."""
+    if Capability.APP_VMS.is_in(version):
+        return answer
+    return _without(answer, _is_after_0_3 if Capability.SIZING.is_in(version) else _is_after_0_2)
 
 
-def _without_later_fields(value: Any) -> Any:
+def _without(value: Any, is_later: Callable[[Mapping[str, Any], str], bool]) -> Any:
     if isinstance(value, list | tuple):
-        return [_without_later_fields(each) for each in value]
+        return [_without(each, is_later) for each in value]
     if not isinstance(value, Mapping):
         return value
-    return {name: _without_later_fields(each) for name, each in value.items() if not _is_later(value, name)}
+    return {name: _without(each, is_later) for name, each in value.items() if not is_later(value, name)}
 
 
-def _is_later(record: Mapping[str, Any], name: str) -> bool:
+def _is_after_0_3(record: Mapping[str, Any], name: str) -> bool:
+    if name == "required_vm":
+        return isinstance(record.get("may_start_first"), bool)
+    if name == "container":
+        return "service_restart" in record and isinstance(record[name], Mapping)
+    return name in ("is_app_vm", "runs_in", "runs_in_id") and _is_spec(record)
+
+
+def _is_after_0_2(record: Mapping[str, Any], name: str) -> bool:
+    if _is_after_0_3(record, name):
+        return True
     if name in _GROWTH_FIELDS:
         return isinstance(record[name], bool)
     if name in ("architecture", "placed_architecture"):
-        # The field is a string, like a variable of that name, so its record must have one that is not.
-        return "image_name" in record and isinstance(record.get("expose"), list | tuple)
+        return _is_spec(record)
     return name in _LATER_FIELDS and _LATER_FIELDS[name] in record and not isinstance(record[name], str)
+
+
+def _is_spec(record: Mapping[str, Any]) -> bool:
+    """Variables may have the names of a spec's fields, but they are all strings."""
+    return "image_name" in record and isinstance(record.get("expose"), list | tuple)

@@ -52,6 +52,8 @@ class RouteRequest:
     """A signed permit for forwarding the request to another node."""
     items: Sequence[tuple[str, str]] = ()
     """The query parameters in order, including repeated ones."""
+    is_own_client: bool = False
+    """Whether the request comes from the client library of some release."""
     last_event_id: str = ""
     """The Last-Event-ID header, which browsers send when they reconnect."""
     wait_gone: Callable[[], Awaitable[None]] = trio.sleep_forever

@@ -11,6 +11,7 @@ import trio
 from formation.api.image_jobs import ROLLBACK_KERNEL, UPDATE_KERNEL, ImageJob, KernelChanges
 from formation.core.linux.architecture import Architecture
 from formation.core.model.images.kernel import LISTED_VM_COUNT_MAX, KernelBuild, KernelChange, VmKernel
+from formation.core.spec.containers import without_containers
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route
 from formation.node.images.operations import with_progress
 from formation.node.queries.kernels import architectures_in_use, boot_kernel
@@ -87,7 +88,8 @@ class KernelApi:
         return self._with_vms(change, lambda kernel: kernel == change.old != change.new)
 
     def _with_vms(self, change: KernelChange, is_affected: Callable[[KernelBuild], bool]) -> KernelChange:
-        kernels = ((vm, self._guest_kernels.running(vm.vm_id)) for vm in self._local.placed_vms() if vm.spec.job is None)
+        here = without_containers(self._local.placed_vms())
+        kernels = ((vm, self._guest_kernels.running(vm.vm_id)) for vm in here if vm.spec.job is None)
         vms = tuple(
             VmKernel(name=vm.spec.name, owner=vm.owner, kernel=kernel)
             for vm, kernel in kernels

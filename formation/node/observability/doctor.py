@@ -26,6 +26,7 @@ from formation import __version__
 from formation.api.host import ShownFinding
 from formation.core.crypto.keys import read_key_file
 from formation.core.errors import FormationError, HostError
+from formation.core.files.config_text import versioned_line
 from formation.core.linux import architecture, host_clock
 from formation.core.linux.interfaces import TUN
 from formation.core.linux.packages import find_program, install_hint
@@ -214,7 +215,8 @@ def _suspend(host: Host) -> Finding:
         return ok("this machine does not suspend by itself")
     effect = "the machine may suspend when it is idle or its lid closes, which stops its apps and backups"
     if not host.settings.keeps_awake:
-        fix = 'set node.keep_awake with the line `#since 0.4.0: keep_awake = "on"` below [node], and restart the node'
+        line = versioned_line("keep_awake", "on", since="0.4.0")
+        fix = f"set node.keep_awake with the line `{line}` below [node], and restart the node"
         return Finding(Mark.NOTE, effect, fix=fix)
     if awake.is_on_battery():
         return Finding(Mark.WARN, f"on battery, {effect}", fix="connect the charger")

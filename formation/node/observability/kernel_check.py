@@ -8,6 +8,7 @@ import trio
 
 from formation.core.clock import NS_PER_S
 from formation.core.model.images.kernel import KernelBuild
+from formation.core.spec.containers import without_containers
 from formation.core.units import format_names
 from formation.node.observability.doctor import Finding, Mark, ok
 from formation.node.queries.kernels import UNCHECKED_DAYS_MAX, UPDATE_COMMAND, BootKernel, architectures_in_use, boot_kernel
@@ -67,7 +68,7 @@ def _guests(local: LocalNode, uses: Uses, kernel_store: KernelStore) -> dict[str
     """There is no finding until a guest's kernel is known."""
     older: list[tuple[str, KernelBuild]] = []
     count, is_any_node_behind = 0, False
-    for vm in local.household_vms():
+    for vm in without_containers(local.household_vms()):
         kernel, pending = uses.kernels_of(vm)
         # Each run of a job is a new boot.
         if kernel is None or vm.spec.job is not None:

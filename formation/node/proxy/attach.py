@@ -231,7 +231,7 @@ class Attach:
         if (holder := holder_of(vm)) == self._local.node_id:
             return None
         self._check_remote(vm, request.permit)
-        may_sleep = vm.spec.sleep_after_s or self._vm_views.is_asleep(vm, vm.status.phase)
+        may_sleep = self._local.enclosing_vm(vm).spec.sleep_after_s or self._vm_views.is_asleep(vm, vm.status.phase)
         timeout_s = RESPONSE_TIMEOUT_S + (WAKE_S_MAX if may_sleep and request.kind in ("console", "exec") else 0)
         return await self._request(holder, request, timeout_s=timeout_s)
 

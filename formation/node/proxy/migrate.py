@@ -21,6 +21,7 @@ from formation.api.vms import MIGRATE_VM, MigrationTarget
 from formation.core.codec import decode
 from formation.core.errors import ConflictError, FormationError
 from formation.core.ids import NodeId, pick_by_name_or_prefix
+from formation.core.spec.containers import enclosing_vm_id
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.proxy.permit import (
     PERMIT_SIZE_MAX_BYTES,
@@ -29,6 +30,7 @@ from formation.node.proxy.permit import (
 )
 from formation.node.proxy.relay import find_holder, open_stream, reading_response
 from formation.node.queries.local import LocalNode
+from formation.node.sharing.containers import check_may_operate_app_vm
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, request_on
 from formation.p2p.router.handlers import run_while
@@ -97,7 +99,7 @@ class MigrateApi:
         if permit:
             went_to = await (self._migrate(permit) if holder == self._local.node_id else self._forward(holder, permit))
         else:
-            went_to = await self._vmm.move_vm(vm.vm_id, self._node_id(body.to) if body.to else "")
+            went_to = await self._vmm.move_vm(enclosing_vm_id(vm), self._node_id(body.to) if body.to else "")
         return {"vm_id": vm.vm_id, "node_id": went_to, "node": self._local.node_name(went_to)}
 
     def _node_id(self, wanted: str) -> str:
@@ -131,7 +133,8 @@ class MigrateApi:
         """Verify a permit and migrate the local VM that it names."""
         local = self._local
         permit, vm = await verify_operator_permit(local, raw, verbs=(PERMIT_VERB,), action="migrate it", must_be_current=True)
+        check_may_operate_app_vm(local, vm, permit.account_id, action="migrate it")
         body = decode(permit.intent.body, MigratePermit)
         if body.from_node != local.node_id:
             raise ConflictError(f"{vm.spec.name} is no longer on the source node", hint=f"formation vm show {vm.spec.name}")
-        return await self._vmm.move_vm(vm.vm_id, body.to_node)
+        return await self._vmm.move_vm(enclosing_vm_id(vm), body.to_node)

@@ -18,11 +18,13 @@ from formation.core.errors import ConflictError, DecodeError, UnavailableError
 from formation.core.event import VmSlept
 from formation.core.ids import NodeId
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import enclosing_vm_id
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, read_permit_body, verify_operator_permit
 from formation.node.proxy.relay import find_holder
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
+from formation.node.sharing.containers import check_may_operate_app_vm
 from formation.releases import release_of
 from formation.vmm.lifecycle.sleeper import REQUEST_S_MAX
 from formation.vmm.service.guest_access import GuestAccess
@@ -95,7 +97,7 @@ class SleepApi:
             await self._forward(holder, permit)
         else:
             await (self._serve(holder, permit) if permit else self._carry_out(vm, verb))
-        shown = self._vm_views.show(local.state.view.vm(vm.vm_id) or vm)
+        shown = self._vm_views.show_as_vm(local.state.view.vm(vm.vm_id) or vm)
         # The holder's report may not have arrived here yet.
         shown["status"]["is_asleep"] = verb == SLEEP_VERB
         return shown
@@ -120,8 +122,11 @@ class SleepApi:
     async def _serve(self, _caller: NodeId, payload: bytes) -> bytes:
         verbs = (SLEEP_VERB, WAKE_VERB)
         permit, vm = await verify_operator_permit(self._local, payload, verbs=verbs, action="put it to sleep or wake it")
+        # Any connection to a container wakes its app VM, so that needs no further role.
+        if permit.intent.verb == SLEEP_VERB:
+            check_may_operate_app_vm(self._local, vm, permit.account_id, action="put it to sleep")
         await self._carry_out(vm, permit.intent.verb)
         return b""
 
     async def _carry_out(self, vm: VmRecord, verb: str) -> None:
-        await (self._guests.wake_vm if verb == WAKE_VERB else self._guests.sleep_vm)(vm.vm_id)
+        await (self._guests.wake_vm if verb == WAKE_VERB else self._guests.sleep_vm)(enclosing_vm_id(vm))

@@ -16,7 +16,7 @@ from formation.node.owner.household import Household
 from formation.node.queries.liveness import Liveness
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService
-from formation.state.service import StateService
+from formation.state.service import Level, StateService
 
 # A holder that is unreachable for less than this may just be restarting, while its VMs keep running.
 UNKNOWN_AFTER_S = 4.0
@@ -69,12 +69,17 @@ class LocalNode:
         return any(offered_architecture(node.labels) != AMD64.name for node in self.state.view.nodes())
 
     def placed_vms(self) -> list[VmRecord]:
-        """Return the VMs that are placed on this node."""
+        """Return the VMs that are placed on this node, with their containers."""
         return [vm for vm in self.state.view.vms() if vm.placement is not None and vm.placement.node_id == self.node_id]
 
     def household_vms(self) -> list[VmRecord]:
         """Return the VMs on any node that this node's operator can repair."""
         return [vm for vm in self.state.view.vms() if self.household.includes(vm.owner)]
+
+    def enclosing_vm(self, record: VmRecord, level: Level = Level.CERTIFIED) -> VmRecord:
+        """Return a container's app VM. Any other record is returned as it is."""
+        app_vm = self.state.view.vm(record.spec.runs_in_id, level) if record.spec.runs_in_id else None
+        return app_vm or record
 
     def node_name(self, node_id: str) -> str:
         """Return a node's advertised name, else its name in the manifest or invitation, else a prefix of its id."""

@@ -10,6 +10,7 @@ from formation.api.node import ShownNode, Sight, Tolerance
 from formation.core.ids import NodeId
 from formation.core.spec import NodeRecord
 from formation.core.spec.architectures import offered_architecture
+from formation.core.spec.containers import without_containers
 from formation.node.queries.local import LocalNode
 from formation.node.queries.probes.survey import Survey
 from formation.node.queries.stranded import find_stranded
@@ -23,7 +24,11 @@ def show_node(local: LocalNode, reservations: Reservations, record: NodeRecord) 
     shown: ShownNode = msgspec.to_builtins(record)
     shown["live"] = local.liveness.is_live(NodeId(record.node_id))
     shown["silent_s"] = round(local.liveness.silent_s(NodeId(record.node_id)), 1)
-    placed = [vm for vm in local.state.view.vms() if vm.placement is not None and vm.placement.node_id == record.node_id]
+    placed = [
+        vm
+        for vm in without_containers(local.state.view.vms())
+        if vm.placement is not None and vm.placement.node_id == record.node_id
+    ]
     shown["vms"] = len(placed)
     if record.hypervisor and local.has_other_architectures():
         shown["architecture"] = offered_architecture(record.labels)

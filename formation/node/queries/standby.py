@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from formation.core.clock import COUNTER_BITS
 from formation.core.failover import could_host
-from formation.core.spec import Desired, NodeRecord, VmRecord
+from formation.core.spec import Desired, NodeRecord, VmRecord, VmSpec
 from formation.core.spec.architectures import architectures_of, offered_architecture, with_offer
 from formation.core.spec.kept_data import keeps_data
 from formation.node.owner.problem import Problem
@@ -46,18 +46,23 @@ def missing_standby(vm: VmRecord, members: Sequence[NodeRecord], *, now_ms: int)
     )
 
 
-def sole_image(vm: VmRecord, providers: Collection[str], members: Iterable[NodeRecord]) -> Problem | None:
-    """Return a problem if another member could take a VM over, but only the VM's own node stores its image."""
+def sole_image(vm: VmRecord, providers: Collection[str], members: Iterable[NodeRecord], *, user: VmSpec) -> Problem | None:
+    """Return a problem if another member could take a VM over, but only the VM's own node stores an image.
+
+    Args:
+      user: the VM itself or the container that has that image.
+    """
     if vm.placement is None or set(providers) != {vm.placement.node_id}:
         return None
     able = (node for node in members if node.node_id not in providers and could_host(node, vm.spec, vm.owner))
     if (node := next(able, None)) is None:
         return None
+    image = f"the image of {user.name}" if user.runs_in else "its image"
     return Problem(
         kind="standby",
         subject=f"{vm.vm_id}/image",
-        text=f"{vm.spec.name} has no standby yet: only its own node has its image",
-        hint=f"wait for the transfer, or run on {node.name}: formation image pull {vm.spec.image[:19]}",
+        text=f"{vm.spec.name} has no standby yet: only its own node has {image}",
+        hint=f"wait for the transfer, or run on {node.name}: formation image pull {user.image[:19]}",
         account=vm.owner,
         delay_s=FIRST_COPY_DELAY_S,
         is_shared=True,

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from formation.api.node import Trouble
 from formation.core.failover import UNKNOWN_PLACEMENT
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import without_containers
 from formation.core.units import format_count
 from formation.vmm.allocator.reservations import parked_at
 from formation.vmm.dependencies import StateView
@@ -17,9 +18,10 @@ NAMED_COUNT_MAX = 5
 
 def find_stranded(view: StateView, *, is_reachable: Callable[[str], bool], name_of: Callable[[str], str]) -> dict[str, str]:
     """Map the id of each such VM to the name of its node."""
-    homes = {vm.vm_id: home for vm in view.vms() if (home := _home_of(view, vm))}
+    vms = without_containers(view.vms())
+    homes = {vm.vm_id: home for vm in vms if (home := _home_of(view, vm))}
     lost = {node_id: name_of(node_id) for node_id in set(homes.values()) if not is_reachable(node_id)}
-    unknown = (vm.vm_id for vm in view.vms() if vm.spec.recovery == UNKNOWN_PLACEMENT and view.claim(vm.vm_id) is None)
+    unknown = (vm.vm_id for vm in vms if vm.spec.recovery == UNKNOWN_PLACEMENT and view.claim(vm.vm_id) is None)
     return {vm_id: lost[home] for vm_id, home in homes.items() if home in lost} | dict.fromkeys(unknown, "an unknown node")
 
 

@@ -1,7 +1,8 @@
 """Describes VMs from the replicated state and this node's own observations.
 
 A VM's reported `phase` can differ from its record. It is `unknown` while the lease holder is unreachable, `pending` or
-`standby` with the allocator's reason while the VM is unplaced, and `placing` after the holder has lost its lease.
+`standby` with the allocator's reason while the VM is unplaced, and `placing` after the holder has lost its lease. A container
+is never shown as running while its app VM is not.
 """
 
 from __future__ import annotations
@@ -11,29 +12,32 @@ from dataclasses import dataclass
 import msgspec
 
 from formation.api.vms import Service, ShownVm
+from formation.client.vms.containers import as_vm
 from formation.core.event.pins import Pin
 from formation.core.ids import NodeId
 from formation.core.linux.architecture import AMD64
 from formation.core.model.copies import CopySummary
-from formation.core.model.workload.reasons import Reason, parse_reason
+from formation.core.model.workload.reasons import Reason, parse_reason, reports_arrival
 from formation.core.model.workload.runs import upcoming_tick
 from formation.core.model.workload.sleep import is_sleeping
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.core.spec.architectures import images_of, running_architecture
+from formation.core.spec.containers import enclosing_vm_id, mounted_volumes
 from formation.core.units import format_duration
 from formation.net.config.ipam import vm_address_text
 from formation.net.dns.index import Names
 from formation.node.owner.problem import Problem
+from formation.node.queries.containers import describe_app_vm, inherited_phase
 from formation.node.queries.copies import summarise_copies
 from formation.node.queries.full_disks import full_disks
 from formation.node.queries.local import UNKNOWN_AFTER_S, LocalNode
 from formation.node.queries.standby import missing_standby, sole_image
-from formation.releases import Capability
 from formation.state.service import Level
 from formation.vmm.allocator.reservations import parked_at
 from formation.vmm.service.conditions import Conditions
 from formation.vmm.service.explanations import Explanations
 from formation.vmm.service.guest_access import GuestAccess
+from formation.vmm.service.reports import exchanges_reports
 from formation.vmm.service.use import Uses
 
 _ENDED = (VmPhase.STOPPED, VmPhase.GONE, VmPhase.FAILED)
@@ -50,8 +54,16 @@ class VmViews:
     uses: Uses
     names: Names
 
-    def phase(self, record: VmRecord) -> tuple[VmPhase, str]:
-        """Return a VM's reported phase, and the reason for it."""
+    def phase(self, record: VmRecord, level: Level = Level.CERTIFIED) -> tuple[VmPhase, str]:
+        """Return a VM's reported phase, and the reason for it. `level` is that of the record."""
+        return self.inherited_phase(record, level) or self._own_phase(record)
+
+    def inherited_phase(self, record: VmRecord, level: Level = Level.CERTIFIED) -> tuple[VmPhase, str] | None:
+        """Return the phase of a container that its app VM keeps from running, and the reason; otherwise None."""
+        app_vm = self.local.enclosing_vm(record, level)
+        return None if app_vm is record else inherited_phase(record, app_vm, *self._own_phase(app_vm))
+
+    def _own_phase(self, record: VmRecord) -> tuple[VmPhase, str]:
         phase, reason = record.status.phase, record.status.reason
         if record.placement is None:
             reason = self.why.pending_reason(record.vm_id) or reason
@@ -87,14 +99,15 @@ class VmViews:
         if phase is not VmPhase.RUNNING or record.placement is None:
             return False
         if record.placement.node_id == self.local.node_id:
-            return self.guests.is_asleep(record.vm_id)
+            return self.guests.is_asleep(enclosing_vm_id(record))
         return is_sleeping(self.local.state.view.vm(record.vm_id, Level.OBSERVED) or record)
 
     def show(self, record: VmRecord) -> ShownVm:
         """Return a VM's API representation: its record plus the derived `phase`, `reason` and node name."""
         shown: ShownVm = msgspec.to_builtins(record)
         phase, reason = self.phase(record)
-        shown["stays"] = self.why.stay_reason(record.vm_id)
+        enclosing = self.local.enclosing_vm(record)
+        shown["stays"] = self.why.stay_reason(enclosing.vm_id)
         shown["phase"] = phase.value
         shown["status"]["is_asleep"] = self.is_asleep(record, phase)
         shown["mesh_address"], shown["mesh_ipv4"] = self.mesh_address(record), self.mesh_ipv4(record)
@@ -102,12 +115,12 @@ class VmViews:
         shown["serving"] = phase is VmPhase.RUNNING and machine is not None and self.names.is_live(machine)
         # For a running VM, the reason that it cannot leave a draining node takes precedence.
         if phase is VmPhase.RUNNING:
-            reason = shown["stays"] or self.why.wait_reason(record) or reason
+            reason = shown["stays"] or self.why.wait_reason(enclosing) or reason
         shown["reason"] = reason
         shown["node"] = self.local.node_name(record.placement.node_id) if record.placement else ""
         shown["disks_on"] = record.placement.node_id if record.placement else parked_at(self.local.state.view, record)
         shown["owner_handle"] = self.local.handle_of(record.owner)
-        if self.local.state.view.pin(record.vm_id) is not Pin.NONE:
+        if self.local.state.view.pin(enclosing.vm_id) is not Pin.NONE:
             shown["is_pinned"] = True
         if (architecture := running_architecture(record.spec)) != AMD64.name or self.local.has_other_architectures():
             shown["architecture"] = architecture
@@ -121,14 +134,26 @@ class VmViews:
         if record.spec.active_job is not None and record.spec.desired is Desired.RUNNING:
             shown["next_tick_ms"] = upcoming_tick(record.spec.active_job, record.status.job, now_ms=self.local.now_ms()) or 0
         shown["service"] = self._service(record)
-        shown["copies"] = msgspec.to_builtins(self.copies(record))
+        shown["copies"] = msgspec.to_builtins(self.copies(enclosing if mounted_volumes(record.spec) else record))
         shown["use"] = msgspec.to_builtins(self.uses.of(record))
-        shown["kernel"], shown["next_kernel"] = msgspec.to_builtins(self.uses.kernels_of(record))
+        shown["kernel"], shown["next_kernel"] = msgspec.to_builtins(self.uses.kernels_of(enclosing))
         shown["warnings"] = [{"text": one.text, "hint": one.hint} for one in self.full_disks(record)]
+        if enclosing is not record:
+            shown["app_vm"] = describe_app_vm(record, enclosing)
+        return shown
+
+    def show_as_vm(self, record: VmRecord) -> ShownVm:
+        """Like `show`, but a container also has what a client awaits after a request that concerns the whole VM."""
+        shown, outcome = as_vm(self.show(record)), self.local.enclosing_vm(record).status.reason
+        has_no_problem = shown["phase"] == VmPhase.STOPPED or (shown.get("serving") and not shown["reason"])
+        if record.spec.runs_in and has_no_problem and reports_arrival(outcome) and not reports_arrival(shown["reason"]):
+            shown["reason"] = "; ".join(filter(None, (shown["reason"], outcome)))
         return shown
 
     def missing_standby(self, record: VmRecord) -> Problem | None:
         """Return a problem if only its architecture keeps the other nodes from taking a VM over."""
+        if record.spec.runs_in:
+            return None
         view = self.local.state.view
         members = (
             [node for node in view.nodes() if view.may_write(node.node_id)] if self.local.has_other_architectures() else []
@@ -136,10 +161,15 @@ class VmViews:
         return missing_standby(record, members, now_ms=self.local.now_ms())
 
     def sole_image(self, record: VmRecord) -> Problem | None:
-        """Return a problem if the loss of a VM's node would take its image along."""
+        """Return a problem if the loss of a VM's node would take its image along, or that of one of its containers."""
+        if record.spec.runs_in:
+            return None
         view = self.local.state.view
-        members = (node for node in view.nodes() if view.may_write(node.node_id))
-        return sole_image(record, self._providers(*images_of(record.spec).values()), members)
+        for user in filter(None, map(view.vm, sorted(view.with_containers([record.vm_id])))):
+            members = (node for node in view.nodes() if view.may_write(node.node_id))
+            if problem := sole_image(record, self._providers(*images_of(user.spec).values()), members, user=user.spec):
+                return problem
+        return None
 
     def _providers(self, *digests: str) -> set[str]:
         """Return the members that store any of these images."""
@@ -156,7 +186,7 @@ class VmViews:
         view, has_quorum = self.local.state.view, record.spec.copies is None or self.local.state.status().has_quorum
         runner = view.node(record.placement.node_id) if record.placement else None
         # This node's own record keeps its old version if there has been no quorum since its upgrade.
-        if runner is None or not (runner.node_id == self.local.node_id or Capability.NODE_REPORTS.is_in(runner.version)):
+        if runner is None or not (runner.node_id == self.local.node_id or exchanges_reports(view, runner)):
             # The disks of an unplaced VM do not change. An older runner only reports falling behind, which needs a quorum.
             is_confirmed = has_quorum
         else:

@@ -110,10 +110,10 @@ class SharingApi:
         if body.action == "permit" and body.vm in self._vmm.sharing.current.policy.evicted and not local.state.view.vm(body.vm):
             result = await permit(self._vmm, body.vm, "")
         elif body.action == "permit":
-            vm = local.find_vm(body.vm)
+            vm = local.enclosing_vm(local.find_vm(body.vm))
             result = await permit(self._vmm, vm.vm_id, vm.spec.name)
         else:
-            result = await evict(local, self._vmm, local.find_vm(body.vm), stop=body.action == "stop")
+            result = await evict(local, self._vmm, local.enclosing_vm(local.find_vm(body.vm)), stop=body.action == "stop")
         await self._wait_published()
         return result
 

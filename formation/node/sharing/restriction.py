@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from formation.core.errors import ConflictError, DeniedError
 from formation.core.model.restriction import is_within, permits
 from formation.core.spec import VmRecord, VmSpec
+from formation.core.spec.containers import check_may_clone
 from formation.core.spec.kept_data import is_disposable
 from formation.node.queries.local import LocalNode
 
@@ -21,8 +22,10 @@ def check_relay(local: LocalNode, only_on: Sequence[str], relay: str, *, name: s
 
 
 def check_clone(local: LocalNode, spec: VmSpec) -> None:
-    """Raise ConflictError if a new VM would take the disks of a restricted VM to other nodes."""
+    """Raise ConflictError if a new VM would take the disks of an app VM, or those of a restricted VM to other nodes."""
     source = local.state.view.vm(spec.source.partition("/")[0]) if spec.source else None
+    if source is not None:
+        check_may_clone(source.spec)
     if source is not None and not is_within(spec.only_on, source.spec.only_on):
         raise ConflictError(
             f"cannot clone {source.spec.name}: it is restricted to {_names(local, source.spec.only_on)}, and the clone is not",

@@ -24,12 +24,14 @@ from formation.core.ids import NodeId
 from formation.core.model.copies import is_automatic
 from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.restriction import permits
-from formation.core.spec import Cordon, Desired, NodeRecord, Resources, VmRecord, VmSpec
+from formation.core.spec import Cordon, Desired, NodeRecord, PortMap, Resources, VmRecord, VmSpec
 from formation.core.spec.architectures import architectures_of, running_architecture, why_cannot_run
+from formation.core.spec.containers import without_containers
 from formation.core.spec.kept_data import is_disposable, keeps_data
 from formation.core.units import MIB
 from formation.net.config.ports import routed_conflict
 from formation.vmm.allocator.absence import Absence
+from formation.vmm.allocator.apps import app_key, app_ranks, planned_ports
 from formation.vmm.allocator.cordon import LocalCordon
 from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
@@ -68,6 +70,9 @@ class _Totals(NamedTuple):
     vms: tuple[VmRecord, ...]
     """The records from which the other fields are derived."""
     placed: tuple[VmRecord, ...]
+    """These are without containers."""
+    containers: Mapping[str, list[VmRecord]]
+    """The key is the id of their app VM."""
     holders: frozenset[str]
     """Nodes that hold a VM, or the disks of a standby replica."""
 
@@ -185,6 +190,8 @@ class Placer:
 
     def decide(self, record: VmRecord, *, as_published: bool = False) -> Decision:
         """Return where a VM would be placed now. With `as_published`, ignore what this node has not published of its policy."""
+        if record.spec.runs_in:
+            return Decision(node_id=None, why=f"it runs in {record.spec.runs_in}")
         if why := self._data_blocker(record):
             return Decision(node_id=None, why=why)
         nodes, needs = self.live_nodes(), without_stored(self.state.view, record.owner, record.spec, grown_size(record))
@@ -401,10 +408,14 @@ class Placer:
         """Return totals over the placed VMs, cached per view because there may be thousands of pending VMs."""
         vms = self.state.view.vms()
         if self._cached is None or self._cached.vms is not vms:
-            placed = tuple(vm for vm in vms if vm.placement is not None)
+            placed = tuple(vm for vm in without_containers(vms) if vm.placement is not None)
+            containers: dict[str, list[VmRecord]] = {}
+            for vm in vms:
+                if vm.spec.runs_in_id:
+                    containers.setdefault(vm.spec.runs_in_id, []).append(vm)
             holders = (vm.placement.node_id for vm in placed if vm.placement is not None)
             parked = filter(None, (self.parked_at(vm) for vm in vms if vm.placement is None))
-            self._cached = _Totals(vms, placed, frozenset((*holders, *parked)))
+            self._cached = _Totals(vms, placed, containers, frozenset((*holders, *parked)))
         return self._cached
 
     def _placed_or_pending(self) -> Iterator[VmRecord]:
@@ -431,7 +442,9 @@ class Placer:
         apart: set[str] = set()
         spread: Counter[str] = Counter()
         taken_ports: dict[str, str] = {}
-        ports = {port for port in spec.host_ports if port.host_port}
+        own_app, containers = app_key(owner, spec), self._totals().containers.get(vm_id, [])
+        present = {port for each in (spec, *(vm.spec for vm in containers)) for port in each.host_ports if port.host_port}
+        ports = present | {port for port in planned_ports(self.state.view, owner, spec, containers) if port.host_port}
         for vm in self._placed_or_pending() if spec.apart or spec.spread or ports else ():
             if vm.vm_id == vm_id:
                 continue
@@ -440,11 +453,9 @@ class Placer:
             node_id = self.node_id if is_claimed else vm.placement.node_id if vm.placement is not None else None
             if node_id is None:
                 continue
-            # A VM does not reserve a port that its node has refused it.
-            grantable = (
-                port for port in ports if not routed_conflict(self.conditions.routed_ports(node_id), vm.owner, (port,))
-            )
-            if shared_port(ports, vm) and (port := shared_port(list(grantable), vm)):
+            # A release may pass a port on within its app, so there only existing services count.
+            is_same_app = bool(own_app) and app_key(vm.owner, vm.spec) == own_app
+            if port := self._taken_port(present if is_same_app else ports, vm, node_id, counts_planned=not is_same_app):
                 taken_ports[node_id] = port
             if vm.owner != owner:
                 continue
@@ -452,6 +463,7 @@ class Placer:
                 apart.add(node_id)
             if spec.spread and vm.spec.spread == spec.spread:
                 spread[node_id] += 1
+        others = (vm for vm in self._totals().placed if vm.vm_id != vm_id)
         return Constraints(
             only_on=self._named_nodes(spec),
             architectures=architectures_of(spec),
@@ -463,6 +475,8 @@ class Placer:
             shares=spec.shares,
             owner=owner,
             copy_ranks=copy_ranks(start_points_of(self.state.view, vm_id) or ()),
+            app_key=own_app,
+            app_ranks=app_ranks(self.state.view, owner, spec, others=others, nodes=nodes),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
             | volume_rejections(self.state.view, owner, spec, nodes)
             | {
@@ -472,6 +486,20 @@ class Placer:
             }
             | {node.node_id: why for node in nodes if (why := self.conditions.why_closed(node.node_id))},
         )
+
+    def _taken_port(self, ports: Collection[PortMap], other: VmRecord, node_id: str, *, counts_planned: bool) -> str:
+        """Return one of these ports that another VM reserves on a node, for itself or for a container."""
+        if not ports:
+            return ""
+        containers = self._totals().containers.get(other.vm_id, [])
+        held = planned_ports(self.state.view, other.owner, other.spec, containers) if counts_planned else []
+        for vm in (other, *containers):
+            held += (*vm.spec.host_ports, *vm.status.ports, *vm.status.local_ports)
+        if not shared_port(ports, held):
+            return ""
+        # A VM does not reserve a port that its node has refused it.
+        routed = self.conditions.routed_ports(node_id)
+        return shared_port([port for port in ports if not routed_conflict(routed, other.owner, (port,))], held)
 
     def _where_disks_are(self, vm_id: str) -> dict[str, str]:
         """Return the label that pins a VM to the node that it awaits. A lost one must not prevent another recovery."""

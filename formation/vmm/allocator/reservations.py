@@ -19,6 +19,7 @@ from formation.core.model.sharing import AMOUNT_MAX, OPEN_POLICY, Sharing, Unuse
 from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.model.workload.sleep import is_sleeping
 from formation.core.spec import NodeRecord, Resources, VmPhase, VmRecord, VmSpec, cpu_millis_of, with_cpu_millis
+from formation.core.spec.containers import without_containers
 from formation.core.spec.kept_data import is_disposable
 from formation.core.units import MIB, format_size
 from formation.releases import Capability
@@ -112,8 +113,8 @@ class Reservations:
         return UnusedDisk(account, min(usage.disk_mib, AMOUNT_MAX))
 
     def held(self, record: VmRecord) -> Resources:
-        """Return what a VM holds on the node where it is placed."""
-        if record.placement is None:
+        """Return what a VM holds on the node where it is placed. A container holds nothing."""
+        if record.placement is None or record.spec.runs_in:
             return NOTHING
         if record.placement.node_id != self.node_id:
             return reserved_by_old_node(record) if self._is_old(record.placement.node_id) else promised(record)
@@ -189,7 +190,7 @@ class Reservations:
         """
         node = None if record.placement is None else self.node(record.placement.node_id)
         needs = without_stored(self.state.view, record.owner, record.spec, needs)
-        if node is None or fits(needs, had):
+        if node is None or record.spec.runs_in or fits(needs, had):
             return ""
         snapshot_mib = self.snapshot_mib(record)
         disk_id = "" if record.spec.recovery is None else record.spec.recovery.disk_id
@@ -246,7 +247,7 @@ class Reservations:
         incoming = dict(self.moves.promised())
         for vm_id, needs in ({key: runtime.claim_needs for key, runtime in self.runtimes.items()} | incoming).items():
             record, counted = view.vm(vm_id), holdings.get(vm_id)
-            if vm_id == but or record is None:
+            if vm_id == but or record is None or record.spec.runs_in:
                 continue
             if counted is None or counted.node_id != self.node_id:
                 counted = Holding(self.node_id, record.owner, NOTHING, NO_USAGE)
@@ -272,7 +273,7 @@ class Reservations:
         promises: dict[str, Resources] = {}
         old_promises: dict[str, Resources] = {}
         used: dict[str, dict[str, Usage]] = {}
-        for vm in vms:
+        for vm in without_containers(vms):
             if vm.placement is not None:
                 percent = vm.status.reserved_percent if is_sleeping(vm) else 100
                 holding = _holding(vm.placement.node_id, vm, promised(vm), snapshot_mib_of(vm), percent)

@@ -9,6 +9,7 @@ the choices that it wins or had won.
 5. A GPU, and a fixed host port, belong to one VM.
 6. Among the nodes that fit, those that hold a copy of the VM's disks come first, even before a spread group.
 7. A dedicated CPU uses up as many vCPUs as the node offers per host CPU. One host CPU always stays shared.
+8. After copies and spread groups, an app's VMs prefer one node. They hash by their app, so even its first VMs agree.
 """
 
 from __future__ import annotations
@@ -71,6 +72,10 @@ class Constraints:
     """Node id -> why its sharing policy rejects the VM."""
     copy_ranks: Mapping[str, int] = field(default_factory=dict)
     """Node id -> how much of the VM's data it holds; higher is better, and 0 is none."""
+    app_key: str = ""
+    """Identifies the VM's app; empty: it is in none."""
+    app_ranks: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+    """Node id -> how much of that app it has; higher is better."""
 
 
 NO_CONSTRAINTS = Constraints()
@@ -167,7 +172,7 @@ def _place_among_willing(
     nearest = [node for node in fitting if wants.copy_ranks.get(node.node_id, 0) == rank]
     fewest = min(wants.spread_counts.get(node.node_id, 0) for node in nearest)
     even = [node for node in nearest if wants.spread_counts.get(node.node_id, 0) == fewest]
-    best = max(even, key=lambda node: weight(vm_id, node.node_id))
+    best = max(even, key=lambda node: (wants.app_ranks.get(node.node_id, ()), weight(wants.app_key or vm_id, node.node_id)))
     has = "a copy and capacity" if rank else "capacity"
     return Decision(
         node_id=best.node_id,
@@ -266,13 +271,11 @@ def _no_gpu(needs: Resources, hosts: Iterable[NodeRecord]) -> str:
     return ""
 
 
-def shared_port(ports: Collection[PortMap], other: VmRecord) -> str:
-    """Return one of these fixed ports that another VM reserves, such as `8080/tcp`; empty if there is no conflict."""
+def shared_port(ports: Collection[PortMap], others: Iterable[PortMap]) -> str:
+    """Return one of these fixed ports that is among the others, such as `8080/tcp`; empty if there is no conflict."""
     if not ports:
         return ""
-    taken = {
-        (port.transport, port.host_port) for port in (*other.spec.host_ports, *other.status.ports, *other.status.local_ports)
-    }
+    taken = {(port.transport, port.host_port) for port in others}
     shared = sorted((port.host_port, port.transport) for port in ports if (port.transport, port.host_port) in taken)
     return f"{shared[0][0]}/{shared[0][1]}" if shared else ""
 

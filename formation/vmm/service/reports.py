@@ -19,8 +19,9 @@ import trio
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError
 from formation.core.ids import NodeId
+from formation.core.spec import NodeRecord
 from formation.releases import Capability
-from formation.vmm.dependencies import State, Streams
+from formation.vmm.dependencies import State, StateView, Streams
 
 log = structlog.get_logger(__name__)
 
@@ -46,6 +47,11 @@ class _Sent(Generic[T]):
     at_s: float = -math.inf
     blocked_until_s: float = -math.inf
     """Only one request is open at a time, so that an older report cannot overtake a newer one."""
+
+
+def exchanges_reports(view: StateView, node: NodeRecord) -> bool:
+    """Whether a member knows reports. The feature level proves what every member runs, whatever version its record has."""
+    return view.has_level(Capability.NODE_REPORTS.since) or Capability.NODE_REPORTS.is_in(node.version)
 
 
 class Reports(Generic[T]):
@@ -88,9 +94,7 @@ class Reports(Generic[T]):
         """Start sending the report to the members that need it, longest waiting first. Call this regularly."""
         for node_id in [one for one in self._received if self.of(one) is self._empty]:
             self._forget(node_id)
-        # The feature level proves what every member runs, whatever version its record has.
-        is_general = self._state.view.has_level(Capability.NODE_REPORTS.since)
-        nodes = (node for node in self._state.view.nodes() if is_general or Capability.NODE_REPORTS.is_in(node.version))
+        nodes = (node for node in self._state.view.nodes() if exchanges_reports(self._state.view, node))
         members = (NodeId(node.node_id) for node in nodes if node.node_id != self._node_id)
         self._sent = {one: self._sent.get(one) or _Sent() for one in members}
         due = sorted((sent.at_s, one) for one, sent in self._sent.items() if self._is_live(one) and self._is_due(sent, report))

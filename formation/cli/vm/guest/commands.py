@@ -16,6 +16,7 @@ from formation.cli.framework.command import command, root
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.context import Cli
 from formation.cli.vm.group import group
+from formation.client.vms.containers import is_app_vm
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.units import format_duration, format_size, parse_duration_s
 
@@ -170,7 +171,7 @@ def watch_use(
     interval_s = parse_duration_s(interval, what="--interval")
     found = [find_vm(cli, vm) for vm in vms or ()]
     if not vms:
-        found = [vm for vm in cli.client.fetch(LIST_VMS) if vm["phase"] == "running"]
+        found = [vm for vm in cli.client.fetch(LIST_VMS) if vm["phase"] == "running" and not is_app_vm(vm)]
     if not found:
         cli.out.rows([], (), name="vm_id", empty="No running VMs. Create one: formation create IMAGE")
         return 0

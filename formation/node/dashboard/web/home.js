@@ -51,7 +51,7 @@ function appCard(app, vms, hasOwners) {
       h("dl.facts", null, finding("Copy", app.copy), finding("Backup", app.backup)),
     ]),
     graphs(app.use),
-    h("ul.services", null, vms.map((vm) => serviceRow(vm, app.vms[vm.vm_id]))),
+    h("ul.services", null, serviceRows(app, vms)),
   ]);
 }
 
@@ -59,11 +59,20 @@ function finding(name, { tone, text, hint }) {
   return [h("dt", null, name), h("dd", null, h(`span.${tone}`, null, text), hint && h("small.line", null, withCommands(hint)))];
 }
 
-function serviceRow(vm, { tone, text, hint }) {
-  return h("li", { key: vm.vm_id }, [
+// Containers are indented below their app VM, whose use includes theirs.
+function serviceRows(app, vms) {
+  return vms.filter((vm) => !vm.app_vm).flatMap((vm) => {
+    const containers = vms.filter((each) => each.app_vm?.vm_id === vm.vm_id);
+    const remark = containers.length && vm.use ? " in total" : "";
+    return [serviceRow(vm, app.vms[vm.vm_id], remark), ...containers.map((each) => serviceRow(each, app.vms[each.vm_id], ""))];
+  });
+}
+
+function serviceRow(vm, { tone, text, hint }, remark) {
+  return h(vm.app_vm ? "li.container" : "li", { key: vm.vm_id }, [
     h("a.name", { href: `#/vm/${vm.vm_id}` }, vm.spec.name),
     h("span", null, pill(tone, text)),
-    h("small", null, vm.node && `on ${vm.node}`),
-    h("small", null, hint || useText(vm.use)),
+    h("small", null, !vm.app_vm && vm.node && `on ${vm.node}`),
+    h("small", null, hint || useText(vm.use) + remark),
   ]);
 }

@@ -96,6 +96,7 @@ function vmRow(vm, hasCopies, nowMs) {
 export function useText(use) {
   if (!use) return "–";
   const process = use.memory_bytes ? [`${use.cpu_percent} % CPU`, size(use.memory_bytes)] : [];
+  if (!use.disks.length) return process.join(" · ") || "–";
   return [...process, `${size(use.disks.reduce((sum, disk) => sum + disk.used_bytes, 0))} disk`].join(" · ");
 }
 

@@ -1,0 +1,65 @@
+"""The API's checks of requests that involve app VMs and their containers."""
+
+from __future__ import annotations
+
+from formation.core.errors import ConflictError, DeniedError
+from formation.core.event import RecordKind, VmDesired
+from formation.core.event.apps import AppReleased
+from formation.core.grants import Role
+from formation.core.spec import Desired, VmRecord, VmSpec
+from formation.node.queries.local import LocalNode
+from formation.releases import Capability
+from formation.state.machine.containers.membership import void_container
+from formation.vmm.eviction import shall_run
+
+
+def check_may_operate_app_vm(local: LocalNode, vm: VmRecord, account_id: str, *, action: str) -> None:
+    """Raise `DeniedError` if a role on a container is all that an account has for an action on the whole VM."""
+    if not vm.spec.runs_in_id:
+        return
+    role = local.state.view.role(vm.spec.runs_in_id, account_id)
+    if role is None or role < Role.OPERATOR:
+        raise DeniedError(
+            f"{vm.spec.name} runs in {vm.spec.runs_in}, and only an operator of that VM may {action}",
+            hint=f"ask its owner to do that, or to grant you the operator role on {vm.spec.runs_in}",
+        )
+
+
+def check_app_vm_follows(local: LocalNode, vm: VmRecord, event: VmDesired, account_id: str) -> None:
+    """Reject the start of a container that would wait for its app VM in vain."""
+    if not vm.spec.runs_in or event.desired is not Desired.RUNNING or event.generation <= vm.spec.generation:
+        return
+    app_vm = local.enclosing_vm(vm)
+    if event.restore or app_vm.spec.desired is not Desired.RUNNING:
+        check_may_operate_app_vm(local, vm, account_id, action="restore it" if event.restore else "start it")
+    elif not shall_run(app_vm):
+        raise ConflictError(
+            f"cannot start {vm.spec.name}: its VM {app_vm.spec.name} is down: {app_vm.status.reason or app_vm.status.phase}",
+            hint=f"formation vm start {app_vm.spec.name}",
+        )
+
+
+def check_new_member(local: LocalNode, spec: VmSpec, owner: str) -> None:
+    """Raise `ConflictError` if a new container cannot join its app VM, or if an older client requests an app VM."""
+    _check_layout_is_known(local, spec, owner)
+    if spec.runs_in:
+        app_vm = local.state.replica.state.cell(RecordKind.VM, spec.runs_in_id or "")
+        if void := void_container(spec, owner, app_vm):
+            raise ConflictError(f"cannot create {spec.name}: {void}", hint="formation up")
+
+
+def check_release(local: LocalNode, event: AppReleased, owner: str) -> None:
+    """Raise `ConflictError` if an older client repeats a release with an app VM."""
+    for service in event.content.services:
+        _check_layout_is_known(local, service.spec, owner)
+
+
+def _check_layout_is_known(local: LocalNode, spec: VmSpec, owner: str) -> None:
+    """An older client gets releases without the fields of containers. The services of such a release would not start."""
+    app = local.state.view.app(owner, spec.app.app) if spec.app and not spec.is_app_vm else None
+    recorded = (service.spec for release in (app.releases if app else ()) for service in release.services)
+    if any(each.is_app_vm and (each.app, each.image) == (spec.app, spec.image) for each in recorded):
+        raise ConflictError(
+            f"this client cannot repeat a release whose services share the VM {spec.name}",
+            hint=f"upgrade the client to version {Capability.APP_VMS.since}, or deploy the Compose file: formation up",
+        )

@@ -1,0 +1,58 @@
+"""What the other services of an app mean for the placement of one of its VMs. Pure.
+
+A release is recorded before its VMs are created, so it also tells of the services that do not exist yet.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+from formation.core.app import Outcome, release_in_use
+from formation.core.failover import is_eligible
+from formation.core.spec import NodeRecord, PortMap, VmRecord, VmSpec
+from formation.vmm.allocator.volumes import volume_rejections
+from formation.vmm.dependencies import StateView
+
+
+def app_key(owner: str, spec: VmSpec) -> str:
+    """Return what identifies a VM's app in the cluster; empty if it is in none."""
+    return f"{owner}/{spec.app.app}" if spec.app else ""
+
+
+def planned_ports(view: StateView, owner: str, app_vm: VmSpec, containers: Iterable[VmRecord]) -> list[PortMap]:
+    """Return the host ports of the containers that an app VM is yet to get."""
+    existing = {each.spec.name for each in containers}
+    planned = _planned_specs(view, owner, app_vm) if app_vm.is_app_vm else ()
+    return [port for spec in planned if spec.runs_in == app_vm.name and spec.name not in existing for port in spec.host_ports]
+
+
+def app_ranks(
+    view: StateView, owner: str, spec: VmSpec, *, others: Iterable[VmRecord], nodes: Sequence[NodeRecord]
+) -> dict[str, tuple[int, ...]]:
+    """Rank nodes by the app VMs of this app that they have, then by its other VMs, then by the services that they could take.
+
+    Args:
+      others: the other placed VMs. The members of a spread group say nothing about where their app is.
+    """
+    if not (key := app_key(owner, spec)):
+        return {}
+    app_vm_counts, vm_counts = Counter[str](), Counter[str]()
+    for vm in others:
+        if vm.placement is not None and app_key(vm.owner, vm.spec) == key and (vm.spec.is_app_vm or not vm.spec.spread):
+            counts = app_vm_counts if vm.spec.is_app_vm else vm_counts
+            counts[vm.placement.node_id] += 1
+    possible_counts = Counter(
+        node.node_id
+        for planned in _planned_specs(view, owner, spec)
+        for node in nodes
+        if not planned.runs_in and is_eligible(node, planned, owner) and not volume_rejections(view, owner, planned, (node,))
+    )
+    node_ids = (node.node_id for node in nodes)
+    return {each: (app_vm_counts[each], vm_counts[each], possible_counts[each]) for each in node_ids}
+
+
+def _planned_specs(view: StateView, owner: str, member: VmSpec) -> list[VmSpec]:
+    apps = (app for app in view.apps() if member.app and (app.owner, app.name) == (owner, member.app.app))
+    releases = (release_in_use(app.releases) for app in apps if app.releases[-1].outcome is not Outcome.REMOVED)
+    return [service.spec for release in releases for service in release.services]
