@@ -15,9 +15,10 @@ from typing import Any
 import trio
 
 from bench.macro.namespaces import Way, require_namespaces
+from formation.net.config.ipam import GATEWAY_IPV6
 from formation.net.config.plan import MTU, Change, SetPeers, SetPolicy
 from formation.net.host.cleanup import interface_of
-from formation.net.host.fabric import GATEWAY, HostFabric
+from formation.net.host.fabric import HostFabric
 from formation.net.host.kernel_relay import KernelRelay
 from formation.net.linux.namespace import remove_namespace, within
 from formation.net.nat.udp import OwnPort
@@ -125,10 +126,10 @@ class Node(mesh_node.Node):
             sh(
                 f"ip link del {nic.tap}",
                 f"ip link add {nic.tap} mtu {MTU} up type veth peer name eth1 netns {guest}",
-                f"ip addr add {GATEWAY} dev {nic.tap} nodad",
+                f"ip addr add {GATEWAY_IPV6} dev {nic.tap} nodad",
                 f"ip -n {guest} link set eth1 mtu {MTU} up",
                 f"ip -n {guest} addr add {nic.address}/128 dev eth1 nodad",
-                f"ip -n {guest} route add {nic.prefix} via {GATEWAY.ip} dev eth1",
+                f"ip -n {guest} route add {nic.prefix} via {GATEWAY_IPV6.ip} dev eth1",
             )
         # Deleting the tap device removed its route.
         self.mesh.reconcile_nowait()

@@ -27,7 +27,7 @@ from formation.core.errors import HostError
 from formation.core.files.os_errors import host_errors
 from formation.core.linux.syscalls import FilterProgram
 from formation.net.ingress.tunnel import join
-from formation.net.lease import GUEST_ADDRESS, NicLease
+from formation.net.lease import NicLease
 from formation.net.linux.namespace import open_socket, open_tap
 from formation.net.linux.netlink import Netlink, attribute
 from formation.net.mesh import MeshNic
@@ -204,7 +204,7 @@ class HeldTraffic:
 def temporary_forwards(nic: NicLease) -> list[str]:
     """Return QEMU's forwarding rules for `HeldTraffic.hand_over`. The address of each tells which port it is for."""
     return [
-        f"hostfwd=tcp:{_FIRST_TEMPORARY_ADDRESS + index}:0-{GUEST_ADDRESS}:{port.guest_port}"
+        f"hostfwd=tcp:{_FIRST_TEMPORARY_ADDRESS + index}:0-{nic.guest_address_of(port)}:{port.guest_port}"
         for index, (_, port) in enumerate(nic.forwards)
         if port.transport == "tcp"
     ]

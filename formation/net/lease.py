@@ -15,6 +15,29 @@ GUEST_ADDRESS = "10.0.2.15"
 """The address that libslirp's DHCP assigns to the guest, and the target of forwarded ports."""
 
 
+class Forward(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A port on which a hypervisor listens, and where on the user-mode network it leads."""
+
+    address: str
+    port: PortMap
+    guest_address: str = GUEST_ADDRESS
+
+    @property
+    def key(self) -> tuple[str, int]:
+        """The transport and the host port."""
+        return self.port.transport, self.port.host_port
+
+    @property
+    def listener(self) -> str:
+        """The argument of QEMU's `hostfwd_remove`."""
+        return f"{self.port.transport}:{self.address}:{self.port.host_port}"
+
+    @property
+    def rule(self) -> str:
+        """The argument of QEMU's `hostfwd_add`."""
+        return f"{self.listener}-{self.guest_address}:{self.port.guest_port}"
+
+
 class TapOffer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What a guest is asked to do about its published ports."""
 
@@ -40,6 +63,20 @@ class RunningGuest(Protocol):
 
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
         """Make the hypervisor listen on another IPv4 address. Raises `FormationError` if it cannot."""
+
+
+class RunningAppVm(Protocol):
+    """The operations on a hypervisor that the ports of containers need. They are idempotent, and raise `FormationError`."""
+
+    @property
+    def vm_id(self) -> str:
+        """The app VM's id."""
+
+    async def add_forward(self, forward: Forward) -> None:
+        """Listen on one more port."""
+
+    async def remove_forward(self, forward: Forward) -> None:
+        """Stop listening on a port."""
 
 
 class PortForwarder(Protocol):
@@ -83,12 +120,31 @@ class NicLease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     offer: TapOffer | None = None
     """The last offer that the running guest answered."""
     answer: TapAnswer | None = None
+    app_vm_id: str = ""
+    """For a container, the VM whose hypervisor and tap serve it."""
+    container_forwards: dict[str, tuple[Forward, ...]] = {}
+    """For an app VM, what has been added to its hypervisor, by container id. A sleeping guest keeps them."""
+    uncertain_forwards: tuple[Forward, ...] = ()
+    """Those that were being added or removed when the node was interrupted. The next change removes them first."""
+
+    @property
+    def added_forwards(self) -> tuple[Forward, ...]:
+        """Those of all containers."""
+        return tuple(each for forwards in self.container_forwards.values() for each in forwards)
 
     @property
     def forwards(self) -> tuple[tuple[str, PortMap], ...]:
         """Each port on which the hypervisor listens, with its address."""
-        public = self.ports if self.bind_address else ()
-        return (*((self.bind_address, port) for port in public), *((LOOPBACK, port) for port in self.local_ports))
+        return tuple((each.address, each.port) for each in (*self.forwards_to(GUEST_ADDRESS), *self.added_forwards))
+
+    def forwards_to(self, guest_address: str) -> tuple[Forward, ...]:
+        """Return the forwards for this lease's own ports."""
+        bound = ((self.bind_address, self.ports), (LOOPBACK, self.local_ports))
+        return tuple(Forward(address=on, port=port, guest_address=guest_address) for on, ports in bound if on for port in ports)
+
+    def guest_address_of(self, port: PortMap) -> str:
+        """Return the address to which one of `forwards` leads."""
+        return next((each.guest_address for each in self.added_forwards if each.port == port), GUEST_ADDRESS)
 
     @property
     def netdev(self) -> str:
@@ -96,5 +152,5 @@ class NicLease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         if self.tap:
             queues = f",queues={self.queue_count}" if self.queue_count > 1 else ""
             return f"tap,id=nic0,ifname={self.tap},script=no,downscript=no{queues}"
-        forwards = (f"hostfwd={p.transport}:{on}:{p.host_port}-{GUEST_ADDRESS}:{p.guest_port}" for on, p in self.forwards)
+        forwards = (f"hostfwd={each.rule}" for each in self.forwards_to(GUEST_ADDRESS))
         return ",".join(("user,id=nic0,ipv6=off,net=10.0.2.0/24", *forwards))

@@ -35,7 +35,7 @@ from formation.net.config.acl import Networks
 from formation.net.config.deleted_vms import DeletedVms
 from formation.net.config.external_peers import Devices, as_vm
 from formation.net.config.fabric import Fabric
-from formation.net.config.firewall import Grant, tap_of
+from formation.net.config.firewall import Grant, local_taps, tap_of
 from formation.net.config.ipam import name_server_address, node_address, vm_address_text, vm_prefix
 from formation.net.config.plan import MTU, SILENT_MS, derive, plan, recorded_address_of, tunnel_endpoint_of, tunnel_of
 from formation.net.linux.icmp import ping_through
@@ -176,22 +176,26 @@ class MeshService:
         """Request a reconciliation."""
         self._changed.set()
 
-    async def attach(self, vm_id: str) -> MeshNic | None:
+    async def attach(self, vm_id: str, app_vm_id: str = "") -> MeshNic | None:
         """Create a VM's interface, or return None if this node is not on the mesh. Idempotent.
+
+        Args:
+          app_vm_id: for a container, the VM whose interface it uses for as long as that VM is attached.
 
         Raises:
           HostError: the kernel rejected a change.
         """
         if self._fabric is None:
             return None
-        self._attached.add(vm_id)
+        if not app_vm_id:
+            self._attached.add(vm_id)
         await self._reconcile(self._fabric)
         ipv4 = self.ipv4_address(vm_id)
         return MeshNic(
             address=self.vm_address(vm_id),
             prefix=str(vm_prefix(self.network_id)),
-            mac=mac_of(vm_id, device=1),
-            tap=tap_of(vm_id),
+            mac=mac_of(app_vm_id or vm_id, device=1),
+            tap=tap_of(app_vm_id or vm_id),
             namespace=str(self._fabric.namespace),
             name_server=self.name_server,
             ipv4="" if ipv4 is None else str(ipv4),
@@ -395,7 +399,7 @@ class MeshService:
             helpers = (node for node in nodes if node.mesh is None and node.node_id != self.node_id)
             self.paths.set_helpers({NodeId(node.node_id): recorded_address_of(node) for node in helpers})
         devices = self._joined()
-        published, grants = self.published(self._attached), self.grants()
+        published, grants = self.published(local_taps(self._attached, self.vms() if self._attached else ())), self.grants()
         # A node without VMs, devices or ingress backends does not need to read the cluster's VMs.
         if self._attached or devices or published or grants or self._deleted.has_ingress_ports:
             vms = (*self.vms(), *map(as_vm, self.networks.devices()))
@@ -411,7 +415,8 @@ class MeshService:
         def ipv4_of(owner_id: str) -> IPv4Address | None:
             return kept[owner_id].ipv4 if owner_id in kept else self.ipv4_address(owner_id)
 
-        here = [vm for vm in vms if vm.vm_id in self._attached or vm.vm_id in devices]
+        taps = local_taps(self._attached, vms)
+        here = [vm for vm in vms if vm.vm_id in taps or vm.vm_id in devices]
         self._clients = {str(ip): vm for vm in here for ip in (self.vm_address(vm.vm_id), ipv4_of(vm.vm_id)) if ip}
         wanted = derive(
             own_id=self.node_id,

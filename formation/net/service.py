@@ -7,6 +7,9 @@ Rules: (1) a lease is on disk before it is used, and survives restarts of the VM
 `attach_nic` must be called while the hypervisor is not running, because it tests ports by binding them; (3) if another process
 takes a port before the hypervisor does, the hypervisor fails and the caller attaches again; (4) a lease's address is one at
 which its ports are served, or else empty.
+
+A container has a lease of its own, and is attached while its app VM runs. That VM's hypervisor starts without ports, and gets
+them from `forward_ports`.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from __future__ import annotations
 import contextlib
 import random
 import time
-from collections.abc import Callable, Collection, Iterator, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Set
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address, IPv6Network
 from itertools import chain
@@ -31,9 +34,12 @@ from formation.core.files.formats import encode_file, read_list
 from formation.core.linux.host_addresses import has_address
 from formation.core.linux.private_ranges import own_addresses
 from formation.core.spec import PortMap
+from formation.net.config.acl import Networks
 from formation.net.config.egress import EgressTarget
 from formation.net.config.port_rules import Guest, Publication
 from formation.net.config.ports import DYNAMIC_PORT_COUNT, plan_ports
+from formation.net.dns.index import Names
+from formation.net.dns.scope import Scopes
 from formation.net.host.kernel_ports import KernelPorts
 from formation.net.host.public_address import (
     ANY_IPV4,
@@ -45,7 +51,7 @@ from formation.net.host.public_address import (
     listening_of,
     source_address,
 )
-from formation.net.lease import NicLease, PortForwarder, RunningGuest, TapOffer
+from formation.net.lease import Forward, NicLease, PortForwarder, RunningAppVm, RunningGuest, TapOffer
 from formation.net.linux.namespace import is_namespace
 from formation.net.mesh import MeshService, mac_of
 from formation.supervision import TaskStatus, supervise
@@ -82,6 +88,7 @@ class NetService:
       mesh_ipv6: the mesh's IPv6 prefixes.
       guest_ipv4: returns a VM's IPv4 mesh address if its guest has it.
       may_open: returns whether a VM's ports may leave the loopback address if the public address is detected; None: unknown.
+      app_vm_of: returns the id of a container's app VM; empty for any other VM.
     """
 
     def __init__(
@@ -94,11 +101,13 @@ class NetService:
         mesh_ipv6: tuple[IPv6Network, ...] = (),
         guest_ipv4: Callable[[str], IPv4Address | None] = lambda _: None,
         may_open: Callable[[str], bool | None] = lambda _: True,
+        app_vm_of: Callable[[str], str] = lambda _: "",
     ) -> None:
         self._path = data_dir / _FILE_NAME
         self._setting = public_address
         self._detected, self._detected_s = listening_of(public_address), time.monotonic()
         self._may_open = may_open
+        self._app_vm_of = app_vm_of
         self._reach = reach
         self._mesh_ipv6 = mesh_ipv6
         self._guest_ipv4 = guest_ipv4
@@ -110,6 +119,8 @@ class NetService:
         """Whether this node's ingress uses a TCP port. The ingress sets it."""
         self._mesh: MeshService | None = None
         self.forwarder: PortForwarder | None = None
+        self.scopes = Scopes(names=Names(founders={}), networks=Networks())
+        """The names and networks by which containers are connected. The node sets it."""
         self._reserving: list[Collection[PortMap]] = []
         self._kernel: KernelPorts | None = None
         self._kernel_retry_at = 0.0
@@ -167,7 +178,7 @@ class NetService:
 
     def vms_on_mesh(self) -> tuple[str, ...]:
         """Return the ids of the VMs that have a mesh interface."""
-        return tuple(lease.vm_id for lease in self._leases.values() if lease.mesh is not None)
+        return tuple(lease.vm_id for lease in self._leases.values() if lease.mesh is not None and not lease.app_vm_id)
 
     def use_mesh(self, mesh: MeshService) -> None:
         """Give VMs a mesh interface from now on."""
@@ -203,12 +214,13 @@ class NetService:
     ) -> NicLease:
         before, listening = self._leases.get(vm_id), self._listening_for(vm_id)
         self._unmoved.pop(vm_id, None)
-        others = self._others_ports(vm_id)
+        others, app_vm_id = self._others_ports(vm_id), self._app_vm_of(vm_id)
+        own = self._bound_by_app_vm(app_vm_id)
         ports = plan_ports(
             publish,
             previous=before.ports if before else (),
             taken=others | {(p.transport, p.host_port) for p in local_ports},
-            is_free=lambda transport, port: (transport, port) in forwarded or self._is_free(listening, transport, port),
+            is_free=lambda transport, port: (transport, port) in forwarded | own or self._is_free(listening, transport, port),
             start_index=self._rng.randrange(DYNAMIC_PORT_COUNT),
             is_of_ingress=self.is_of_ingress,
         )
@@ -216,7 +228,7 @@ class NetService:
             local_ports,
             previous=before.local_ports if before else (),
             taken=others | {(p.transport, p.host_port) for p in ports},
-            is_free=partial(is_port_free, LOOPBACK),
+            is_free=lambda transport, port: (transport, port) in own or is_port_free(LOOPBACK, transport, port),
             start_index=self._rng.randrange(DYNAMIC_PORT_COUNT) if local_ports else 0,
             is_of_ingress=self.is_of_ingress,
         )
@@ -227,8 +239,53 @@ class NetService:
             ports=ports,
             local_ports=local,
             mac=mac_of(vm_id, device=0),
-            mesh=await self._mesh.attach(vm_id) if self._mesh is not None else None,
+            mesh=await self._mesh.attach(vm_id, app_vm_id) if self._mesh is not None else None,
+            app_vm_id=app_vm_id,
         )
+
+    def _bound_by_app_vm(self, app_vm_id: str) -> set[tuple[str, int]]:
+        lease = self._leases.get(app_vm_id)
+        return set() if lease is None else {each.key for each in (*lease.added_forwards, *lease.uncertain_forwards)}
+
+    async def forward_ports(self, app_vm: RunningAppVm, container_id: str, wanted: tuple[Forward, ...]) -> None:
+        """Give a running hypervisor exactly these forwards for one container. Calls for one app VM must not overlap.
+
+        Raises:
+          FormationError: a port is taken, the hypervisor has exited, or the lease cannot be written.
+        """
+        if (lease := self._leases.get(app_vm.vm_id)) is None:
+            return
+        before, keys = lease.container_forwards.get(container_id, ()), {each.key for each in wanted}
+        added = [each for each in wanted if each not in before]
+        # A deleted container may still have one of the ports.
+        removed = [each for each in lease.added_forwards if (each not in wanted if each in before else each.key in keys)]
+        removed += lease.uncertain_forwards
+        if not (added or removed):
+            return
+        kept = {vm_id: tuple(each for each in had if each not in removed) for vm_id, had in lease.container_forwards.items()}
+
+        async def record(forwards: dict[str, tuple[Forward, ...]], uncertain: Iterable[Forward]) -> None:
+            present = {vm_id: each for vm_id, each in forwards.items() if each}
+            await self._update(app_vm.vm_id, container_forwards=present, uncertain_forwards=tuple(dict.fromkeys(uncertain)))
+
+        await record(kept, (*removed, *added))
+        for each in removed:
+            await app_vm.remove_forward(each)
+        for index, each in enumerate(added):
+            try:
+                await app_vm.add_forward(each)
+            except HostError:
+                # The next `attach_nic` must see that another process has this port.
+                await app_vm.remove_forward(each)
+                await record(kept, added[:index])
+                raise
+        await record(kept | {container_id: wanted}, ())
+        self._adjust_forwarder()
+
+    def _is_served(self, lease: NicLease) -> bool:
+        """Return False for a container whose ports are closed. Its tap is up as long as its app VM is."""
+        app_vm = self._leases.get(lease.app_vm_id)
+        return not lease.app_vm_id or (app_vm is not None and lease.vm_id in app_vm.container_forwards)
 
     def check_fixed_ports(self, vm_id: str, publish: Collection[PortMap], local_ports: Collection[PortMap]) -> None:
         """Raise `HostError` if a VM that is about to move here could not have its ports. Nothing is reserved."""
@@ -299,8 +356,10 @@ class NetService:
         return self._must_move(lease) or self._next_offer(lease) is not None or lease.address != self._announcement(lease)[0]
 
     def must_move_ports(self, vm_id: str) -> bool:
-        """Return whether a VM's ports are still on a previous public address."""
-        return (lease := self._leases.get(vm_id)) is not None and self._must_move(lease)
+        """Return whether a VM's ports or its containers' are still on a previous public address."""
+        if (lease := self._leases.get(vm_id)) is None:
+            return False
+        return any(map(self._must_move, filter(None, (lease, *map(self._leases.get, lease.container_forwards)))))
 
     def postpone_recheck(self, vm_id: str) -> None:
         """Do not ask a guest again yet, because it has not run since it last answered."""
@@ -475,7 +534,7 @@ class NetService:
             )
             for lease in self.leases()
             if lease.mesh and lease.offer and lease.answer and lease.answer.is_accepted and self._has_ports(lease)
-            if lease.offer.address == str(self._guest_ipv4(lease.vm_id))
+            if lease.offer.address == str(self._guest_ipv4(lease.vm_id)) and self._is_served(lease)
         }
         running = kernel.running_taps() if guests else frozenset()
         return {vm_id: guest for vm_id, guest in guests.items() if guest.tap in running}

@@ -88,6 +88,8 @@ class Networks:
     """An index of all accounts' networks, associations, rules, devices and aliases."""
 
     def __init__(self) -> None:
+        self.serial = 0
+        """Increases with each change."""
         self._statements: dict[str, Statement] = {}
         """Keyed by the id of the value that holds the statement."""
         self._others: dict[Network, set[Network]] = {}
@@ -119,6 +121,7 @@ class Networks:
         before, after = self._statements.get(value_id), read_statement(account, key, value)
         if before == after:
             return False
+        self.serial += 1
         self._joined.clear()
         self._known.clear()
         self._counted.clear()

@@ -5,7 +5,7 @@ limits a node to its own VMs' addresses; (3) the mesh cannot reach the host: the
 answers only pings, and DNS for its own VMs and devices; (4) traffic is forwarded between tunnels only for this node's devices;
 (5) a node's address reaches only the TCP ports that are published for ingress, and so does a process without capabilities in
 the namespace, except that an owner's nodes reach the routed ports of its apps; (6) IPv4 and IPv6 have separate sets and chains,
-which are generated from one text.
+which are generated from one text. The addresses of an app VM include those of its containers.
 
 Each packet is marked with the number of its sender's group. If two groups are fully open to each other, as within a network,
 the mark and destination are in the set `whole`. Otherwise a packet passes if its sender may reach the port, or if it is a
@@ -28,6 +28,7 @@ from typing import NamedTuple
 
 from formation.core.model.vm_networks import Port
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import enclosing_vm_id
 from formation.net.config.acl import EVERYTHING, NOTHING, Access, Group, Networks
 from formation.net.linux.netns_client import ALIAS_PORT, PROBE_PORT, TUNNEL_PORT
 
@@ -103,6 +104,17 @@ def tap_of(vm_id: str) -> str:
     return (TAP_PREFIX + vm_id.partition("-")[2])[:_INTERFACE_NAME_LENGTH_MAX]
 
 
+def local_taps(attached: Collection[str], vms: Iterable[VmRecord]) -> dict[str, str]:
+    """Return the tap of each attached VM, and of each of their containers, by id."""
+    here = {vm.vm_id: vm for vm in vms if enclosing_vm_id(vm) in attached}
+    taps = {vm_id: tap_of(vm_id) for vm_id in attached}
+    for vm_id, vm in here.items():
+        # Until it is final, a record can name any VM.
+        if (enclosing := here.get(enclosing_vm_id(vm))) is not None and enclosing.owner == vm.owner:
+            taps[vm_id] = tap_of(enclosing.vm_id)
+    return taps
+
+
 def make_policy(
     vms: Iterable[VmRecord],
     *,
@@ -121,9 +133,11 @@ def make_policy(
     Returns:
       The policy, and the ids of the VMs that may communicate with a local one.
     """
-    elements = {(_set("sources", ip), f'"{tap_of(vm_id)}" . {ip}', "") for vm_id in here for ip in addresses(vm_id)}
+    vms = tuple(vms)
+    taps = local_taps(here, vms)
+    elements = {(_set("sources", ip), f'"{tap}" . {ip}', "") for vm_id, tap in taps.items() for ip in addresses(vm_id)}
     elements |= {(_set("laptops", ip), ip, "") for vm_id in devices for ip in addresses(vm_id)}
-    here |= devices
+    here = taps.keys() | devices
     near: set[_Members] = set()
     members = _gather(vms, here, networks)
     members_here = [each for each in members if each.is_here]
@@ -190,7 +204,9 @@ def _gather(vms: Iterable[VmRecord], here: Collection[str], networks: Networks) 
     for vm in vms:
         by_owner[vm.owner].append(vm)
     grouped = [(vm, networks.group_of(vm, own)) for own in by_owner.values() for vm in own]
-    found = {group: _Members(group=group, number=number) for group, number in _number({each for _, each in grouped}).items()}
+    found = {
+        group: _Members(group=group, number=number) for group, number in number_groups({each for _, each in grouped}).items()
+    }
     for vm, group in grouped:
         members = found[group]
         members.by_exposed[_ports(vm.spec.expose)].append(vm.vm_id)
@@ -218,7 +234,7 @@ def _ports(exposed: tuple[tuple[int, str], ...]) -> frozenset[Port]:
     return frozenset(Port(*each) for each in exposed)
 
 
-def _number(groups: Iterable[Group]) -> Mapping[Group, int]:
+def number_groups(groups: Iterable[Group]) -> Mapping[Group, int]:
     """Assign each group a unique number, which depends on other groups only after a hash collision."""
     taken: dict[int, Group] = {}
     for name, group in sorted((repr(group), group) for group in groups):

@@ -16,12 +16,14 @@ from __future__ import annotations
 import base64
 from functools import cache, lru_cache
 from hashlib import blake2b
-from ipaddress import IPv4Address, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv6Address, IPv6Interface, IPv6Network
 
 from formation.core.ids import NetworkId, is_vm_id, public_key_of_node
 
 GATEWAY_IPV4 = IPv4Address("169.254.1.1")
 """The guests' next hop on every tap. It is the same on every node, so that it survives migration."""
+GATEWAY_IPV6 = IPv6Interface("fe80::1/64")
+GATEWAY_MAC = bytes.fromhex("020000000001")
 NAME_SERVER_IPV4 = IPv4Address("169.254.1.53")
 """The DNS server for VMs, on every node."""
 

@@ -18,7 +18,16 @@ from formation.core.crypto.wireguard_key import proven_tunnel
 from formation.core.ids import NetworkId, is_vm_id
 from formation.core.spec import NodeRecord, VmRecord
 from formation.net.config.acl import Networks
-from formation.net.config.firewall import Element, Grant, Policy, make_ingress_policy, make_policy, make_routed_policy, tap_of
+from formation.net.config.firewall import (
+    Element,
+    Grant,
+    Policy,
+    local_taps,
+    make_ingress_policy,
+    make_policy,
+    make_routed_policy,
+    tap_of,
+)
 from formation.net.config.ipam import node_address, vm_address
 from formation.net.wireguard.device import KEEPALIVE_S, Address, Endpoint, Peer, PeerChange
 from formation.p2p.wire.multiaddrs import Scope, endpoint_of, ip_of, scope_of
@@ -183,11 +192,12 @@ def derive(
     if ports:
         policy |= make_ingress_policy(ports, own_id=own_id, node_ids=peer_ids, addresses=texts)
     policy |= make_routed_policy(grants, addresses=texts)
-    held = (vm_id for vm_id in attached if vm_id in known and holder_of(known[vm_id]) == own_id)
+    taps = local_taps(attached, known.values())
+    held = (vm_id for vm_id in taps if vm_id in known and holder_of(known[vm_id]) == own_id)
     return DesiredMesh(
         peers=peers,
         taps=frozenset(map(tap_of, attached)),
-        routes=frozenset((tap_of(vm_id), address) for vm_id in held for address in addresses(vm_id)),
+        routes=frozenset((taps[vm_id], address) for vm_id in held for address in addresses(vm_id)),
         policy=policy,
         addresses=frozenset(() if (own := ipv4_of(own_id)) is None else (own,)),
         ranges=frozenset(() if ipv4_range is None else (ipv4_range,)),

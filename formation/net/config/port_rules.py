@@ -199,7 +199,9 @@ def write_mesh_rules(wanted: Publication) -> str:
     """Return one transaction that replaces the namespace's table."""
     ports = [(guest, port, f"{port.transport} . {port.host_port}") for guest in wanted.guests for port in guest.ports]
     port_zones = _set(f"{key} : {guest.zone}" for guest, _, key in ports)
-    tap_zones = _set(f'"{guest.tap}" : {guest.zone}' for guest in wanted.guests)
+    # The containers of an app VM share a tap. The mesh firewall has verified the source address.
+    ipv4_zones = _set(f"{guest.ipv4} : {guest.zone}" for guest in wanted.guests)
+    ipv6_zones = _set(f"{guest.ipv6} : {guest.zone}" for guest in wanted.guests)
     to_ipv4 = _set(f"{key} : {guest.ipv4} . {port.guest_port}" for guest, port, key in ports)
     to_ipv6 = _set(f"{key} : {guest.ipv6} . {port.guest_port}" for guest, port, key in ports)
     senders = [(guest, port) for guest, port, _ in ports if port.transport == "udp" and wanted.source is not None]
@@ -226,8 +228,9 @@ table inet {MESH_TABLE} {{
     # IPv6 packets arrive in multicast frames.
     iifname "{UPLINK}" meta pkttype set host ct zone set meta l4proto . th dport map {port_zones} accept
     iifname "{UPLINK}" drop
-    ip daddr != {{ {GATEWAY_IPV4}, {NAME_SERVER_IPV4} }} ct zone set iifname map {tap_zones}
-    meta nfproto ipv6 ct zone set iifname map {tap_zones}
+    iifname != "{TAP_PREFIX}*" accept
+    ip daddr != {{ {GATEWAY_IPV4}, {NAME_SERVER_IPV4} }} ct zone set ip saddr map {ipv4_zones}
+    ct zone set ip6 saddr map {ipv6_zones}
   }}
   chain steer {{
     type filter hook prerouting priority mangle

@@ -50,7 +50,8 @@ class NamesFeed:
         else:
             vm_id = key if space == _PLACEMENT else object_id
             if is_vm_id(vm_id):
-                self._names.put_vm(vm_id, self._state.view.vm(vm_id))
+                for each in self._state.view.with_containers((vm_id,)):
+                    self._names.put_vm(each, self._state.view.vm(each))
 
     def _take_all(self) -> None:
         view, names = self._state.view, self._names

@@ -23,7 +23,16 @@ from formation.core.errors import HostError
 from formation.core.ids import NetworkId
 from formation.net.config.bandwidth import write_rates
 from formation.net.config.firewall import TAP_PREFIX
-from formation.net.config.ipam import GATEWAY_IPV4, NAME_SERVER_IPV4, name_server_address, node_address, node_prefix, vm_prefix
+from formation.net.config.ipam import (
+    GATEWAY_IPV4,
+    GATEWAY_IPV6,
+    GATEWAY_MAC,
+    NAME_SERVER_IPV4,
+    name_server_address,
+    node_address,
+    node_prefix,
+    vm_prefix,
+)
 from formation.net.config.plan import (
     MTU,
     Change,
@@ -45,9 +54,6 @@ from formation.net.wireguard.device import Device, NoWireGuardError, WireGuard
 from formation.net.wireguard.kernel import WireGuardKernel
 from formation.net.wireguard.userspace import WireGuardGo, find_program
 
-GATEWAY = IPv6Interface("fe80::1/64")
-"""The guests' IPv6 next hop, assigned to every tap."""
-_GATEWAY_MAC = bytes.fromhex("020000000001")
 LOOPBACK_INDEX = 1
 """The same in every network namespace."""
 _FIXED_ADDRESSES = (IPv4Address("127.0.0.1"), NAME_SERVER_IPV4)
@@ -260,7 +266,7 @@ class HostFabric:
         with open_tap(self.namespace, tap, stays=True):
             pass
         link = await _find(inside, tap)
-        await inside.set_mac(link.index, _GATEWAY_MAC)
+        await inside.set_mac(link.index, GATEWAY_MAC)
         await self._configure_tap(inside, link)
         # Bring the tap up last, because `observe` counts only taps that are up.
         await inside.raise_link(link.index, mtu=MTU)
@@ -268,7 +274,7 @@ class HostFabric:
     async def _configure_tap(self, inside: Netlink, tap: Link) -> None:
         for name, value in _TAP_SETTINGS.items():
             write_setting(self.namespace, f"/proc/sys/net/ipv4/conf/{tap.name}/{name}", value)
-        for address in (GATEWAY, IPv4Interface(GATEWAY_IPV4)):
+        for address in (GATEWAY_IPV6, IPv4Interface(GATEWAY_IPV4)):
             await inside.add_address(tap.index, address)
 
     def let_go(self) -> None:

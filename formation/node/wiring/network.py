@@ -62,10 +62,15 @@ def build_net(
         vm = state.view.vm(vm_id)
         return None if vm is None else may_open(vm, owners.accounts(), state.view.app)
 
+    def app_vm_of(vm_id: str) -> str:
+        vm = state.view.vm(vm_id)
+        return "" if vm is None else vm.spec.runs_in_id or ""
+
     return NetService(
         data_dir=settings.data_dir / "net",
         public_address=settings.address_detection or settings.public_address,
         may_open=may_open_ports,
+        app_vm_of=app_vm_of,
         rng=rng,
         reach=settings.vm_reach,
         mesh_ipv6=(vm_prefix(manifest.mesh_id), node_prefix(manifest.mesh_id)),
@@ -82,7 +87,7 @@ def build_network(
     net.use_mesh(mesh)
     announcer = Announcer(is_member=local.is_member)
     p2p.serve_stream(ROTATION_PROTOCOL, announcer.serve)
-    scopes = Scopes(
+    net.scopes = scopes = Scopes(
         names=names,
         networks=mesh.networks,
         node_id=node_id,

@@ -207,8 +207,6 @@ void start_relay(void);
 /* net/backlog.c: raise the listeners' backlogs if that is due or was requested. Returns the milliseconds until the next call. */
 int keep_backlogs(void);
 void request_backlog_scan(void);
-/* net/handshake.c: keep the kernel from repeating a SYN-ACK from this address. */
-bool send_syn_ack_once(uint32_t address);
 /* net/interfaces.c: `agent network HOME` configures all network interfaces. */
 int configure_network(void);
 /* mesh.c: configure the mesh interface. */

@@ -2,11 +2,13 @@
 #include <string.h>
 
 #include "agent.h"
+#include "net/router.h"
 
 int main(int count, char **arguments) {
     if (count < 2) return 2;
     const char *command = arguments[1];
     home = RUNTIME "/formation";
+    if (!strcmp(command, "router")) return manage_router(count - 2, arguments + 2);
     if (!strcmp(command, "watches")) return connect_watches();
     if (!strcmp(command, "use")) return print_use();
     if (!strcmp(command, "button")) return watch_power_button();

@@ -7,22 +7,18 @@
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <errno.h>
-#include <net/if.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/ioctl.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
 #include "agent.h"
+#include "net/netlink.h"
+#include "net/router.h"
 
-/* From linux/rtnetlink.h and linux/fib_rules.h, which musl does not ship. */
-enum { NEW_ADDRESS = 20, NEW_ROUTE = 24, NEW_RULE = 32, DELETE_RULE = 33, REQUEST_ACK = 5, REQUEST_ACK_CREATE = 0x405 };
-enum { NO_DUPLICATE_CHECK = 2, ADDRESS_LOCAL = 2, ROUTE_DESTINATION = 1, ROUTE_INTERFACE = 4, ROUTE_GATEWAY = 5 };
-enum { RULE_SOURCE = 2, RULE_PRIORITY = 6, RULE_SUPPRESS_LENGTH = 14, RULE_PROTOCOL = 22, RULE_SOURCE_PORTS = 23 };
-enum { MAIN_TABLE = 254, PROTOCOL_STATIC = 4, UNICAST = 1, TO_TABLE = 1, ON_LINK = 4 };
-
+/* From linux/if_addr.h and linux/rtnetlink.h. */
+enum { NO_DUPLICATE_CHECK = 2, ADDRESS_LOCAL = 2, METRIC_MTU = 2 };
 enum { REPLY_TABLE = 100, REPLY_PRIORITY = 1000, UDP_PRIORITY = 1001, RULE_PORT_MAX = 65534 };
 
 #define INTERFACE "eth1"
@@ -31,121 +27,65 @@ enum { REPLY_TABLE = 100, REPLY_PRIORITY = 1000, UDP_PRIORITY = 1001, RULE_PORT_
 /* The gateway, the name server, and the address that stands for clients on the host. */
 #define HOST_NETWORK_4 "169.254.1.0/24"
 
-struct prefix {
-    uint8_t family, size, length, address[16];
-};
-
-/* The fixed part of a route; a rule's has the same layout. */
-struct route {
-    uint8_t family, destination_length, source_length, tos, table, protocol, scope, type;
-    uint32_t flags;
-};
-
-static struct {
-    uint32_t size;
-    uint16_t type, flags;
-    uint32_t sequence, port;
-    uint8_t body[128];
-} message;
-static int netlink, failure;
-static uint32_t interface;
-
-/* Parse `ADDRESS` or `ADDRESS/LENGTH`. */
-static struct prefix parse(const char *text) {
-    char address[INET6_ADDRSTRLEN];
-    size_t end = strcspn(text, "/");
-    snprintf(address, sizeof address, "%.*s", (int)end, text);
-    struct prefix found = strchr(address, ':') ? (struct prefix){AF_INET6, 16} : (struct prefix){AF_INET, 4};
-    found.length = text[end] ? atoi(text + end + 1) : found.size * 8;
-    if (inet_pton(found.family, address, found.address) != 1) failure = EINVAL;
-    return found;
-}
-
-/* Every size here is a multiple of four, except that of a protocol number, whose padding stays zero. */
-static void append(const void *data, size_t size) {
-    memcpy((uint8_t *)&message + message.size, data, size);
-    message.size += (size + 3) & ~3u;
-}
-
-static void begin(uint16_t type, const void *header, size_t size) {
-    memset(&message, 0, sizeof message);
-    message.size = sizeof message - sizeof message.body, message.type = type, message.flags = REQUEST_ACK_CREATE;
-    append(header, size);
-}
-
-static void attribute(uint16_t type, const void *data, size_t size) {
-    append((uint16_t[]){4 + size, type}, 4);
-    append(data, size);
-}
-
-static void submit(void) {
-    /* A header of four words, then the negated error number. */
-    int32_t response[64];
-    if (send(netlink, &message, message.size, 0) < 0 || recv(netlink, response, sizeof response, 0) < 0) failure = errno;
-    else if (response[4]) failure = -response[4];
-}
-
 /* Without the flag, a service could not bind an IPv6 address until a background task of the kernel has run. */
 static void add_address(struct prefix own) {
-    begin(NEW_ADDRESS, (uint8_t[4]){own.family, own.length, NO_DUPLICATE_CHECK}, 4);
-    append(&interface, sizeof interface);
-    attribute(ADDRESS_LOCAL, own.address, own.size);
-    submit();
+    struct {
+        uint8_t family, length, flags, scope;
+        uint32_t interface;
+    } header = {own.family, own.length, NO_DUPLICATE_CHECK, .interface = interface_index(INTERFACE)};
+    begin_request(NEW_ADDRESS, &header, sizeof header);
+    add_attribute(ADDRESS_LOCAL, own.address, own.size);
+    submit_request();
 }
 
-static void add_route(const char *destination, const char *gateway, uint8_t table) {
-    struct prefix to = parse(destination), via = parse(gateway);
+static void add_route(const char *destination, uint8_t table, const char *source, uint32_t mtu) {
+    struct prefix to = parse_prefix(destination), via = parse_prefix(to.family == AF_INET ? GATEWAY_4 : GATEWAY_6);
     struct route route = {to.family, to.length, .table = table, .protocol = PROTOCOL_STATIC, .type = UNICAST};
     route.flags = to.family == AF_INET ? ON_LINK : 0;
-    begin(NEW_ROUTE, &route, sizeof route);
-    attribute(ROUTE_DESTINATION, to.address, to.size);
-    attribute(ROUTE_GATEWAY, via.address, via.size);
-    attribute(ROUTE_INTERFACE, &interface, sizeof interface);
-    submit();
+    begin_request(NEW_ROUTE, &route, sizeof route);
+    add_attribute(ROUTE_DESTINATION, to.address, to.size);
+    add_attribute(ROUTE_GATEWAY, via.address, via.size);
+    add_attribute(ROUTE_INTERFACE, &(uint32_t){interface_index(INTERFACE)}, 4);
+    if (source) add_attribute(ROUTE_SOURCE, parse_prefix(source).address, to.size);
+    if (mtu) {
+        nest_attribute(ROUTE_METRICS, "", 0);
+        add_attribute(METRIC_MTU, &mtu, sizeof mtu);
+    }
+    submit_request();
 }
 
 /* Send packets from `source` to the reply table; with a protocol, only those from these ports. */
 static void add_rule(struct prefix source, uint8_t protocol, uint16_t first_port, uint16_t last_port) {
     struct route rule = {source.family, .source_length = source.length, .table = REPLY_TABLE, .type = TO_TABLE};
-    begin(NEW_RULE, &rule, sizeof rule);
-    attribute(RULE_PRIORITY, &(uint32_t){REPLY_PRIORITY}, 4);
-    if (source.length) attribute(RULE_SOURCE, source.address, source.size);
+    begin_request(NEW_RULE, &rule, sizeof rule);
+    add_attribute(RULE_PRIORITY, &(uint32_t){REPLY_PRIORITY}, 4);
+    if (source.length) add_attribute(RULE_SOURCE, source.address, source.size);
     if (protocol) {
-        attribute(RULE_PROTOCOL, &protocol, 1);
-        attribute(RULE_SOURCE_PORTS, (uint16_t[]){first_port, last_port}, 4);
+        add_attribute(RULE_PROTOCOL, &protocol, 1);
+        add_attribute(RULE_SOURCE_PORTS, (uint16_t[]){first_port, last_port}, 4);
     }
-    submit();
+    submit_request();
 }
 
-static void bring_up(void) {
-    struct ifreq request = {.ifr_name = INTERFACE};
-    /* The address is unique, so skip duplicate address detection. */
-    write_text("/proc/sys/net/ipv6/conf/" INTERFACE "/accept_dad", "0");
-    ioctl(netlink, SIOCGIFFLAGS, &request);
-    request.ifr_flags |= IFF_UP;
-    if (ioctl(netlink, SIOCSIFFLAGS, &request)) failure = errno;
+void add_mesh_address(const char *address) {
+    struct prefix own = parse_prefix(address);
+    add_address(own);
+    /* When no IPv6 route matches, the kernel picks a source address and looks again. A rule for the address alone would
+     * therefore catch new connections to the IPv6 internet, which must fail at once. They have no source port yet. */
+    add_rule(own, own.family == AF_INET6 ? IPPROTO_TCP : 0, 1, RULE_PORT_MAX);
 }
 
-static void set_up_ipv6(const char *address, const char *prefix) {
-    size_t size;
-    add_address(parse(address));
-    add_route(prefix, GATEWAY_6, MAIN_TABLE);
-    add_route("::/0", GATEWAY_6, REPLY_TABLE);
-    /* When no route matches, the kernel picks a source address and looks again. A rule for the address alone would therefore
-     * catch new connections to the IPv6 internet, which must fail at once. They have no source port yet. */
-    add_rule(parse(address), IPPROTO_TCP, 1, RULE_PORT_MAX);
-    /* A UDP server on the wildcard address replies without a source address. */
-    char *ports = read_file(home, "/vm/mesh_udp", &size);
-    for (long port; ports && (port = strtol(ports, &ports, 10));)
-        if (port <= RULE_PORT_MAX) add_rule(parse("::/0"), IPPROTO_UDP, port, port);
+/* A UDP server on the wildcard address replies without a source address. */
+void add_mesh_udp_port(long port) {
+    if (port <= RULE_PORT_MAX) add_rule(parse_prefix("::/0"), IPPROTO_UDP, port, port);
 }
 
-static void set_up_ipv4(const char *address, const char *range) {
-    add_address(parse(address));
-    add_route(range, GATEWAY_4, MAIN_TABLE);
-    add_route(HOST_NETWORK_4, GATEWAY_4, MAIN_TABLE);
-    add_route("0.0.0.0/0", GATEWAY_4, REPLY_TABLE);
-    add_rule(parse(address), 0, 0, 0);
+void add_mesh_routes(const char *range, const char *source, uint32_t mtu) {
+    bool is_ipv6 = strchr(range, ':');
+    add_route(range, MAIN_TABLE, source, mtu);
+    add_route(is_ipv6 ? "::/0" : "0.0.0.0/0", REPLY_TABLE, source, mtu);
+    if (is_ipv6) return;
+    add_route(HOST_NETWORK_4, MAIN_TABLE, source, mtu);
     /* A client of a port that is forwarded to eth0 must not pass for a VM. */
     write_text("/proc/sys/net/ipv4/conf/eth0/rp_filter", "1");
 }
@@ -153,45 +93,56 @@ static void set_up_ipv4(const char *address, const char *range) {
 int join_mesh(void) {
     size_t size;
     char address[64], prefix[64], *ipv6 = read_file(home, "/vm/mesh", &size), *ipv4 = read_file(home, "/vm/mesh_ipv4", &size);
-    if (!(interface = if_nametoindex(INTERFACE))) return 0;
-    netlink = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, 0);
+    open_netlink();
+    if (!interface_index(INTERFACE)) return 0;
     /* Tells the host that this agent has the command `ports`. */
     symlink("agent", in_home("agent-ports"));
-    bring_up();
+    /* The address is unique, so skip duplicate address detection. */
+    write_text("/proc/sys/net/ipv6/conf/" INTERFACE "/accept_dad", "0");
+    raise_interface(INTERFACE);
     if (ipv4 && sscanf(ipv4, "%63s %63s", address, prefix) == 2) {
-        set_up_ipv4(address, prefix);
-        if (!failure) write_text(in_home("ipv4"), ipv4);
+        add_mesh_address(address);
+        add_mesh_routes(prefix, NULL, 0);
+        if (!netlink.failure) write_text(in_home("ipv4"), ipv4);
     }
-    if (ipv6 && sscanf(ipv6, "%63s %63s", address, prefix) == 2) set_up_ipv6(address, prefix);
-    if (failure) printf("formation: the mesh interface is not fully configured: %s\n", strerror(failure));
-    return failure != 0;
+    if (ipv6 && sscanf(ipv6, "%63s %63s", address, prefix) == 2) {
+        add_mesh_address(address);
+        add_mesh_routes(prefix, NULL, 0);
+        char *ports = read_file(home, "/vm/mesh_udp", &size);
+        for (long port; ports && (port = strtol(ports, &ports, 10));) add_mesh_udp_port(port);
+    }
+    if (netlink.failure) printf("formation: the mesh interface is not fully configured: %s\n", strerror(netlink.failure));
+    return netlink.failure != 0;
 }
 
 /* Route IPv4 datagrams from a port like other packets, except that the reply table replaces the default route. */
 static void add_udp_rules(uint16_t port) {
     for (uint32_t step = 0; step < 2; step++) {
         struct route rule = {AF_INET, .table = step ? REPLY_TABLE : MAIN_TABLE, .type = TO_TABLE};
-        begin(NEW_RULE, &rule, sizeof rule);
-        attribute(RULE_PRIORITY, &(uint32_t){UDP_PRIORITY + step}, 4);
-        attribute(RULE_PROTOCOL, &(uint8_t){IPPROTO_UDP}, 1);
-        attribute(RULE_SOURCE_PORTS, (uint16_t[]){port, port}, 4);
-        if (!step) attribute(RULE_SUPPRESS_LENGTH, &(uint32_t){0}, 4);
-        submit();
+        begin_request(NEW_RULE, &rule, sizeof rule);
+        add_attribute(RULE_PRIORITY, &(uint32_t){UDP_PRIORITY + step}, 4);
+        add_attribute(RULE_PROTOCOL, &(uint8_t){IPPROTO_UDP}, 1);
+        add_attribute(RULE_SOURCE_PORTS, (uint16_t[]){port, port}, 4);
+        if (!step) add_attribute(RULE_SUPPRESS_LENGTH, &(uint32_t){0}, 4);
+        submit_request();
     }
 }
 
 static void remove_udp_rules(void) {
-    for (uint32_t step = 0; step < 2; step++, failure = 0)
-        while (!failure) {
-            begin(DELETE_RULE, &(struct route){AF_INET}, sizeof(struct route));
-            message.flags = REQUEST_ACK;
-            attribute(RULE_PRIORITY, &(uint32_t){UDP_PRIORITY + step}, 4);
-            attribute(RULE_PROTOCOL, &(uint8_t){IPPROTO_UDP}, 1);
-            submit();
+    netlink.is_deleting = true;
+    for (uint32_t step = 0; step < 2; step++, netlink.failure = 0)
+        while (!netlink.failure) {
+            begin_request(NEW_RULE, &(struct route){AF_INET}, sizeof(struct route));
+            add_attribute(RULE_PRIORITY, &(uint32_t){UDP_PRIORITY + step}, 4);
+            add_attribute(RULE_PROTOCOL, &(uint8_t){IPPROTO_UDP}, 1);
+            submit_request();
         }
+    netlink.is_deleting = false;
 }
 
 enum { ON_ETH0 = 1, ON_OTHER_IPV4 = 2, ON_IPV6 = 4 };
+/* How the kernel's tables end an address in 10.0.2.0/24. */
+#define USER_MODE_DIGITS "02000A"
 
 /* Return where a port listens, apart from the loopback interface. */
 static int listeners_of(const char *transport, unsigned port) {
@@ -209,7 +160,7 @@ static int listeners_of(const char *transport, unsigned port) {
             /* Java binds an IPv4 address with an IPv6 socket. */
             const char *ipv4 = !is_ipv6 ? address : !strncmp(address, "0000000000000000FFFF0000", 24) ? address + 24 : NULL;
             if (!ipv4) found |= strcmp(address, "00000000000000000000000001000000") ? ON_IPV6 : 0;
-            else found |= !strcmp(ipv4, "0F02000A") ? ON_ETH0 : strcmp(ipv4, "0100007F") ? ON_OTHER_IPV4 : 0;
+            else found |= !strcmp(ipv4 + 2, USER_MODE_DIGITS) ? ON_ETH0 : strcmp(ipv4, "0100007F") ? ON_OTHER_IPV4 : 0;
         }
         if (file) fclose(file);
     }
@@ -233,7 +184,7 @@ int answer_ports(char **arguments) {
     char transport[4], own[64];
     unsigned port;
     bool has_ipv6 = true, routes_udp = !strcmp(arguments[1], "1");
-    netlink = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, 0);
+    open_netlink();
     if (strcmp(arguments[1], "keep")) remove_udp_rules();
     snprintf(own, sizeof own, "%s ", arguments[0]);
     if (!starts_with(in_home("ipv4"), own)) return puts("it does not have its mesh address"), remove_udp_rules(), 1;
@@ -246,10 +197,10 @@ int answer_ports(char **arguments) {
     }
     for (char **each = arguments + 2; routes_udp && *each; each++)
         if (sscanf(*each, "udp:%u", &port) == 1) {
-            if (port > RULE_PORT_MAX) failure = ERANGE;
+            if (port > RULE_PORT_MAX) netlink.failure = ERANGE;
             else add_udp_rules(port);
         }
-    if (failure) return printf("cannot add a routing rule: %s\n", strerror(failure)), remove_udp_rules(), 1;
+    if (netlink.failure) return printf("cannot add a routing rule: %s\n", strerror(netlink.failure)), remove_udp_rules(), 1;
     puts(has_ipv6 ? "ipv4 ipv6" : "ipv4");
     return 0;
 }

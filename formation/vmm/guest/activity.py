@@ -2,7 +2,7 @@
 
 Traffic is an IP packet from outside the guest. No counter has exactly those: the interfaces also count address resolution,
 and IP also counts the loopback. So both must have grown. What arrives during the VM's own health check is not counted, because
-a check may well query a database.
+a check may well query a database. The traffic between the containers of an app VM passes none of the counted interfaces.
 
 The guest is untrusted, but it can only influence when it sleeps itself, and delay the next guest's reading by the timeout.
 """
@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import trio
 
 from formation.core.errors import FormationError
-from formation.pack.guest import BUSYBOX_PROGRAM
+from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
 from formation.vmm.guest.agent import GuestAgent
 
 READ_TIMEOUT_S = 10.0
@@ -29,6 +29,8 @@ PROGRAM = (
     *(BUSYBOX_PROGRAM, "grep", "-hsE", " (01|0A) [0-9A-F]{8}:|^ *(eth|en)[^ :]*:|^Ip: [0-9]|^(Ip6InReceives|Icmp6InMsgs)"),
     *(f"/proc/net/{name}" for name in ("tcp", "tcp6", "dev", "snmp", "snmp6")),
 )
+# Prints nothing unless a container has a client from outside its app VM.
+CLIENTS_PROGRAM = (AGENT_PROGRAM, "router", "clients")
 
 _SOCKET = re.compile(rb"^ *[0-9]+: ([0-9A-F]+):([0-9A-F]{4}) ([0-9A-F]+):[0-9A-F]{4} (01|0A) ", re.MULTILINE)
 _FRAMES = re.compile(rb"^ *(?:eth|en)[^ :]*: *[0-9]+ +([0-9]{1,20})", re.MULTILINE)
@@ -71,8 +73,8 @@ def parse_counters(output: bytes) -> Counters:
 class ActivityMeter:
     """Measures how long one guest has been idle. A guest that cannot be read counts as active."""
 
-    def __init__(self, agent: GuestAgent) -> None:
-        self._agent = agent
+    def __init__(self, agent: GuestAgent, *, is_app_vm: bool = False) -> None:
+        self._agent, self._is_app_vm = agent, is_app_vm
         self._last: Counters | None = None
         self._active_at_s = trio.current_time()
         self._lock = trio.Lock()
@@ -85,7 +87,8 @@ class ActivityMeter:
         """Read the guest, and return how much longer it must be idle before it sleeps."""
         async with self._lock:
             await self._read(is_counted=True)
-        if self._last is not None and self._last.has_clients:
+        is_due = trio.current_time() >= self._active_at_s + sleep_after_s
+        if (self._last is not None and self._last.has_clients) or (is_due and await self._has_container_clients()):
             sleep_after_s = max(sleep_after_s, SILENT_CLIENT_S_MAX)
         return self._active_at_s + sleep_after_s - trio.current_time()
 
@@ -96,6 +99,12 @@ class ActivityMeter:
             await self._read(is_counted=True)
             yield
             await self._read(is_counted=False)
+
+    async def _has_container_clients(self) -> bool:
+        try:
+            return self._is_app_vm and await self._agent.run(CLIENTS_PROGRAM, timeout_s=READ_TIMEOUT_S) != (0, b"")
+        except (FormationError, trio.TooSlowError):
+            return True
 
     async def _read(self, *, is_counted: bool) -> None:
         try:

@@ -3,6 +3,8 @@
 A guest normally gets the address at boot, and then nothing is published. It lacks the address if it booted before the cluster
 had one for it, was restored from such a snapshot, or the range has changed. Its agent is therefore asked once per process and
 address. Other nodes send no IPv4 traffic to a guest that the state lists as unconfigured (`View.guest_ipv4_address`).
+
+A container gets its address from `ContainerNetworks`, and is only checked. Nothing uses the address of an app VM itself.
 """
 
 from __future__ import annotations
@@ -16,7 +18,8 @@ import trio
 
 from formation.core.errors import ConflictError, FormationError
 from formation.core.event import Ipv4Configured
-from formation.pack.guest import configure_ipv4_program
+from formation.core.spec import VmSpec
+from formation.pack.guest import BUSYBOX_PROGRAM, configure_ipv4_program
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import State
 from formation.vmm.guest.exit_reason import printable
@@ -47,12 +50,13 @@ async def watch_ipv4(vm: BootedVm, state: State, *, is_on_mesh: Callable[[], boo
     retry_s = POLL_S
     while True:
         address, network = state.view.ipv4_address(vm.vm_id), state.view.ipv4_range()
-        if address is None or network is None or vm.is_paused or not is_on_mesh():
+        record = state.view.vm(vm.vm_id)
+        if record is None or address is None or network is None or vm.is_paused or not is_on_mesh():
             await trio.sleep(POLL_S)
             continue
         try:
             if applied != (address, network):
-                applied = (address, network) if await _configure(vm, address, network) else None
+                applied = (address, network) if await _configure(vm, record.spec, address, network) else None
             is_configured = applied is not None
             if (state.view.guest_ipv4_address(vm.vm_id) is not None) != is_configured:
                 event = Ipv4Configured(address=str(address), is_configured=is_configured)
@@ -65,10 +69,14 @@ async def watch_ipv4(vm: BootedVm, state: State, *, is_on_mesh: Callable[[], boo
         await trio.sleep(retry_s)
 
 
-async def _configure(vm: BootedVm, address: IPv4Address, network: IPv4Network) -> bool:
+async def _configure(vm: BootedVm, spec: VmSpec, address: IPv4Address, network: IPv4Network) -> bool:
     """Return whether the guest now serves on this address."""
+    if spec.is_app_vm:
+        return True
+    check = (BUSYBOX_PROGRAM, "grep", "-qwF", str(address), "/proc/net/fib_trie")
+    program = check if spec.runs_in else configure_ipv4_program(str(address), str(network))
     try:
-        status, output = await vm.agent.run(configure_ipv4_program(str(address), str(network)), timeout_s=CONFIGURE_TIMEOUT_S)
+        status, output = await vm.agent.run(program, timeout_s=CONFIGURE_TIMEOUT_S)
     except ConflictError as exc:
         status, output = 1, exc.message.encode()
     if status:

@@ -32,9 +32,9 @@ from formation.net.service import NetService
 from formation.state.change_feed import Level
 from formation.vmm.allocator.scoring import fits
 from formation.vmm.dependencies import State
+from formation.vmm.devices.published_ports import GuestPorts
 from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.lifecycle.observer import VmObserver
-from formation.vmm.lifecycle.published_ports import GuestPorts
 from formation.vmm.machine.states import Present
 from formation.vmm.machine.status import Notice, derive_status
 from formation.vmm.machine.steps import Step, Trait

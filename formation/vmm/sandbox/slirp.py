@@ -4,7 +4,8 @@
 hypervisor, so it has the VM's user, limits and sandbox, and dies with it. It stays in the host's network namespace, where it
 makes the guest's connections and listens on its published ports. The hypervisor moves to a private namespace with only a bridge
 between its tap and the helper's. Guests thus get the same libslirp and addresses as under QEMU. The helper's API socket is
-removed before the hypervisor starts, so a compromised one cannot publish more ports.
+removed before the hypervisor starts, so a compromised one cannot publish more ports. The node still reaches it, through a
+descriptor that waits in the queue of one of the helper's sockets.
 
 Sources: slirp4netns(1), netdevice(7); Linux, include/uapi/linux/{if_tun,sockios}.h.
 """
@@ -12,6 +13,7 @@ Sources: slirp4netns(1), netdevice(7); Linux, include/uapi/linux/{if_tun,sockios
 import json
 import os
 import socket
+import sys
 import time
 
 from formation.core.linux.interfaces import make_bridge, make_tap, set_mtu, set_queue_length
@@ -21,6 +23,8 @@ PROGRAM = "slirp4netns"
 TAP = "world0"
 """The tap that the hypervisor opens."""
 PORT_LOST_TEXT = "cannot publish"
+KEEPER_FD = 255
+"""The helper's socket in which the descriptor of its API socket waits. It is above any that is open while a VM starts."""
 
 _HELPER_TAP, _BRIDGE = "slirp0", "bridge0"
 _GUEST_ADDRESS = "10.0.2.15"
@@ -29,9 +33,9 @@ _QUEUE_PACKET_COUNT = 16384
 # slirp4netns listens within 10 ms. This must be shorter than the node's deadline for the guard.
 _START_DEADLINE_S = 20.0
 _POLL_S = 0.002
-_ANSWER_SIZE_MAX_BYTES = 4096
-# Above any descriptor that is open while a VM starts.
-_FD_MAX = 256
+# A list of all ports of the largest app.
+_ANSWER_SIZE_MAX_BYTES = 2 * 1024 * 1024
+_READ_SIZE_BYTES = 64 * 1024
 _FAILED_STATUS = 127
 
 
@@ -50,9 +54,11 @@ def connect(program: str, run: str, *, forwards: list[str], likeness: str, alive
     """
     path = f"{run}/uplink.sock"
     held_fd, go_fd = os.pipe()
+    sender, keeper = socket.socketpair()
     helper = os.fork()
     if helper == 0:
-        _become_helper(program, path, held_fd=held_fd, alive_fd=alive_fd)
+        _become_helper(program, path, held_fd=held_fd, alive_fd=alive_fd, keeper_fd=keeper.fileno())
+    keeper.close()
     # Do not map to root, so that exec drops the capabilities in this namespace.
     enter_user_namespace(CLONE_NEWNET, is_root=False)
     for name in (TAP, _HELPER_TAP):
@@ -68,16 +74,21 @@ def connect(program: str, run: str, *, forwards: list[str], likeness: str, alive
     _wait_for(helper, path)
     for forward in forwards:
         _publish(path, *forward.split(":"))
+    with sender:
+        api_fd = os.open(path, os.O_PATH)
+        sender.sendmsg([b"+"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, api_fd.to_bytes(4, sys.byteorder))])
+        os.close(api_fd)
     os.unlink(path)
 
 
-def _become_helper(program: str, path: str, *, held_fd: int, alive_fd: int) -> None:
+def _become_helper(program: str, path: str, *, held_fd: int, alive_fd: int, keeper_fd: int) -> None:
     try:
         os.read(held_fd, 1)
         # slirp4netns never reads stdin. Its startup messages would be mistaken for hypervisor errors.
         os.dup2(alive_fd, 0)
         os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
-        os.closerange(3, _FD_MAX)
+        os.dup2(keeper_fd, KEEPER_FD)
+        os.closerange(3, KEEPER_FD)
         options = ("--enable-seccomp", f"--api-socket={path}")
         os.execv(program, [program, *options, str(os.getppid()), _HELPER_TAP])
     finally:
@@ -88,7 +99,7 @@ def _wait_for(helper: int, path: str) -> None:
     deadline_s = time.monotonic() + _START_DEADLINE_S
     while time.monotonic() < deadline_s and not os.waitpid(helper, os.WNOHANG)[0]:
         try:
-            _is_done(path, {"execute": "list_hostfwd"})
+            request(path, {"execute": "list_hostfwd"})
         except (FileNotFoundError, ConnectionError):
             time.sleep(_POLL_S)
         else:
@@ -97,15 +108,26 @@ def _wait_for(helper: int, path: str) -> None:
 
 
 def _publish(path: str, transport: str, address: str, port: str, guest_port: str) -> None:
-    here = {"proto": transport, "host_addr": address, "host_port": int(port)}
-    there = {"guest_addr": _GUEST_ADDRESS, "guest_port": int(guest_port)}
-    if not _is_done(path, {"execute": "add_hostfwd", "arguments": here | there}):
+    if not add_forward(path, transport, address, int(port), guest=(_GUEST_ADDRESS, int(guest_port))):
         raise OSError(0, f"{PORT_LOST_TEXT} {port}/{transport}")
 
 
-def _is_done(path: str, command: dict[str, object]) -> bool:
+def add_forward(path: str, transport: str, address: str, port: int, *, guest: tuple[str, int]) -> bool:
+    """Forward a host port to a guest's address and port, and return whether it was free."""
+    arguments = {"proto": transport, "host_addr": address, "host_port": port, "guest_addr": guest[0], "guest_port": guest[1]}
+    return b'"return"' in request(path, {"execute": "add_hostfwd", "arguments": arguments})
+
+
+def request(path: str, command: dict[str, object]) -> bytes:
+    """Send a command to the helper's API socket, and return the response. Raises `OSError`."""
+    response, deadline_s = b"", time.monotonic() + _START_DEADLINE_S
     with socket.socket(socket.AF_UNIX) as helper:
+        helper.settimeout(_START_DEADLINE_S)
         helper.connect(path)
         helper.sendall(json.dumps(command).encode())
         helper.shutdown(socket.SHUT_WR)
-        return b'"return"' in helper.recv(_ANSWER_SIZE_MAX_BYTES, socket.MSG_WAITALL)
+        while len(response) < _ANSWER_SIZE_MAX_BYTES and time.monotonic() < deadline_s:
+            if not (data := helper.recv(_READ_SIZE_BYTES)):
+                break
+            response += data
+    return response

@@ -87,6 +87,8 @@ int keep_backlogs(void) {
     static unsigned long known_drop_count;
     int64_t at_ms = now_ms();
     if (is_requested || at_ms >= check_at_ms) {
+        /* A container without published ports has no client on the user-mode path. */
+        if (!access(in_home("vm/unpublished"), F_OK)) return -1;
         unsigned long drop_count = read_drop_count();
         if (is_requested || drop_count != known_drop_count) raise_all();
         is_requested = false;

@@ -7,6 +7,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#define RESOLVER_ADDRESS "127.0.0.11"
+
 /* RFC 1035 section 4.1.1. */
 enum {
     DNS_PORT = 53,
@@ -43,6 +45,11 @@ void remember_answer(const uint8_t *answer, size_t size);
 size_t recall_answer(const uint8_t *query, size_t end, uint8_t *answer);
 /* Write an answer without records, and return its size. */
 size_t empty_answer(const uint8_t *query, size_t end, int code, uint8_t *answer);
+
+/* ---- local_names.c */
+
+/* Write the answer for a name that this namespace has for a container. Returns its size, or 0 for any other name. */
+size_t local_answer(unsigned number, const uint8_t *query, size_t end, uint8_t *answer);
 
 /* ---- redirect.c */
 

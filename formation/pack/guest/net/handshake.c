@@ -8,27 +8,32 @@
 #include <fcntl.h>
 #include <sys/mount.h>
 
-#include "../agent.h"
 #include "bpf.h"
+#include "router.h"
 
 enum { PROG_TYPE_SOCK_OPS = 13, ATTACH_SOCK_OPS = 3, ALLOW_MULTI = 2, TIMEOUT_INIT = 1 };
 /* Offsets in `struct bpf_sock_ops`. */
-enum { OPERATION = 0, REPLY = 4, LOCAL_IP4 = 28, IS_FULL_SOCKET = 72 };
+enum { OPERATION = 0, REPLY = 4, REMOTE_IP4 = 24, LOCAL_IP4 = 28, IS_FULL_SOCKET = 72 };
 /* TCP_RTO_MAX, at the 250 Hz of Debian's kernels. */
 enum { TIMEOUT_JIFFIES = 120 * 250 };
 
 /* Any unused directory. /sys/fs/cgroup may be the service's. */
 #define CGROUPS "/sys/fs/bpf"
 
-bool send_syn_ack_once(uint32_t address) {
+bool send_syn_ack_once(uint32_t address, uint32_t mask) {
     const struct instruction program[] = {
-        /* if (ops->op == TIMEOUT_INIT && !ops->is_fullsock && ops->local_ip4 == address) */
+        /* if (ops->op == TIMEOUT_INIT && !ops->is_fullsock && (ops->local_ip4 & mask) == address) */
         {LOAD_32, 2, 1, OPERATION, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 6, TIMEOUT_INIT},
+        {SKIP_IF_UNEQUAL_32, 2, 0, 10, TIMEOUT_INIT},
         {LOAD_32, 2, 1, IS_FULL_SOCKET, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 4, 0},
+        {SKIP_IF_UNEQUAL_32, 2, 0, 8, 0},
         {LOAD_32, 2, 1, LOCAL_IP4, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 2, address},
+        {AND_CONSTANT_32, 2, 0, 0, mask},
+        {SKIP_IF_UNEQUAL_32, 2, 0, 5, address},
+        /* if ((ops->remote_ip4 & mask) != address) */
+        {LOAD_32, 2, 1, REMOTE_IP4, 0},
+        {AND_CONSTANT_32, 2, 0, 0, mask},
+        {SKIP_IF_EQUAL_32, 2, 0, 2, address},
         /* ops->reply = TIMEOUT_JIFFIES; */
         {MOVE_CONSTANT, 2, 0, 0, TIMEOUT_JIFFIES},
         {STORE_32, 1, 2, REPLY, 0},

@@ -12,9 +12,8 @@
 #include <sys/ioctl.h>
 #include <unistd.h>
 
-#include "../agent.h"
-
-static int control;
+#include "netlink.h"
+#include "router.h"
 
 /* The IPv4 address in a file of the VM's configuration; 0.0.0.0 if the file is missing. */
 static struct sockaddr read_address(const char *name) {
@@ -27,26 +26,29 @@ static struct sockaddr read_address(const char *name) {
     return address.any;
 }
 
-static bool bring_up(struct ifreq request) {
-    if (ioctl(control, SIOCGIFFLAGS, &request)) return false;
-    request.ifr_flags |= IFF_UP;
-    return !ioctl(control, SIOCSIFFLAGS, &request);
-}
-
-static bool configure_eth0(void) {
+bool configure_eth0(void) {
     struct ifreq address = {.ifr_name = "eth0", .ifr_addr = read_address("/vm/address")};
     struct ifreq netmask = {.ifr_name = "eth0", .ifr_netmask = read_address("/vm/netmask")};
     struct rtentry route = {.rt_dst = {AF_INET}, .rt_gateway = read_address("/vm/gateway"), .rt_flags = RTF_UP | RTF_GATEWAY};
-    return !ioctl(control, SIOCSIFADDR, &address) && !ioctl(control, SIOCSIFNETMASK, &netmask) && bring_up(address)
-           && !ioctl(control, SIOCADDRT, &route)
-           && send_syn_ack_once(((struct sockaddr_in *)&address.ifr_addr)->sin_addr.s_addr);
+    int control = socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0);
+    bool is_configured = !ioctl(control, SIOCSIFADDR, &address) && !ioctl(control, SIOCSIFNETMASK, &netmask)
+                         && raise_interface("eth0") && !ioctl(control, SIOCADDRT, &route);
+    shut(&control);
+    return is_configured;
+}
+
+static bool connect_user_mode(void) {
+    struct sockaddr own = read_address("/vm/address");
+    struct sockaddr_in ipv4;
+    memcpy(&ipv4, &own, sizeof ipv4);
+    return configure_eth0() && send_syn_ack_once(ipv4.sin_addr.s_addr, UINT32_MAX);
 }
 
 int configure_network(void) {
-    control = socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0);
+    open_netlink();
     bool has_eth0 = !access(in_home("vm/address"), F_OK) && if_nametoindex("eth0");
     /* The kernel gives the loopback interface its addresses. */
-    bool is_configured = bring_up((struct ifreq){.ifr_name = "lo"}) && (!has_eth0 || configure_eth0());
+    bool is_configured = raise_interface("lo") && (!has_eth0 || connect_user_mode());
     if (!is_configured) printf("formation: the network is not fully configured: %s\n", strerror(errno));
     return (!access(in_home("vm/mesh"), F_OK) && join_mesh()) || !is_configured;
 }

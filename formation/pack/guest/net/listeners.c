@@ -10,11 +10,12 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "../agent.h"
+#include "router.h"
 
 enum {
     /* For each table. A media server opens many UDP ports. */
     LISTENER_COUNT_MAX = 1000,
+    TCP_ESTABLISHED_STATE = 0x01,
     TCP_LISTEN_STATE = 0x0A,
     UDP_UNCONNECTED_STATE = 0x07,
 };
@@ -56,4 +57,27 @@ void print_listeners(void) {
     print_table("/proc/net/tcp6", AF_INET6, SOCK_STREAM);
     print_table("/proc/net/udp", AF_INET, SOCK_DGRAM);
     print_table("/proc/net/udp6", AF_INET6, SOCK_DGRAM);
+}
+
+static void find_clients_in(const char *path, int family, void (*found)(const char *address)) {
+    char line[256], digits[33], text[INET6_ADDRSTRLEN];
+    uint8_t served[(UINT16_MAX + 1) / 8] = {0};
+    unsigned port, state;
+    FILE *file = fopen(path, "re");
+    while (file && fgets(line, sizeof line, file)) {
+        uint32_t address[4] = {0};
+        if (sscanf(line, " %*d: %*[0-9A-F]:%4x %32[0-9A-F]:%*x %x", &port, digits, &state) != 3) continue;
+        if (state == TCP_LISTEN_STATE) served[port / 8] |= 1 << port % 8;
+        if (state != TCP_ESTABLISHED_STATE || !(served[port / 8] & 1 << port % 8)) continue;
+        sscanf(digits, "%8x%8x%8x%8x", address, address + 1, address + 2, address + 3);
+        bool is_mapped = !address[0] && !address[1] && address[2] == htonl(0xFFFF);
+        inet_ntop(is_mapped ? AF_INET : family, is_mapped ? address + 3 : address, text, sizeof text);
+        if (strcmp(text, "::1") && strncmp(text, "127.", 4)) found(text);
+    }
+    if (file) fclose(file);
+}
+
+void find_clients(void (*found)(const char *address)) {
+    find_clients_in("/proc/net/tcp", AF_INET, found);
+    find_clients_in("/proc/net/tcp6", AF_INET6, found);
 }

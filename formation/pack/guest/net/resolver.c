@@ -5,6 +5,9 @@
  *   - otherwise, for a name of the cluster, NXDOMAIN if the node is down and SERVFAIL if it is silent;
  *   - otherwise the answer of the fallback server, which is the host's resolver.
  *
+ * In an app VM, each network namespace has such a server. The names of the containers come first (`local_names.c`), and
+ * without the mesh, all other queries go to the fallback server.
+ *
  * One poll loop serves UDP. Each TCP connection gets a process, which passes its queries to that loop.
  */
 #define _GNU_SOURCE
@@ -18,8 +21,8 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "../agent.h"
 #include "dns.h"
+#include "router.h"
 
 enum {
     /* The port that is really bound; see `redirect.c`. */
@@ -42,7 +45,7 @@ enum {
     RESTART_DELAY_US = 100 * 1000,
 };
 
-#define ADDRESS "127.0.0.11"
+#define USER_MODE_SERVER "10.0.2.3"
 /* NAME_SERVER_IPV4 in formation/net/config/ipam.py. */
 #define NODE_IPV4 "169.254.1.53"
 
@@ -62,6 +65,8 @@ static struct query {
 /* The number of slots that have ever been used. */
 static size_t query_count;
 static char servers[SERVER_COUNT][INET6_ADDRSTRLEN];
+/* 0: the guest's own. */
+static unsigned namespace_number;
 static int udp, tcp, raw;
 static int64_t down_until_ms;
 
@@ -78,6 +83,7 @@ static int connect_dns(const char *address, int type) {
 }
 
 static int connect_server(enum server server, int type) {
+    if (!*servers[server]) return -1;
     int fd = connect_dns(servers[server], type);
     /* The guest may have turned IPv6 off. */
     if (fd < 0 && server == NODE && !access(in_home("vm/mesh_ipv4"), F_OK)) fd = connect_dns(NODE_IPV4, type);
@@ -106,7 +112,7 @@ static void reply(struct query *query, const uint8_t *answer, size_t size) {
     if (query->is_answered) return;
     query->is_answered = true;
     struct iphdr ip = {.version = 4, .ihl = sizeof ip / 4, .ttl = 1, .protocol = IPPROTO_UDP};
-    ip.saddr = inet_addr(ADDRESS), ip.daddr = query->client.sin_addr.s_addr;
+    ip.saddr = inet_addr(RESOLVER_ADDRESS), ip.daddr = query->client.sin_addr.s_addr;
     uint16_t header[4] = {htons(DNS_PORT), query->client.sin_port, htons(sizeof header + size), 0};
     struct iovec parts[] = {{&ip, sizeof ip}, {header, sizeof header}, {(void *)answer, size}};
     struct msghdr message = {.msg_name = &query->client, .msg_namelen = sizeof query->client};
@@ -125,7 +131,7 @@ static void do_without_node(struct query *query) {
     size_t size = recall_answer(query->data, query->end, answer);
     if (size) {
         reply(query, answer, size);
-    } else if (!is_cluster_name(query->data, query->end)) {
+    } else if (!*servers[NODE] || !is_cluster_name(query->data, query->end)) {
         if (query->wait_until_ms) ask(query, FALLBACK);
     } else if (query->fds[NODE] < 0 || now_ms() < down_until_ms) {
         /* musl ignores SERVFAIL, and would wait for its timeout. This answer has no SOA record, so it is not cached. */
@@ -148,6 +154,11 @@ static void receive_query(void) {
     struct query new = {.asked_at_ms = now_ms(), .fds = {-1, -1}};
     ssize_t size = recvfrom(udp, new.data, sizeof new.data, MSG_DONTWAIT, (void *)&new.client, &(socklen_t){sizeof new.client});
     if (size < 0 || !(new.end = question_end(new.data, new.size = size)) || new.data[2] & FLAG_RESPONSE) return;
+    size_t local_size = namespace_number ? local_answer(namespace_number, new.data, new.end, known) : 0;
+    if (local_size) {
+        reply(&new, known, local_size);
+        return;
+    }
     new.wait_until_ms = new.asked_at_ms + (recall_answer(new.data, new.end, known) ? KNOWN_NAME_WAIT_MS : NODE_WAIT_MS);
     struct query *query = free_slot();
     *query = new;
@@ -193,7 +204,7 @@ static size_t read_message(int fd, uint8_t *data) {
 
 static void serve_connection(int client) {
     static uint8_t query[2 + STREAM_SIZE_MAX], answer[2 + STREAM_SIZE_MAX];
-    int loop = connect_dns(ADDRESS, SOCK_DGRAM);
+    int loop = connect_dns(RESOLVER_ADDRESS, SOCK_DGRAM);
     for (size_t query_size; alarm(IDLE_S), query_size = read_message(client, query);) {
         alarm(IDLE_S);
         ssize_t size = send(loop, query + 2, query_size - 2, 0) < 0 ? -1 : recv(loop, answer + 2, STREAM_SIZE_MAX, 0);
@@ -246,7 +257,7 @@ static void serve(void) {
 }
 
 static int open_listener(int type) {
-    struct sockaddr_in place = {.sin_family = AF_INET, .sin_port = htons(BOUND_PORT), .sin_addr = {inet_addr(ADDRESS)}};
+    struct sockaddr_in place = {.sin_family = AF_INET, .sin_port = htons(BOUND_PORT), .sin_addr = {inet_addr(RESOLVER_ADDRESS)}};
     int fd = socket(AF_INET, type | SOCK_NONBLOCK, 0), on = 1;
     /* The loopback interface is not up yet. */
     setsockopt(fd, IPPROTO_IP, IP_FREEBIND, &on, sizeof on);
@@ -255,16 +266,11 @@ static int open_listener(int type) {
     return bind(fd, (struct sockaddr *)&place, sizeof place) || (type == SOCK_STREAM && listen(fd, SOMAXCONN)) ? -1 : fd;
 }
 
-void start_resolver(void) {
-    size_t size;
-    const char *lines = read_file(home, "/vm/dns", &size);
-    /* A guest that is not on the mesh has only the fallback server. */
-    if (!lines || sscanf(lines, "nameserver %45s nameserver %45s", servers[NODE], servers[FALLBACK]) != SERVER_COUNT) return;
+static pid_t start_server(void) {
     udp = open_listener(SOCK_DGRAM), tcp = open_listener(SOCK_STREAM), raw = socket(AF_INET, SOCK_RAW, IPPROTO_RAW);
-    pid_t child = udp >= 0 && tcp >= 0 && raw >= 0 && redirect_port(inet_addr(ADDRESS), DNS_PORT, udp, tcp) ? fork() : -1;
-    if (child < 0) printf("formation: no resolver on " ADDRESS ": %s\n", strerror(errno));
-    if (child > 0 && !truncate(in_home("vm/dns"), 0)) write_text(in_home("vm/dns"), "nameserver " ADDRESS "\n");
-    if (child) return;
+    pid_t child = udp >= 0 && tcp >= 0 && raw >= 0 && redirect_port(inet_addr(RESOLVER_ADDRESS), DNS_PORT, udp, tcp) ? fork() : -1;
+    if (child < 0) printf("formation: no resolver on " RESOLVER_ADDRESS ": %s\n", strerror(errno));
+    if (child) return child;
     setsid();
     for (int fd = 0; fd < 3; fd++) close(fd);
     write_text("/proc/self/oom_score_adj", "-1000");
@@ -274,4 +280,20 @@ void start_resolver(void) {
         usleep(RESTART_DELAY_US);
     }
     serve();
+    _exit(1);
+}
+
+void start_resolver(void) {
+    size_t size;
+    const char *lines = read_file(home, "/vm/dns", &size);
+    /* A guest that is not on the mesh has only the fallback server. */
+    if (!lines || sscanf(lines, "nameserver %45s nameserver %45s", servers[NODE], servers[FALLBACK]) != SERVER_COUNT) return;
+    if (start_server() > 0 && !truncate(in_home("vm/dns"), 0)) write_text(in_home("vm/dns"), "nameserver " RESOLVER_ADDRESS "\n");
+}
+
+pid_t start_container_resolver(unsigned number, const char *node) {
+    namespace_number = number;
+    snprintf(servers[NODE], sizeof *servers, "%s", node);
+    strcpy(servers[FALLBACK], USER_MODE_SERVER);
+    return start_server();
 }

@@ -23,14 +23,14 @@ _REASON_LENGTH_MAX = 200
 class GuestPorts:
     """Implements `RunningGuest`."""
 
-    def __init__(self, vm: BootedVm) -> None:
-        self._vm = vm
+    def __init__(self, vm: BootedVm, *, command: tuple[str, ...] = (_PROGRAM, "ports", _AGENT_HOME)) -> None:
+        self._vm, self._command = vm, command
 
     async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...], *, is_repeated: bool) -> TapAnswer:
         """Run `agent ports` (see mesh.c). A guest without the command declines."""
         listed = dict.fromkeys(f"{port.transport}:{port.guest_port}" for port in ports)
         udp_rules = "keep" if is_repeated else str(int(offer.routes_udp))
-        program = (_PROGRAM, "ports", _AGENT_HOME, offer.address, udp_rules, *listed)
+        program = (*self._command, offer.address, udp_rules, *listed)
         status, output = await self._vm.agent.run(program, timeout_s=GUEST_TIMEOUT_S)
         if is_repeated and status > 1:
             # The guest could not run the check, as when it is out of memory. It has not declined.

@@ -1,0 +1,1 @@
+"""The network inside an app VM."""

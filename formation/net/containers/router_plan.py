@@ -1,0 +1,210 @@
+"""Writes the plan by which an app VM routes for its containers, without NAT or a packet filter. No I/O.
+
+A namespace has a private address on the user-mode network, and its containers' mesh addresses. A packet is routed by the table
+of its sender's `Group`, or dropped if its source is not the sender's. That table leads directly to the containers that are
+fully open to the group in both directions. Other mesh traffic goes to the node, whose firewall knows about single ports.
+
+`pack/guest/net/router.c` adds the lines in order, and removes those that the next plan lacks. A running guest may be older than
+its node, so a line's meaning must not change.
+
+| line | meaning |
+|---|---|
+| `name NAME VALUE ,N,N,` | these namespaces resolve the name to an address, or the reverse name to a label |
+| `container N ID ROLE ADDRESS PORT...` | a member of namespace N, with its hostname's address and its published TCP ports |
+| `router` | forward packets, but only by the rules below |
+| `handshake` | see `pack/guest/net/handshake.c` |
+| `namespace N [SERVER]` | a namespace with a name server; with the node's name server, it has a mesh interface |
+| `address N ADDRESS` | a mesh address in a namespace |
+| `range N PREFIX SOURCE MTU` | its routes to the mesh |
+| `udp N PORT` | its IPv6 replies from this port leave through the mesh |
+| `route TABLE PREFIX [INTERFACE [GATEWAY]]` | a route of the VM; without an interface, it drops |
+| `rule TABLE SOURCE INTERFACE` | such packets use that table |
+| `neighbour 0 ADDRESS INTERFACE [MAC]` | a fixed neighbour; without a MAC address, the VM answers for the address |
+| `end` | the plan is complete |
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Address
+
+from formation.core.model.vm_networks import Network
+from formation.core.spec import VmRecord
+from formation.net.config.acl import EVERYTHING, Group, Networks
+from formation.net.config.firewall import number_groups
+from formation.net.config.ipam import GATEWAY_IPV4, GATEWAY_IPV6, GATEWAY_MAC
+from formation.net.config.plan import MTU
+from formation.net.containers.namespaces import NUMBERS, PRIVATE_RANGE, Membership, private_address
+
+_USER_MODE_GATEWAY = "10.0.2.2"
+_ANY_IPV4, _ANY_IPV6 = "0.0.0.0/0", "::/0"
+# The kernel reserves the tables 253 to 255. Each group has two tables after these, which are for arriving packets.
+_PRIVATE_TABLE, _MESH_TABLE = 256, 257
+_LISTED = re.compile(rb"^container ([0-9]{3}) (vm-[a-z2-7]{16}) (owner|member)$", re.MULTILINE)
+_NAME = re.compile(r"[a-z0-9_.-]+")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MeshRoutes:
+    """What the namespaces need to know about the mesh."""
+
+    name_server: str
+    ipv6_prefix: str
+    ipv4_prefix: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Container:
+    """A container with its namespace and its mesh addresses, which are empty if it has none."""
+
+    record: VmRecord
+    membership: Membership
+    ipv4: str = ""
+    ipv6: str = ""
+    is_live: bool = False
+    is_deleted: bool = False
+
+    @property
+    def number(self) -> int:
+        """Its namespace."""
+        return self.membership.number
+
+    @property
+    def mesh_addresses(self) -> tuple[str, ...]:
+        """Those that it has."""
+        return tuple(filter(None, (self.ipv4, self.ipv6)))
+
+
+def write_plan(containers: Sequence[Container], *, networks: Networks, mesh: MeshRoutes | None) -> bytes:
+    """Return the input of `agent router apply`."""
+    plan = _Plan(containers, networks, mesh)
+    lines = (*plan.names(), *plan.members(), *plan.uplinks(), *plan.namespaces(), *plan.tables(), *plan.rules(), "end")
+    return "".join(f"{line}\n" for line in dict.fromkeys(lines)).encode()
+
+
+def parse_listing(output: bytes) -> tuple[bool, dict[str, Membership]]:
+    """Parse the untrusted output of `agent router list`: whether the guest is on the mesh, and each container's namespace."""
+    listed = {vm_id.decode(): Membership(int(number), role == b"owner") for number, vm_id, role in _LISTED.findall(output)}
+    return output.startswith(b"mesh\n"), {vm_id: each for vm_id, each in listed.items() if each.number in NUMBERS}
+
+
+class _Plan:
+    def __init__(self, containers: Sequence[Container], networks: Networks, mesh: MeshRoutes | None) -> None:
+        self._containers = sorted(containers, key=lambda each: (each.number, not each.membership.is_owner, each.record.vm_id))
+        self._networks, self._mesh = networks, mesh
+        self._owners = {each.number: each for each in reversed(self._containers)}
+        """The container whose addresses and networks each namespace uses for new connections."""
+        records = [each.record for each in containers]
+        self._groups = {record.vm_id: networks.group_of(record, records) for record in records}
+        self._offsets = {group: 2 * number for group, number in number_groups(set(self._groups.values())).items()}
+
+    def names(self) -> Iterator[str]:
+        by_networks: dict[tuple[str, ...], list[int]] = defaultdict(list)
+        for number, owner in self._owners.items():
+            by_networks[self._group(owner).networks].append(number)
+        viewers: dict[tuple[str, str], list[int]] = defaultdict(list)
+        for networks, numbers in by_networks.items():
+            for entry in set(self._entries(networks)):
+                viewers[entry] += numbers
+        for (name, value), numbers in sorted(viewers.items()):
+            yield f"name {name} {value} ,{','.join(map(str, sorted(numbers)))},"
+
+    def members(self) -> Iterator[str]:
+        for each in self._containers:
+            role = "owner" if each.membership.is_owner else "member"
+            ports = sorted({port.guest_port for port in each.record.spec.host_ports if port.transport == "tcp"})
+            yield " ".join(map(str, ("container", each.number, each.record.vm_id, role, self._address(each), *ports)))
+
+    def uplinks(self) -> Iterator[str]:
+        yield from ("router", "handshake")
+        # The VM itself sends ICMP errors to its containers.
+        yield from (f"rule {_PRIVATE_TABLE} {_ANY_IPV4} {interface}" for interface in ("eth0", "lo"))
+        if self._mesh is not None:
+            for source in (_ANY_IPV4, _ANY_IPV6):
+                yield from (f"rule {_MESH_TABLE} {source} {interface}" for interface in ("eth1", "lo"))
+            # The node would not answer ARP if the VM's own IPv4 address were missing or outdated.
+            yield f"neighbour 0 {GATEWAY_IPV4} eth1 {GATEWAY_MAC.hex(':')}"
+
+    def namespaces(self) -> Iterator[str]:
+        for each in self._containers:
+            yield f"namespace {each.number} {self._mesh.name_server if self._mesh else ''}".rstrip()
+            yield from (f"address {each.number} {address}" for address in each.mesh_addresses)
+            if self._mesh is None:
+                continue
+            owner = self._owners[each.number]
+            for prefix, source in ((self._mesh.ipv4_prefix, owner.ipv4), (self._mesh.ipv6_prefix, owner.ipv6)):
+                if source:
+                    yield f"range {each.number} {prefix} {source} {MTU}"
+            yield from (f"udp {each.number} {port.guest_port}" for port in each.record.spec.publish if port.transport == "udp")
+
+    def tables(self) -> Iterator[str]:
+        for each in self._containers:
+            yield from self._lines_for("route", each, offset=0)
+            yield f"neighbour 0 {private_address(each.number)} eth0"
+            yield from (f"neighbour 0 {address} eth1" for address in each.mesh_addresses)
+        for group, offset in self._offsets.items():
+            yield f"route {_PRIVATE_TABLE + offset} {PRIVATE_RANGE}"
+            yield f"route {_PRIVATE_TABLE + offset} {_ANY_IPV4} eth0 {_USER_MODE_GATEWAY}"
+            if self._mesh is not None:
+                yield f"route {_MESH_TABLE + offset} {_ANY_IPV4} eth1 {GATEWAY_IPV4}"
+                yield f"route {_MESH_TABLE + offset} {_ANY_IPV6} eth1 {GATEWAY_IPV6.ip}"
+            reached = {other for other in self._offsets if self._is_open(group, other) and self._is_open(other, group)}
+            for each in self._containers:
+                if self._group(each) in reached:
+                    yield from self._lines_for("route", each, offset=offset)
+
+    def rules(self) -> Iterator[str]:
+        for each in self._containers:
+            yield from self._lines_for("rule", each, offset=self._offsets[self._group(each)])
+
+    def _lines_for(self, kind: str, each: Container, *, offset: int) -> Iterator[str]:
+        """Yield a route to each address of a container, or a rule for the packets from it."""
+        if each is self._owners[each.number]:
+            yield f"{kind} {_PRIVATE_TABLE + offset} {private_address(each.number)} private{each.number}"
+        yield from (f"{kind} {_MESH_TABLE + offset} {address} mesh{each.number}" for address in each.mesh_addresses)
+
+    def _entries(self, networks: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+        """Yield each (name, value) that a namespace in these networks resolves."""
+        named: dict[str, list[Container]] = defaultdict(list)
+        for each in self._containers:
+            common = set(networks).intersection(self._group(self._owners[each.number]).networks)
+            if not common or each.is_deleted:
+                continue
+            if each is self._owners[each.number]:
+                yield IPv4Address(self._address(each)).reverse_pointer, each.record.spec.name
+            for name in self._names_of(each, common):
+                named[name].append(each)
+        for name, found in named.items():
+            yield from ((name, self._address(each)) for each in _preferred(found))
+
+    def _names_of(self, each: Container, networks: set[str]) -> set[str]:
+        record = each.record
+        names = {record.spec.name}
+        if original := record.spec.stands_in_for:
+            originals = [other.record for other in self._containers if other.record.spec.name == original]
+            if not originals or not each.is_live:
+                return names
+            record = originals[0]
+        names |= {record.spec.name, record.spec.app.service.lower() if record.spec.app else ""}
+        for network in networks:
+            names.update(self._networks.aliases_of(Network(record.owner, network), record.vm_id))
+        return set(filter(_NAME.fullmatch, names))
+
+    def _address(self, each: Container) -> str:
+        """Prefer the mesh address, so that a service that binds to its hostname is reached from other VMs too."""
+        return self._owners[each.number].ipv4 or private_address(each.number)
+
+    def _group(self, each: Container) -> Group:
+        return self._groups[each.record.vm_id]
+
+    def _is_open(self, source: Group, target: Group) -> bool:
+        return self._networks.access(source, target, frozenset()) == EVERYTHING
+
+
+def _preferred(found: list[Container]) -> list[Container]:
+    """Choose as the node's name server does: some clients resolve a name only once, so a stand-in is the second choice."""
+    live = [each for each in found if each.is_live]
+    return [each for each in live if not each.record.spec.stands_in_for] or live or found

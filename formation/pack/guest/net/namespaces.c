@@ -1,0 +1,204 @@
+/* The network namespaces of containers. Each looks like a plain guest's: eth0 leads to the user-mode network, eth1 to the mesh.
+ *
+ * Both are veth pairs, whose ends in the VM are `privateN` and `meshN`. The two ends have one MAC address and no ARP, so a frame
+ * that one addresses to itself is accepted by the other, and an idle pair has no timers.
+ */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <ftw.h>
+#include <limits.h>
+#include <net/if.h>
+#include <sched.h>
+#include <signal.h>
+#include <spawn.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mount.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "dns.h"
+#include "netlink.h"
+#include "router.h"
+
+/* From linux/if_link.h and linux/veth.h. */
+enum { LINK_MAC = 1, LINK_NAME = 3, LINK_MTU = 4, LINK_INFO = 18, LINK_NAMESPACE = 28, LINK_SEND_QUEUES = 31, LINK_RECEIVE_QUEUES = 32 };
+enum { INFO_KIND = 1, INFO_DATA = 2, VETH_PEER = 1 };
+enum { WALK_DESCRIPTOR_COUNT = 4 };
+
+#define NAMESPACE_FILE "namespace"
+
+struct link {
+    uint32_t family_and_type, index, flags, changed_flags;
+};
+
+/* A veth drops what exceeds its MTU, and the datagrams of published ports may exceed the mesh's. The routes have that limit. */
+static const struct pair {
+    const char *inner, *outer;
+    uint32_t mtu;
+} PAIRS[] = {{"eth0", "private", 1500}, {"eth1", "mesh", 65535}};
+
+/* A new namespace inherits the VM's forwarding. The last two are Docker's. */
+static const char *const SETTINGS[][2] = {
+    {"/proc/sys/net/ipv4/ip_forward", "0"},
+    {"/proc/sys/net/ipv6/conf/default/addr_gen_mode", "1"},
+    {"/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"},
+    {"/proc/sys/net/ipv4/ping_group_range", "0 2147483647"},
+};
+
+static int own_namespace = -1;
+static unsigned visited;
+
+static const char *directory_of(unsigned number) {
+    static char path[sizeof ROUTER_DIRECTORY + 16];
+    snprintf(path, sizeof path, ROUTER_DIRECTORY "/%u", number);
+    return path;
+}
+
+static const char *outer_name(const struct pair *pair, unsigned number) {
+    static char name[IFNAMSIZ];
+    snprintf(name, sizeof name, "%s%u", pair->outer, number);
+    return name;
+}
+
+static bool join(unsigned number) {
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s/" NAMESPACE_FILE, directory_of(number));
+    int fd = open(path, O_RDONLY | O_CLOEXEC);
+    bool has_joined = fd >= 0 && !setns(fd, CLONE_NEWNET);
+    shut(&fd);
+    return has_joined;
+}
+
+static bool replace_value(const char *name, const char *text) {
+    unlink(in_home(name));
+    return write_text(in_home(name), text);
+}
+
+static bool write_private_address(unsigned number) {
+    char line[32];
+    snprintf(line, sizeof line, PRIVATE_ADDRESS "\n", number);
+    return replace_value("vm/address", line);
+}
+
+bool visit_namespace(unsigned number) {
+    if (own_namespace < 0) own_namespace = open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC);
+    home = directory_of(number);
+    if (number == visited && netlink.fd >= 0) return true;
+    if (number ? !join(number) : setns(own_namespace, CLONE_NEWNET)) return false;
+    visited = number;
+    open_netlink();
+    return true;
+}
+
+bool set_interface_option(const char *family, const char *interface, const char *name, const char *value) {
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "/proc/sys/net/%s/conf/%s/%s", family, interface, name);
+    return write_text(path, value);
+}
+
+/* ---- creating and destroying */
+
+static void describe_end(const char *name, const struct pair *pair, unsigned number) {
+    add_attribute(LINK_NAME, name, strlen(name) + 1);
+    add_attribute(LINK_MAC, (uint8_t[]){2, pair - PAIRS, 10, 0, 2, number}, 6);
+    add_attribute(LINK_MTU, &pair->mtu, 4);
+    /* The default is a queue for each CPU that could be plugged in. */
+    add_attribute(LINK_SEND_QUEUES, &(uint32_t){1}, 4);
+    add_attribute(LINK_RECEIVE_QUEUES, &(uint32_t){1}, 4);
+}
+
+static void create_pair(const struct pair *pair, unsigned number) {
+    const struct link link = {.flags = IFF_NOARP, .changed_flags = IFF_NOARP};
+    begin_request(NEW_LINK, &link, sizeof link);
+    describe_end(pair->inner, pair, number);
+    nest_attribute(LINK_INFO, "", 0);
+    add_attribute(INFO_KIND, "veth", sizeof "veth");
+    nest_attribute(INFO_DATA, "", 0);
+    nest_attribute(VETH_PEER, &link, sizeof link);
+    describe_end(outer_name(pair, number), pair, number);
+    add_attribute(LINK_NAMESPACE, &own_namespace, 4);
+    submit_request();
+    if (!netlink.failure) raise_interface(pair->inner);
+}
+
+/* A fork of this process would keep the plans in memory. */
+static bool spawn_resolver(const char *node) {
+    char *arguments[] = {"agent", "router", "resolve", strrchr(home, '/') + 1, (char *)node, NULL};
+    pid_t child;
+    int status;
+    if ((errno = posix_spawn(&child, "/proc/self/exe", NULL, NULL, arguments, environ))) return false;
+    if (waitpid(child, &status, 0) != child) return false;
+    errno = WIFEXITED(status) ? WEXITSTATUS(status) : EINTR;
+    return !errno;
+}
+
+bool create_namespace(unsigned number, const char *node) {
+    const struct pair *end = PAIRS + (*node ? 2 : 1);
+    home = directory_of(number);
+    make_directories(in_home("vm"));
+    if (!write_private_address(number) || !replace_value("vm/netmask", "255.255.255.0") || !replace_value("vm/gateway", "10.0.2.2"))
+        return false;
+    if (!write_text(in_home(NAMESPACE_FILE), "") || unshare(CLONE_NEWNET)) return false;
+    visited = number;
+    open_netlink();
+    if (mount("/proc/self/ns/net", in_home(NAMESPACE_FILE), NULL, MS_BIND, NULL)) return false;
+    for (size_t i = 0; i < sizeof SETTINGS / sizeof *SETTINGS; i++) write_text(SETTINGS[i][0], SETTINGS[i][1]);
+    raise_interface("lo");
+    for (const struct pair *pair = PAIRS; pair < end; pair++) create_pair(pair, number);
+    if ((errno = netlink.failure) || !configure_eth0() || !spawn_resolver(node) || !visit_namespace(0)) return false;
+    for (const struct pair *pair = PAIRS; pair < end; pair++) raise_interface(outer_name(pair, number));
+    errno = netlink.failure;
+    return !errno;
+}
+
+static int remove_entry(const char *path, const struct stat *status, int kind, struct FTW *place) { return remove(path); }
+
+void destroy_namespace(unsigned number) {
+    home = directory_of(number);
+    if (access(home, F_OK)) return;
+    char *resolver = read_file(home, "/resolver", &(size_t){0});
+    if (resolver && atoi(resolver) > 1) kill(-atoi(resolver), SIGKILL);
+    free(resolver);
+    /* The kernel would remove them only some time after the last process has left, and their names may be needed sooner. */
+    netlink.is_deleting = true;
+    for (size_t i = 0; i < sizeof PAIRS / sizeof *PAIRS; i++) {
+        struct link link = {.index = interface_index(outer_name(PAIRS + i, number))};
+        if (!link.index) continue;
+        begin_request(NEW_LINK, &link, sizeof link);
+        submit_request();
+    }
+    netlink.is_deleting = false;
+    umount2(in_home(NAMESPACE_FILE), MNT_DETACH);
+    nftw(home, remove_entry, WALK_DESCRIPTOR_COUNT, FTW_DEPTH | FTW_PHYS);
+}
+
+/* ---- a container's side */
+
+/* `words` has the hostname's address, and then the published TCP ports. */
+static bool write_settings(unsigned number, char *words) {
+    bool has_ports = strchr(words, ' '), is_on_mesh = sscanf(words, PRIVATE_ADDRESS, &(unsigned){0}) != 1;
+    for (char *space; (space = strchr(words, ' '));) *space = '\n';
+    unlink(in_home("vm/relay"));
+    if (has_ports && is_on_mesh && !replace_value("vm/relay", words)) return false;
+    if (!has_ports && !replace_value("vm/unpublished", "")) return false;
+    return write_private_address(number) && replace_value("vm/hostname_address", strsep(&words, "\n"))
+           && replace_value("vm/dns", "nameserver " RESOLVER_ADDRESS "\n");
+}
+
+const char *enter_container_network(const char *id) {
+    const char *why = "the node has not prepared its network";
+    char *plan = read_file(ROUTER_PLAN, "", &(size_t){0}), found[64];
+    for (char *rest = plan, *line; (line = strsep(&rest, "\n"));) {
+        unsigned number;
+        int at = 0;
+        if (sscanf(line, "container %u %63s %*s %n", &number, found, &at) != 2 || strcmp(found, id)) continue;
+        if (!join(number)) why = "cannot enter its network namespace";
+        else why = write_settings(number, line + at) ? NULL : "cannot write its network settings";
+        break;
+    }
+    free(plan);
+    return why;
+}

@@ -1,0 +1,58 @@
+/* The network of an app VM's containers. formation/net/containers/router_plan.py describes it, and the lines of a plan. */
+#ifndef ROUTER_H
+#define ROUTER_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "../agent.h"
+
+/* Has the plan, and a directory for each namespace, which is the `home` of its name server. */
+#define ROUTER_DIRECTORY RUNTIME "/network"
+#define ROUTER_PLAN ROUTER_DIRECTORY "/plan"
+/* As in formation/net/containers/namespaces.py. */
+#define PRIVATE_ADDRESS "10.0.2.%u"
+#define PRIVATE_RANGE "10.0.2.128"
+#define PRIVATE_MASK "255.255.255.128"
+
+/* ---- router.c */
+
+/* `agent router …`; returns the exit status. */
+int manage_router(int count, char **arguments);
+
+/* ---- router_steps.c */
+
+/* Add or remove what one line of a plan describes. Returns 0 or an error number. */
+int apply_router_step(const char *line, bool is_wanted);
+
+/* ---- namespaces.c */
+
+/* Move the caller into a container's namespace, and write its addresses and name server to `vm/`. Returns NULL, or why not. */
+const char *enter_container_network(const char *id);
+/* Switch this process, its `home` and its netlink socket to a namespace; 0 is the VM's own. */
+bool visit_namespace(unsigned number);
+/* These two are called in the VM's namespace. `node` is the node's name server, or empty without the mesh. */
+bool create_namespace(unsigned number, const char *node);
+void destroy_namespace(unsigned number);
+/* Returns whether the setting /proc/sys/net/FAMILY/conf/INTERFACE/NAME was written. */
+bool set_interface_option(const char *family, const char *interface, const char *name, const char *value);
+
+/* ---- ../mesh.c; these send netlink requests for eth1 */
+
+void add_mesh_address(const char *address);
+/* `source` may be NULL, and `mtu` may be 0. */
+void add_mesh_routes(const char *range, const char *source, uint32_t mtu);
+void add_mesh_udp_port(long port);
+
+/* ---- interfaces.c, handshake.c, resolver.c, listeners.c */
+
+/* Give eth0 the address, netmask and gateway in `vm/`. */
+bool configure_eth0(void);
+/* Keep the kernel from repeating a SYN-ACK from this range to an address outside it. */
+bool send_syn_ack_once(uint32_t address, uint32_t mask);
+/* Start the name server of the present namespace in the background. Returns its process group, or -1. */
+pid_t start_container_resolver(unsigned number, const char *node);
+/* Pass on the remote address of each open TCP connection to a listener, except on the loopback interface. */
+void find_clients(void (*found)(const char *address));
+
+#endif

@@ -1,0 +1,152 @@
+/* Carries out or undoes one line of the router's plan: `KIND NUMBER WORD...`. */
+#define _GNU_SOURCE
+#include <arpa/inet.h>
+#include <errno.h>
+#include <netinet/ether.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "netlink.h"
+#include "router.h"
+
+/* From linux/neighbour.h and linux/fib_rules.h. */
+enum { NEIGHBOUR_ADDRESS = 1, NEIGHBOUR_MAC = 2, PERMANENT = 0x80, PROXY = 8, INVERTED = 2 };
+enum { LOOKUP_PRIORITY = 100, DROP_PRIORITY = 200 };
+
+struct step {
+    char kind[16];
+    uint32_t number;
+    char words[3][64];
+};
+
+static void check(bool has_succeeded) {
+    if (!has_succeeded) netlink.failure = errno;
+}
+
+static void drop_other_packets(uint8_t family) {
+    begin_request(NEW_RULE, &(struct route){family, .type = BLACKHOLE, .flags = INVERTED}, sizeof(struct route));
+    add_attribute(RULE_PRIORITY, &(uint32_t){DROP_PRIORITY}, 4);
+    add_attribute(RULE_INPUT, "lo", sizeof "lo");
+    submit_request();
+}
+
+static void set_router(const struct step *step) {
+    drop_other_packets(AF_INET);
+    drop_other_packets(AF_INET6);
+    if (netlink.failure) return;
+    check(write_text("/proc/sys/net/ipv4/ip_forward", "1"));
+    check(set_interface_option("ipv6", "all", "forwarding", "1"));
+    check(set_interface_option("ipv6", "all", "proxy_ndp", "1"));
+    check(set_interface_option("ipv6", "default", "addr_gen_mode", "1"));
+    /* A client of a published port must not pass for a container. */
+    check(set_interface_option("ipv4", "eth0", "rp_filter", "1"));
+}
+
+static void set_handshake(const struct step *step) {
+    if (!netlink.is_deleting) check(send_syn_ack_once(inet_addr(PRIVATE_RANGE), inet_addr(PRIVATE_MASK)));
+}
+
+static void set_namespace(const struct step *step) {
+    bool is_wanted = !netlink.is_deleting;
+    destroy_namespace(step->number);
+    if (is_wanted) check(create_namespace(step->number, step->words[0]));
+}
+
+static void set_address(const struct step *step) { add_mesh_address(step->words[0]); }
+
+static void set_udp(const struct step *step) { add_mesh_udp_port(atoi(step->words[0])); }
+
+static void set_range(const struct step *step) {
+    const char *range = step->words[0], *source = step->words[1];
+    add_mesh_routes(range, source, atoi(step->words[2]));
+    if (strchr(range, ':')) return;
+    /* For `answer_ports` and the name server. */
+    char line[sizeof step->words];
+    snprintf(line, sizeof line, "%s %s\n", source, range);
+    for (const char **name = (const char *[]){"ipv4", "vm/mesh_ipv4", NULL}; *name; name++) {
+        unlink(in_home(*name));
+        if (!netlink.is_deleting) check(write_text(in_home(*name), line));
+    }
+}
+
+static void set_route(const struct step *step) {
+    const char *interface = step->words[1], *gateway = step->words[2];
+    struct prefix to = parse_prefix(step->words[0]);
+    struct route route = {to.family, to.length, .protocol = PROTOCOL_STATIC, .type = *interface ? UNICAST : BLACKHOLE};
+    route.flags = *gateway && to.family == AF_INET ? ON_LINK : 0;
+    begin_request(NEW_ROUTE, &route, sizeof route);
+    add_attribute(ROUTE_TABLE, &step->number, 4);
+    add_attribute(ROUTE_DESTINATION, to.address, to.size);
+    if (*interface) add_attribute(ROUTE_INTERFACE, &(uint32_t){interface_index(interface)}, 4);
+    if (*gateway) add_attribute(ROUTE_GATEWAY, parse_prefix(gateway).address, to.size);
+    submit_request();
+}
+
+static void set_rule(const struct step *step) {
+    struct prefix from = parse_prefix(step->words[0]);
+    begin_request(NEW_RULE, &(struct route){from.family, .source_length = from.length, .type = TO_TABLE}, sizeof(struct route));
+    add_attribute(RULE_PRIORITY, &(uint32_t){LOOKUP_PRIORITY}, 4);
+    add_attribute(RULE_TABLE, &step->number, 4);
+    add_attribute(RULE_INPUT, step->words[1], strlen(step->words[1]) + 1);
+    if (from.length) add_attribute(RULE_SOURCE, from.address, from.size);
+    submit_request();
+}
+
+static void set_neighbour(const struct step *step) {
+    const char *interface = step->words[1];
+    const struct ether_addr *mac = *step->words[2] ? ether_aton(step->words[2]) : NULL;
+    struct prefix neighbour = parse_prefix(step->words[0]);
+    struct {
+        uint8_t family, padding[3];
+        uint32_t index;
+        uint16_t state;
+        uint8_t flags, type;
+    } header = {neighbour.family, .index = interface_index(interface), .state = PERMANENT, .flags = mac ? 0 : PROXY};
+    begin_request(NEW_NEIGHBOUR, &header, sizeof header);
+    add_attribute(NEIGHBOUR_ADDRESS, neighbour.address, neighbour.size);
+    if (mac) add_attribute(NEIGHBOUR_MAC, mac, sizeof *mac);
+    submit_request();
+    /* The kernel would wait up to 0.8 s before it answers for another machine. */
+    char path[128];
+    snprintf(path, sizeof path, "/proc/sys/net/ipv%d/neigh/%s/proxy_delay", neighbour.family == AF_INET ? 4 : 6, interface);
+    check(write_text(path, "0"));
+}
+
+static const struct kind {
+    const char *name;
+    void (*set)(const struct step *);
+    bool is_in_namespace;
+} KINDS[] = {
+    {"router", set_router, false},
+    {"handshake", set_handshake, false},
+    {"namespace", set_namespace, false},
+    {"address", set_address, true},
+    {"range", set_range, true},
+    {"udp", set_udp, true},
+    {"route", set_route, false},
+    {"rule", set_rule, false},
+    {"neighbour", set_neighbour, false},
+    {NULL},
+};
+
+/* A container may turn IPv6 off or remove its interfaces, which must not keep the others from starting. */
+static bool is_tolerated(const struct kind *kind, int error) {
+    if (netlink.is_deleting && (error == ENOENT || error == ESRCH || error == EADDRNOTAVAIL || kind->is_in_namespace)) return true;
+    return (kind->is_in_namespace || kind->set == set_route) && (error == ENODEV || error == ENETDOWN || error == EACCES);
+}
+
+int apply_router_step(const char *line, bool is_wanted) {
+    struct step step = {0};
+    const struct kind *kind = KINDS;
+    sscanf(line, "%15s %u %63s %63s %63s", step.kind, &step.number, step.words[0], step.words[1], step.words[2]);
+    while (kind->name && strcmp(kind->name, step.kind)) kind++;
+    /* Other programs read the other lines. */
+    if (!kind->name) return 0;
+    netlink.failure = 0;
+    netlink.is_deleting = !is_wanted;
+    check(visit_namespace(kind->is_in_namespace ? step.number : 0));
+    if (!netlink.failure) kind->set(&step);
+    return is_tolerated(kind, netlink.failure) ? 0 : netlink.failure;
+}

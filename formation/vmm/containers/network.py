@@ -1,0 +1,247 @@
+"""Keeps the network inside each running app VM, and its hypervisor's port forwards, in line with its containers.
+
+The guest records which namespace each container has, and is asked once per hypervisor process. A port is forwarded only after
+that, so it never leads to another container of a migrated or restored guest.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+import msgspec
+import structlog
+import trio
+
+from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError
+from formation.core.model.guest_exec import Frame, Kind, Program
+from formation.core.spec import PortMap, VmPhase, VmRecord
+from formation.core.spec.containers import containers_of
+from formation.core.units import MIB
+from formation.net.containers.namespaces import Membership, assign_namespaces, network_of, private_address
+from formation.net.containers.router_plan import Container, MeshRoutes, parse_listing, write_plan
+from formation.net.lease import TapAnswer, TapOffer
+from formation.net.service import NetService
+from formation.pack.guest import AGENT_PROGRAM
+from formation.state.change_feed import Level
+from formation.vmm.dependencies import State
+from formation.vmm.devices.published_ports import GuestPorts
+from formation.vmm.guest.agent import KEPT_OUTPUT_SIZE_MAX_BYTES
+from formation.vmm.guest.exit_reason import printable
+from formation.vmm.hypervisor.interface import BootedVm
+
+log = structlog.get_logger(__name__)
+
+# A check compares a few numbers in the node's memory. A drain leaves a name server several seconds to follow.
+POLL_S = 0.5
+RETRY_S_MAX = 30.0
+# Creating the namespaces of the largest app, in an emulated guest on a busy host.
+GUEST_TIMEOUT_S = 120.0
+# FILE_SIZE_MAX in pack/guest/home.c. Eighty services with a few aliases take a tenth of it.
+PLAN_SIZE_MAX_BYTES = 2 * MIB
+
+_ROUTER = (AGENT_PROGRAM, "router")
+_STARTED = (VmPhase.BOOTING, VmPhase.RUNNING, VmPhase.PAUSED)
+_ENDED = (VmPhase.STOPPED, VmPhase.FAILED)
+_RESTART_HINT = "if this lasts, restart the app's VM with: formation vm restart"
+
+
+@dataclass(slots=True)
+class _Router:
+    """What is known about the guest of one hypervisor process."""
+
+    vm: BootedVm
+    lock: trio.Lock = field(default_factory=trio.Lock)
+    is_read: bool = False
+    has_mesh: bool = False
+    memberships: dict[str, Membership] = field(default_factory=dict)
+    containers: dict[str, Container] = field(default_factory=dict)
+    plan: bytes = b""
+    """Empty unless the guest is known to have it."""
+
+
+class ContainerNetworks:
+    """Connects the containers of this node's app VMs."""
+
+    def __init__(self, *, state: State, net: NetService) -> None:
+        self._state, self._net = state, net
+        self._routers: dict[str, _Router] = {}
+
+    async def prepare(self, app_vm: BootedVm, container_id: str) -> None:
+        """Give a container its namespace and the ports of its lease, before it starts. Raises `FormationError`."""
+        router = self._router(app_vm)
+        async with router.lock:
+            await self._update_guest(router)
+            if container_id not in router.memberships:
+                raise _no_namespace_error(self._state.view.vm(container_id))
+            await self._forward(router, container_id)
+
+    async def configure_ports(self, app_vm: BootedVm, container_id: str) -> str:
+        """`NetService.configure_ports` for a ready container. Raises `FormationError`."""
+        router = self._router(app_vm)
+        async with router.lock:
+            if not router.is_read:
+                await self._update_guest(router)
+            if (membership := router.memberships.get(container_id)) is None:
+                raise _no_namespace_error(self._state.view.vm(container_id))
+            await self._attach_migrated(container_id)
+            await self._forward(router, container_id)
+            return await self._net.configure_ports(container_id, _ContainerPorts(app_vm, self._net, container_id, membership))
+
+    async def follow(self, app_vm: BootedVm) -> None:
+        """Keep a ready app VM's names, routes and port forwards current, until its process ends."""
+        router, pause_s = self._router(app_vm), POLL_S
+        followed: object = None
+        while not app_vm.has_ended:
+            if not app_vm.is_paused and (inputs := self._inputs(router)) != followed:
+                try:
+                    await self._update(router, may_have_migrated=followed is None)
+                    followed, pause_s = inputs, POLL_S
+                except FormationError as exc:
+                    log.warning("vm.containers_not_connected", vm_id=app_vm.vm_id, error=exc.message)
+                    pause_s = min(2 * pause_s, RETRY_S_MAX)
+            await trio.sleep(pause_s)
+
+    def _router(self, vm: BootedVm) -> _Router:
+        self._routers = {vm_id: each for vm_id, each in self._routers.items() if not each.vm.has_ended}
+        if vm.has_ended:
+            return _Router(vm)
+        if vm.vm_id not in self._routers or self._routers[vm.vm_id].vm is not vm:
+            self._routers[vm.vm_id] = _Router(vm)
+        return self._routers[vm.vm_id]
+
+    def _inputs(self, router: _Router) -> object:
+        """Return a value that changes whenever `_update` may have work."""
+        view, scopes = self._state.view, self._net.scopes
+        own = [(view.ipv4_address(vm_id), self._phase(vm_id), self._net.lease(vm_id)) for vm_id in router.containers]
+        return scopes.names.serial, scopes.networks.serial, view.ipv4_range(), bool(router.plan), own
+
+    def _phase(self, vm_id: str) -> VmPhase | None:
+        shown = self._state.view.vm(vm_id, Level.OBSERVED)
+        return None if shown is None else shown.status.phase
+
+    async def _update(self, router: _Router, *, may_have_migrated: bool) -> None:
+        async with router.lock:
+            await self._close_unused_ports(router)
+            await self._update_guest(router)
+            for vm_id in (each for each in router.memberships if self._phase(each) in _STARTED):
+                # The container's own step meets the same error, and reports it.
+                with suppress(FormationError):
+                    if may_have_migrated:
+                        await self._attach_migrated(vm_id)
+                    await self._forward(router, vm_id)
+
+    async def _attach_migrated(self, vm_id: str) -> None:
+        if self._net.lease(vm_id) is None and (record := self._state.view.vm(vm_id)) is not None:
+            await self._net.attach_nic(vm_id, record.spec.publish, record.spec.local_ports, may_bind_later=True)
+
+    async def _forward(self, router: _Router, vm_id: str) -> None:
+        if (lease := self._net.lease(vm_id)) is not None:
+            await self._net.forward_ports(
+                router.vm, vm_id, lease.forwards_to(private_address(router.memberships[vm_id].number))
+            )
+
+    async def _close_unused_ports(self, router: _Router) -> None:
+        lease = self._net.lease(router.vm.vm_id)
+        for vm_id in lease.container_forwards if lease is not None else ():
+            if self._net.lease(vm_id) is None or self._phase(vm_id) in _ENDED:
+                await self._net.forward_ports(router.vm, vm_id, ())
+
+    async def _update_guest(self, router: _Router) -> None:
+        if not router.is_read:
+            router.has_mesh, router.memberships = parse_listing(await _run_router(router.vm, "list"))
+            router.is_read = True
+        # The containers of a deleted app VM need their network until they have stopped.
+        if self._state.view.vm(router.vm.vm_id) is None:
+            return
+        mesh = self._mesh_routes(router)
+        router.containers = self._find_containers(router, is_on_mesh=mesh is not None)
+        plan = write_plan(list(router.containers.values()), networks=self._net.scopes.networks, mesh=mesh)
+        if len(plan) > PLAN_SIZE_MAX_BYTES:
+            raise ConflictError("the app's services have too many names", hint="remove some of their network aliases")
+        if plan != router.plan:
+            router.plan, router.memberships = b"", {vm_id: each.membership for vm_id, each in router.containers.items()}
+            await _run_router(router.vm, "apply", plan)
+            router.plan = plan
+
+    def _mesh_routes(self, router: _Router) -> MeshRoutes | None:
+        lease = self._net.lease(router.vm.vm_id)
+        if not router.has_mesh or lease is None or lease.mesh is None:
+            return None
+        ipv4_prefix = str(self._state.view.ipv4_range() or "")
+        return MeshRoutes(name_server=lease.mesh.name_server, ipv6_prefix=lease.mesh.prefix, ipv4_prefix=ipv4_prefix)
+
+    def _find_containers(self, router: _Router, *, is_on_mesh: bool) -> dict[str, Container]:
+        view = self._state.view
+        records = sorted(containers_of(router.vm.vm_id, view.vms()), key=lambda each: (each.created_ms, each.vm_id))
+        deleted = [vm_id for vm_id in router.containers if view.vm(vm_id) is None and self._net.lease(vm_id) is not None]
+        memberships = assign_namespaces(records, router.memberships, deleted=deleted)
+        describe = partial(self._describe, is_on_mesh=is_on_mesh)
+        found = {each.vm_id: describe(each, memberships[each.vm_id]) for each in records if each.vm_id in memberships}
+        # A nearly full range reuses an address at once.
+        taken = {each.ipv4 for each in found.values() if each.ipv4}
+        for vm_id in deleted:
+            if vm_id in memberships and router.containers[vm_id].ipv4 not in taken:
+                found[vm_id] = replace(router.containers[vm_id], membership=memberships[vm_id], is_deleted=True)
+        return found
+
+    def _describe(self, record: VmRecord, membership: Membership, *, is_on_mesh: bool) -> Container:
+        names = self._net.scopes.names
+        machine = names.machine(record.vm_id)
+        return Container(
+            record=record,
+            membership=membership,
+            ipv4=str(self._state.view.ipv4_address(record.vm_id) or "") if is_on_mesh else "",
+            ipv6=str(names.mesh_address(record.vm_id)) if is_on_mesh and names.mesh_address else "",
+            is_live=machine is not None and names.is_live(machine),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class _ContainerPorts:
+    """Implements `RunningGuest`."""
+
+    vm: BootedVm
+    net: NetService
+    container_id: str
+    membership: Membership
+
+    async def offer_tap(self, offer: TapOffer, ports: tuple[PortMap, ...], *, is_repeated: bool) -> TapAnswer:
+        if not self.membership.is_owner:
+            # Its UDP replies would have the owner's address, and a namespace has only one set of rules for them.
+            return TapAnswer(is_accepted=False)
+        guest = GuestPorts(self.vm, command=(*_ROUTER, "ports", str(self.membership.number)))
+        return await guest.offer_tap(offer, ports, is_repeated=is_repeated)
+
+    async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
+        if (lease := self.net.lease(self.container_id)) is None:
+            return
+        address, moved = private_address(self.membership.number), msgspec.structs.replace(lease, bind_address=new)
+        try:
+            await self.net.forward_ports(self.vm, self.container_id, moved.forwards_to(address))
+        except FormationError:
+            await self.net.forward_ports(self.vm, self.container_id, lease.forwards_to(address))
+            raise
+
+
+async def _run_router(vm: BootedVm, verb: str, plan: bytes = b"") -> bytes:
+    """Run `agent router`, and return its output. Raises `FormationError`."""
+    output = b""
+    with trio.move_on_after(GUEST_TIMEOUT_S):
+        async with vm.agent.start(Program(arguments=(*_ROUTER, verb)), is_for_containers=True) as program:
+            await program.send(Frame(Kind.DATA, plan))
+            await program.send(Frame(Kind.END))
+            while (frame := await program.receive()).kind is not Kind.EXIT:
+                output = (output + frame.data)[:KEPT_OUTPUT_SIZE_MAX_BYTES]
+        if status := frame.data[0]:
+            cause = printable(output) or f"the guest's agent exited with status {status}"
+            raise HostError(f"cannot set up the network of the app's services: {cause}", hint=_RESTART_HINT)
+        return output
+    raise UnavailableError(f"the app's VM did not set up its network within {GUEST_TIMEOUT_S:.0f} s", hint=_RESTART_HINT)
+
+
+def _no_namespace_error(record: VmRecord | None) -> FormationError:
+    if record is not None and (name := network_of(record)):
+        return UnavailableError(f"it uses the network of {name}, which is not in its app's VM", hint="formation up")
+    return UnavailableError("its app's VM has no address for it", hint="wait until the app's deleted services have stopped")
