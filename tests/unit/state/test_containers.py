@@ -26,11 +26,13 @@ from formation.core.event import (
     VmRestricted,
     VmSleepSet,
     VmSlept,
+    VmStopped,
     VmSubmitted,
     VmTrialEnded,
     VolumeAdded,
     VolumeRemoved,
 )
+from formation.core.event.jobs import VmExited
 from formation.core.event.pins import Pin, VmPinned
 from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeDetached
 from formation.core.grants import Role
@@ -148,6 +150,14 @@ def test_a_status_survives_a_move_but_not_a_failover(shop):
     shop.chain.height(after_ms=2 * TTL_MS)
     assert not shop.write(CLAIM, shop.vm, author=2)
     assert shop[shop.web].status.phase is VmPhase.PLACING
+
+
+def test_a_service_that_has_exited_stays_down_after_a_failover(shop):
+    assert not shop.write(VmExited(trace_id="", generation=0, exit_status=0, exit_generation=0), shop.web)
+    assert not shop.write(VmStopped(trace_id="", generation=0), shop.web)
+    shop.chain.height(after_ms=2 * TTL_MS)
+    assert not shop.write(CLAIM, shop.vm, author=2)
+    assert (shop[shop.web].status.phase, shop[shop.web].status.exit_status) == (VmPhase.STOPPED, 0)
 
 
 def test_running_containers_sleep_with_their_app_vm(shop):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from formation.core.failover import HANDED_OVER
 from formation.core.model.workload.container import CONTAINER_COUNT_MAX
-from formation.core.spec import VmSpec
+from formation.core.spec import VmPhase, VmSpec
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.containers import as_own_vm
 from formation.state.crdt import Fields, Stamp
@@ -112,7 +112,19 @@ class Membership:
 def _place_with(container: ObjectState, app_vm: ObjectState) -> None:
     before, after = container.placed, app_vm.placed
     container.placed = after
-    if before is not None and after is not None and before[0] != after[0] and after[1] == HANDED_OVER:
+    if (
+        before is not None
+        and after is not None
+        and before[0] != after[0]
+        and (after[1] == HANDED_OVER or _has_ended(container, before[0]))
+    ):
         hand_over_status(container, source=before[0], target=after[0])
     elif before != after:
         keep_status_of(container, "" if after is None else after[0])
+
+
+def _has_ended(container: ObjectState, holder: str) -> bool:
+    """Whether its service has exited and stays down. Without that status, a failover would run the service again."""
+    status = container.fields.get(holder) or Fields()
+    is_current = status.get("exit_generation") == container.fields[""].get("generation")
+    return is_current and status.get("phase") in (VmPhase.STOPPED, VmPhase.FAILED)
