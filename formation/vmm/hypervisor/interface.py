@@ -27,7 +27,7 @@ from typing import Protocol
 from formation.core.errors import ConflictError, HostError
 from formation.core.linux.architecture import NATIVE, Architecture
 from formation.core.spec import PortMap, Snapshot
-from formation.net.lease import NicLease
+from formation.net.lease import Forward, NicLease
 from formation.p2p.transport import ByteStream
 from formation.supervision import TaskStatus
 from formation.vmm.guest.agent import GuestAgent
@@ -283,6 +283,12 @@ class BootedVm(Protocol):
 
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
         """Listen for the published ports on another IPv4 address. Open connections stay. Idempotent."""
+
+    async def add_forward(self, forward: Forward) -> None:
+        """Listen on one more port, for a container. Raises `PortLostError` if another process has it."""
+
+    async def remove_forward(self, forward: Forward) -> None:
+        """Stop listening on a port. Open connections stay."""
 
     async def use(self) -> HostUsage:
         """Return the current resource usage."""

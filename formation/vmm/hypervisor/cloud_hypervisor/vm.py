@@ -28,9 +28,11 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.errors import ConflictError, HostError, UnavailableError
+from formation.core.files.os_errors import host_errors
 from formation.core.files.space import FULL_END_FACTOR, headroom_bytes
 from formation.core.files.starvation import StarvedError
 from formation.core.units import GIB
+from formation.net.lease import Forward
 from formation.net.linux.namespace import open_tap
 from formation.net.mesh import MeshNic
 from formation.supervision import supervise
@@ -74,11 +76,12 @@ from formation.vmm.hypervisor.cloud_hypervisor.wire import (
 from formation.vmm.hypervisor.hardware import Size, Volume, is_layer_serial
 from formation.vmm.hypervisor.interface import Capabilities, OpenChannel
 from formation.vmm.hypervisor.process.disk_copy import copy_disks
-from formation.vmm.hypervisor.process.handle import ProcessHandle
+from formation.vmm.hypervisor.process.handle import ProcessHandle, find_processes_in
 from formation.vmm.hypervisor.process.layout import SERIAL_SOCKET, disk_file
 from formation.vmm.hypervisor.process.operations import MutableVm
 from formation.vmm.hypervisor.process.snapshots import make_partial
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
+from formation.vmm.sandbox.slirp_control import set_forward
 
 log = structlog.get_logger(__name__)
 
@@ -295,6 +298,14 @@ class CloudHypervisorVm(MutableVm):
     async def _disks(self) -> frozenset[str]:
         """Return the ids of the guest's devices. A removed disk stays listed until the guest releases it."""
         return frozenset((await self._info()).device_tree or {})
+
+    async def _set_forward(self, forward: Forward, *, is_wanted: bool) -> bool:
+        def request() -> bool:
+            with host_errors(f"cannot change the ports of {self.vm_id}"), contextlib.ExitStack() as stack:
+                processes = [stack.enter_context(contextlib.closing(each)) for each in find_processes_in(self._folder.path)]
+                return set_forward([process.pidfd for process in processes], forward, is_wanted)
+
+        return await trio.to_thread.run_sync(request)
 
     async def _snapshot(self, folder: Path) -> None:
         """The guest is paused while its disks are copied, which is instant with reflinks."""

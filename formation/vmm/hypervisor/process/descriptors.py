@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from formation.core.linux.syscalls import pidfd_getfd
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 
-# Listeners are opened at the start, so they are among the first sockets. The others are the guest's connections.
+# Listeners are among the first sockets, unless one was added to a very busy app VM. The others are the guest's connections.
 SOCKET_COUNT_MAX = 1024
 
 

@@ -25,6 +25,7 @@ from formation.core.clock import Clock
 from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.spec import PortMap
 from formation.core.units import GIB
+from formation.net.lease import Forward
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
 from formation.vmm.hypervisor.hardware import (
     PLUGGED_LAYER_COUNT_MAX,
@@ -35,9 +36,10 @@ from formation.vmm.hypervisor.hardware import (
     Volume,
     layer_serial_of,
 )
-from formation.vmm.hypervisor.interface import DISK_FULL_REASON, Capabilities, OpenChannel, StopHow
+from formation.vmm.hypervisor.interface import DISK_FULL_REASON, Capabilities, OpenChannel, PortLostError, StopHow
 from formation.vmm.hypervisor.process.disk_files import precopy_of
 from formation.vmm.hypervisor.process.handle import ProcessHandle
+from formation.vmm.hypervisor.process.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.snapshots import release_layers
 from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE, VmDirectory, VmState
@@ -57,6 +59,8 @@ class MutableVm(VmProcess, ABC):
         self.is_paused = folder.is_marked(PAUSED_FILE)
         self.stall_reason = ""
         self._lock = trio.Lock()
+        self._ports_lock = trio.Lock()
+        """Forwards are not part of the guest's state, so they wait for no other operation."""
         self._stop_count = 0
         """The calls of `stop` in progress."""
         self._capturing = trio.Lock()
@@ -154,6 +158,21 @@ class MutableVm(VmProcess, ABC):
     async def move_ports(self, ports: tuple[PortMap, ...], *, old: str, new: str) -> None:
         """See `BootedVm`."""
         raise ConflictError(f"{self.program_name} cannot move the ports of a running VM", hint="formation vm restart")
+
+    async def add_forward(self, forward: Forward) -> None:
+        """See `BootedVm`."""
+        self.check()
+        async with self._ports_lock:
+            if not await self._set_forward(forward, is_wanted=True):
+                port = f"{forward.port.host_port}/{forward.port.transport}"
+                raise PortLostError(f"port {port} is already in use on {forward.address}", hint="publish another port")
+            await trio.to_thread.run_sync(set_backlogs, self._folder.path)
+
+    async def remove_forward(self, forward: Forward) -> None:
+        """See `BootedVm`."""
+        self.check()
+        async with self._ports_lock:
+            await self._set_forward(forward, is_wanted=False)
 
     async def pause(self) -> None:
         """See `BootedVm`."""
@@ -358,6 +377,10 @@ class MutableVm(VmProcess, ABC):
     @abstractmethod
     async def _keep_layers(self, serials: Collection[str]) -> None:
         """Detach and close all other plugged layers."""
+
+    @abstractmethod
+    async def _set_forward(self, forward: Forward, *, is_wanted: bool) -> bool:
+        """Replace or remove the rule for a forward's host port. Returns False if that port is taken."""
 
     @abstractmethod
     async def _snapshot(self, folder: Path) -> None:

@@ -20,7 +20,7 @@ from formation.core.linux.syscalls import OwnedFd
 from formation.core.spec import PortMap
 from formation.core.units import MIB
 from formation.net.held_traffic import HeldTraffic
-from formation.net.lease import GUEST_ADDRESS, NicLease
+from formation.net.lease import Forward, NicLease
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.supervision import supervise
 from formation.vmm.guest.exit_reason import last_line
@@ -186,16 +186,18 @@ class QemuVm(MutableVm):
             raise HostError(f"port {taken[0]} is already in use on {new}", hint="stop the process that uses it")
 
     async def _listen(self, ports: tuple[PortMap, ...], *, on: str, instead_of: str) -> list[str]:
-        """Replace the forwarding rules, and return the ports that could not be bound. QMP has no command for this."""
+        """Replace the forwarding rules, and return the ports that could not be bound."""
         taken = []
         for port in ports:
-            for address in (instead_of, on):
-                await self._monitor(f"hostfwd_remove nic0 {port.transport}:{address}:{port.host_port}")
-            if await self._monitor(
-                f"hostfwd_add nic0 {port.transport}:{on}:{port.host_port}-{GUEST_ADDRESS}:{port.guest_port}"
-            ):
+            await self._set_forward(Forward(address=instead_of, port=port), is_wanted=False)
+            if not await self._set_forward(Forward(address=on, port=port), is_wanted=True):
                 taken.append(f"{port.host_port}/{port.transport}")
         return taken
+
+    async def _set_forward(self, forward: Forward, *, is_wanted: bool) -> bool:
+        # QMP has no commands for this. The second one prints only errors.
+        await self._monitor(f"hostfwd_remove nic0 {forward.listener}")
+        return not (is_wanted and await self._monitor(f"hostfwd_add nic0 {forward.rule}"))
 
     async def _monitor(self, command: str) -> str:
         return str(await self.control.execute("human-monitor-command", {"command-line": command}))
@@ -294,8 +296,9 @@ class QemuVm(MutableVm):
         """Serve the ports that the node has held, and return those that another process has taken. Raises `HostError`."""
         taken = give_listeners(self._process, traffic, nic)
         for address, port in nic.forwards:
-            if port.transport == "udp":
-                taken += await self._listen((port,), on=address, instead_of=address)
+            forward = Forward(address=address, port=port, guest_address=nic.guest_address_of(port))
+            if port.transport == "udp" and not await self._set_forward(forward, is_wanted=True):
+                taken.append(f"{port.host_port}/udp")
         return taken
 
     async def finish_waking(self) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+import tempfile
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,9 +12,12 @@ import trio
 
 from formation.core.errors import ConflictError, HostError
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
+from formation.core.spec import PortMap
+from formation.net.lease import Forward, NicLease
 from formation.vmm.guard import STOP_FILE
 from formation.vmm.hypervisor.hardware import PLUGGED_LAYER_COUNT_MAX, Volume, is_layer_serial, layer_serial_of
-from formation.vmm.hypervisor.interface import AGENT_STOP_DEADLINE_S, BootRequest
+from formation.vmm.hypervisor.interface import AGENT_STOP_DEADLINE_S, BootRequest, PortLostError
+from formation.vmm.hypervisor.process.layer_links import LayerLinks
 from formation.vmm.hypervisor.process.layout import layer_file
 from formation.vmm.hypervisor.qemu.arguments import plugged_layer_node
 from formation.vmm.hypervisor.qemu.layers import list_layers
@@ -120,6 +125,39 @@ async def test_an_incoming_guest_gets_only_the_layers_of_its_services(bench: Ben
             assert [path.stat().st_nlink for path in theirs] == [2, 2, 1]
         finally:
             await target.remove_vm(VM)
+
+
+@processes_only
+async def test_ports_are_added_and_removed_while_it_runs(bench: Bench) -> None:
+    nic = NicLease(vm_id=VM, address="127.0.0.1", bind_address="127.0.0.1", ports=(), mac="52:54:00:00:00:01")
+    async with bench.run() as hypervisor:
+        vm = await hypervisor.boot_vm(replace(app_request(bench), nic=nic))
+        with socket.create_server(("127.0.0.1", 0)) as other:
+            address = other.getsockname()
+            port = PortMap(guest_port=80, transport="tcp", host_port=address[1])
+            forward = Forward(address=address[0], port=port, guest_address="10.0.2.100")
+            with pytest.raises(PortLostError):
+                await vm.add_forward(forward)
+        await vm.add_forward(forward)
+    async with bench.run() as hypervisor:
+        vm = await hypervisor.adopt_vm(VM)
+        await vm.add_forward(forward)
+        socket.create_connection(address).close()
+        for _ in range(2):
+            await vm.remove_forward(forward)
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(address)
+
+
+def test_a_layer_on_another_file_system_is_copied(tmp_path: Path) -> None:
+    links = LayerLinks(tmp_path)
+    links.make()
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
+        (path,) = make_layers(Path(name), 1)
+        serial = layer_serial_of(path)
+        links.add({serial: path})
+        assert links.serials() == {serial}
+        assert (tmp_path / layer_file(serial)).read_bytes() == path.read_bytes()
 
 
 @pytest.mark.deep("vms")
