@@ -27,6 +27,10 @@ class ShownBackups(BackupSetJson):
     """When the points that are neither named nor in use are removed; 0: the VM exists, or there are no such points."""
     owner_handle: str
     """Empty if the account has none."""
+    app_vm: NotRequired[str]
+    """Present if these are a container's backups: the name of the app VM whose points they are."""
+    app_vm_id: NotRequired[str]
+    """The id of the set that stores them."""
 
 
 class PointRoot(TypedDict):

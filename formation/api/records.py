@@ -338,6 +338,15 @@ class PointJson(TypedDict):
     name: NotRequired[str]
 
 
+class SavedContainerJson(TypedDict):
+    vm_id: str
+    name: str
+    image: str
+    volumes: list[str]
+    first_number: int
+    last_number: int
+
+
 class BackupSetJson(TypedDict):
     set_id: str
     owner: str
@@ -354,6 +363,7 @@ class BackupSetJson(TypedDict):
     volumes_added: NotRequired[dict[str, int]]
     deleted_ms: NotRequired[int]
     former_volumes: NotRequired[dict[str, int]]
+    containers: NotRequired[list[SavedContainerJson]]
 
 
 class BlobRefJson(TypedDict):

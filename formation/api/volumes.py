@@ -21,6 +21,15 @@ class ShownCopy(TypedDict):
     """Whether it has the last write to a detached volume; null in any other state."""
 
 
+class VolumeUser(TypedDict):
+    """A container that mounts a volume of its app VM."""
+
+    vm_id: str
+    vm: str
+    path: str
+    is_read_only: bool
+
+
 class ShownVolume(TypedDict):
     """A volume, as seen from this node."""
 
@@ -38,7 +47,7 @@ class ShownVolume(TypedDict):
     created_ms: int
     vm_id: str
     vm: str
-    """The name of the VM to which it is attached."""
+    """The name of the VM to which it is attached, or of the only container that mounts it. `vm_id` is then its app VM."""
     path: str
     is_read_only: bool
     node_id: str
@@ -59,6 +68,8 @@ class ShownVolume(TypedDict):
     warnings: NotRequired[list[FullDisk]]
     architecture: NotRequired[str]
     """The architecture to which a named volume's data binds its VMs. Absent: it has no data."""
+    services: NotRequired[list[VolumeUser]]
+    """Present if it is attached to an app VM."""
 
 
 LIST_VOLUMES = Operation("GET", "/v1/volumes", list[ShownVolume])

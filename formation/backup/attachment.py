@@ -20,12 +20,29 @@ from formation.core.spec import ROOT_DISK, VmSpec
 ATTACHMENT_FORMAT = 1
 
 
+class StoredContainer(msgspec.Struct, frozen=True, kw_only=True):
+    """The definition of one of an app VM's services."""
+
+    vm_id: str
+    """Empty if the service had no container at the time, as at the end of `down`."""
+    spec: VmSpec
+    secrets: bytes
+
+    def __repr__(self) -> str:
+        return f"StoredContainer(name={self.spec.name!r})"
+
+
 class Attachment(msgspec.Struct, frozen=True):
     """A VM's definition. The runner wrote it, so validate the spec like any request before using it."""
 
     spec: VmSpec
     secrets: bytes
     """The VM's secrets in the clear; empty if it has none."""
+    containers: tuple[StoredContainer, ...] = ()
+
+    def container(self, name: str) -> StoredContainer | None:
+        """Return the service with this VM name, if there is one."""
+        return next((each for each in self.containers if each.spec.name == name), None)
 
     def __repr__(self) -> str:
         return f"Attachment(name={self.spec.name!r})"
@@ -37,16 +54,20 @@ class _Additions(msgspec.Struct, frozen=True, kw_only=True):
     sizing: Sizing | msgspec.UnsetType = UNSET
     previous_sizing: Sizing | msgspec.UnsetType = UNSET
     growing_disks: tuple[str, ...] = ()
+    is_app_vm: bool | msgspec.UnsetType = UNSET
 
     @classmethod
     def of(cls, spec: VmSpec) -> _Additions:
         previous_sizing = UNSET if spec.previous is None else spec.previous.sizing
-        return cls(sizing=spec.sizing, previous_sizing=previous_sizing, growing_disks=spec.growing_disks)
+        return cls(
+            sizing=spec.sizing, previous_sizing=previous_sizing, growing_disks=spec.growing_disks, is_app_vm=spec.is_app_vm
+        )
 
     def put_into(self, spec: VmSpec) -> VmSpec:
         return replace(
             spec,
             sizing=self.sizing,
+            is_app_vm=self.is_app_vm,
             previous=spec.previous and replace(spec.previous, sizing=self.previous_sizing),
             is_root_growing=ROOT_DISK in self.growing_disks or UNSET,
             volumes=tuple(replace(volume, is_growing=volume.name in self.growing_disks or UNSET) for volume in spec.volumes),
@@ -56,6 +77,8 @@ class _Additions(msgspec.Struct, frozen=True, kw_only=True):
 def encode_attachment(attachment: Attachment) -> bytes:
     """Return the same bytes for equal attachments, so that an idle VM writes no point."""
     fields = {"format": ATTACHMENT_FORMAT, "spec": _Additions().put_into(attachment.spec), "secrets": attachment.secrets}
+    if attachment.containers:
+        fields["containers"] = attachment.containers
     additions = _Additions.of(attachment.spec)
     return codec.encode(fields if additions == _Additions() else fields | {"additions": additions})
 
@@ -72,3 +95,18 @@ def decode_attachment(data: bytes) -> Attachment:
         return found if additions is None else replace(found, spec=additions.put_into(found.spec))
     except msgspec.ValidationError as exc:
         raise DecodeError(f"backup attachment: {exc}", hint=hint) from exc
+
+
+def fitted(attachment: Attachment, size_max_bytes: int) -> Attachment:
+    """Leave out the largest secrets of its containers, and then their definitions, until an attachment fits into a point.
+
+    The disks matter more. The app's release and its backups at targets have all that is left out.
+    """
+    containers = list(attachment.containers)
+    while containers and len(encode_attachment(attachment)) > size_max_bytes:
+        largest = max(containers, key=lambda each: (len(each.secrets), len(codec.encode(each.spec))))
+        containers.remove(largest)
+        if largest.secrets:
+            containers.append(replace(largest, secrets=b""))
+        attachment = replace(attachment, containers=tuple(containers))
+    return attachment

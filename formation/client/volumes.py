@@ -119,7 +119,11 @@ class Volumes:
         from formation.core.event.volumes import VolumeDetached
 
         volume = self._named(name)
-        return self._change(volume, VolumeDetached(name=volume.name), volume.vm_id) if volume.vm_id else volume
+        # Each container loses its mount, and the app VM loses the volume with the last of them.
+        user_ids = [each["vm_id"] for each in volume.record.get("services", ())] or [volume.vm_id]
+        for vm_id in filter(None, user_ids):
+            volume = self._change(volume, VolumeDetached(name=volume.name), vm_id)
+        return volume
 
     def wait_released(self, name: str, *, timeout_s: float = RELEASE_TIMEOUT_S) -> Volume:
         """Wait until the volume's last VM has released it.

@@ -46,7 +46,7 @@ from formation.core.spec import Desired, Placement, VmPhase, VmRecord, VmSpec, c
 from formation.core.spec.mounts import lacks_bound_mounts
 from formation.node.http.intent_time import LatestIntent
 from formation.node.http.route import CLIENT_VERSION_HINT
-from formation.node.queries.compatibility import ArchitectureChecks
+from formation.node.queries.compatibility import ArchitectureChecks, check_service_recovery
 from formation.node.queries.local import LocalNode
 from formation.node.queries.storage import blocking_disk
 from formation.node.queries.vms import VmViews
@@ -214,6 +214,7 @@ class IntentSubmitter:
         if not self._state.has_acted(signed):
             view.check_volumes(event, signed.intent.object_id, signed.account_id)
             self._architectures.check_recovery(event, view.addressee(event, signed.intent.object_id))
+            check_service_recovery(self._local, event, signed.intent.object_id)
             if isinstance(event, AppEvent):
                 self._check_app(event, signed.account_id)
         if not isinstance(event, VmRequested):

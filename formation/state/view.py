@@ -41,6 +41,7 @@ from formation.core.spec import (
     VmStatus,
 )
 from formation.core.spec.image_variants import with_architectures
+from formation.core.spec.service_backups import ServiceBackups
 from formation.releases import release_of
 from formation.state.change_feed import Level
 from formation.state.crdt import Fields, follows
@@ -278,6 +279,10 @@ class View:
     def backup_sets(self, level: Level = Level.CERTIFIED) -> tuple[BackupSet, ...]:
         """Return all backup sets, sorted by id, including those of deleted VMs."""
         return self._state.backups.all()
+
+    def service_backups(self, vm_id: str) -> ServiceBackups | None:
+        """Return the backups of a present or deleted container; None for any other id."""
+        return self._state.copy_rules.of_service(vm_id)
 
     def backup_set_is_removed(self, set_id: str, level: Level = Level.CERTIFIED) -> bool:
         """Whether a backup set has expired or was removed. False if it is merely unknown."""

@@ -31,8 +31,10 @@ class MountedFolder:
 def mounted_folders(release: AppRelease) -> list[MountedFolder]:
     """Return each of a release's folders once."""
     found: dict[tuple[str, str], MountedFolder] = {}
-    for service in release.services:
-        node_id = service.spec.require.get(NODE_ID_LABEL, "")
+    specs = {service.spec.name: service.spec for service in release.services}
+    # An app VM decides the node, but only its containers know the paths.
+    for service in (each for each in release.services if not each.spec.is_app_vm):
+        node_id = specs.get(service.spec.runs_in or "", service.spec).require.get(NODE_ID_LABEL, "")
         for share in filter(is_folder, service.spec.shares):
             if (node_id, share.name) not in found or not share.is_read_only:
                 found[node_id, share.name] = MountedFolder(

@@ -19,7 +19,7 @@ from formation.cli.framework.output import Column
 from formation.cli.storage.backup_output import POINT_COLUMNS, SET_COLUMNS, holders_text, point_text, set_text, shown_progress
 from formation.client.backup_sets.lookup import describe_sets, time_text
 from formation.client.vms.condition import label_of, node_id_of
-from formation.core.errors import FormationError, UsageError
+from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
@@ -134,6 +134,8 @@ def create_backup(
     size = format_size(point["size_bytes"])
     text = f"Point {point['number']} of {label} is saved as {point['name']}: {size} on {holders_text(point)}"
     cli.out.result(text, point, POINT_COLUMNS, name="number")
+    if app_vm := found["spec"].get("runs_in"):
+        cli.out.remark(f"{label} runs in {app_vm}, so the point has the volumes of all services there.")
     if point["holders"] == [node_id_of(found)]:
         cli.out.warn(f"the backup is only on {holders_text(point)}, which also runs {label}, and would be lost with that node")
         cli.out.hint(f"Keep a copy elsewhere: formation backup export {label} {point['name']} {label}.backup")
@@ -164,10 +166,16 @@ def remove_backup(
     history = resolver.history(vm)
     if point is None:
         backups = client.get_own(vm)
+        if app_vm := backups.get("app_vm"):
+            raise ConflictError(
+                f"the points of {backups['name']} are those of all services in {app_vm}; nothing was deleted",
+                hint=f"name one point, or delete them for all services: formation backup remove {backups['app_vm_id']}",
+            )
         points, what = backups["points"], f"{format_count(len(backups['points']), 'point')} of {set_text(backups)}"
     else:
         backups, found = resolver.point(history, point, is_exact=True)
         points, what = [found], point_text(backups, found)
+        what += f" for all services in {backups['app_vm']}" if "app_vm" in backups else ""
     refusal = UsageError(f"this would delete {what}; nothing was deleted", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"Delete {what} permanently?", refusal=refusal, declined="Nothing was deleted."):
         return 1

@@ -77,6 +77,12 @@ def export_backup(
         raise UsageError(f"{words[0]} is a point, and FILE is missing", hint=f"for a file of that name, write ./{words[0]}")
     if len(words) == 1:
         warn_of_later_backup(cli, backups, point)
+    if app_vm := backups.get("app_vm"):
+        cli.out.warn(
+            f"{backups['name']} shares {app_vm}, so the file also has the data and secrets of the other services there"
+        )
+    elif backups.get("containers") and not no_image:
+        cli.out.warn("the file will lack the images of the services; export a service, or back up the app to a target")
     secret = decryption_key(cli, key)
     with shown_progress(cli, f"exported and verified {point_text(backups, point)}") as on_progress:
         exported = client.export(

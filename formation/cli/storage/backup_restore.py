@@ -58,6 +58,7 @@ def restore_backup(
     yes: Yes = False,
     no_wait: NoWait = False,
     timeout: Timeout = "1h",
+    service: Annotated[str, typer.Option("--service", metavar="VM", help="Create the VM from this service of the point.")] = "",
 ) -> int:
     """Restore a VM from a backup.
 
@@ -78,15 +79,16 @@ def restore_backup(
     node_id = find_node_id(cli, to)
     secret = decryption_key(cli, key)
     if as_ is None and history.vm is not None:
+        if service:
+            raise UsageError("--service is for a new VM", hint=f"add --as NAME, or run formation backup restore {service[:64]}")
         if only_on or anywhere:
             raise UsageError("--only-on and --anywhere are for a new VM", hint="add --as NAME, or use formation vm update")
         return _restore_in_place(
             cli, history.vm, backups, found, secret, to=node_id, yes=yes, no_wait=no_wait, timeout_s=timeout_s
         )
     restriction = resolve_only_on_flag(cli, only_on or []) if only_on or anywhere else None
-    plan = client.plan(
-        backups, found, name=history.sets[-1]["name"] if as_ is None else as_, only_on=restriction, to=node_id, key=secret
-    )
+    name = (service or history.sets[-1]["name"]) if as_ is None else as_
+    plan = client.plan(backups, found, name=name, only_on=restriction, to=node_id, key=secret, service=service)
     cli.out.remark(f"A new VM starts from {point_text(backups, found)}:\n{_describe(plan, node_names(cli))}")
     for change in plan.changes:
         cli.out.warn(change)
@@ -111,9 +113,11 @@ def _restore_in_place(
     no_wait: bool,
     timeout_s: float,
 ) -> int:
-    from formation.cli.vm.recover import start_recovered
+    from formation.cli.vm.recover import restore_service, start_recovered
     from formation.client.vms.recovery import prepare_recovery
 
+    if "runs_in" in vm["spec"]:
+        return restore_service(cli, vm, (backups, point), key, to=to, yes=yes, no_wait=no_wait, timeout_s=timeout_s)
     client, name = backups_of(cli), vm["spec"]["name"]
     # This also proves, before the VM stops, that the key opens the point.
     disks = {disk.name for disk in client.contents(backups, point, key=key)[0].disks}
@@ -126,7 +130,9 @@ def _restore_in_place(
         cli.out.warn(f"{name} keeps its image; it ran {point['image'][:19]} when the point was taken")
         if app_of(vm) and backups["set_id"] != vm["vm_id"]:
             cli.out.hint("It also gets that root disk. For a fresh one, run afterwards: formation up --force-recreate")
-    if app := app_of(vm):
+    if vm["spec"].get("is_app_vm"):
+        cli.out.warn(f"this restores the data of all services in {name}; to restore one, name its VM instead")
+    elif app := app_of(vm):
         cli.out.hint(f"This restores one service. For backups of the whole app: formation app restore {app} --list")
     effect = f"{name} would restart from {point_text(backups, point)}"
     refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it with --yes, or create a new VM with --as NAME")

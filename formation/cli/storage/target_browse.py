@@ -31,6 +31,7 @@ from formation.client.vm_request import nodes_older_than
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.share import is_folder
+from formation.core.spec.containers import mounted_volumes
 from formation.releases import Capability
 
 
@@ -146,7 +147,7 @@ def _app_with(cli: Cli, name: str, path: PurePosixPath) -> tuple[str, bool]:
         if spec := next((each for each in specs if each.name == name), None):
             folders = [share.name for share in spec.shares if is_folder(share)]
             if disk := locate(mounts_of(spec, [*volumes, *folders]), path)[0]:
-                return app.name, disk in spec.named_volumes
+                return app.name, disk in (*spec.named_volumes, *mounted_volumes(spec))
         if name in (app.name, *volumes):
             return app.name, True
     return "", True

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.api.volumes import ShownVolume
+from formation.api.volumes import ShownVolume, VolumeUser
 from formation.cli.actions.flags import Name, NoWait, Timeout, disk_size_gib
 from formation.cli.actions.lookup import find_vm, own_account, resolver_of
 from formation.cli.actions.named_volumes import volumes_of
@@ -71,17 +72,21 @@ def _copy(row: ShownVolume) -> str:
 
 
 def _mount(row: ShownVolume) -> str:
-    return f"{row['vm']} at {row['path']}{', read-only' if row['is_read_only'] else ''}" if row["vm"] else ""
+    return "\n".join(f"{each['vm']} at {each['path']}{', read-only' if each['is_read_only'] else ''}" for each in _users(row))
+
+
+def _users(row: ShownVolume) -> Sequence[VolumeUser]:
+    return row.get("services") or ([row] if row["vm"] else [])
 
 
 VOLUME_COLUMNS: tuple[Column[ShownVolume], ...] = (
     Column("NAME", lambda row: row["name"]),
     SIZE_COLUMN,
     Column("STATE", lambda row: row["state"] if row["is_named"] else "part of VM"),
-    Column("VM", lambda row: row["vm"] or "-"),
+    Column("VM", lambda row: ",".join(each["vm"] for each in _users(row)) or "-"),
     Column("NODE", lambda row: _node(row) or "-"),
     Column("COPY", _copy_age),
-    Column("PATH", lambda row: row["path"], wide=True),
+    Column("PATH", lambda row: ",".join(dict.fromkeys(each["path"] for each in _users(row))), wide=True),
     Column("ID", lambda row: row["volume_id"], wide=True),
     Column("OWNER", lambda row: row["owner"], wide=True),
     USED_COLUMN,

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from formation.api.backups import ShownBackups, ShownPoint
+    from formation.client.backup_sets.resolver import Source
+    from formation.core.crypto.keys import KeyPair
     from formation.core.event import Event
 
 
@@ -65,7 +67,7 @@ def recover_vm(
     current disks are retained. If its node is only cut off, the old instance keeps running until that node reconnects.
     """
     from formation.client.backup_sets.resolver import Resolver
-    from formation.client.vms.recovery import check_needs_recovery, fitting_nodes, prepare_recovery
+    from formation.client.vms.recovery import check_needs_recovery, fitting_nodes, prepare_recovery, vm_to_recover
     from formation.core.event import VmRecovered
 
     if is_all:
@@ -85,9 +87,18 @@ def recover_vm(
     given_sources = [option for option in (disk, point, empty) if option]
     if len(given_sources) > 1:
         raise UsageError("--disk, --point and --empty exclude each other", hint="give one of them")
-    node_id, disk_id = _retained(cli, found, disk) if disk else (find_node_id(cli, to), "")
     if not (disk or to or point):
         check_needs_recovery(cli.client, found)
+    if "runs_in" in found["spec"]:
+        if point:
+            chosen, key = resolver.point(resolver.history(found["vm_id"]), point), cli.signer().key
+            return restore_service(
+                cli, found, chosen, key, to=find_node_id(cli, to), yes=yes, no_wait=no_wait, timeout_s=timeout_s
+            )
+        found = vm_to_recover(cli.client, found, is_empty=empty)
+        cli.out.warn(f"{label} runs in {label_of(found)}, so this recovers all services there")
+        label = label_of(found)
+    node_id, disk_id = _retained(cli, found, disk) if disk else (find_node_id(cli, to), "")
     source = None if disk or empty else resolver.start_point(found, point)
     fitting_nodes(cli.client, found, to=node_id, disk_id=disk_id)
     if source and source[0]["newest_disks"] and source[1]["number"] == source[0]["last_number"]:
@@ -109,6 +120,27 @@ def recover_vm(
             source, event = newest, prepare_recovery(cli.client, found, newest, key, to=event.node_id)
     cli.out.remark(f"{label} starts {_from_point(*source)}.")
     return start_recovered(cli, found, event, no_wait=no_wait, timeout_s=timeout_s)
+
+
+def restore_service(
+    cli: Cli, vm: ShownVm, source: Source, key: KeyPair, *, to: str, yes: bool, no_wait: bool, timeout_s: float
+) -> int:
+    """Return a container's volumes to a point, after asking. Return the exit status."""
+    from formation.client.backups.api import Backups
+    from formation.client.vms.recovery import plan_service_restore, prepare_service_restore
+
+    plan = plan_service_restore(cli.account, vm, source, key, to=to)
+    for warning in plan.warnings():
+        cli.out.warn(warning)
+    effect = f"{label_of(vm)} would restart with {', '.join(plan.volumes)} {_from_point(*source)}"
+    refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it: --yes")
+    if not yes and not is_confirmed(cli, f"{effect}. The current data is retained. Continue?", refusal=refusal):
+        return 1
+    cli.out.remark(f"{label_of(vm)} runs in {vm['spec']['runs_in']}, so this restores only {', '.join(plan.volumes)}.")
+    with Backups(cli.client, cli.signer).keeping(*source):
+        status = start_recovered(cli, vm, prepare_service_restore(cli.account, plan, key), no_wait=no_wait, timeout_s=timeout_s)
+    cli.out.hint("To undo this, see formation disk list, take the app down, and run: formation volume recover NAME --disk ID")
+    return status
 
 
 def start_recovered(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout_s: float) -> int:

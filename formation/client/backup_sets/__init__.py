@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from formation.api.backups import GET_BACKUPS, LIST_BACKUPS, ShownBackups
+from formation.client.backup_sets.lookup import stored_id
 from formation.client.node import Client
 from formation.core.errors import UnavailableError
 from formation.core.model.copies import BackupSet, Point
@@ -18,15 +19,15 @@ def get_set(client: Client, set_id: str) -> BackupSet:
 
 
 def list_sets(client: Client) -> list[BackupSet]:
-    """Fetch the sets of all accounts."""
-    return [set_of(record) for record in client.fetch(LIST_BACKUPS)]
+    """Fetch the stored sets of all accounts."""
+    return [set_of(record) for record in client.fetch(LIST_BACKUPS) if "app_vm" not in record]
 
 
 def set_of(record: ShownBackups) -> BackupSet:
     """Convert an API record, without the fields that the node adds for display."""
     try:
         points = [_only_fields(point, Point) for point in record["points"]]
-        return msgspec.convert(_only_fields(record, BackupSet) | {"points": points}, BackupSet)
+        return msgspec.convert(_only_fields(record, BackupSet) | {"set_id": stored_id(record), "points": points}, BackupSet)
     except (msgspec.ValidationError, KeyError, TypeError) as exc:
         raise UnavailableError(
             f"the node sent an invalid record of backups: {exc}", hint="check that the client and the node run the same version"

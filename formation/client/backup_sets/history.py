@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from formation.api.backups import ShownBackups, ShownPoint
 from formation.api.vms import ShownVm
 from formation.api.volumes import ShownVolume
-from formation.client.backup_sets.lookup import pick_point, pick_set
+from formation.client.backup_sets.lookup import pick_point, pick_set, stored_id
 from formation.core.errors import NotFoundError
 
 
@@ -62,16 +62,16 @@ class Catalog:
         """
         for vm in self.vms:
             is_meant = vm["vm_id"] == wanted or (vm["spec"]["name"], vm["owner"]) == (wanted, self.account)
-            if is_meant and (sets := _in_order(each for each in self.sets if self._leads_to(each, vm))):
+            if is_meant and (sets := _once(_in_order(each for each in self.sets if self._leads_to(each, vm)))):
                 return History(name=wanted, sets=sets, vm=vm)
             if is_meant:
                 return self._of_set(wanted)
         named = _in_order(each for each in self._own() if each["name"] == wanted)
         if named and all(each["state"] == "deleted" and _disks(each) & self._named_disks(named[-1]) for each in named):
             volume_ids = named[-1].get("former_volumes", {}).keys()
-            others = [each for each in self._own() if _had(each, volume_ids) and each["name"] != wanted]
+            others = [each for each in self._stored() if _had(each, volume_ids) and each["name"] != wanted]
             earlier = [each for each in others if 0 < each["deleted_ms"] < named[-1]["deleted_ms"]]
-            return History(name=wanted, sets=_in_order([*earlier, *named]))
+            return History(name=wanted, sets=_once(_in_order([*earlier, *named])))
         return self._of_set(wanted)
 
     def of_name(self, name: str) -> History | None:
@@ -90,7 +90,7 @@ class Catalog:
         ]
         newest = {copy["set_id"] for each in volumes if (copy := each["copy"])}
         volume_ids = {each["volume_id"] for each in volumes}
-        found = (each for each in self._own() if each["set_id"] in newest or each["name"] in users or _had(each, volume_ids))
+        found = (each for each in self._stored() if each["set_id"] in newest or each["name"] in users or _had(each, volume_ids))
         sets = sorted(_in_order(found), key=lambda each: each["set_id"] in newest)
         return History(name=sets[-1]["set_id"], sets=sets) if sets else None
 
@@ -104,9 +104,10 @@ class Catalog:
         if backups["state"] != "deleted" or backups["owner"] != vm["owner"]:
             return backups["set_id"] == vm["vm_id"]
         # The names also find a volume that was removed and created again, and sets from below feature level 0.4.0.
-        if backups["name"] == vm["spec"]["name"] and _disks(backups).intersection(vm["spec"].get("named_volumes", ())):
+        if backups["name"] == vm["spec"]["name"] and _disks(backups) & named_volumes_of(vm):
             return True
-        return _had(backups, {each["volume_id"] for each in self.volumes if each["vm_id"] == vm["vm_id"]})
+        own = (each for each in self.volumes if each["vm_id"] == vm["vm_id"] or each["vm"] == vm["spec"]["name"])
+        return "app_vm" not in backups and _had(backups, {each["volume_id"] for each in own})
 
     def _named_disks(self, backups: ShownBackups) -> set[str]:
         """Return the disks of a deleted VM that may be named volumes."""
@@ -116,6 +117,22 @@ class Catalog:
 
     def _own(self) -> list[ShownBackups]:
         return [each for each in self.sets if each["owner"] == self.account]
+
+    def _stored(self) -> list[ShownBackups]:
+        return [each for each in self._own() if "app_vm" not in each]
+
+
+def named_volumes_of(vm: ShownVm) -> set[str]:
+    """Return a VM's named volumes, or the volumes that a container mounts."""
+    spec = vm["spec"]
+    mounts = (spec.get("guest") or {}).get("shared", ())
+    return {*spec.get("named_volumes", ()), *(each["volume"] for each in mounts if each["server"] == spec.get("runs_in"))}
+
+
+def _once(sets: Sequence[ShownBackups]) -> list[ShownBackups]:
+    """Leave out the sets of app VMs whose points are also there as a service's."""
+    repeated = {stored_id(each) for each in sets if "app_vm" in each}
+    return [each for each in sets if each["set_id"] not in repeated]
 
 
 def _had(backups: ShownBackups, volume_ids: Collection[str]) -> bool:

@@ -53,6 +53,11 @@ def pick_set(wanted: str, *, sets: Sequence[ShownBackups], vms: Sequence[ShownVm
         raise NotFoundError(f"no backups match {wanted[:80]!r}", hint="formation backup list") from None
 
 
+def stored_id(backups: ShownBackups) -> str:
+    """Return the id of the set that stores these points. For a container, that is its app VM's."""
+    return backups.get("app_vm_id", backups["set_id"])
+
+
 def describe_sets(sets: Sequence[ShownBackups]) -> str:
     """List sets so that a user can tell them apart."""
 

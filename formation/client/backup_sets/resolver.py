@@ -90,8 +90,8 @@ class Resolver:
           NotFoundError: the VM has no such point.
           ConflictError: no reachable node holds the point.
         """
-        name = vm["spec"]["name"]
-        found = [self.point(self.history(vm["vm_id"]), wanted)] if wanted else self._start_points(vm["vm_id"])
+        name, disks_id = vm["spec"]["name"], vm["spec"].get("runs_in_id", vm["vm_id"])
+        found = [self.point(self.history(vm["vm_id"]), wanted)] if wanted else self._start_points(disks_id)
         if found is None:
             return None
         for backups, point in found:

@@ -11,6 +11,7 @@ from base64 import b64decode
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, TypedDict
@@ -18,7 +19,7 @@ from typing import IO, TYPE_CHECKING, Any, TypedDict
 import msgspec
 
 from formation.api.accounts import GET_ACCOUNT
-from formation.api.backups import GET_BACKUPS, GET_POINT_ROOT, IMPORT_POINT, LIST_BACKUPS, TAKE_POINT, ShownBackups, ShownPoint
+from formation.api.backups import GET_BACKUPS, IMPORT_POINT, LIST_BACKUPS, TAKE_POINT, ShownBackups, ShownPoint
 from formation.api.network import LIST_NETWORKS
 from formation.api.node import LIST_NODES
 from formation.api.vms import GET_VM, LIST_VMS
@@ -26,11 +27,10 @@ from formation.client.backup_sets.lookup import check_point_name, pick_point, pi
 from formation.client.backup_sets.resolver import Resolver
 from formation.client.backups.jobs import await_line, checked_lines, start_job
 from formation.client.backups.targets import Targets
-from formation.client.intents import network_id_of, sign_and_submit, sign_permit
+from formation.client.intents import Account, network_id_of, sign_and_submit, sign_permit
 from formation.client.node import LINE_SIZE_MAX_BYTES, Client, segment
 from formation.core.errors import (
     ConflictError,
-    DecodeError,
     DeniedError,
     FormationError,
     NotFoundError,
@@ -182,7 +182,8 @@ class Backups:
         is_head = (
             found is not None and backups["state"] == "active" and tuple(backups["head"] or ()) == (set_id, found["number"])
         )
-        if found is None or (is_head and len(backups["points"]) == 1 and not backups["policy"]["count"]):
+        is_only = len(backups["points"]) == 1 and "app_vm" not in backups
+        if found is None or (is_head and is_only and not backups["policy"]["count"]):
             self._change(BackupSetRemoved(), set_id)
         elif is_head and found["name"]:
             self._change(PointNamed(number=found["number"], name=""), set_id)
@@ -195,21 +196,9 @@ class Backups:
         self, backups: ShownBackups, point: ShownPoint, *, key: KeyPair | None = None
     ) -> tuple[PointManifest, Attachment]:
         """Decrypt a point's list of disks, and the configuration and secrets that its runner stored in it."""
-        from formation.backup.attachment import decode_attachment
-        from formation.backup.objects import object_id
-        from formation.backup.reader import read_manifest
-        from formation.client.backup_sets import set_of
-        from formation.client.backups.files import invalid_content, unseal
+        from formation.client.backup_sets.contents import point_contents
 
-        what = f"point {point['number']} of {backups['name']}"
-        keyring = unseal(set_of(backups).sealed_keys, key or self._find_signer().key, what=what)
-        permit = self._permit("backup.read", backups["set_id"])
-        root = b64decode(self._api.fetch(GET_POINT_ROOT, backups["set_id"], str(point["number"]), permit=permit)["root"])
-        with invalid_content(what):
-            if object_id(root) != b64decode(point["root"]):
-                raise DecodeError("the root object does not match its hash")
-            manifest = read_manifest(root, keyring)
-            return manifest, decode_attachment(manifest.attachment)
+        return point_contents(Account(self._api, self._find_signer), backups, point, key or self._find_signer().key)
 
     def plan(
         self,
@@ -220,8 +209,15 @@ class Backups:
         only_on: Sequence[str] | None = None,
         to: str = "",
         key: KeyPair | None = None,
+        service: str = "",
     ) -> NewVm:
-        """Plan a new VM from a point, without changing anything. `only_on` has node ids, and replaces the restriction."""
+        """Plan a new VM from a point, without changing anything.
+
+        Args:
+          only_on: node ids, which replace the restriction.
+          service: the VM name of one of the services in an app VM's point. By default, the one whose backups these are.
+        """
+        from formation.client.backups.lone_service import find_service, plan_lone_service
         from formation.client.backups.new_vm import Surroundings, plan_new_vm
 
         _, attachment = self.contents(backups, point, key=key)
@@ -230,9 +226,10 @@ class Backups:
             vms=self._api.fetch(LIST_VMS),
             networks={each["name"] for each in self._api.fetch(LIST_NETWORKS, query={"account": backups["owner"]})},
         )
-        return plan_new_vm(
-            attachment.spec, attachment.secrets, backups=backups, point=point, name=name, only_on=only_on, around=around, to=to
-        )
+        plan = partial(plan_new_vm, backups=backups, name=name, only_on=only_on, around=around, to=to)
+        if (container := find_service(attachment, backups, point, service)) is not None:
+            return plan_lone_service(container, attachment.spec, partial(plan, point={**point, "image": container.spec.image}))
+        return plan(attachment.spec, attachment.secrets, point=point)
 
     def create_vm(self, plan: NewVm, backups: ShownBackups, *, to: str = "", key: KeyPair | None = None) -> str:
         """Create a planned VM without starting it, give its node the point's keys, and return the VM's id.
@@ -354,14 +351,15 @@ class Backups:
         sealed_keys = sealed_to(file.keyring, self.own_keys())
         set_id = import_set_id(signer.account_id, header.root)
         body = (chunk for chunk, _ in file.read("importing", on_progress or no_progress))
-        lines = start_job(self._api, IMPORT_POINT, set_id, body=body, permit=self._permit("backup.import", set_id))
+        query = {} if header.name == file.attachment.spec.name or not file.attachment.spec.is_app_vm else {"of_service": "1"}
+        lines = start_job(self._api, IMPORT_POINT, set_id, body=body, permit=self._permit("backup.import", set_id), query=query)
         event = BackupImported(
             name=name,
             sealed_keys=sealed_keys,
             root=header.root,
             taken_ms=header.taken_ms,
             size_bytes=file.manifest.size_bytes,
-            image=header.image,
+            image=header.image if file.service is None else file.service.spec.image,
             receipt=decode(b64decode(await_line(lines, "receipt", on_progress)["receipt"]), Receipt),
         )
         self._submit(event, set_id)

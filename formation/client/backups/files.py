@@ -5,24 +5,24 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import IO
 
 from formation.backup.archive import ArchiveReader, Header, Kind, Record
-from formation.backup.attachment import Attachment, decode_attachment
+from formation.backup.attachment import Attachment, StoredContainer, decode_attachment
 from formation.backup.cipher import Cipher
 from formation.backup.ext4.check import replay_journal
-from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, open_keyring, seal_keyring
+from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, seal_keyring
 from formation.backup.reader import PointManifest, read_manifest, restore_disk, verify_object
 from formation.backup.store import ObjectStore
+from formation.client.backup_sets.contents import invalid_content, unseal
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import DecodeError, DeniedError, HostError, UsageError
+from formation.core.errors import DecodeError, HostError, UsageError
 from formation.core.event.copies import SEALED_COUNT_MAX
 from formation.core.files.atomic_write import disk_errors, publish_directory
-from formation.core.ids import account_id_of
 from formation.core.model.copies import SealedKeys
 from formation.core.spec import ROOT_DISK
 
@@ -44,33 +44,12 @@ def read_chunks(source: IO[bytes], what: str) -> Iterator[bytes]:
         raise UsageError(f"cannot read {what}: {exc.strerror}", hint="check the disk that it is on") from exc
 
 
-def unseal(sealed_keys: Sequence[SealedKeys], key: KeyPair, *, what: str) -> Keyring:
-    """Open a keyring, or raise DeniedError with the keys that would open it."""
-    recipients = sorted({str(account_id_of(each.recipient)) for each in sealed_keys})
-    if key.account_id not in recipients:
-        raise DeniedError(
-            f"{what} is encrypted for other keys: {', '.join(recipients) or 'none'}",
-            hint="give the account key or the recovery key of that time with --key FILE",
-        )
-    with invalid_content(what):
-        return open_keyring(sealed_keys, key)
-
-
 def sealed_to(keyring: Keyring, public_keys: Sequence[bytes]) -> tuple[SealedKeys, ...]:
     """Seal a point's keys to other keys. A VM with a long history has more of them than fit into one box."""
     keys = keyring.keys
     parts = [Keyring(keys[at : at + SEALED_KEY_COUNT_MAX]) for at in range(0, len(keys), SEALED_KEY_COUNT_MAX)]
     # The newest generations come last.
     return tuple(seal_keyring(part, key) for part in parts[-(SEALED_COUNT_MAX // len(public_keys)) :] for key in public_keys)
-
-
-@contextmanager
-def invalid_content(what: str) -> Iterator[None]:
-    """Name the point or file in the error for content that does not decrypt or decode."""
-    try:
-        yield
-    except DecodeError as exc:
-        raise UsageError(f"{what} has invalid content: {exc.message}", hint="use another point of the VM") from exc
 
 
 class VerifiedFile:
@@ -103,6 +82,11 @@ class VerifiedFile:
             # The header is not authenticated, and another image would get the VM's disks and secrets.
             if self.attachment.spec.image != self.header.image:
                 raise DecodeError("its image is not the one that the VM ran")
+
+    @property
+    def service(self) -> StoredContainer | None:
+        """The service under whose name a point of an app VM was exported. The file then has that service's image."""
+        return self.attachment.container(self.header.name)
 
     def read(self, activity: str, on_progress: OnProgress) -> Iterator[tuple[bytes, list[Record]]]:
         """Yield the file in pieces, each with the records that it completes, after decrypting the objects among them."""

@@ -18,12 +18,14 @@ from formation.backup.ext4.tool import check_sandbox
 from formation.backup.keyring import Keyring
 from formation.backup.lazy_disk import LazyDisk, ReadObjects
 from formation.backup.store import ObjectStore
-from formation.client.backups.files import OnProgress, VerifiedFile, invalid_content, no_progress
+from formation.client.backup_sets.contents import invalid_content
+from formation.client.backups.files import OnProgress, VerifiedFile, no_progress
 from formation.core.errors import DecodeError, HostError, NotFoundError, UsageError
 from formation.core.files.atomic_write import disk_errors
 from formation.core.model.workload.copied import DATA_DIRECTORY, TREE_DIRECTORY
 from formation.core.model.workload.guest import BoundMount
 from formation.core.spec import ROOT_DISK, VmSpec
+from formation.core.spec.containers import mounted_volumes
 
 # Linux's limit for one path (path_resolution(7)).
 LINK_COUNT_MAX = 40
@@ -32,6 +34,8 @@ ENTRY_COUNT_MAX = 1_000_000
 _TOP = PurePosixPath("/")
 # The directory of the root disk that is the upper layer of the guest's root; see pack/guest/init.
 _UPPER = b"upper"
+# In an app VM, each container has such a directory below this one and its id.
+_CONTAINER_ROOTS = _TOP / "containers"
 Mounts = dict[PurePosixPath, tuple[str, PurePosixPath]]
 
 
@@ -71,7 +75,7 @@ def open_files(file: VerifiedFile, *, volume: str = "", on_progress: OnProgress 
                     if kind is Kind.OBJECT:
                         store.put(data)
         disks = {disk.name: StoredDisk(file.keyring, file.header.root) for disk in file.manifest.disks}
-        mounts = mounts_of(file.attachment.spec, disks)
+        mounts = _mounts_in_point(file, disks, volume)
         yield GuestFiles(lambda ids: {key: store.get(key) for key in ids}, disks, mounts, folder, stack, volume=volume)
 
 
@@ -84,6 +88,26 @@ def scratch_folder() -> Iterator[Path]:
         directory = TemporaryDirectory(prefix="formation-backup-", dir=parent)
     with directory as name:
         yield Path(name)
+
+
+def _mounts_in_point(file: VerifiedFile, disks: Collection[str], volume: str) -> Mounts:
+    attachment, service = file.attachment, file.service
+    if volume:
+        return mounts_of(user_of(volume, [each.spec for each in attachment.containers]) or attachment.spec, disks)
+    if service is None:
+        return mounts_of(attachment.spec, disks)
+    root = (ROOT_DISK, _CONTAINER_ROOTS / service.vm_id) if service.vm_id and ROOT_DISK in disks else ("", _TOP)
+    return {_TOP: root} | mounts_of(service.spec, disks)
+
+
+def user_of(volume: str, specs: Sequence[VmSpec]) -> VmSpec | None:
+    """Return the service whose mounts tell where a named volume has its files. An app VM's do not."""
+    users = [spec for spec in specs if volume in (*spec.named_volumes, *mounted_volumes(spec))]
+
+    def depth(spec: VmSpec) -> int:
+        return min((len(part.parts) for _, part in mounts_of(spec, [volume]).values()), default=0)
+
+    return min(users, key=lambda spec: (bool(spec.is_app_vm), depth(spec)), default=None)
 
 
 def mounts_of(spec: VmSpec, disks: Collection[str]) -> Mounts:
@@ -179,7 +203,7 @@ class GuestFiles:
         if self._volume_path:
             hint = "formation backup ls lists it"
         elif ROOT_DISK in self._disks:
-            hint = f"a point has the VM's volumes ({volumes}) and its changes to the image, but no shared volumes"
+            hint = f"a point has the VM's volumes ({volumes}) and its changes to the image, but not a file server's volumes"
         else:
             hint = f"a backup at a target has only volumes ({volumes}) and host folders"
         return NotFoundError(f"the point has no {parent.path / name}", hint=hint)
@@ -230,7 +254,7 @@ class GuestFiles:
     def _upper_layer(self, directory: GuestFile) -> GuestFile:
         if (directory.path, directory.disk) != (_TOP, ROOT_DISK):
             return directory
-        (entries,) = self._open(ROOT_DISK).list_directories([ROOT_INODE])
+        (entries,) = self._open(ROOT_DISK).list_directories([directory.entry.inode])
         return next((replace(directory, entry=one) for one in entries if one.name == _UPPER), replace(directory, disk=""))
 
     def describe(self, files: Sequence[GuestFile]) -> list[GuestFile]:

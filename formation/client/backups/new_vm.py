@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from formation.api.backups import ShownBackups, ShownPoint
 from formation.api.node import ShownNode
 from formation.api.vms import ShownVm
+from formation.client.backup_sets.lookup import stored_id
 from formation.client.images.platforms import Needs, choose, node_hint, nodes_text, offer_of
 from formation.client.vm_request import request_like
 from formation.core.errors import ConflictError, DecodeError, UsageError
@@ -104,6 +105,8 @@ def plan_new_vm(
         changes.append(f"it is not part of the app {stored.app.app}, and waits for no other VM")
         if name == stored.name and stored.named_volumes:
             changes.append("the app's next formation up takes over its volumes")
+    if stored.is_app_vm:
+        changes.append("it has all volumes of the app VM, but runs none of its services; --service NAME restores one of them")
     if stored.scaling is not None:
         changes.append(f"it is a single VM, not a replica of {stored.scaling.service}")
     changes += [
@@ -128,7 +131,7 @@ def plan_new_vm(
         require=require,
         only_on=only_on,
         apart="" if is_copy else stored.apart,
-        from_point=PointRef(backups["set_id"], point["number"]),
+        from_point=PointRef(stored_id(backups), point["number"]),
         source="",
         secrets="",
         replica=0,

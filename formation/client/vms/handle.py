@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from formation.api.vms import GET_VM, LIST_VMS, ShownVm
-from formation.client.backup_sets.resolver import Resolver
+from formation.client.backup_sets.resolver import Resolver, Source
 from formation.client.facts import Finished, VmFacts, vm_fields
 from formation.client.images.api import Images
 from formation.client.images.lookup import ImageToRun, get_image, image_to_run, needs_of_vm
@@ -24,7 +24,14 @@ from formation.client.vms.containers import as_vm, check_has_no_containers, is_a
 from formation.client.vms.copy_policy import changed_copy_policy
 from formation.client.vms.jobs import RunOutput, await_job, await_start, job_status, run_request
 from formation.client.vms.private import change_secrets, named_secrets
-from formation.client.vms.recovery import check_needs_recovery, fitting_nodes, prepare_recovery
+from formation.client.vms.recovery import (
+    check_needs_recovery,
+    fitting_nodes,
+    plan_service_restore,
+    prepare_recovery,
+    prepare_service_restore,
+    vm_to_recover,
+)
 from formation.client.vms.restriction import resolve_only_on
 from formation.client.vms.sleep import SleepAction, request_sleep_action
 from formation.client.vms.waiting import await_phase
@@ -257,6 +264,7 @@ class Vm(VmFacts):
         """Give up the VM's current disks, which are retained, and start it from its newest copy that a reachable node holds.
 
         A VM without points starts with empty disks. `wait_ready` waits for the boot.
+        For a container, `point` restores only its volumes. Without one, its whole app VM is recovered.
 
         Args:
           point: the number or name of another point.
@@ -276,13 +284,28 @@ class Vm(VmFacts):
         if point is None and not to:
             check_needs_recovery(api, record)
         source = None if empty else Resolver(api, record["owner"]).start_point(record, "" if point is None else str(point))
+        if source is not None and point is not None and "runs_in" in record["spec"]:
+            return self._restore_volumes(record, source, node_id)
+        record = vm_to_recover(api, record, is_empty=empty)
         event: Event = VmRecovered(node_id=node_id, disk_id="")
         if source is None:
             fitting_nodes(api, record, to=node_id)
         else:
             event = prepare_recovery(api, record, source, self._cloud.signer.key, to=node_id)
-        self._cloud.submit(event, self.id)
-        return self.refresh() if record["spec"]["desired"] == "running" else self.start()
+        self._cloud.submit(event, record["vm_id"])
+        return self._running()
+
+    def _restore_volumes(self, record: ShownVm, source: Source, node_id: str) -> Vm:
+        key = self._cloud.signer.key
+        plan = plan_service_restore(self._cloud, record, source, key, to=node_id)
+        for warning in plan.warnings():
+            logging.getLogger("formation.client").warning("%s: %s", self.name, warning)
+        self._cloud.submit(prepare_service_restore(self._cloud, plan, key), self.id)
+        return self._running()
+
+    def _running(self) -> Vm:
+        vm = self.refresh()
+        return vm if vm.record["spec"]["desired"] == "running" else vm.start()
 
     def delete(self) -> None:
         """Request that the VM and its disks are deleted. Its backups and named volumes are kept.

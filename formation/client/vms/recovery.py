@@ -1,20 +1,29 @@
-"""Prepares the recovery of a VM: chooses its node, and gives that node the keys."""
+"""Prepares the recovery of a VM, or of one container's volumes: chooses its node, and gives that node the keys."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
 
 from formation.api.node import LIST_NODES
-from formation.api.vms import EXPLAIN_PLACEMENT, ShownVm
+from formation.api.vms import EXPLAIN_PLACEMENT, GET_VM, LIST_VMS, ShownVm
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import set_of
+from formation.client.backup_sets.history import named_volumes_of
+from formation.client.backup_sets.lookup import is_reachable as is_held
+from formation.client.backup_sets.lookup import stored_id
 from formation.client.backup_sets.resolver import Source
+from formation.client.intents import Account
 from formation.client.node import Client
 from formation.client.vms.condition import app_of, node_id_of
+from formation.client.vms.updates import spec_of
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import VmRecoveredFromPoint
 from formation.core.model.copies import PointRef
+from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_unusable_disk
 
 
@@ -25,14 +34,32 @@ def is_reachable(api: Client, vm: ShownVm) -> bool:
 
 def check_needs_recovery(api: Client, vm: ShownVm) -> None:
     """Raise `ConflictError` if the VM's node is reachable, unless that node cannot restore or use the VM's disks."""
-    name, problem = vm["spec"]["name"], vm["status"].get("copy", {}).get("problem", "")
-    if reports_unusable_disk(problem) or reports_unusable_disk(vm["status"]["reason"]):
-        return
-    if is_reachable(api, vm) and parse_reason(problem) is not Reason.CANNOT_RESTORE:
+    name, app_vm_id = vm["spec"]["name"], vm["spec"].get("runs_in_id")
+    if not _needs_recovery(api, api.fetch(GET_VM, app_vm_id) if app_vm_id else vm):
         raise ConflictError(
             f"{name} does not need to be recovered: its node {vm['node']} is reachable",
             hint=f"move it with its data: formation vm migrate {name}; or give up its current disks: --to NODE",
         )
+
+
+def vm_to_recover(api: Client, vm: ShownVm, *, is_empty: bool) -> ShownVm:
+    """Return the VM itself, or a container's app VM. Raises `ConflictError` if other services would lose usable data."""
+    if "runs_in_id" not in (spec := vm["spec"]):
+        return vm
+    app_vm = api.fetch(GET_VM, spec["runs_in_id"])
+    if is_empty or not _needs_recovery(api, app_vm):
+        raise ConflictError(
+            f"{spec['name']} runs in {spec['runs_in']}, so this would replace the disks of all services there",
+            hint=f"if you mean that, run it for {spec['runs_in']}; for its volumes: formation backup restore {spec['name']}",
+        )
+    return app_vm
+
+
+def _needs_recovery(api: Client, vm: ShownVm) -> bool:
+    problem = vm["status"].get("copy", {}).get("problem", "")
+    if reports_unusable_disk(problem) or reports_unusable_disk(vm["status"]["reason"]):
+        return True
+    return not is_reachable(api, vm) or parse_reason(problem) is Reason.CANNOT_RESTORE
 
 
 def check_has_image(vm: ShownVm) -> None:
@@ -94,3 +121,63 @@ def fitting_nodes(api: Client, vm: ShownVm, *, to: str = "", disk_id: str = "") 
 
 def _live_nodes(api: Client) -> set[str]:
     return {node["node_id"] for node in api.fetch(LIST_NODES) if node["live"]}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServiceRestore:
+    """What the restore of a container would change."""
+
+    vm: ShownVm
+    source: Source
+    volumes: tuple[str, ...]
+    others: tuple[ShownVm, ...]
+    """The other containers that mount one of `volumes`."""
+
+    def warnings(self) -> Iterator[str]:
+        """Yield what its owner must know first."""
+        for name in sorted(named_volumes_of(self.vm).difference(self.volumes)):
+            yield f"volume {name} is not restored from this point, and keeps its present data"
+        for name in self.volumes:
+            if users := [each["spec"]["name"] for each in self.others if name in named_volumes_of(each)]:
+                yield f"volume {name} is also used by {', '.join(users)}, which will restart with the restored data"
+
+
+def plan_service_restore(account: Account, vm: ShownVm, source: Source, key: KeyPair, *, to: str = "") -> ServiceRestore:
+    """Plan the restore, or raise `ConflictError`. A volume that the service only reads, and another one writes, is left out."""
+    from formation.client.backup_sets.contents import point_contents
+
+    name, app_vm, number = vm["spec"]["name"], vm["spec"]["runs_in"], source[1]["number"]
+    if not is_reachable(account.api, vm):
+        message = f"cannot restore {name} alone: {app_vm}, in which it runs, is not on a reachable node"
+        raise ConflictError(message, hint=f"first bring back all its services: formation vm recover {app_vm}")
+    if to not in ("", node_id_of(vm)):
+        message = f"cannot restore {name} on another node: it runs in {app_vm}"
+        raise ConflictError(message, hint=f"omit --to, or first move all its services: formation vm migrate {app_vm}")
+    if not is_held(source[1]):
+        raise ConflictError(
+            f"no reachable node holds point {number}; nothing was changed", hint=f"formation backup list {name}"
+        )
+    # This also proves, before anything stops, that the key opens the point.
+    manifest, _ = point_contents(account, *source, key)
+    rows = (each for each in account.api.fetch(LIST_VMS) if each["vm_id"] != vm["vm_id"])
+    siblings = [each for each in rows if each["spec"].get("runs_in_id") == vm["spec"]["runs_in_id"]]
+    foreign = {volume for each in siblings for volume in _written_volumes(each)} - _written_volumes(vm)
+    if not (volumes := (named_volumes_of(vm) - foreign).intersection(dict(manifest.disks))):
+        raise ConflictError(
+            f"point {number} has no volume that {name} writes to; nothing was changed",
+            hint=f"get its files with formation backup cp, or restore all services: formation backup restore {app_vm} {number}",
+        )
+    others = tuple(each for each in siblings if volumes & named_volumes_of(each))
+    return ServiceRestore(vm=vm, source=source, volumes=tuple(sorted(volumes)), others=others)
+
+
+def prepare_service_restore(account: Account, plan: ServiceRestore, key: KeyPair) -> VmRecoveredFromPoint:
+    """Give the container's node the keys, and return the event that replaces the volumes. Their present files are retained."""
+    (backups, point), node_id = plan.source, node_id_of(plan.vm)
+    send_keys(account.api, set_of(backups), node_id, key)
+    return VmRecoveredFromPoint(node_id=node_id, point=PointRef(stored_id(backups), point["number"]), only_volumes=plan.volumes)
+
+
+def _written_volumes(vm: ShownVm) -> set[str]:
+    guest = spec_of(vm).guest or GuestOptions()
+    return {mount.volume for mount in guest.shared if replace(guest, shared=(mount,)).writes_to_shared}

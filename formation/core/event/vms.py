@@ -23,6 +23,7 @@ from formation.core.health import HealthCheck
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.model.process import ProcessSpec
 from formation.core.model.vm_networks import DEFAULT_NETWORK
+from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import AppMember, Dependency, Name
@@ -363,6 +364,15 @@ class VmRecoveredFromPoint(Event, frozen=True, kw_only=True):
     """The node that may claim the VM; empty: any node."""
     point: PointRef
     """One of the VM's points. Its owner may also name a point of another of its sets."""
+    only_volumes: Annotated[tuple[Name, ...], msgspec.Meta(max_length=APP_VM_VOLUME_COUNT_MAX)] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
+    """The named volumes of an app VM that return to the point. It then keeps its placement and its other disks."""
+
+    @property
+    def container_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.only_volumes,)
 
 
 class VmCopiesSet(VmChange, frozen=True, kw_only=True):

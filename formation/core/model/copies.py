@@ -101,6 +101,22 @@ class SealedKeys(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fi
     box: Annotated[bytes, msgspec.Meta(max_length=2048)]
 
 
+class SavedContainer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A service as it is in consecutive points of its app VM."""
+
+    vm_id: str
+    name: str
+    image: str
+    volumes: tuple[str, ...]
+    """The disks of those points that it mounts."""
+    first_number: int
+    last_number: int
+
+    def is_in(self, number: int) -> bool:
+        """Whether the point with this number is one of them."""
+        return self.first_number <= number <= self.last_number
+
+
 class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The points of one VM, or of one imported file."""
 
@@ -134,6 +150,8 @@ class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """When the VM was deleted, in consensus time; 0: it exists. For an import, when it was imported."""
     former_volumes: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
     """The id of each named volume that has left the VM, and `last_number` at that time. From feature level 0.4.0."""
+    containers: tuple[SavedContainer, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The services in the points of an app VM, oldest first."""
 
     @property
     def expires_ms(self) -> int:
@@ -143,6 +161,10 @@ class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     def point(self, number: int) -> Point | None:
         """Return the point with this number, if it is kept."""
         return next((point for point in self.points if point.number == number), None)
+
+    def images_of(self, point: Point) -> tuple[str, ...]:
+        """Return the digests of all images that a point needs."""
+        return (point.image, *(each.image for each in self.containers or () if each.is_in(point.number)))
 
 
 class CopyStatus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

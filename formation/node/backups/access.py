@@ -11,6 +11,7 @@ from formation.core.intent import SignedIntent
 from formation.core.model.copies import BackupSet, Point
 from formation.node.http.route import RouteRequest
 from formation.node.proxy.permit import (
+    parse_permit,
     verify_permit,
 )
 from formation.node.queries.local import LocalNode
@@ -21,8 +22,9 @@ IMPORT_VERB = "backup.import"
 
 
 def find_set(local: LocalNode, set_id: str) -> BackupSet:
-    """Return the set with this id, or raise NotFoundError."""
-    found = local.state.view.backup_set(set_id)
+    """Return the set with this id, or that of the app VM if the id is a container's. Raises NotFoundError."""
+    service = local.state.view.service_backups(set_id)
+    found = local.state.view.backup_set(set_id) if service is None else service.backups
     if found is None:
         raise NotFoundError(f"there are no backups with the id {set_id[:40]!r}", hint="formation backup list")
     return found
@@ -54,7 +56,9 @@ def has_target(local: LocalNode, node_id: str, account: str) -> bool:
 def is_read_permitted(local: LocalNode, _peer: str, set_id: str, proof: bytes) -> bool:
     """Whether a peer has passed on the owner's permit, and so may fetch a set's objects to serve the owner."""
     try:
-        return check_permit(local, proof, verb=READ_VERB, object_id=set_id).account_id == find_set(local, set_id).owner
+        object_id = parse_permit(proof).intent.object_id
+        backups, permit = find_set(local, object_id), check_permit(local, proof, verb=READ_VERB, object_id=object_id)
+        return (backups.set_id, backups.owner) == (set_id, permit.account_id)
     except FormationError:
         return False
 
@@ -62,7 +66,7 @@ def is_read_permitted(local: LocalNode, _peer: str, set_id: str, proof: bytes) -
 def readable_point(local: LocalNode, request: RouteRequest) -> tuple[BackupSet, Point]:
     """Return the set and the point in the request's path, if the request has the owner's permit to read them."""
     backups, number = find_set(local, request.path["id"]), request.path["number"]
-    permit = check_permit(local, request.permit, verb=READ_VERB, object_id=backups.set_id, caller=request.account_id)
+    permit = check_permit(local, request.permit, verb=READ_VERB, object_id=request.path["id"], caller=request.account_id)
     if permit.account_id != backups.owner:
         raise DeniedError(f"the backups of {backups.name} belong to another account", hint="use the account that owns them")
     point = next((point for point in backups.points if str(point.number) == number), None)

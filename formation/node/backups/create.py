@@ -17,6 +17,7 @@ from formation.core.errors import DeniedError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import enclosing_vm_id
 from formation.node.backups.access import CREATE_VERB, check_permit
 from formation.node.backups.capture.coordinator import (
     Assignment,
@@ -74,17 +75,17 @@ class PointRequests:
           ConflictError: the VM has no disks.
         """
         vm = self._authorize(request.permit, request.path["id"], caller=request.account_id)
-        node_id = node_of(self._local, vm.vm_id)
+        node_id, subject = node_of(self._local, vm.vm_id), enclosing_vm_id(vm)
 
         async def take() -> Result:
             if not takes_tasks(self._local, node_id):
                 point = await self._request(NodeId(node_id), vm, request.permit)
                 return older_node_result(self._local, node_id, point.number)
-            task = Task(kind="single point", owner=vm.owner, subject=vm.vm_id, permit=request.permit)
-            return (await run_together(self._local, self._copies, self._disk_sets, [Assignment(node_id, task)]))[vm.vm_id]
+            task = Task(kind="single point", owner=vm.owner, subject=subject, permit=request.permit)
+            return (await run_together(self._local, self._copies, self._disk_sets, [Assignment(node_id, task)]))[subject]
 
         async def job(send: SendLine[TakenPointLine]) -> None:
-            result = await with_heartbeat(take, lambda: send(self._progress(vm.vm_id)))
+            result = await with_heartbeat(take, lambda: send(self._progress(subject)))
             # The caller names the point next, through this node.
             await self._local.state.catch_up()
             taken = TakenPoint(set_id=vm.vm_id, number=result.point_number)
@@ -104,8 +105,10 @@ class PointRequests:
         """
         local, app, permit = self._local, request.path["name"], request.permit
         owner = check_permit(local, permit, verb=APP_VERB, object_id=app, caller=request.account_id).account_id
-        vm_ids = sorted(set(parse_body(request.body, PointsWanted).vm_ids))
-        if any(local.state.view.vm(vm_id) is None or local.state.view.owner(vm_id) != owner for vm_id in vm_ids):
+        wanted = {vm_id: local.state.view.vm(vm_id) for vm_id in parse_body(request.body, PointsWanted).vm_ids}
+        subjects = {vm_id: enclosing_vm_id(vm) for vm_id, vm in wanted.items() if vm and local.state.view.owner(vm_id) == owner}
+        vm_ids = sorted(set(subjects.values()))
+        if len(subjects) < len(wanted):
             raise NotFoundError("one of the VMs does not exist, or belongs to another account", hint="formation vm list")
 
         async def take() -> TakenPoints:
@@ -118,7 +121,7 @@ class PointRequests:
                 local, self._copies, self._disk_sets, [Assignment(node_of(local, task.subject), task) for task in tasks]
             )
             await local.state.catch_up()
-            numbers = {vm_id: result.point_number for vm_id, result in results.items()}
+            numbers = {vm_id: results[subject].point_number for vm_id, subject in subjects.items()}
             return {"numbers": numbers, "warnings": [*warnings, *warnings_of(local, results)]}
 
         async def job(send: SendLine[TakenPointsLine]) -> None:

@@ -66,7 +66,7 @@ class PointExports:
     async def get_point_export(self, request: RouteRequest) -> RouteResponse:
         """Export a point: JSON lines with progress, then a line with `result`, then the file. Requires a `backup.read` permit.
 
-        With `no_image=1` the file omits the image.
+        With `no_image=1` the file omits the image. For a container's id, it has that service's name and image.
 
         Raises:
           NotFoundError: there is no such set or point.
@@ -74,6 +74,10 @@ class PointExports:
         """
         backups, point = readable_point(self._local, request)
         fetch = partial(self._fetch, backups, point, request.permit)
+        service = self._local.state.view.service_backups(request.path["id"])
+        saved = None if service is None else service.in_point(point.number)
+        # The header keeps the app VM's digest, which every client compares with the point's content.
+        name, image = (backups.name, point.image) if saved is None else (saved.name, saved.image)
 
         async def run(send: SendBytes) -> None:
             async def send_in_time(data: bytes) -> None:
@@ -89,17 +93,15 @@ class PointExports:
             async def prepare(report: SendLine[TakenPointLine]) -> None:
                 status: TakenPointLine = {"activity": "fetching"}
                 beat = partial(report, status)
-                bundle = (
-                    None if request.has_flag("no_image") else await with_heartbeat(partial(self._bundle, point.image), beat)
-                )
+                bundle = None if request.has_flag("no_image") else await with_heartbeat(partial(self._bundle, image), beat)
                 await with_heartbeat(partial(fetch, status), beat)
                 prepared.append(bundle)
-                await report({"result": {"set_id": backups.set_id, "number": point.number}})
+                await report({"result": {"set_id": request.path["id"], "number": point.number}})
 
             async with self._exports, self._copies.stores.pin(backups.set_id, point.root):
                 await stream_job(Job(prepare), send_line)
                 if prepared:
-                    await self._send_file(backups, point, prepared[0], send_in_time, refetch=partial(fetch, {}))
+                    await self._send_file(backups, point, prepared[0], send_in_time, name=name, refetch=partial(fetch, {}))
 
         if not self._exports.available_tokens:
             raise UnavailableError(f"this node is already exporting {EXPORT_COUNT_MAX} backups", hint="try again later")
@@ -132,11 +134,12 @@ class PointExports:
         bundle: ImageBundle | None,
         send: SendBytes,
         *,
+        name: str,
         refetch: Callable[[], Awaitable[None]],
     ) -> None:
         writer, order, store = ArchiveWriter(), TreeOrder(point.root), self._copies.stores.open(backups.set_id)
         header = Header(
-            name=backups.name,
+            name=name,
             sealed_keys=backups.sealed_keys,
             root=point.root,
             taken_ms=point.taken_ms,

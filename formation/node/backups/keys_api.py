@@ -6,8 +6,9 @@ The request needs no signature: the receiving node accepts only keyrings that th
 from __future__ import annotations
 
 from formation.backup.key_bundle import BUNDLE_SIZE_MAX_BYTES
-from formation.core.errors import DecodeError, NotFoundError, UnavailableError, UsageError
+from formation.core.errors import DecodeError, UnavailableError, UsageError
 from formation.core.ids import NodeId, public_key_of_node
+from formation.node.backups.access import find_set
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse
 from formation.node.queries.local import LocalNode
 from formation.vmm.copies.service import Copies
@@ -34,12 +35,11 @@ class BackupKeysApi:
           DeniedError: these are not the set's keys, or the set is restricted to other nodes.
           UnavailableError: that node is not a member, or is unreachable.
         """
-        set_id, node_id, view = request.path["id"], NodeId(request.path["node"]), self._local.state.view
+        node_id, view = NodeId(request.path["node"]), self._local.state.view
         public_key_of_node(node_id)
         if not 0 < len(request.body) <= BUNDLE_SIZE_MAX_BYTES:
             raise UsageError("invalid keys: the body is empty or too large", hint="send them with formation vm recover")
-        if view.backup_set(set_id) is None:
-            raise NotFoundError(f"there are no backups {set_id[:40]!r}", hint="formation backup list")
+        set_id = find_set(self._local, request.path["id"]).set_id
         name = self._local.node_name(node_id)
         if not view.may_write(node_id):
             raise UnavailableError(f"{name} is not a member of the cluster", hint="formation node list")

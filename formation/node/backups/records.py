@@ -12,6 +12,7 @@ from formation.api.records import PointJson
 from formation.core.ids import NodeId
 from formation.core.model.copies import VOLUME_HISTORY, BackupSet, Point, PointRef
 from formation.node.backups.access import find_set
+from formation.node.backups.service_records import services_in, shown_service
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
 from formation.state.machine.copies.history import inherited_points
@@ -32,9 +33,12 @@ class BackupRecords:
         )
 
     async def get_backups(self, _: RouteRequest) -> list[ShownBackups]:
-        """List the backup sets of all accounts, including those of deleted VMs and of imported files."""
-        used = self._used()
-        return [self._shown(backups, used) for backups in self._local.state.view.backup_sets()]
+        """List the backup sets of all accounts, including those of deleted VMs, of containers and of imported files."""
+        used, view, rows = self._used(), self._local.state.view, []
+        for backups in view.backup_sets():
+            shown = self._shown(backups, used)
+            rows += [shown, *(shown_service(view, service, shown) for service in services_in(view, backups))]
+        return sorted(rows, key=lambda row: row["set_id"])
 
     async def get_backup_set(self, request: RouteRequest) -> ShownBackups:
         """Get a backup set by its id, which for a VM's set is the VM's id.
@@ -42,7 +46,9 @@ class BackupRecords:
         Raises:
           NotFoundError: there is no such set.
         """
-        return self._shown(find_set(self._local, request.path["id"]), self._used())
+        view, set_id = self._local.state.view, request.path["id"]
+        shown, service = self._shown(find_set(self._local, set_id), self._used()), view.service_backups(set_id)
+        return shown if service is None else shown_service(view, service, shown)
 
     def _used(self) -> Mapping[PointRef, list[str]]:
         """Return the reasons to keep each point that lie outside its own set."""

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
-from formation.api.volumes import GET_VOLUME, LIST_VOLUMES, ShownCopy, ShownVolume, VolumeState
+from formation.api.volumes import GET_VOLUME, LIST_VOLUMES, ShownCopy, ShownVolume, VolumeState, VolumeUser
 from formation.core.errors import NotFoundError
 from formation.core.ids import NodeId
 from formation.core.model.copies import Point
 from formation.core.model.volume import VolumeRecord
 from formation.core.spec import VmRecord, VolumeSpec
 from formation.core.spec.architectures import architecture_of
+from formation.core.spec.containers import containers_of
 from formation.core.spec.mounts import seen_at
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
@@ -85,6 +87,10 @@ class VolumeRecords:
         shown |= {"vm_id": vm.vm_id, "vm": vm.spec.name}
         if mount := next((one for one in vm.spec.volumes if one.name == name), None):
             shown |= {"path": seen_at(vm.spec, mount), "is_read_only": mount.is_read_only}
+        if mount and vm.spec.is_app_vm:
+            shown["services"] = users = list(_users_of(mount, containers_of(vm.vm_id, self._local.state.view.vms())))
+            if len(users) == 1:
+                shown |= {"vm": users[0]["vm"], "path": users[0]["path"], "is_read_only": users[0]["is_read_only"]}
         if is_taken:
             placement, use = self._local.state.view.claim(vm.vm_id), self._uses.of(vm)
             self._locate(shown, "" if placement is None else placement.node_id, vm.spec.only_on)
@@ -100,6 +106,18 @@ class VolumeRecords:
     def _copy(self, set_id: str, point: Point, is_current: bool | None) -> ShownCopy:
         holders = list(map(self._local.node_name, point.holders))
         return ShownCopy(set_id=set_id, number=point.number, taken_ms=point.taken_ms, holders=holders, is_current=is_current)
+
+
+def _users_of(volume: VolumeSpec, containers: Sequence[VmRecord]) -> Iterator[VolumeUser]:
+    for container in sorted(containers, key=lambda each: each.spec.name):
+        spec = container.spec
+        if mounts := [each for each in (spec.guest.shared if spec.guest else ()) if each.volume == volume.name]:
+            yield {
+                "vm_id": container.vm_id,
+                "vm": spec.name,
+                "path": ", ".join(seen_at(spec, replace(volume, path=each.path)) for each in mounts),
+                "is_read_only": all(each.is_read_only for each in mounts),
+            }
 
 
 def _unattached(

@@ -84,7 +84,7 @@ def copies_feature(
             *requests.routes(),
             json_route(GET_POINT_ROOT, exports.get_point_root, into_guest=True),
             ApiRoute("GET", export_path, exports.get_point_export, query=("no_image",), answer=MEDIA_TYPE, into_guest=True),
-            job_route(IMPORT_POINT, imports.post_import, takes_stream=True, body=MEDIA_TYPE),
+            job_route(IMPORT_POINT, imports.post_import, takes_stream=True, body=MEDIA_TYPE, query=("of_service",)),
             *BackupKeysApi(local, copies).routes(),
         ],
         problems=[partial(damage_problems, local, copies)],

@@ -73,11 +73,12 @@ def _backup_needs(sets: Sequence[BackupSet], records: Mapping[str, ImageRecord],
     needs: dict[str, list[ImageNeed]] = {}
     for backups in sets:
         digests = {
-            point.image
+            digest
             for point in backups.points
+            for digest in backups.images_of(point)
             if node_id in (*point.holders, *backups.holders)
-            or point.image not in records
-            or set(point.holders).isdisjoint(records[point.image].holders)
+            or digest not in records
+            or set(point.holders).isdisjoint(records[digest].holders)
         }
         for digest in sorted(digests):
             needs.setdefault(digest, []).append(ImageNeed(Protection.KEPT, f"the backups of {backups.name}"))

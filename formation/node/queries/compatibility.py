@@ -10,6 +10,7 @@ from formation.core.event.volumes import VolumeRecovered, VolumesRestored
 from formation.core.model.copies import PointRef
 from formation.core.spec import VmSpec
 from formation.core.spec.architectures import architecture_of, architectures_of, images_of, why_cannot_run
+from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
 from formation.state.service import StateService
 
@@ -73,3 +74,25 @@ class ArchitectureChecks:
             return self._pack.manifest(digest).architecture.name
         record = self._state.view.image(digest)
         return "" if record is None else architecture_of(record)
+
+
+def check_service_recovery(local: LocalNode, event: Event, object_id: str) -> None:
+    """Raise `ConflictError` for what a client before version 0.4.0 would do without a warning. Any event may be passed.
+
+    The replicated rules let a container stand for its app VM in a recovery, because they cannot know whether its node is lost.
+    """
+    view = local.state.view
+    match event:
+        case VmSubmitted(from_point=PointRef() as point) if (service := view.service_backups(point.set_id)) is not None:
+            raise ConflictError(
+                f"this client cannot make a VM from a point of {service.name}, which ran in {service.backups.name}",
+                hint="use a client from version 0.4.0 on, or formation app restore",
+            )
+        case VmRecovered() | VmRecoveredFromPoint() if (vm := view.vm(object_id)) and vm.spec.runs_in and vm.placement:
+            node_id = vm.placement.node_id
+            is_whole = isinstance(event, VmRecovered) or event.node_id not in ("", node_id)
+            if is_whole and (node_id == local.node_id or local.is_live_member(node_id)):
+                raise ConflictError(
+                    f"{vm.spec.name} runs in {vm.spec.runs_in}, so this would replace the disks of all services there",
+                    hint=f"if you mean that, name that VM: formation vm recover {vm.spec.runs_in}",
+                )

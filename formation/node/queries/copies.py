@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from formation.core.model.copies import BackupSet, CopyState, CopySummary
+from formation.core.model.copies import BackupSet, CopyState, CopySummary, Point
 from formation.core.spec import VmRecord
 
 # A copy is late after this many intervals, as in `CopyStatus.behind_since_ms`.
@@ -44,7 +44,12 @@ def summarise_copies(
     head = backups.head.number if backups and backups.head and backups.head.set_id == backups.set_id else 0
     elsewhere = [point for point in points if point.number <= head and point.holders != (runner,)]
     held = [point for point in elsewhere if _others(point.holders, runner, is_live)]
-    good = next((point for point in reversed(held) if _others(providers_of(point.image), runner, is_live)), None)
+
+    def sole_image(point: Point) -> str:
+        images = backups.images_of(point) if backups else ()
+        return next((each for each in images if not _others(providers_of(each), runner, is_live)), "")
+
+    good = next((point for point in reversed(held) if not sole_image(point)), None)
     holders = () if good is None else _others(good.holders, runner, is_live)
     away = sorted(name_of(node) for point in elsewhere[-1:] for node in point.holders if node != runner and not is_live(node))
     is_runner_away = bool(runner) and not is_live(runner)
@@ -58,7 +63,7 @@ def summarise_copies(
     )
     if held and held[-1] is not good:
         cause = cause or "no other node has its image yet"
-        fix = f"wait for the transfer, or run on another node: formation image pull {held[-1].image[:19]}"
+        fix = f"wait for the transfer, or run on another node: formation image pull {sole_image(held[-1])[:19]}"
     if is_runner_away:
         cause = f"its node {name_of(runner)} cannot be reached"
         fix = f"bring {name_of(runner)} back" + (f", or run formation vm recover {name}" if held else "")

@@ -220,7 +220,7 @@ class State:
             self.backups,
             self.apps,
         )
-        self._copies = CopyRules(
+        self.copy_rules = CopyRules(
             self.backups,
             self.objects,
             self.claims,
@@ -238,7 +238,7 @@ class State:
             self.quotas,
             writers,
             self.addresses,
-            self._copies,
+            self.copy_rules,
             self.membership,
             lambda: self.time_ms,
             self._is_upgraded,
@@ -252,8 +252,9 @@ class State:
             writers,
             time_ms=lambda: self.time_ms,
             find_set=self.backups.get,
+            stored_point=self.copy_rules.stored_point,
             change_vm=self._vms.change,
-            on_detach=self._copies.follow_detachment,
+            on_detach=self.copy_rules.follow_detachment,
             has_level=self.features.has,
         )
         self._members = MemberRules(
@@ -267,9 +268,10 @@ class State:
             assign_address=self.addresses.assign_node,
             in_use=lambda: nodes_in_use(self.objects, self.backups.all(), self.volumes.records.values()),
         )
-        self._copies.on_repeat = self.volume_rules.follow_repeat
+        self.copy_rules.on_repeat = self.volume_rules.follow_repeat
         self.backups.pins.append(self.volume_rules.pinned)
-        self._copies.on_point, self._vms.void_volumes = self.volume_rules.follow_point, self.volume_rules.void_holder
+        self.copy_rules.on_point, self._vms.void_volumes = self.volume_rules.follow_point, self.volume_rules.void_holder
+        self._vms.return_volumes = self.volume_rules.return_to_point
         # Queries that callers make directly on the state.
         self.admitted, self.dismissed, self.banned = writers.admitted, writers.dismissed, writers.banned
         self.may_write, self.is_member, self.is_banned = writers.may_write, writers.is_member, writers.is_banned
@@ -496,7 +498,7 @@ class State:
             # Only a transfer changes the owner.
             cell.owner = owner
         if is_new and isinstance(event, VmSubmitted):
-            self._copies.set_head(op.object_id, event.from_point)
+            self.copy_rules.set_head(op.object_id, event.from_point)
             self.volume_rules.follow_spec(op)
             self.membership.follow_creation(op.object_id, op.stamp)
         if isinstance(event, VmDesired):
@@ -553,7 +555,7 @@ class State:
             case VmRecoveredFromPoint():
                 return self._vms.recover_from_point(op, event, fence)
             case BackupEvent():
-                return self._copies.apply(op, event)
+                return self.copy_rules.apply(op, event)
             case VmDeleted():
                 self.volume_rules.follow_deletion(op)
                 return self._vms.delete(op, retains_disks=event.retains_disks is True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 import msgspec
@@ -88,6 +88,8 @@ class VmRules:
     def __post_init__(self) -> None:
         self.void_volumes: Callable[[str, str, bool], str] = lambda _vm_id, _node_id, _is_transfer: ""
         """Returns why a VM's named volumes keep a node from getting its placement."""
+        self.return_volumes: Callable[[ValidatedOp, Collection[str], PointRef], None] = lambda _op, _names, _point: None
+        """Returns some of a VM's named volumes to a point."""
 
     def placement(self, vm_id: str) -> Lease | None:
         """Return a VM's placement lease, if it has not expired by the spine's time. A container has that of its app VM."""
@@ -234,7 +236,11 @@ class VmRules:
         if event.point.set_id != op.object_id and op.account != cell.owner:
             return "only the owner can restore a vm from another vm's backup"
         void = self.copies.sets.void_source(event.point, owner=cell.owner, only_on=read_spec(cell.fields[""]).only_on)
-        return void or self.recover(op, VmRecovered(node_id=event.node_id), fence, head=event.point)
+        if void or not event.only_volumes:
+            return void or self.recover(op, VmRecovered(node_id=event.node_id), fence, head=event.point)
+        self.return_volumes(op, event.only_volumes, event.point)
+        self.copies.follow_return(op.object_id, event.only_volumes, revision=read_spec(cell.fields[""]).revision)
+        return ""
 
     def recover(self, op: ValidatedOp, event: VmRecovered, fence: tuple[int, int], *, head: PointRef | None = None) -> str:
         """Apply the owner's recovery of a VM, which ends its placement and replaces the head of its backup set."""

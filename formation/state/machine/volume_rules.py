@@ -79,6 +79,8 @@ class VolumeRules:
     time_ms: Callable[[], int]
     find_set: Callable[[str], BackupSet | None]
     """Returns a backup set by id."""
+    stored_point: Callable[[PointRef], PointRef]
+    """See `CopyRules.stored_point`."""
     change_vm: Callable[[ValidatedOp, VolumeAdded | VolumeRemoved], str]
     """Applies a change to the VM of an operation, and returns the void reason."""
     on_detach: Callable[[str, str], None]
@@ -131,6 +133,8 @@ class VolumeRules:
             case VolumesRestored():
                 for restored in event.volumes:
                     self._check_restore(restored, account)
+            case VmRecoveredFromPoint(only_volumes=tuple() as names) if (found := self._vm(object_id)) is not None:
+                _check_return(names, event.node_id, *found)
             case VmSubmitted() if event.named_volumes:
                 self._check_attachments(event.spec, event.named_volumes, owner=account, vm_node="")
             case VolumeAttached() | VolumeDetached() | VolumeKept() if (found := self._vm(object_id)) is not None:
@@ -255,7 +259,7 @@ class VolumeRules:
         if (point is None) != bool(restored.disk_id):
             raise UsageError(f"volume {name} needs either a point or a retained disk", hint="use formation app restore")
         if point is not None:
-            source = self.find_set(point.set_id)
+            source = self.find_set(self.stored_point(point).set_id)
             if source is None or source.owner != owner or source.point(point.number) is None:
                 raise NotFoundError(f"the account has no such point for volume {name}", hint="formation backup list")
         self._check_node(restored, restored.node_id)
@@ -332,6 +336,7 @@ class VolumeRules:
         for restored in volumes:
             volume = self._find_named(owner, restored.name)
             changes = msgspec.structs.asdict(restored) | {
+                "point": restored.point and self.stored_point(restored.point),
                 "size_gib": max(restored.size_gib, volume.size_gib),
                 "is_growing": restored.is_growing or volume.is_growing,
                 "disk_id": restored.disk_id or release_disk_id(volume.volume_id, op.stamp),
@@ -339,6 +344,21 @@ class VolumeRules:
             }
             self.volumes.put(replace(volume, **changes))
         return ""
+
+    def return_to_point(self, op: ValidatedOp, names: Collection[str], point: PointRef) -> None:
+        """Let an app VM release the files of some volumes, which are retained, and take them again from a checked point."""
+        found = self._vm(op.object_id)
+        assert found is not None
+        cell, spec = found
+        for name in sorted(set(names)):
+            self._detach(op, self._find_named(cell.owner, name), cell, spec)
+            volume = self._find_named(cell.owner, name)
+            # No file has this id, so the node uses the point.
+            disk_id = release_disk_id(f"{volume.volume_id}/point", op.stamp)
+            place = {"vm_id": op.object_id, "node_id": _node_of(cell, spec), "disk_id": disk_id}
+            self.volumes.put(replace(volume, **place, point=point, used_mib=0, written_ms=0))
+        write_spec(cell.fields[""], spec, replace(spec, revision=spec.revision + 1), op.stamp)
+        self.objects.touch(VM, op.object_id, cell)
 
     def _create(self, op: ValidatedOp, owner: str, name: str, size_gib: int, **more: Any) -> str:
         volume_id = volume_id_of(op.digest)
@@ -535,6 +555,17 @@ def _node_of(cell: ObjectState, spec: VmSpec) -> str:
     if cell.placed is not None:
         return cell.placed[0]
     return "" if spec.recovery is None else spec.recovery.node_id
+
+
+def _check_return(names: Collection[str], node_id: str, cell: ObjectState, spec: VmSpec) -> None:
+    hint = f"restore all of its disks: formation backup restore {spec.name}"
+    if not spec.is_app_vm or not names or cell.placed is None or node_id not in ("", cell.placed[0]):
+        raise ConflictError("single volumes can only be restored in an app VM, on its present node", hint=hint)
+    if others := set(names).difference(spec.named_volumes):
+        raise ConflictError(
+            f"{min(others)} is not a named volume of {spec.name}",
+            hint=f"make it one: formation volume keep {spec.name} {min(others)}; or {hint}",
+        )
 
 
 def _check_size(volume: VolumeRecord, size_gib: int) -> None:

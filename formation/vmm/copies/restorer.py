@@ -42,6 +42,7 @@ from formation.core.model.restore_choice import start_points
 from formation.core.model.workload.reasons import CANNOT_RESTORE
 from formation.core.spec import DISK_GIB_MAX, ROOT_DISK, VmRecord
 from formation.core.spec.architectures import running_architecture
+from formation.core.spec.containers import containers_of
 from formation.core.units import GIB, format_size
 from formation.p2p.router.handlers import run_while
 from formation.vmm.copies.context import CopyContext
@@ -279,8 +280,13 @@ class Restorer:
                     self._stores.holding(source.set_id).doubt()
                     await self._fetch(source, point, job, index_only=False)
                     await trio.to_thread.run_sync(write)
-        if attachment.secrets and digest_of(attachment.secrets) == record.spec.secrets:
-            await self._context.secrets.keep(attachment.secrets)
+        await self._keep_secrets(record, attachment)
+
+    async def _keep_secrets(self, record: VmRecord, attachment: Attachment) -> None:
+        needed = {each.spec.secrets for each in (record, *containers_of(record.vm_id, self._context.state.view.vms()))}
+        for secrets in (attachment.secrets, *(each.secrets for each in attachment.containers)):
+            if secrets and digest_of(secrets) in needed:
+                await self._context.secrets.keep(secrets)
 
     async def _fetch(self, source: BackupSet, point: Point, job: _Job, *, index_only: bool) -> None:
         began_at_bytes = job.done_bytes
@@ -327,7 +333,9 @@ class Restorer:
         own = self._context.state.view.backup_set(record.vm_id)
         added = {} if own is None else own.volumes_added
         revision = attachment.spec.revision if source.set_id == record.vm_id else 0
-        return [ROOT_DISK, *(volume.name for volume in record.spec.volumes if added.get(volume.name, 0) <= revision)]
+        volumes = [volume.name for volume in record.spec.volumes if added.get(volume.name, 0) <= revision]
+        # An app VM's root disk has the files of all its services, in places where no other guest would look for them.
+        return [ROOT_DISK, *volumes] if bool(attachment.spec.is_app_vm) == bool(record.spec.is_app_vm) else volumes
 
     def _names(self, node_ids: Sequence[str]) -> str:
         return ", ".join(node_name(self._context.state.view, node_id) for node_id in node_ids)

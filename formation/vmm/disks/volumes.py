@@ -8,6 +8,7 @@ its report. A file that is in the way is retained, never overwritten and never t
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -116,7 +117,8 @@ class NamedVolumes:
             try:
                 if vm is not None and volume.name in self.hypervisor.volumes(vm_id):
                     await unmount_volume(vm, volume.name)
-                    if not volume.is_removed:
+                    # A failover must not bring back the data that a restore is replacing.
+                    if not volume.is_removed and volume.vm_id != vm_id:
                         await self._take_last_point(vm_id)
                     await vm.remove_disk(volume.name)
                 await self._release(volume, release)
@@ -185,6 +187,7 @@ class NamedVolumes:
         """
         vm_id, volume = record.vm_id, self._attached(record, name)
         if not volume.taken_ms:
+            await self._finish_release(vm_id, name)
             self._check_takable(record, volume)
             # A recovered cluster may not know that the VM has taken the volume.
             was_taken = self.retention.catalog.get(vm_id).created.get(name) == volume.volume_id
@@ -210,6 +213,16 @@ class NamedVolumes:
                 f"the data of volume {name} is not on this node, and it has no copy; see formation disk list, or give it up "
                 f"with formation volume recover {name} --empty"
             )
+
+    async def _finish_release(self, vm_id: str, name: str) -> None:
+        """A restored volume returns to the VM that releases it. An open release would mistake the new file for the old one."""
+        for volume, release in self.retention.releases_of(vm_id):
+            if volume.name == name and release.disk_id in self._released:
+                # The loop may report it first.
+                with suppress(_ChangedError):
+                    await self._report(await trio.to_thread.run_sync(self._describe, volume, release), volume.owner)
+        if name in self.retention.unreleased(vm_id):
+            raise _ChangedError(f"the VM has not released the previous file of volume {name} yet")
 
     def _is_point_wanted(self, record: VmRecord, volume: VolumeRecord) -> bool:
         view = self.state.view

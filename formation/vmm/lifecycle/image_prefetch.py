@@ -32,8 +32,9 @@ async def prefetch_images(node_id: NodeId, state: State, pack: Pack, placer: Pla
     while True:
         await trio.sleep(POLL_S)
         not_before = {digest: at_s for digest, at_s in not_before.items() if at_s > trio.current_time()}
-        points = (point for each in state.view.backup_sets() for point in each.points[::-1] if node_id in point.holders)
-        for digest in dict.fromkeys((*_sole_images(node_id, state, placer), *(point.image for point in points))):
+        held = ((each, point) for each in state.view.backup_sets() for point in each.points[::-1] if node_id in point.holders)
+        needed = (digest for backups, point in held for digest in backups.images_of(point))
+        for digest in dict.fromkeys((*_sole_images(node_id, state, placer), *needed)):
             if digest in not_before or node_id in (providers := _live_providers(digest, state, placer)) or not providers:
                 continue
             try:

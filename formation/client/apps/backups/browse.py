@@ -10,9 +10,9 @@ from formation.backup.target.record import AppBackup
 from formation.client.apps.backups.catalog import Catalog, Found, Source
 from formation.client.apps.backups.readers import Reader
 from formation.client.apps.backups.selection import Choice, Selection, Wanted
+from formation.client.backup_sets.contents import invalid_content, unseal
 from formation.client.backup_sets.lookup import time_text
-from formation.client.backups.files import invalid_content, unseal
-from formation.client.backups.guest_files import GuestFiles, Mounts, StoredDisk, mounts_of, scratch_folder, volume_root
+from formation.client.backups.guest_files import GuestFiles, Mounts, StoredDisk, mounts_of, scratch_folder, user_of, volume_root
 from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError
@@ -48,7 +48,7 @@ def mounts_in(backup: AppBackup, name: str, *, is_volume: bool) -> tuple[Mounts,
     specs, volumes = [each.spec for each in backup.release.services], [each.name for each in backup.volumes]
 
     def of_holder(volume: str) -> Mounts:
-        return next((mounts_of(spec, volumes) for spec in specs if volume in spec.named_volumes), {})
+        return mounts_of(user, volumes) if (user := user_of(volume, specs)) else {}
 
     if not is_volume and (spec := next((each for each in specs if each.name == name), None)):
         return mounts_of(spec, volumes), ""

@@ -12,8 +12,9 @@ from formation.backup.target.restore_messages import FetchBackup, WantedVolume
 from formation.client.apps.backups.plan import RestorePlan
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
+from formation.client.backup_sets.contents import unseal
 from formation.client.backups.api import Backups
-from formation.client.backups.files import sealed_to, unseal
+from formation.client.backups.files import sealed_to
 from formation.client.backups.jobs import await_line
 from formation.client.backups.targets import Targets
 from formation.core.codec import decode

@@ -7,14 +7,15 @@ from collections.abc import Collection
 
 from formation.backup.target.record import AppBackup, SavedVolume
 from formation.client.apps.backups.selection import volume_names
-from formation.client.apps.planning.observed import Observed, service_of
+from formation.client.apps.planning.observed import Observed, ObservedVm, service_of
 from formation.client.apps.planning.steps import Target
 from formation.client.apps.planning.targets import target_of_release
 from formation.client.backup_sets.lookup import time_text
 from formation.core.app import Outcome, release_in_use, succeeded_jobs
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.intent import TIME_MS_MAX
-from formation.core.spec import VmSpec
+from formation.core.spec import VmPhase, VmSpec
+from formation.core.spec.containers import mounted_volumes
 
 
 def find_volume(backup: AppBackup, given: str) -> SavedVolume:
@@ -37,17 +38,20 @@ def partial_target(observed: Observed, volumes: Collection[str]) -> Target:
         is_down = observed.releases[-1].outcome is Outcome.REMOVED
         users = {each.name for each in release.services if _uses(each.spec, volumes) and not is_down}
         # A mount does not outlive its file server, whichever volume it is of.
-        served = {name for each in release.services if each.name in users for name in each.spec.named_volumes}
-        users |= {each.name for each in release.services if _uses(each.spec, served)}
+        holders = [each.spec for each in release.services if each.name in users]
+        served = {name for spec in holders if not spec.is_app_vm for name in spec.named_volumes}
+        # An app VM exchanges a volume while its other containers run, unless it must be replaced itself.
+        lost = {spec.name for spec in holders if spec.is_app_vm and not _is_reachable(observed.vms.get(spec.name))}
+        users |= {each.name for each in release.services if _uses(each.spec, served) or each.spec.runs_in in lost}
         others = {*(each.name for each in release.services), *(service_of(vm.spec) for vm in members)} - users
         target = dataclasses.replace(
             target_of_release(release, observed, untouched=others),
             untouched=frozenset(others),
             succeeded=frozenset(succeeded_jobs(release, [vm.record for vm in members], until_ms=TIME_MS_MAX)),
         )
-    replaced = replaced_part(observed, target).members()
+    deployed = [vm for vm in members if service_of(vm.spec) not in target.untouched]
     for vm in observed.vms.values():
-        if vm not in replaced and (held := set(volumes).intersection(vm.spec.named_volumes)):
+        if vm not in deployed and (held := set(volumes) & {*vm.spec.named_volumes, *mounted_volumes(vm.spec)}):
             message = f"cannot restore volume {min(held)}: {vm.spec.name} has it, and is not in the release of {observed.name}"
             raise ConflictError(message, hint=f"delete that VM first: formation vm delete {vm.spec.name}")
     return target
@@ -56,7 +60,18 @@ def partial_target(observed: Observed, volumes: Collection[str]) -> Target:
 def replaced_part(observed: Observed, target: Target) -> Observed:
     """Return the app with only the VMs that such a target replaces."""
     vms = {vm.spec.name: vm for vm in observed.members() if service_of(vm.spec) not in target.untouched}
-    return dataclasses.replace(observed, vms=vms)
+    kept = {vm.spec.name for vm in kept_app_vms(observed, target)}
+    return dataclasses.replace(observed, vms={name: vm for name, vm in vms.items() if name not in kept})
+
+
+def kept_app_vms(observed: Observed, target: Target) -> list[ObservedVm]:
+    """Return the app VMs that stay for the sake of the containers that such a target leaves alone."""
+    needed = {vm.spec.runs_in for vm in observed.members() if service_of(vm.spec) in target.untouched}
+    return [vm for vm in observed.members() if vm.spec.name in needed]
+
+
+def _is_reachable(vm: ObservedVm | None) -> bool:
+    return vm is not None and bool(vm.node_id) and vm.phase is not VmPhase.UNKNOWN
 
 
 def _uses(spec: VmSpec, volumes: Collection[str]) -> bool:

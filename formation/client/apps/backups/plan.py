@@ -14,7 +14,7 @@ from formation.backup.target.record import SavedVolume
 from formation.client.apps.backups.catalog import Found, Source, source_text
 from formation.client.apps.backups.choice import Attempt, Finder, unfinished
 from formation.client.apps.backups.folders import FolderRestorePlan, plan_folder_restore
-from formation.client.apps.backups.partial import find_volume, partial_target, replaced_part
+from formation.client.apps.backups.partial import find_volume, kept_app_vms, partial_target, replaced_part
 from formation.client.apps.backups.platform import Conversion, check_nodes, converted, plan_conversion
 from formation.client.apps.backups.selection import Wanted, parse_at
 from formation.client.apps.placement import plan_with_placement
@@ -24,8 +24,8 @@ from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Problem, Target
 from formation.client.apps.planning.targets import event_of, target_of_release
 from formation.client.apps.session import Session
+from formation.client.backup_sets.contents import unseal
 from formation.client.backup_sets.lookup import time_text
-from formation.client.backups.files import unseal
 from formation.client.backups.targets import Targets
 from formation.client.images.platforms import Needs, choose, labels_of
 from formation.client.images.source import source_salt
@@ -190,12 +190,15 @@ def _for_volumes(session: Session, plan: RestorePlan, here: str, given: Sequence
         questions.append(f"the data in {', '.join(replaced)} would be replaced, and kept as retained disks")
     if observed.app is None:
         questions.append(f"{plan.name} is not deployed here, so only a Compose file with external: true could use the data")
-    if users := tuple(each for each in target.services if each.name not in target.untouched):
+    if users := tuple(each for each in target.services if each.name not in target.untouched and not each.spec.is_app_vm):
         questions.append(f"{', '.join(each.name for each in users)} would restart")
     live = {row["node_id"] for row in session.nodes() if row["live"]}
     homes = {name: volume.node_id for name, volume in observed.volumes.items() if volume.node_id in live}
     holders = tuple(each for each in target.services if not set(names).isdisjoint(each.spec.named_volumes))
-    homes |= _choose_nodes(session, Target(services=holders), observed, here, "")
+    kept = {vm.spec.name: vm.node_id for vm in kept_app_vms(observed, target) if vm.node_id}
+    replaced_holders = tuple(each for each in holders if each.spec.name not in kept)
+    homes |= _choose_nodes(session, Target(services=replaced_holders), observed, here, "")
+    homes |= {name: kept[each.spec.name] for each in holders if each.spec.name in kept for name in each.spec.named_volumes}
     homes = {name: homes.get(name, here) for name in names}
     return dataclasses.replace(plan, questions=tuple(questions), homes=homes, target=target, is_partial=True)
 
@@ -205,7 +208,7 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
     found, key, observed, questions = plan.found, plan.key, plan.observed, list(plan.questions)
     backup, secrets = found.backup, dict[str, bytes]()
     recorded = open_services(open_services(backup.release.services, key), session.signer.key)
-    services = [_fitted(service, observed, here, questions) for service in recorded]
+    services = [_fitted(service, _restriction(service, recorded, observed), observed, here, questions) for service in recorded]
     try:
         folders = plan_folder_restore(session, found, services, observed, mode=plan.folder_mode, salvages=plan.salvages)
     except TARGET_FAILURES as exc:
@@ -260,10 +263,26 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
     )
 
 
-def _fitted(service: ServiceRelease, observed: Observed, here: str, questions: list[str]) -> ServiceRelease:
-    """Replace the constraints that named the machines of another cluster. A present restriction wins over the backup's."""
-    spec, labels, vm = service.spec, observed.node_labels, observed.vms.get(service.spec.name)
-    wanted = (vm.spec.only_on if vm else ()) or spec.only_on
+def _restriction(service: ServiceRelease, services: Sequence[ServiceRelease], observed: Observed) -> tuple[str, ...]:
+    """A present restriction wins over the backup's. Services that will share a VM may have had different ones since."""
+    name = service.spec.runs_in or service.spec.name
+    group = [each.spec for each in services if name in (each.spec.name, each.spec.runs_in)]
+    present = [vm.spec.only_on for spec in group if (vm := observed.vms.get(spec.name)) and vm.spec.only_on]
+    if not present:
+        return service.spec.only_on
+    if common := tuple(node_id for node_id in present[0] if all(node_id in each for each in present)):
+        return common
+    raise ConflictError(
+        f"cannot restore {observed.name}: services that share {name} in this backup are now restricted to different nodes",
+        hint="restore only the data with --volume NAME, or give them a common node",
+    )
+
+
+def _fitted(
+    service: ServiceRelease, wanted: tuple[str, ...], observed: Observed, here: str, questions: list[str]
+) -> ServiceRelease:
+    """Replace the constraints that named the machines of another cluster. `wanted` is the service's restriction."""
+    spec, labels = replace(service.spec, runs_in_id=UNSET), observed.node_labels
     if not (only_on := tuple(node_id for node_id in wanted if node_id in labels)) and wanted:
         only_on = (here,)
         questions.append(f"service {service.name} was restricted to other nodes, and would be restricted to this one")
@@ -321,7 +340,8 @@ def _choose_nodes(session: Session, target: Target, observed: Observed, here: st
     nodes = [row for row in session.nodes() if row["live"] and row["hypervisor"] and row["cordon"] == Cordon.OPEN]
     free = {row["node_id"]: row["capacity"]["memory_mib"] - row["promised"]["memory_mib"] for row in nodes}
     homes: dict[str, str] = {}
-    for service in sorted(target.services, key=lambda each: -each.spec.reserved().memory_mib):
+    placed = (each for each in target.services if not each.spec.runs_in)
+    for service in sorted(placed, key=lambda each: -each.spec.reserved().memory_mib):
         spec, needs_mib = service.spec, service.spec.reserved().memory_mib
         if service.name in target.untouched:
             spec = replace(spec, **image_fields({architecture: spec.image}))

@@ -15,11 +15,12 @@ from formation.backup.target.location import Access
 from formation.client.apps.backups.choice import remember
 from formation.client.apps.backups.fetch import Fetch
 from formation.client.apps.backups.folders import place_folders, plan_folder_restore, stage_folders
+from formation.client.apps.backups.partial import kept_app_vms
 from formation.client.apps.backups.plan import TARGET_FAILURES, RestorePlan
 from formation.client.apps.backups.platform import converted, is_pulled, with_dependents
 from formation.client.apps.deployer import Deployer, SupersededError
 from formation.client.apps.planning.planner import plan_release, plan_removal
-from formation.client.apps.planning.steps import Plan
+from formation.client.apps.planning.steps import ChangeVm, Plan, TakePoint
 from formation.client.apps.progress import Reporter
 from formation.client.apps.removal import mark_removed
 from formation.client.apps.rollout import Rollout
@@ -33,8 +34,9 @@ from formation.client.images.session import ImageSession
 from formation.client.images.source import source_salt
 from formation.client.intents import now_ms
 from formation.client.vms.private import send_secrets
+from formation.client.volumes import Volumes
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError
-from formation.core.event.volumes import RestoredVolume, VolumesRestored
+from formation.core.event.volumes import RestoredVolume, VolumeDetached, VolumesRestored
 from formation.core.model.copies import PointRef
 
 
@@ -225,7 +227,24 @@ class Restore:
             mark_removed(session, observed)
         deployer = Deployer(session, self._report, number=observed.number, timeout_s=self._timeout_s, is_removal=True)
         deployer.apply(Plan(services=removal.services))
-        if set() < {vm.spec.name for vm in observed.members() if vm.spec.named_volumes} <= deployer.backed_up:
+        holders = {vm.spec.name for vm in observed.members() if vm.spec.named_volumes}
+        if self.plan.is_partial:
+            holders |= self._detach_volumes(deployer)
+        if set() < holders <= deployer.backed_up:
             self._report("note", "", f"to undo this: {self._command(now_ms())}")
             # That time includes its whole second, in which the next release must not begin.
             time.sleep(1 - now_ms() % 1000 / 1000)
+
+    def _detach_volumes(self, deployer: Deployer) -> set[str]:
+        """Take the volumes from the app VMs that stay, and return the names of the VMs that had any."""
+        session, observed, holders = self._session, self._session.observe(), set()
+        for vm in kept_app_vms(observed, self.plan.target):
+            if names := [name for name in vm.spec.named_volumes if name in self.plan.homes]:
+                point = [TakePoint(vm.spec.name)] if vm.needs_last_point else []
+                deployer.apply(Plan(first=(*point, *(ChangeVm(vm.spec.name, VolumeDetached(name=name)) for name in names))))
+                holders.add(vm.spec.name)
+            # A VM cannot get a volume whose earlier file it still has, also after an interrupted attempt.
+            for name in self.plan.homes:
+                if name in observed.volumes and observed.volumes[name].node_id == vm.node_id:
+                    Volumes(session.api, lambda: session.signer).wait_released(name)
+        return holders

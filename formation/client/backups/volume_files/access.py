@@ -55,9 +55,14 @@ class Access:
         return self.vm is None or (spec_of(self.vm).name, spec_of(self.vm).image_name) == (self._temporary_name, TRANSFER_NAME)
 
     def users(self) -> list[ShownVm]:
-        """Return the volume's VM, and before it those that mount that VM's volumes through the network."""
+        """Return the volume's VM, and before it those that mount that VM's volumes through the network.
+
+        In an app VM, only the containers that mount the volume use it.
+        """
         if self.vm is None or self.is_temporary:
             return []
+        if spec_of(self.vm).is_app_vm:
+            return [self._read(each["vm_id"]) for each in self._volume.record.get("services", ())]
         name, rows = spec_of(self.vm).name, self._api.fetch(LIST_VMS)
         shared = ((row, (row["spec"].get("guest") or {}).get("shared", ())) for row in rows if row["owner"] == self.vm["owner"])
         return [*(row for row, mounts in shared if any(mount["server"] == name for mount in mounts)), self.vm]

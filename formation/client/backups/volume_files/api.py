@@ -100,7 +100,8 @@ class VolumesWithFiles(Volumes):
             raise ConflictError(f"volume {volume.name} is on {volume.node}", hint="a node can be chosen only for a new volume")
         with _opened_source(source, is_file=content.is_file, on_progress=on_progress) as tree:
             access = self._access(content, meter, on_warning)
-            if volume.record["is_read_only"] and not access.is_temporary:
+            # An app VM can write to a volume that its containers only read.
+            if volume.record["is_read_only"] and not access.is_temporary and "services" not in volume.record:
                 raise ConflictError(
                     f"{volume.record['vm']} mounts volume {volume.name} read-only",
                     hint=f"formation volume detach {volume.name}",

@@ -34,7 +34,7 @@ def run_import(
     """Import a source; see `VolumesWithFiles.import_files`."""
     users = access.users()
     to_start = list(filter(is_active, users))
-    if access.vm in to_start and runs_commands(access.vm):
+    if access.vm is not None and to_start and is_active(access.vm) and runs_commands(access.vm):
         # Nothing is stopped for an import that would be refused.
         with suppress(OldRuntimeError, NotMountedError), open_channel(access.connect_live(), meter, may_write=False) as channel:
             check_replaceable(channel, subpath, replaces=replaces)

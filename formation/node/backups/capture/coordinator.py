@@ -14,6 +14,7 @@ from formation.backup.objects import object_id
 from formation.core.errors import ConflictError, FormationError, RemoteFault, UnavailableError, error_from_code
 from formation.core.ids import NodeId, is_vm_id
 from formation.core.spec import VmRecord, VmSpec
+from formation.core.spec.containers import without_containers
 from formation.node.backups.capture.barrier import Barrier
 from formation.node.backups.capture.link import PROTOCOL, Link
 from formation.node.backups.capture.messages import Failure, Offered, PagesWanted, Reached, Reply, Result, Task, decode_message
@@ -135,7 +136,7 @@ async def flush_writers(
             results.update(await with_retries(partial(run_together, local, copies, disk_sets, [assignment])))
 
     async with trio.open_nursery() as nursery:
-        for vm in members_of(local, owner, app):
+        for vm in without_containers(members_of(local, owner, app)):
             if vm.placement is not None and _writes_elsewhere(vm.spec):
                 nursery.start_soon(flush, vm.vm_id, vm.placement.node_id)
     return list(warnings_of(local, results))

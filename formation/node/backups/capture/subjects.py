@@ -19,8 +19,8 @@ from formation.core.spec.architectures import running_image
 from formation.core.units import MIB
 from formation.node.queries.local import LocalNode
 from formation.vmm.copies.runner.captures import Participant
+from formation.vmm.copies.runner.definitions import attachment_of
 from formation.vmm.copies.runner.job import check_lease
-from formation.vmm.copies.runner.staging import attachment_of
 from formation.vmm.copies.service import Copies
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, marks_of

@@ -113,6 +113,8 @@ def _authorize(local: LocalNode, caller: NodeId, task: Task) -> None:
     if (intent := parse_permit(task.permit).intent).verb == APP_VERB:
         # A release also backs up a VM that its app is about to adopt.
         verb, object_id = APP_VERB, vm.spec.app.app if vm.spec.app else intent.object_id
+    elif (named := local.state.view.vm(intent.object_id)) is not None and named.spec.runs_in_id == task.subject:
+        object_id = named.vm_id
     check_permit(local, task.permit, verb=verb, object_id=object_id, caller=vm.owner)
 
 

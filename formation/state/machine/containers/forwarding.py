@@ -8,14 +8,16 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from formation.core.errors import FormationError
-from formation.core.event import Event, VmChange, VmClaimed, VmDesired, VmFailoverConfirmed, event_fields
+from formation.core.event import Event, VmChange, VmClaimed, VmDesired, VmFailoverConfirmed, VmRecoveredFromPoint, event_fields
 from formation.core.event.pins import VmPinned
 from formation.core.spec import VmSpec
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.containers.membership import Membership, app_vm_id_of
 from formation.state.machine.containers.requests import Parts, divide, start_of_app_vm
+from formation.state.machine.containers.restores import restore_of_app_vm
 from formation.state.machine.object_table import VM, ObjectTable
-from formation.state.machine.vm_changes import read_spec
+from formation.state.machine.redefinition import started_again
+from formation.state.machine.vm_changes import read_spec, write_spec
 from formation.state.machine.vms import VmRules
 
 
@@ -38,6 +40,16 @@ class Forwarding:
         app_vm_id = self.app_vm_id(container_id)
         specs = {vm_id: read_spec(cell.fields[""]) for vm_id, cell in self.membership.containers(app_vm_id)}
         container = specs.pop(container_id)
+        if isinstance(event, VmRecoveredFromPoint):
+            copies, cell = self.vms.copies, self.objects.find(VM, app_vm_id)
+            event = restore_of_app_vm(
+                replace(event, point=copies.stored_point(event.point)),
+                container=container,
+                app_vm=self._spec(app_vm_id),
+                siblings=list(specs.values()),
+                node_id=cell.placed[0] if cell and cell.placed else "",
+                service=copies.of_service(container_id),
+            )
         return divide(event, container, self._spec(app_vm_id), list(specs.values()))
 
     def apply(self, op: ValidatedOp, apply_part: Callable[[ValidatedOp], str]) -> str:
@@ -56,9 +68,21 @@ class Forwarding:
         forwarded = replace(op, object_id=self.app_vm_id(op.object_id), event=outer or op.event)
         if void := self.void_reason(forwarded):
             return f"this changes all of {self._spec(forwarded.object_id).name}: {void}"
+        if isinstance(outer, VmRecoveredFromPoint) and outer.only_volumes:
+            if not (void := apply_part(forwarded)):
+                self._restart(op)
+            return void
         if not isinstance(inner, VmChange):
             return apply_part(forwarded)
         return self.vms.change(op, inner, together_with=lambda: "" if outer is None else apply_part(forwarded))
+
+    def _restart(self, op: ValidatedOp) -> None:
+        """Give a restored container a new generation, so that nobody takes its earlier status for the result."""
+        cell, before = self.objects.find(VM, op.object_id), self._spec(op.object_id)
+        assert cell is not None
+        if before.job is None and (after := started_again(before)) != before:
+            write_spec(cell.fields[""], before, replace(after, boot_generation=after.generation, restore=""), op.stamp)
+            self.objects.touch(VM, op.object_id, cell)
 
     def follow_start(self, op: ValidatedOp, event: VmDesired) -> None:
         """Start a container's app VM with it. Call it when the event is final."""

@@ -63,11 +63,6 @@ def divide(event: Event, container: VmSpec, app_vm: VmSpec, siblings: Sequence[V
             raise NotFoundError(f"{container.name} has no volume {name!r}", hint=f"formation vm volume list {container.name}")
         case VmResized() if event.disk_gib > app_vm.disk_gib or event.is_root_growing:
             return Parts(VmResized(disk_gib=max(event.disk_gib, app_vm.disk_gib), is_root_growing=event.is_root_growing), event)
-        case VmRecoveredFromPoint() if others := {each.name for each in app_vm.volumes} - mounted_volumes(container):
-            raise ConflictError(
-                f"{container.name} runs in {app_vm.name}, so this would also restore volume {min(others)}",
-                hint=f"use a client from version 0.4.0 on, or restore all services: formation backup restore {app_vm.name}",
-            )
     return Parts(event, None) if isinstance(event, WHOLE_VM_EVENTS) else Parts(None, event)
 
 

@@ -32,10 +32,13 @@ from formation.core.event.copies import BackupEvent, Receipt, box_id, import_set
 from formation.core.model.copies import IMPORTED_POINT_NAME, NO_COPIES, BackupSet, Point, PointRef, SealedKeys
 from formation.core.model.restriction import permits
 from formation.core.spec import VmSpec
+from formation.core.spec.service_backups import ServiceBackups, find_saved_service, naming_service
 from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
 from formation.state.machine.claims import Claims, Lease
+from formation.state.machine.containers.membership import Membership, app_vm_id_of
+from formation.state.machine.copies.containers import with_containers, with_repeated_containers
 from formation.state.machine.copies.sets import BackupSets, box_charge_of, without_dangling_head
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.vm_changes import read_spec
@@ -43,13 +46,15 @@ from formation.state.machine.writers import Writers
 
 # As many as snapshots.
 NAMED_COUNT_MAX = 16
+# Each service of an app VM has that many names. Together they keep a set's points below `NUMBER_COUNT_MAX`.
+SERVICES_NAMED_COUNT_MAX = 112
 # Twice the holders of a new point, so that all can be replaced while the former ones still have it.
 POINT_HOLDER_COUNT_MAX = 16
 # A node's share lasts for about 25 rotations of the keyring. The total keeps a set well below the size limit of an item.
 NODE_BOXES_SIZE_MAX_BYTES = 32 * 1024
 BOXES_SIZE_MAX_BYTES = 160 * 1024
-# Four times the volumes that a VM can have at once. Those that left it last are remembered.
-FORMER_VOLUME_COUNT_MAX = 32
+# Four times the volumes that an app VM can have at once. Those that left it last are remembered.
+FORMER_VOLUME_COUNT_MAX = 96
 NOT_THE_RUNNER = "not the holder of the placement under this fence"
 NOT_A_HOLDER = "not a holder of this backup set"
 KEYS_FULL = "the backup set has no space for more sealed keys until its owner seals them again"
@@ -84,6 +89,8 @@ class CopyRules:
             return self._plan(op, event)
         if isinstance(event, BackupImported):
             return self._import(op, event)
+        if (service := self.of_service(op.object_id)) is not None:
+            return self._apply_for_service(op, event, service)
         backups = self.sets.get(op.object_id)
         if backups is None:
             return "no such backup set"
@@ -107,6 +114,37 @@ class CopyRules:
             case BackupSetRemoved():
                 return self._remove(backups, {point.number for point in backups.points})
         raise AssertionError(f"no handler for the backup operation {op.verb}")
+
+    # ── containers ──────────────────────────────────────────────────────────────────────────────────────────────
+
+    def of_service(self, vm_id: str) -> ServiceBackups | None:
+        """Return the backups of a present or deleted container; None for any other id."""
+        cell = self.objects.find(VM, vm_id)
+        if cell is None or cell.is_deleted:
+            return None if self.sets.get(vm_id) else find_saved_service(self.sets.all(), vm_id)
+        backups = self.sets.get(app_vm_id_of(cell))
+        return backups and ServiceBackups(vm_id=vm_id, name=cell.fields[""].get("name"), backups=backups)
+
+    def stored_point(self, point: PointRef) -> PointRef:
+        """Return a point by the id of its set, if a client before version 0.4.0 has named it by that of a container."""
+        service = self.of_service(point.set_id)
+        return point if service is None else PointRef(service.backups.set_id, point.number)
+
+    def _apply_for_service(self, op: ValidatedOp, event: BackupEvent, service: ServiceBackups) -> str:
+        backups = service.backups
+        if op.account != backups.owner:
+            return "the backup set belongs to another account"
+        match event:
+            case KeysSealed():
+                return self._seal(backups, event, op)
+            case PointNamed() if event.name:
+                return self._name(backups, replace(event, name=service.stored_name(event.name)))
+            case PointNamed() | PointRemoved():
+                point = backups.point(event.number)
+                if point is not None and (other := naming_service(point.name)) not in ("", service.name):
+                    return f"point {point.number} is a backup of {other}"
+                return self.apply(replace(op, object_id=backups.set_id), event)
+        return f"the points of {service.name} are those of all services in {backups.name}"
 
     # ── changes of the VM ───────────────────────────────────────────────────────────────────────────────────────
 
@@ -136,6 +174,11 @@ class CopyRules:
             former = (backups.former_volumes or {}) | {volume_id: backups.last_number}
             newest = sorted(former.items(), key=lambda item: (item[1], item[0]))[-FORMER_VOLUME_COUNT_MAX:]
             self.sets.force(replace(backups, former_volumes=dict(newest)))
+
+    def follow_return(self, vm_id: str, names: Iterable[str], *, revision: int) -> None:
+        """Record that a VM's points so far have the data that these volumes have given up, which a failover must not use."""
+        if (backups := self.sets.get(vm_id)) is not None:
+            self.sets.force(replace(backups, volumes_added=backups.volumes_added | dict.fromkeys(names, revision)))
 
     def outlive(self, vm_id: str) -> None:
         """Start the time for which a set outlives its deleted VM."""
@@ -209,7 +252,11 @@ class CopyRules:
             )
             points = (*backups.points, point)
         head, last_number = PointRef(backups.set_id, point.number), max(point.number, backups.last_number)
+        is_new = last_number > backups.last_number
         backups = replace(backups, points=points, head=head, last_number=last_number, newest_disks=event.all_disks)
+        if is_new:
+            specs = {vm_id: read_spec(cell.fields[""]) for vm_id, cell in Membership(self.objects).containers(backups.set_id)}
+            backups = with_containers(backups, specs, event.all_disks)
         void = self.sets.put(self.sets.pruned(backups, now_ms))
         if not void:
             self.on_point(head, event)
@@ -290,7 +337,10 @@ class CopyRules:
         others = [point.name for point in backups.points if point.name and (is_second or point is not named)]
         if event.name in others:
             return f"another point is already named {event.name}"
-        if event.name and len(others) >= NAMED_COUNT_MAX:
+        service, services = naming_service(event.name), list(map(naming_service, others))
+        if service and len(services) - services.count("") >= SERVICES_NAMED_COUNT_MAX:
+            return f"the services of {backups.name} have at most {SERVICES_NAMED_COUNT_MAX} named points; remove one first"
+        if event.name and services.count(service) >= NAMED_COUNT_MAX:
             return f"a backup set has at most {NAMED_COUNT_MAX} named points; remove one first"
         if is_second:
             return self._repeat(backups, named, event.name)
@@ -303,7 +353,7 @@ class CopyRules:
         if (backups.head, backups.last_number) != (before, point.number):
             return f"point {point.number} is already named {point.name}"
         points = (*backups.points, replace(point, number=after.number, recorded_ms=self.time_ms(), name=name))
-        void = self.sets.put(replace(backups, points=points, head=after, last_number=after.number))
+        void = self.sets.put(with_repeated_containers(replace(backups, points=points, head=after, last_number=after.number)))
         if not void:
             self.on_repeat(before, after)
         return void

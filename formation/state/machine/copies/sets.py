@@ -21,6 +21,7 @@ _SET_CHARGE_BYTES = 1024
 _POINT_CHARGE_BYTES = 384
 _BOX_CHARGE_BYTES = 96
 _VOLUME_CHARGE_BYTES = 48
+_CONTAINER_CHARGE_BYTES = 256
 # Deleted sets that are remembered, for holders that were offline. One that returns even later keeps the objects.
 REMOVED_COUNT_MAX = 8192
 # A wrong clock opens periods that would displace the oldest ones. For a week after a step, each set keeps this many more.
@@ -217,6 +218,7 @@ def charge_of(backups: BackupSet | None) -> int:
         + (NODE_ID_LENGTH + 2) * node_count
         + sum(len(name.encode()) for name in backups.newest_disks)
         + _VOLUME_CHARGE_BYTES * len(backups.former_volumes or ())
+        + sum(_CONTAINER_CHARGE_BYTES + _VOLUME_CHARGE_BYTES * len(each.volumes) for each in backups.containers or ())
         + sum(map(box_charge_of, backups.sealed_keys))
     )
 

@@ -532,9 +532,8 @@ class CopyJob:
             taken_ms=staged.taken_ms,
             size_bytes=staged.size_bytes,
             image=staged.image,
-            disks=staged.disks,
             receipts=receipts,
-        )
+        ).with_disks(staged.disks)
         # No timeout: without a quorum, a retry would only queue another operation.
         await self._context.state.append_event(event, self.vm_id, level=Level.FINAL)
         self.parts.statistics.point_count += 1

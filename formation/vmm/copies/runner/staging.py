@@ -14,20 +14,18 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from itertools import takewhile
 
-import msgspec
 import trio
 
-from formation.backup.attachment import Attachment, encode_attachment
 from formation.backup.keyring import Keyring
 from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
 from formation.backup.store import DiskFullError, ObjectStore
 from formation.backup.writer import WrittenPoint, write_point
 from formation.core.files.space import headroom_bytes
-from formation.core.model.secret import encode_secrets
-from formation.core.spec import Desired, VmRecord, VmSpec, without_history
-from formation.core.spec.architectures import running_architecture, running_image, spec_on
+from formation.core.spec import VmRecord
+from formation.core.spec.architectures import running_image
 from formation.core.units import MIB
 from formation.vmm.copies.context import CopyContext
+from formation.vmm.copies.runner.definitions import attachment_of
 from formation.vmm.hypervisor.capture import Capture
 
 # VMs that are read at once. More would only compete with the guests for the disk.
@@ -216,22 +214,3 @@ def no_space_error() -> DiskFullError:
     """Return the error for a point that does not fit on its runner."""
     hint = "free some disk space on that node, or back up to a target, which needs none: formation backup target add"
     return DiskFullError("its node has no space to prepare a point", hint=hint)
-
-
-async def attachment_of(context: CopyContext, record: VmRecord) -> bytes:
-    """Return the VM's definition and secrets, as a point stores them."""
-    secrets = await context.secrets.find(record)
-    return encode_attachment(
-        Attachment(spec=_at_rest(record.spec), secrets=b"" if secrets is None else encode_secrets(secrets))
-    )
-
-
-def _at_rest(spec: VmSpec) -> VmSpec:
-    """Return a spec without its history and its requests to start, stop or restore, so that those alone make no new point.
-
-    The revision stays: a restore compares it with the one that added each volume.
-    """
-    spec = spec_on(without_history(spec), running_architecture(spec))
-    return msgspec.structs.replace(
-        spec, desired=Desired.RUNNING, generation=0, boot_generation=0, restore="", recovery=None, snapshots=()
-    )

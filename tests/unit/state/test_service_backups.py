@@ -1,0 +1,119 @@
+"""The replicated rules for the backups of containers."""
+
+import pytest
+
+from formation.core.codec import sha256
+from formation.core.event import (
+    BackupSetRemoved,
+    CopiesPlanned,
+    PointNamed,
+    PointRecorded,
+    PointRemoved,
+    VmDeleted,
+    VmRecoveredFromPoint,
+)
+from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeDetached, VolumeTaken
+from formation.core.model.copies import PointRef
+from formation.core.spec import VolumeSpec
+from tests.unit.state.machine.copied_vm import HOLDER, box, receipt_of
+from tests.unit.state.machine.test_apply import REQUEST
+from tests.unit.state.replicas import node_id, verify
+from tests.unit.state.test_containers import OWNER, Shop
+
+NEW_IMAGE = "sha256:" + "7" * 64
+
+
+class CopiedShop(Shop):
+    """Each service has a volume of its own, and both mount a third. There are two points."""
+
+    def __init__(self):
+        super().__init__()
+        self.state.copy_rules.verify = verify
+        for name, users in {"data": [self.db], "files": [self.web], "both": [self.db, self.web]}.items():
+            self.add_volume(name, users)
+        self.fence = self[self.vm].placement.fence
+        assert not self.write(CopiesPlanned(fence=self.fence, holders=(node_id(HOLDER),), sealed_keys=(box(),)), self.vm)
+        self.record()
+        self.record()
+
+    def add_volume(self, name, users):
+        assert not self.submit(VolumeCreated(name=name, size_gib=1), OWNER)
+        for vm_id in users:
+            assert not self.submit(VolumeAttached(volume=VolumeSpec(name=name, size_gib=1, path=f"/{name}")), vm_id)
+        assert not self.write(VolumeTaken(volume_id=self.view.volume(OWNER, name).volume_id, disk_id="", taken_ms=1), self.vm)
+
+    def record(self):
+        root = sha256(b"%d" % self.state.height)
+        fields = {"fence": self.fence, "root": root, "taken_ms": self.state.time_ms, "size_bytes": 1, "image": REQUEST.image}
+        event = PointRecorded(receipts=(receipt_of(HOLDER, self.vm, root),), **fields)
+        assert not self.write(event.with_disks(tuple(self[self.vm].spec.disk_sizes_gib)), self.vm)
+
+    def restore(self, vm_id, number, *, node=0, user=0, **fields):
+        return self.submit(
+            VmRecoveredFromPoint(node_id=node_id(node), point=PointRef(vm_id, number), **fields), vm_id, user=user
+        )
+
+    @property
+    def backups(self):
+        return self.view.backup_set(self.vm)
+
+    @property
+    def returning(self):
+        return {each.name: each.point for each in self.view.volumes() if not each.taken_ms}
+
+
+@pytest.fixture
+def shop():
+    return CopiedShop()
+
+
+def test_a_point_keeps_the_images_of_its_containers(shop):
+    assert not shop.redefine(shop.db, image=NEW_IMAGE)
+    shop.record()
+    assert [NEW_IMAGE in shop.backups.images_of(each) for each in shop.backups.points] == [False, False, True]
+    assert len(shop.backups.containers) == 3
+
+
+def test_a_deleted_container_is_in_the_points_that_have_its_volumes(shop):
+    assert not shop.submit(VmDeleted(), shop.db)
+    shop.record()
+    assert not shop.submit(VolumeDetached(name="data"), shop.vm)
+    shop.record()
+    assert not shop.submit(VmDeleted(), shop.vm)
+    service = shop.view.service_backups(shop.db)
+    assert (service.name, service.in_point(3).volumes, service.in_point(4)) == ("shop-db", ("both", "data"), None)
+
+
+def test_services_have_their_own_names_and_cannot_remove_each_others_points(shop):
+    for vm_id in (shop.db, shop.web):
+        assert not shop.submit(PointNamed(number=2, name="nightly"), vm_id)
+    assert [each.name for each in shop.backups.points] == ["", "shop-db/nightly", "shop-web/nightly"]
+    assert shop.view.service_backups(shop.web).in_point(3)
+    assert "a backup of shop-db" in shop.submit(PointRemoved(number=2), shop.web)
+    assert "all services" in shop.submit(BackupSetRemoved(), shop.web)
+    assert "another account" in shop.submit(PointNamed(number=1, name="mine"), shop.db, user=1)
+    assert not shop.submit(PointRemoved(number=2), shop.db)
+
+
+def test_an_older_client_restores_only_what_no_other_service_mounts(shop):
+    placement, web = shop[shop.vm].placement, shop[shop.web].spec
+    assert shop.restore(shop.db, 1, user=1)
+    assert not shop.restore(shop.db, 1)
+    assert (shop.returning, shop[shop.vm].placement, shop[shop.web].spec) == ({"data": PointRef(shop.vm, 1)}, placement, web)
+    for _ in range(4):
+        shop.record()
+    assert shop.returning == {"data": PointRef(shop.vm, 1)}
+
+
+def test_a_restore_lists_only_volumes_that_its_container_mounts(shop):
+    assert "no volume 'files'" in shop.restore(shop.db, 1, only_volumes=("files",))
+    assert "single volumes" in shop.restore(shop.db, 1, only_volumes=())
+    assert "present node" in shop.restore(shop.db, 1, only_volumes=("data",), node=1)
+    assert not shop.restore(shop.db, 1, only_volumes=("both", "data"))
+    assert shop.returning.keys() == {"both", "data"}
+
+
+def test_a_container_takes_its_app_vm_to_another_node_only_with_the_newest_copy(shop):
+    assert "would also restore" in shop.restore(shop.db, 1, node=1)
+    assert not shop.restore(shop.db, 2, node=1)
+    assert (shop[shop.web].placement, shop.backups.head) == (None, PointRef(shop.vm, 2))
