@@ -1,4 +1,4 @@
-"""Rejects at once an intent that would put an image or data on the wrong architecture. The VM's node checks again."""
+"""Rejects at once an intent that would put an image or data where it does not belong, as on the wrong architecture."""
 
 from __future__ import annotations
 
