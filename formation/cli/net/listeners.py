@@ -68,13 +68,14 @@ def parse_listeners(lines: Iterable[str]) -> list[Listener]:
 
 
 def check_port(port: Port, listeners: Sequence[Listener], *, address: Address, name: str) -> ShownFinding:
-    """Return the finding for one port of the VM `name`, whose clients connect to `address`."""
+    """Return the finding for one port of the VM `name`, whose clients connect to `address`; 0.0.0.0: to any of its own."""
 
     def finding(mark: str, text: str, fix: str = "") -> ShownFinding:
         return {"name": str(port), "mark": mark, "text": text, "fix": fix}
 
     bound = [each.address for each in listeners if each.port == port]
-    if any(each == address or (each.is_unspecified and each.version == address.version) for each in bound):
+    usable = (each for each in bound if each.version == address.version and not each.is_loopback)
+    if any(each == address or each.is_unspecified or address.is_unspecified for each in usable):
         return finding("ok", f"{name} listens on port {port}")
     if not bound:
         others = _list(sorted(each.port for each in listeners if each.port.transport == port.transport))

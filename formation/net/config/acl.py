@@ -233,6 +233,10 @@ class Networks:
                     return found
         return found
 
+    def are_fully_open(self, one: Group, other: Group) -> bool:
+        """Return whether each of two groups reaches all ports of the other."""
+        return self.access(one, other, frozenset()) == self.access(other, one, frozenset()) == EVERYTHING
+
     def _opened(self, own: Network, other: Network, rules: tuple[Rule, ...], exposed: frozenset[Port]) -> Access:
         """Return the ports that a VM in network `own` opens to network `other`. Cached, because many pairs share it."""
         key = own, other, rules, exposed

@@ -33,7 +33,7 @@ from ipaddress import IPv4Address
 
 from formation.core.model.vm_networks import Network
 from formation.core.spec import VmRecord
-from formation.net.config.acl import EVERYTHING, Group, Networks
+from formation.net.config.acl import Group, Networks
 from formation.net.config.firewall import number_groups
 from formation.net.config.ipam import GATEWAY_IPV4, GATEWAY_IPV6, GATEWAY_MAC
 from formation.net.config.plan import MTU
@@ -151,7 +151,7 @@ class _Plan:
             if self._mesh is not None:
                 yield f"route {_MESH_TABLE + offset} {_ANY_IPV4} eth1 {GATEWAY_IPV4}"
                 yield f"route {_MESH_TABLE + offset} {_ANY_IPV6} eth1 {GATEWAY_IPV6.ip}"
-            reached = {other for other in self._offsets if self._is_open(group, other) and self._is_open(other, group)}
+            reached = {other for other in self._offsets if self._networks.are_fully_open(group, other)}
             for each in self._containers:
                 if self._group(each) in reached:
                     yield from self._lines_for("route", each, offset=offset)
@@ -199,9 +199,6 @@ class _Plan:
 
     def _group(self, each: Container) -> Group:
         return self._groups[each.record.vm_id]
-
-    def _is_open(self, source: Group, target: Group) -> bool:
-        return self._networks.access(source, target, frozenset()) == EVERYTHING
 
 
 def _preferred(found: list[Container]) -> list[Container]:

@@ -14,6 +14,7 @@ from formation.net.config.acl import NOTHING, Access
 from formation.net.config.acl_feed import read_networks
 from formation.net.config.plan import holder_of
 from formation.net.dns.zone import Zone
+from formation.net.host.public_address import ANY_IPV4
 from formation.net.mesh import MeshService
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.observability.doctor import Finding, Mark, finding_json, ok
@@ -55,7 +56,10 @@ class ConnectivityApi:
             wanted = sorted(exposed) if port is None else [port]
             findings += _policy(access, wanted, source=one.spec.name, target=other.spec.name, is_port_given=port is not None)
             address = (self._ipv4(one) and self._ipv4(other)) or self._mesh.vm_address(other.vm_id)
-            if access != NOTHING and (name := self._name_for(other, source=one)):
+            if self._is_private_path(one, other):
+                # Only the guest and its node know the container's private address.
+                address = ANY_IPV4
+            elif access != NOTHING and (name := self._name_for(other, source=one)):
                 findings.append(("name", ok(f"{one.spec.name} finds it as {name}, at {address}")))
             if other.status.phase is VmPhase.RUNNING:
                 open_ports = [str(each) for each in wanted if access.allows(each)]
@@ -114,12 +118,23 @@ class ConnectivityApi:
         if end.status.phase is not VmPhase.RUNNING:
             text = f"{end.status.phase.value} on {node.name}"
             yield name, Finding(Mark.FAIL, text, fix=f"formation vm start {name}")
+        elif end.spec.runs_in and not node.has_vm_mesh:
+            yield name, ok(f"running in {end.spec.runs_in} on {node.name}")
         else:
             ipv4, ipv6 = self._ipv4(end), self._mesh.vm_address(end.vm_id)
             yield name, ok(f"running on {node.name}, " + (f"addresses {ipv4} and {ipv6}" if ipv4 else f"address {ipv6}"))
         is_local = isinstance(peer, VmRecord) and holder_of(peer) == node.node_id
-        if node.mesh is None and not (is_local and node.has_vm_mesh):
+        if node.mesh is None and not (is_local and node.has_vm_mesh) and not self._is_private_path(end, peer):
             yield node.name, _no_tunnels(node)
+
+    def _is_private_path(self, one: VmRecord, other: End) -> bool:
+        """Whether two containers have no mesh, but reach each other inside their app VM."""
+        if not isinstance(other, VmRecord) or not one.spec.runs_in_id or one.spec.runs_in_id != other.spec.runs_in_id:
+            return False
+        view = self._local.state.view
+        networks, node = read_networks(view), view.node(NodeId(holder_of(one)))
+        is_open = networks.are_fully_open(networks.group_of(one, view.vms()), networks.group_of(other, view.vms()))
+        return is_open and node is not None and not node.has_vm_mesh
 
     def _ipv4(self, vm: VmRecord) -> str:
         return str(self._local.state.view.guest_ipv4_address(vm.vm_id) or "")

@@ -128,7 +128,7 @@ static void add_udp_rules(uint16_t port) {
     }
 }
 
-static void remove_udp_rules(void) {
+void remove_udp_rules(void) {
     netlink.is_deleting = true;
     for (uint32_t step = 0; step < 2; step++, netlink.failure = 0)
         while (!netlink.failure) {

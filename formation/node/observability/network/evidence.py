@@ -193,7 +193,7 @@ class PortTests:
             vm = view.vm(lease.vm_id)
             # Dynamic ports and those of other accounts stay local on purpose.
             is_kept_local = lease.bind_address == LOOPBACK != listening.bound
-            if vm is not None and vm.status.phase is VmPhase.RUNNING and not is_kept_local:
+            if vm is not None and vm.status.phase is VmPhase.RUNNING and lease.bind_address and not is_kept_local:
                 for each in lease.ports:
                     yield Listener(
                         purpose=Purpose.PUBLISHED,

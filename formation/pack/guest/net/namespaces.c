@@ -188,15 +188,23 @@ static bool write_settings(unsigned number, char *words) {
            && replace_value("vm/dns", "nameserver " RESOLVER_ADDRESS "\n");
 }
 
+/* The namespace has outlived the owner's last run, but its ports begin on the user-mode path again. */
+static void leave_kernel_path(void) {
+    open_netlink();
+    remove_udp_rules();
+    shut(&netlink.fd);
+}
+
 const char *enter_container_network(const char *id) {
     const char *why = "the node has not prepared its network";
-    char *plan = read_file(ROUTER_PLAN, "", &(size_t){0}), found[64];
+    char *plan = read_file(ROUTER_PLAN, "", &(size_t){0}), found[64], role[8];
     for (char *rest = plan, *line; (line = strsep(&rest, "\n"));) {
         unsigned number;
         int at = 0;
-        if (sscanf(line, "container %u %63s %*s %n", &number, found, &at) != 2 || strcmp(found, id)) continue;
+        if (sscanf(line, "container %u %63s %7s %n", &number, found, role, &at) != 3 || strcmp(found, id)) continue;
         if (!join(number)) why = "cannot enter its network namespace";
         else why = write_settings(number, line + at) ? NULL : "cannot write its network settings";
+        if (!why && !strcmp(role, "owner")) leave_kernel_path();
         break;
     }
     free(plan);

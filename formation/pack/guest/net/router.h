@@ -43,6 +43,8 @@ void add_mesh_address(const char *address);
 /* `source` may be NULL, and `mtu` may be 0. */
 void add_mesh_routes(const char *range, const char *source, uint32_t mtu);
 void add_mesh_udp_port(long port);
+/* Undo what `answer_ports` has added. */
+void remove_udp_rules(void);
 
 /* ---- interfaces.c, handshake.c, resolver.c, listeners.c */
 

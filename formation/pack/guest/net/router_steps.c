@@ -133,7 +133,8 @@ static const struct kind {
 
 /* A container may turn IPv6 off or remove its interfaces, which must not keep the others from starting. */
 static bool is_tolerated(const struct kind *kind, int error) {
-    if (netlink.is_deleting && (error == ENOENT || error == ESRCH || error == EADDRNOTAVAIL || kind->is_in_namespace)) return true;
+    bool is_absent = error == ENOENT || error == ESRCH || error == EINVAL;
+    if (netlink.is_deleting && (is_absent || kind->is_in_namespace)) return true;
     return (kind->is_in_namespace || kind->set == set_route) && (error == ENODEV || error == ENETDOWN || error == EACCES);
 }
 

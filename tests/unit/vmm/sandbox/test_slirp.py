@@ -14,7 +14,9 @@ import pytest
 import trio
 
 from formation.core.clock import SystemClock
+from formation.core.linux.syscalls import OwnedFd
 from formation.core.spec import PortMap
+from formation.net.lease import Forward
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
 from formation.vmm.hypervisor.cloud_hypervisor.driver import CloudHypervisor
 from formation.vmm.hypervisor.detect import find_qemu
@@ -24,6 +26,7 @@ from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.driver import QemuHypervisor
 from formation.vmm.sandbox import slirp
 from formation.vmm.sandbox.confine import Sandbox
+from formation.vmm.sandbox.slirp_control import set_forward
 from tests.unit.vmm.hypervisor.cloud_hypervisor.test_driver import needs_root, nic_of
 from tests.unit.vmm.machines import TCG, VM, hypervisors_in, processes_in
 from tests.unit.vmm.real_guest import test_changes
@@ -42,6 +45,19 @@ class QemuAtTheTap(QemuHypervisor):
     def _arguments(self, folder: VmDirectory, request: BootRequest) -> tuple[str, ...]:
         assert request.nic is not None
         return super()._arguments(folder, replace(request, nic=msgspec.structs.replace(request.nic, tap=slirp.TAP)))
+
+
+async def check_added_port(helper: int) -> None:
+    """The node can still add and remove a port, and either may be repeated."""
+    with OwnedFd(os.pidfd_open(helper)) as pidfd:
+        with socket.create_server(("127.0.0.1", 0)) as taken:
+            forward = Forward(address="127.0.0.1", port=PortMap(80, "tcp", taken.getsockname()[1]))
+            assert not set_forward([pidfd], forward, True)
+        assert all(set_forward([pidfd], forward, True) for _ in range(2))
+        async with httpx.AsyncClient(trust_env=False, timeout=60) as client:
+            assert "<html" in (await client.get(f"http://127.0.0.1:{forward.port.host_port}/")).text
+        assert all(set_forward([pidfd], forward, False) for _ in range(2))
+        socket.create_server((forward.address, forward.port.host_port)).close()
 
 
 @pytest.mark.deep("guests")
@@ -77,6 +93,7 @@ async def test_guest_is_reachable_on_its_published_port(tmp_path: Path, monkeypa
         assert set(rights) == {"0" * 16}
         assert not list((tmp_path / "vms").rglob("uplink.sock"))
         (helper,) = (pid for pid in processes_in(tmp_path) if Path(f"/proc/{pid}/comm").read_text().strip() == slirp.PROGRAM)
+        await check_added_port(helper)
         os.kill(helper, signal.SIGKILL)
         with trio.fail_after(30):
             await vm.wait_exit()
