@@ -1,0 +1,188 @@
+"""The clients of releases without app VMs manage an app that has one, and their own apps can be regrouped."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from formation.state.machine.members.features import NEWEST_LEVEL
+from tests.e2e.conftest import hypervisors_of, wait_for
+from tests.e2e.releases.test_releases import session as session
+from tests.e2e.releases.test_releases import start_node
+from tests.e2e.test_upgrade import RELEASES_WITH_APPS
+
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
+with_apps = pytest.mark.parametrize("session", RELEASES_WITH_APPS, indirect=True)
+with_compose = pytest.mark.parametrize("session", ["0.3.0"], indirect=True)
+
+COMPOSE = """\
+name: shop
+services:
+  db:
+    image: hello
+    stop_grace_period: 1s
+    volumes: [data:/data, files:/files]
+  web:
+    image: hello
+    stop_grace_period: 1s
+    ports: ["80"]
+    volumes: [files:/files]
+volumes: {data: {}, files: {}}
+"""
+WRITE = "vm exec shop-db -- sh -c 'echo rows >/data/rows; echo page >/files/page; sync'"
+READ = """
+    vm exec shop-db -- cat /data/rows => rows
+    vm exec shop-web -- cat /files/page => page
+"""
+ONE_SERVICE = """
+    ps => shop-web
+    app show shop => running
+    app history shop => applied
+    app logs shop
+    logs shop-web
+    vm events shop-web => vm.ready
+    vm show shop-db => at /data
+    vm volume list shop-db => /data
+    vm why shop-web => n1
+    vm port shop-web 80 => :
+    vm top shop-web --no-stream => httpd
+    vm cp compose.yaml shop-web:/tmp/copy
+    vm exec shop-web -- cat /tmp/copy => shop
+    vm exec shop-web -- test -e /data/rows => exit 1
+    vm pause shop-web
+    vm resume shop-web
+    vm stop shop-web
+    vm start shop-web
+    vm restart shop-web
+    vm update shop-web --env EDITION=two --secret key=@compose.yaml --no-revert
+    vm exec shop-web -- cat /run/secrets/key => shop
+    vm resize shop-web --memory 160MiB
+    vm wait shop-web
+"""
+WHOLE_VM = """
+    vm update shop-db --failover 90s --keep-daily 30 --sleep-after 2h
+    vm show shop--vm => 30 daily
+    vm sleep shop-web => sleeping
+    vm wake shop-db => running
+    vm snapshot create shop-db one => one is saved
+    vm exec shop-db -- rm /data/rows
+    vm restore shop-db one --yes
+    vm exec shop-db -- cat /data/rows => rows
+    vm clone shop-db twin --snapshot one => exit 6
+    vm snapshot remove shop-db one
+    vm stop shop--vm
+    vm start shop-web
+    vm wait shop-db
+"""
+PROGRAM = """
+import formation.client
+
+with formation.client.connect() as cloud:
+    assert {"shop-db", "shop-web"} <= {vm.name for vm in cloud.vms.list()}
+    assert cloud.apps.get("shop").releases and cloud.apps.status("shop")["state"] == "running"
+    assert {each["path"] for each in cloud.vms.get("shop-db").record["spec"]["volumes"]} == {"/data", "/files"}
+    web = cloud.vms.get("shop-web").stop().wait("stopped").start().wait_ready()
+    web = web.update(env={"EDITION": "three"}, revert_after_s=0)
+    assert web.run("sh", "-c", "echo $EDITION").output == b"three\\n"
+    assert web.ports and b"".join(web.logs())
+"""
+COMPOSE_VERBS = """
+    compose ps => shop-web
+    compose logs web
+    compose top web => httpd
+    compose exec -T web cat /files/page => page
+    compose restart web
+    compose kill web
+    compose ps -a web => Exited
+    compose stop
+    compose start --wait
+"""
+
+
+def play(session, commands, *scripts):
+    for line in filter(None, map(str.strip, "\n".join(scripts).splitlines())):
+        session.run(commands, line)
+        if session.faults:
+            pytest.fail(f"{session.faults[0]}\n{session.new('ps').stdout}\n{commands.logs()}", pytrace=False)
+
+
+def start_today(session):
+    start_node(session.new)
+    wait_for(lambda: session.new.json("node", "list")[0]["feature_level"] == NEWEST_LEVEL, what="the level is recorded")
+
+
+def deploy(session, commands):
+    Path("compose.yaml").write_text(COMPOSE)
+    play(session, commands, "image build {hello}", "up", WRITE)
+
+
+def app_vms(session):
+    return {vm["spec"]["name"]: vm["spec"].get("runs_in") for vm in session.new.json("ps")}
+
+
+@pytest.fixture
+def grouped(session):
+    start_today(session)
+    deploy(session, session.new)
+    assert app_vms(session) == {"shop--vm": None, "shop-db": "shop--vm", "shop-web": "shop--vm"}
+    return session
+
+
+def manage_one_service(session, commands):
+    started = ("vm", "exec", "shop-db", "--", "sh", "-c", "cut -d' ' -f22 /proc/1/stat; cat /proc/sys/kernel/random/boot_id")
+    before = commands(*started).stdout
+    play(session, commands, ONE_SERVICE)
+    subprocess.run([sys.executable, "-c", PROGRAM], env=commands.network.env, timeout=600, check=True)
+    assert commands(*started).stdout == before
+
+
+@with_apps
+def test_a_release_manages_one_service_alone(grouped):
+    manage_one_service(grouped, grouped.old)
+
+
+@with_apps
+def test_a_release_reaches_the_whole_vm_through_a_service(grouped):
+    play(grouped, grouped.old, WHOLE_VM, READ)
+
+
+@with_compose
+def test_the_same_scripts_work_with_today(grouped):
+    manage_one_service(grouped, grouped.new)
+    play(grouped, grouped.new, WHOLE_VM, COMPOSE_VERBS, READ, "compose run --rm -T web cat /files/page => page")
+    assert [each["name"] for each in grouped.new.json("app", "show")["services"]] == ["db", "web"]
+    assert "formation down" in grouped.new("vm", "delete", "shop--vm", "--yes", status=6).stderr
+    play(grouped, grouped.new, "vm delete shop--vm shop-db shop-web --yes")
+
+
+@with_compose
+def test_the_compose_verbs_of_a_release_keep_the_data(grouped):
+    play(grouped, grouped.old, COMPOSE_VERBS, "down")
+    assert not app_vms(grouped)
+    play(grouped, grouped.new, "up", READ)
+
+
+@with_apps
+def test_up_of_a_release_separates_the_services_with_their_data(grouped):
+    play(grouped, grouped.old, "up", READ)
+    assert not any(app_vms(grouped).values())
+
+
+@with_compose
+def test_an_app_with_a_file_server_runs_on_and_is_regrouped(session):
+    def guests():
+        return [hypervisors_of(vm["vm_id"]) for vm in session.new.json("ps")]
+
+    start_node(session.old)
+    deploy(session, session.old)
+    before = guests()
+    assert list(map(len, before)) == [1, 1, 1]
+    session.new.network.stop(session.new.network.nodes)
+    start_today(session)
+    play(session, session.new, "up", READ)
+    assert guests() == before
+    assert "formation app regroup shop" in session.new("doctor", "-o", "json", status=None).stdout
+    play(session, session.new, "app regroup shop --yes", READ)
+    assert app_vms(session) == {"shop--vm": None, "shop-db": "shop--vm", "shop-web": "shop--vm"}
+    assert "regroup" not in session.new("doctor", "-o", "json", status=None).stdout
