@@ -64,10 +64,15 @@ def _visitors(local: LocalNode, zone: Zone, survey: Survey) -> Findings:
 
 def _file_servers(local: LocalNode) -> Findings:
     specs = (vm.spec for vm in without_containers(local.household_vms()))
-    names = sorted({spec.app.app for spec in specs if spec.app and spec.guest and spec.guest.shared})
+    clients = [(spec.app.app, spec) for spec in specs if spec.app and spec.guest and spec.guest.shared]
+    # Such a service cannot be a container, so its app would keep the file server.
+    unable = {name for name, spec in clients if spec.scaling or spec.gpus or spec.cpu_pin}
+    names = sorted({name for name, _ in clients} - unable)
     if not names:
         return {}
-    text = f"services share volumes through a file server, on which SQLite, locks and appends lose data: {some_names(names)}"
+    text = (
+        f"services share volumes through a file server, on which SQLite, locks and appends can lose data: {some_names(names)}"
+    )
     fix = f"run them in one VM: formation app regroup {names[0]}"
     if not local.state.view.has_level(Capability.APP_VMS.since):
         fix = f"upgrade all nodes to version {Capability.APP_VMS.since}, then {fix}"

@@ -130,3 +130,45 @@ def test_an_interrupted_rollback_shows_what_is_left_and_how_to_resume(run: Run, 
         assert "interrupted" in result.out
         assert "formation app rollback shop --to 1" in result.out + result.err
         assert verb == "history" or "shop-db is stopped" in result.out + result.err
+
+
+@pytest.fixture
+def grouped(node: FakeNode) -> None:
+    """`db` is a container."""
+    database = node.vms["vm-" + "b" * 16]
+    app_vm = node.add_vm("shop--vm", letter="f", owner=database["owner"])
+    app_vm["spec"] |= {"app": {"app": "shop", "service": "app-vm"}, "is_app_vm": True, "publish": []}
+    app_vm["status"]["ports"] = []
+    database["spec"] |= {"runs_in": "shop--vm", "runs_in_id": app_vm["vm_id"]}
+    inherited = {"volumes": [{"name": "shop-data", "size_gib": 4, "path": "/data"}]}
+    database["app_vm"] = {"vm_id": app_vm["vm_id"], "name": "shop--vm", "spec": inherited, "status": {}}
+
+
+@pytest.mark.usefixtures("grouped")
+def test_an_app_vm_is_the_frame_of_its_services_and_not_one_of_them(run: Run, node: FakeNode) -> None:
+    assert rows(run("app", "list").out)["shop"][1] == "2/4"
+    shown = run("app", "show").out
+    assert "shop--vm, running on n2, with db" in shown
+    node.log = b"2026-01-31T12:00:00.000Z hi\n"
+    assert "app-vm" not in shown + run("compose", "ps").out
+    assert "-vm" not in run("app", "logs").out
+    specs = {vm["spec"]["name"]: vm["spec"] for vm in json.loads(run("ps", "-o", "json").out)}
+    assert specs["shop-db"]["volumes"][0]["path"] == "/data"
+
+
+@pytest.mark.usefixtures("grouped")
+def test_an_app_vm_is_not_deleted_from_under_its_containers(run: Run) -> None:
+    result = run("vm", "delete", "shop--vm", "--yes")
+    assert result.status == 6
+    assert "formation down -p shop" in result.err
+
+
+@pytest.mark.parametrize(("image", "state"), [("d", "running"), ("older", "degraded")])
+def test_an_app_is_never_running_beside_a_failed_release(run: Run, node: FakeNode, image: str, state: str) -> None:
+    node.answers["apps/shop"]["releases"] = [msgspec.to_builtins(release(1, Outcome.FAILED, "db was late", db="d"))]
+    for letter in "ac":
+        del node.vms["vm-" + letter * 16]
+    node.vms["vm-" + "b" * 16]["spec"]["image"] = image
+    shown = run("app", "show").out
+    assert rows(run("app", "list").out)["shop"][0] == state
+    assert ("failed" in shown) == (state == "degraded")

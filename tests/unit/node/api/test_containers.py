@@ -162,6 +162,9 @@ async def test_a_role_on_a_container_does_not_reach_its_app_vm(tmp_path):
             assert answer.status == 403, answer.body
         await shop.submit(desire_of(await shop.vm(vm), "stopped"), vm)
         await shop.phase(vm, "stopped")
+        directory = shop[0].vmm.reservations.disks.data_dir / vm
+        directory.mkdir(exist_ok=True)
+        (directory / "volume-other.raw").write_text("another service's data")
         permit = shop.permit(db, key=OTHER, verb="disk.export", body=encode({"node": node_id}))
         assert (await shop.client().get(f"/v1/disks/{db}/export", formation_permit=permit)).status == 403
         shown = await shop.vm(db)
