@@ -57,8 +57,8 @@ from formation.p2p.limits.rate import Rate
 from formation.pack.service import PackService
 from formation.state.driver.clocks import CLOCK_HINT
 from formation.state.log.op import PlainOp
+from formation.state.machine.specs.vm_changes import changed_spec
 from formation.state.machine.time_steps import FUTURE_VOID
-from formation.state.machine.vm_changes import changed_spec
 from formation.state.service import Level, Token
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.machine.status import is_retrying

@@ -32,7 +32,7 @@ from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import Head, LaneId, ValidatedOp
 from formation.state.machine.apply import State
 from formation.state.machine.object_table import VM
-from formation.state.machine.vm_changes import read_spec, write_spec
+from formation.state.machine.specs.vm_changes import read_spec, write_spec
 from formation.state.machine.vms import PLACEMENT
 from formation.state.replica.checkpoints import META_FORMAT
 from formation.state.replica.order import Covered, cover

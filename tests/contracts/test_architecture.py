@@ -50,7 +50,7 @@ OTHER_PURE = """
     core/event/__init__ core/event/nodes core/event/vms
     core/model/restriction core/model/sharing vmm/allocator/limits vmm/allocator/restriction
     core/model/workload/sizing vmm/devices/ceiling vmm/allocator/pressure
-    core/spec/checks core/spec/definition core/spec/records state/machine/redefinition
+    core/spec/checks core/spec/definition core/spec/records state/machine/specs/redefinition
     core/model/guest_exec core/units net/config/egress net/config/firewall net/config/ipam net/config/plan
     net/config/ports net/dns/cache net/dns/index net/dns/records net/dns/scope net/dns/wire net/dns/zone net/wireguard/device
     net/ingress/haproxy/config net/ingress/haproxy/plan net/ingress/haproxy/statistics net/ingress/acme_schedule

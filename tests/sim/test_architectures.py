@@ -153,7 +153,10 @@ async def test_the_invariants_hold(tmp_path, autojump_clock, seed):
         ),
         (
             "A2",
-            {"core.spec.architectures.keeps_data": lambda _: False, "state.machine.redefinition.keeps_data": lambda _: False},
+            {
+                "core.spec.architectures.keeps_data": lambda _: False,
+                "state.machine.specs.redefinition.keeps_data": lambda _: False,
+            },
         ),
     ],
 )

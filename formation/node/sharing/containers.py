@@ -9,7 +9,7 @@ from formation.core.grants import Role
 from formation.core.spec import Desired, VmRecord, VmSpec
 from formation.node.queries.local import LocalNode
 from formation.releases import Capability
-from formation.state.machine.containers.membership import void_container
+from formation.state.machine.specs.membership import void_container
 from formation.vmm.eviction import shall_run
 
 

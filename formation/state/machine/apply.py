@@ -92,7 +92,6 @@ from formation.state.machine.cells.root_link import OBJECT_ID as ROOT_ID
 from formation.state.machine.cells.root_link import RootLink
 from formation.state.machine.claims import Claims
 from formation.state.machine.containers.forwarding import Forwarding
-from formation.state.machine.containers.membership import Membership, void_container, void_transfer
 from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.copies.sets import BackupSets
 from formation.state.machine.copies.sets import charge_of as backups_charge_of
@@ -109,6 +108,7 @@ from formation.state.machine.overlay import Overlay
 from formation.state.machine.placement_rules import void_clone
 from formation.state.machine.quota import Quotas
 from formation.state.machine.quota_costs import charge_of, growth_of, unused_charge_of, value_charge, void_growth
+from formation.state.machine.specs.membership import Membership, void_container, void_transfer
 from formation.state.machine.time_steps import GAP_MS_MAX, Steps, redated, rewind
 from formation.state.machine.vms import VmRules
 from formation.state.machine.volume_rules import VolumeRules

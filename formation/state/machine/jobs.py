@@ -27,7 +27,7 @@ from formation.state.log.block import ValidatedOp
 from formation.state.machine.claims import SPINE_BEHIND_MS_MAX, Lease
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
-from formation.state.machine.vm_changes import read_spec
+from formation.state.machine.specs.vm_changes import read_spec
 
 
 def read_job(cell: ObjectState) -> JobStatus:

@@ -63,7 +63,7 @@ from formation.net.config.acl import Networks
 from formation.node.api.event_query import parse_event_query
 from formation.node.api.networks import Member, show_networks
 from formation.node.http.problem import error_json, problem_json
-from formation.state.machine.vm_changes import changed_spec
+from formation.state.machine.specs.vm_changes import changed_spec
 from tests.unit.cli.fake_guest import run_program
 
 NETWORK_ID = NetworkId(b"\x07" * 32)

@@ -1,1 +1,1 @@
-"""The replicated rules of app VMs and their containers."""
+"""Requests that name a container, but concern its app VM."""

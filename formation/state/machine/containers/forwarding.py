@@ -12,12 +12,12 @@ from formation.core.event import Event, VmChange, VmClaimed, VmDesired, VmFailov
 from formation.core.event.pins import VmPinned
 from formation.core.spec import VmSpec
 from formation.state.log.block import ValidatedOp
-from formation.state.machine.containers.membership import Membership, app_vm_id_of
 from formation.state.machine.containers.requests import Parts, divide, start_of_app_vm
 from formation.state.machine.containers.restores import restore_of_app_vm
 from formation.state.machine.object_table import VM, ObjectTable
-from formation.state.machine.redefinition import started_again
-from formation.state.machine.vm_changes import read_spec, write_spec
+from formation.state.machine.specs.membership import Membership, app_vm_id_of
+from formation.state.machine.specs.redefinition import started_again
+from formation.state.machine.specs.vm_changes import read_spec, write_spec
 from formation.state.machine.vms import VmRules
 
 

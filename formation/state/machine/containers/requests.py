@@ -32,7 +32,7 @@ from formation.core.event.volumes import VolumeAttached, VolumeDetached, VolumeK
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.spec import Desired, VmSpec
 from formation.core.spec.containers import mounted_volumes
-from formation.state.machine.redefinition import started_again
+from formation.state.machine.specs.redefinition import started_again
 
 WHOLE_VM_EVENTS = (
     *(SnapshotWished, SnapshotRemoved, VmCopiesSet, VmFailoverSet, VmSleepSet, VmRestricted),

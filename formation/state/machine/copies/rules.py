@@ -37,11 +37,11 @@ from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
 from formation.state.machine.claims import Claims, Lease
-from formation.state.machine.containers.membership import Membership, app_vm_id_of
 from formation.state.machine.copies.containers import with_containers, with_repeated_containers
 from formation.state.machine.copies.sets import BackupSets, box_charge_of, without_dangling_head
 from formation.state.machine.object_table import VM, ObjectTable
-from formation.state.machine.vm_changes import read_spec
+from formation.state.machine.specs.membership import Membership, app_vm_id_of
+from formation.state.machine.specs.vm_changes import read_spec
 from formation.state.machine.writers import Writers
 
 # As many as snapshots.

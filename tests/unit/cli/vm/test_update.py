@@ -10,7 +10,7 @@ import pytest
 from formation.core.event import VmChange
 from formation.core.model.workload.trial import Revert
 from formation.core.spec import VmSpec
-from formation.state.machine.redefinition import reverted
+from formation.state.machine.specs.redefinition import reverted
 from tests.unit.cli.fake_node import FakeNode
 from tests.unit.cli.vm.test_copies import upgrade
 

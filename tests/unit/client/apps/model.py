@@ -30,7 +30,7 @@ from formation.core.spec import (
     definition_of,
     with_definition,
 )
-from formation.state.machine.vm_changes import changed_spec, with_policy
+from formation.state.machine.specs.vm_changes import changed_spec, with_policy
 
 KEY = KeyPair.generate()
 APP = "shop"

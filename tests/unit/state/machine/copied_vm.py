@@ -14,7 +14,7 @@ from formation.core.ids import vm_id_of
 from formation.core.model.copies import BackupSet, CopyPolicy, SealedKeys
 from formation.core.spec import VmSpec
 from formation.state.log.op import intent_op
-from formation.state.machine.vm_changes import read_spec
+from formation.state.machine.specs.vm_changes import read_spec
 from tests.unit.state.machine.test_apply import REQUEST, Chain, judged, word
 from tests.unit.state.replicas import KEYS, NOW_MS, USERS, make_signed_intent, node_id, signer, verify
 

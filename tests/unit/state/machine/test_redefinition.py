@@ -12,8 +12,8 @@ from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.model.workload.trial import Revert
 from formation.core.share import ShareSpec
 from formation.core.spec import Definition, PortMap, VmSpec, definition_of
-from formation.state.machine.redefinition import reverted, void_for_manager
-from formation.state.machine.vm_changes import changed_spec, grown_by, handed_over
+from formation.state.machine.specs.redefinition import reverted, void_for_manager
+from formation.state.machine.specs.vm_changes import changed_spec, grown_by, handed_over
 
 SPEC = VmSpec(name="web", image="sha256:" + "0" * 64, image_name="web", vcpus=1, memory_mib=256, disk_gib=1, env={"A": "1"})
 DIGEST = "sha256:" + "1" * 64

@@ -30,7 +30,7 @@ from formation.core.spec import VolumeSpec
 from formation.state.log.block import ValidatedOp
 from formation.state.log.op import delegated_op, intent_op
 from formation.state.machine import vms
-from formation.state.machine.vm_changes import read_spec
+from formation.state.machine.specs.vm_changes import read_spec
 from tests.unit.state.machine.test_apply import BOB, REQUEST, Chain, judged, wish, word
 from tests.unit.state.replicas import NOW_MS, USERS, make_signed_intent, node_id
 

@@ -11,7 +11,7 @@ from formation.core.model.workload.sleep import is_sleeping
 from formation.core.share import ShareSpec
 from formation.core.spec import definition_of
 from formation.state.log.op import event_op
-from formation.state.machine.vm_changes import changed_spec
+from formation.state.machine.specs.vm_changes import changed_spec
 from formation.state.view import View
 from tests.unit.state.machine.test_apply import CREATE, VM_ID, Chain, judged, word
 from tests.unit.state.machine.test_redefinition import SPEC

@@ -27,7 +27,7 @@ from formation.core.grants import Role
 from formation.core.health import HealthCheck
 from formation.core.scaling import Scaling
 from formation.core.spec import Desired, PortMap, SnapshotWish, VmSpec, VolumeSpec
-from formation.state.machine.vm_changes import VOLUME_CHARGE_BYTES, changed_spec, read_spec
+from formation.state.machine.specs.vm_changes import VOLUME_CHARGE_BYTES, changed_spec, read_spec
 from tests.unit.state.machine.test_apply import ADA, BOB, CREATE, DELETE, STOP, VM_ID, Chain, block_hash, wish
 
 DATA = VolumeSpec(name="data", size_gib=10, path="/data")

@@ -19,7 +19,7 @@ from formation.core.errors import FormationError
 from formation.core.event import VmChange, VmResized, VolumeAdded, VolumeGrown, VolumeRemoved
 from formation.core.ids import NodeId
 from formation.core.spec import Desired, Resources, VmPhase, VmRecord, VolumeSpec
-from formation.state.machine.vm_changes import changed_spec
+from formation.state.machine.specs.vm_changes import changed_spec
 from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Size
 from formation.vmm.machine.verbs import LEGAL, Verb

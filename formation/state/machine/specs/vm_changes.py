@@ -49,8 +49,8 @@ from formation.core.spec import (
 )
 from formation.core.spec.architectures import images_of, running_architecture, settled, spec_on
 from formation.state.crdt import Fields, Stamp
-from formation.state.machine.containers.changes import with_limits, with_mount, without_mounts
-from formation.state.machine.redefinition import check_may_snapshot, check_no_snapshots, redefined, started_again
+from formation.state.machine.specs.container_changes import with_limits, with_mount, without_mounts
+from formation.state.machine.specs.redefinition import check_may_snapshot, check_no_snapshots, redefined, started_again
 
 # Bytes that a volume adds to a VM's record, with a path of typical length.
 VOLUME_CHARGE_BYTES = 256

@@ -22,7 +22,7 @@ from formation.state.crdt import Fields, Stamp
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import CONTAINERS_WRITER, ObjectState
 from formation.state.machine.placement_rules import hand_over_status, keep_status_of
-from formation.state.machine.vm_changes import read_spec, write_spec
+from formation.state.machine.specs.vm_changes import read_spec, write_spec
 
 
 def app_vm_id_of(cell: ObjectState | None) -> str:

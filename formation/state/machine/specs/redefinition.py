@@ -14,7 +14,7 @@ from formation.core.model.workload.trial import Revert, Trial
 from formation.core.spec import Definition, Desired, VmSpec, definition_of, with_definition
 from formation.core.spec.architectures import architecture_field, images_of, running_architecture, running_image, spec_on
 from formation.core.spec.kept_data import keeps_data
-from formation.state.machine.containers.changes import reach_of, with_kept_options
+from formation.state.machine.specs.container_changes import reach_of, with_kept_options
 
 IMAGE_NAME_LENGTH_MAX = 256
 _GENERATION_MAX = (1 << 63) - 1

@@ -1,0 +1,1 @@
+"""How the spec of a VM changes, and what a container inherits from its app VM."""
