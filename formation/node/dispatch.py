@@ -104,7 +104,7 @@ class Dispatch:
         self._peer_changed.set()
 
     async def _on_change(self, change: Change) -> None:
-        vm_id = vm_to_reconcile(change)
+        vm_id = vm_to_reconcile(change) or self._container_to_reconcile(change)
         is_attached = change.verb in _MESH_VERBS and change.level is Level.FINAL
         is_published = change.object_id.startswith(_INGRESS_PREFIXES)
         is_moved = vm_id is not None and change.verb not in _BACKUP_VERBS
@@ -123,6 +123,13 @@ class Dispatch:
             self._vmm.deadlines.refresh()
         elif change.verb == "image.ready" and change.node_id == self._node_id:
             self._images_changed.set()
+
+    def _container_to_reconcile(self, change: Change) -> VmId | None:
+        """A container is placed, and its app VM is started, only when the request is final."""
+        if change.level is not Level.FINAL or change.verb not in _CERTIFIED_VERBS:
+            return None
+        record = self._state.view.vm(change.object_id)
+        return VmId(record.vm_id) if record is not None and record.spec.runs_in else None
 
     async def _reconcile_all(self, *, only_unplaced: bool) -> None:
         vms = (vm for vm in self._state.view.vms() if vm.placement is None or not only_unplaced)

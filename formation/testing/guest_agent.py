@@ -97,6 +97,8 @@ class FakeGuestAgent:
         self.programs: dict[str, Run] = {"echo": _echo, "cat": _cat, "sleep": _sleep, AGENT_PROGRAM: _manage_volumes}
         self.programs[BUSYBOX_PROGRAM] = _busybox
         self.running: dict[int, FakeProgram] = {}
+        self.on_shutdown: Callable[[], None] = lambda: None
+        self.greeted = trio.Event()
         self._port: Port | None = None
         self._sending = trio.Lock()
         self._thawed: trio.Event | None = None
@@ -117,12 +119,15 @@ class FakeGuestAgent:
     async def serve(self, port: Port) -> None:
         """Serve the agent protocol until the port closes."""
         self._port = port
-        decoder = FrameDecoder()
+        decoder, pending_bytes = FrameDecoder(), 0
         async with trio.open_nursery() as nursery:
             while data := await port.receive_some(READ_SIZE_BYTES):
                 await self.wait_thawed()
-                # Skip the zeros before a HELLO. In tests the host never leaves half a frame.
-                for frame in decoder.feed(bytes(data).lstrip(b"\0")):
+                # Skip the zeros before a HELLO. In tests the host never abandons half a frame.
+                chunk = bytes(data) if pending_bytes else bytes(data).lstrip(b"\0")
+                pending_bytes += len(chunk)
+                for frame in decoder.feed(chunk):
+                    pending_bytes -= len(frame.encode())
                     await self._take(frame, nursery)
             nursery.cancel_scope.cancel()
 
@@ -140,6 +145,9 @@ class FakeGuestAgent:
                 for old in self.running.values():
                     old.scope.cancel()
                 await self.send_frame(Frame(Kind.HELLO, frame.data[:NONCE_SIZE_BYTES]))
+                self.greeted.set()
+            case Kind.SHUTDOWN:
+                self.on_shutdown()
             case Kind.START:
                 run = self.running[frame.place] = FakeProgram(parse_start(frame.data), self, frame.place)
                 nursery.start_soon(self._run, run, frame.place)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -16,13 +16,15 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, HostError
 from formation.core.spec import PortMap
 from formation.core.units import GIB
+from formation.net.lease import Forward
+from formation.testing.containers import FakeContainers
 from formation.testing.guest_agent import FakeGuestAgent
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.console import LOG_SEGMENT_SIZE_MAX_BYTES, MARK, Console, last_lines
 from formation.vmm.guest.exit_reason import POWERED_OFF, ServiceExit
 from formation.vmm.guest.timestamps import timed_lines
 from formation.vmm.host.numa import CpuShare
-from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, Feature, HostUsage, Size, Volume
+from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, Feature, HostUsage, Size, Volume, layer_serial_of
 from formation.vmm.hypervisor.interface import (
     ACPI_STOP_DEADLINE_S,
     AGENT_STOP_DEADLINE_S,
@@ -44,6 +46,7 @@ class FakeSnapshot:
     size: Size | None = None
     """None if the VM was stopped."""
     memory: str = ""
+    containers: str = ""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -61,6 +64,8 @@ class FakeHost:
     """By `VM_ID/NAME`."""
     data: dict[str, list[str]] = field(default_factory=dict)
     """VM id -> what tests wrote to its disks. It follows the disks through migration, retention and points."""
+    container_files: dict[str, set[str]] = field(default_factory=dict)
+    """App VM id -> the containers that have files on its root disk."""
     used_bytes: dict[tuple[str, str], int] = field(default_factory=dict)
     """(VM id, disk) -> what its guest has written."""
     size_bytes: int = 1024 * GIB
@@ -111,6 +116,10 @@ class FakeVm:
         self.guest = FakeGuestAgent()
         """The guest side of the agent."""
         self.agent = GuestAgent(request.vm_id, self._handle_message)
+        stored = world.container_files.setdefault(self.vm_id, set()) if request.is_app_vm else set()
+        self.containers = FakeContainers(self, stored)
+        self.forwards: set[Forward] = set()
+        self.stop_timeout_s = request.stop_timeout_s
         self._world = world
         self._clock = clock
         self._failure = ""
@@ -211,6 +220,32 @@ class FakeVm:
         if name in self.plugged:
             self.plugged.remove(name)
 
+    async def plug_layers(self, paths: Sequence[Path]) -> tuple[str, ...]:
+        """See `BootedVm`."""
+        await self._check()
+        self.containers.layers.update(serials := tuple(map(layer_serial_of, paths)))
+        return serials
+
+    async def keep_layers(self, serials: Collection[str]) -> None:
+        """See `BootedVm`."""
+        await self._check()
+        self.containers.layers.intersection_update(serials)
+
+    async def set_stop_timeout(self, timeout_s: int) -> None:
+        """See `BootedVm`."""
+        await self._check()
+        self.stop_timeout_s = timeout_s
+
+    async def add_forward(self, forward: Forward) -> None:
+        """See `BootedVm`."""
+        await self._check()
+        self.forwards.add(forward)
+
+    async def remove_forward(self, forward: Forward) -> None:
+        """See `BootedVm`."""
+        await self._check()
+        self.forwards.discard(forward)
+
     async def use(self) -> HostUsage:
         """See `BootedVm`."""
         await self._check()
@@ -235,7 +270,9 @@ class FakeVm:
         if folder in self._world.snapshots:
             raise ConflictError(f"snapshot {folder.name} already exists", hint="choose another name")
         disks = dict(self._world.disks[self.vm_id])
-        self._world.snapshots[folder] = FakeSnapshot(disks=disks, size=self.size, memory=self.memory)
+        self._world.snapshots[folder] = FakeSnapshot(
+            disks=disks, size=self.size, memory=self.memory, containers=self.containers.save()
+        )
 
     async def describe_needs(self) -> bytes:
         """See `BootedVm`."""
@@ -248,7 +285,9 @@ class FakeVm:
         self.was_sent_seeded = is_seeded
         stream = await open_channel(MEMORY_CHANNEL)
         try:
-            await stream.send_all(msgspec.json.encode((self.memory, self._world.data.get(self.vm_id, []))))
+            await stream.send_all(
+                msgspec.json.encode((self.memory, self._world.data.get(self.vm_id, []), self.containers.save()))
+            )
             await stream.send_eof()
             # The target closes its side once it has received everything.
             while await stream.receive_some(1):
@@ -267,6 +306,8 @@ class FakeVm:
 
     async def serve_agent(self) -> None:
         """Connect the host and guest sides of the agent until the process exits."""
+        if self.request.is_app_vm:
+            self.containers.install(self.guest)
         host, guest = memory_stream_pair()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.agent.serve, host)

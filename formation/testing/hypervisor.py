@@ -143,7 +143,8 @@ class FakeArrival:
         while chunk := await stream.receive_some(4096):
             data += chunk
         if data and name == MEMORY_CHANNEL:
-            self._vm.memory, self._world.data[self._vm.vm_id] = msgspec.json.decode(data)
+            self._vm.memory, self._world.data[self._vm.vm_id], containers = msgspec.json.decode(data)
+            self._vm.containers.load(containers)
             self._is_whole = True
         await stream.send_eof()
 
@@ -249,6 +250,7 @@ class FakeHypervisor:
         assert kept.size is not None, "it has no memory"
         self.world.disks[vm.vm_id].update(kept.disks)
         vm.size, vm.memory = kept.size, kept.memory
+        vm.containers.load(kept.containers)
         vm.plugged = [name for name in kept.disks if name != ROOT_DISK]
 
     def _disks(self, request: BootRequest) -> dict[str, int]:
@@ -277,6 +279,8 @@ class FakeHypervisor:
         vm = self.world.processes[vm_id] = self.make_vm(request)
         vm.started_ms, vm.size, vm.plugged, vm.memory = last.started_ms, last.size, last.plugged, last.memory
         vm.guest.programs = last.guest.programs
+        vm.forwards, vm.stop_timeout_s = last.forwards, last.stop_timeout_s
+        vm.containers.load(last.containers.save())
         self.serve_agent_soon(vm)
         return vm
 
@@ -310,6 +314,7 @@ class FakeHypervisor:
         self.world.saved.pop(vm_id, None)
         self.world.disks.pop(vm_id, None)
         self.world.data.pop(vm_id, None)
+        self.world.container_files.pop(vm_id, None)
         self.world.logs.pop(vm_id, None)
         for path in [path for path in self.world.snapshots if path.parent.name == vm_id]:
             del self.world.snapshots[path]

@@ -34,6 +34,7 @@ from formation.core.event.pins import Pin
 from formation.core.ids import NodeId
 from formation.core.model.process import stop_timeout_s
 from formation.core.spec import PLACEMENT_TTL_MS, Placement, VmRecord, VmSpec, WhenCutOff
+from formation.core.spec.containers import without_containers
 from formation.state.change_feed import Level
 from formation.state.machine.claims import SPINE_BEHIND_MS_MAX, STOP_MARGIN_MS
 from formation.supervision import supervise
@@ -52,6 +53,8 @@ RENEW_PAUSE_S_MIN = 1.0
 RENEW_PAUSE_S_MAX = 15.0
 # After the service has ended, the guest syncs and unmounts its disks.
 SHUTDOWN_MARGIN_S = 10.0
+# An app VM stops its containers one level of dependencies at a time.
+APP_VM_STOP_S = 60.0
 # The rest of a lease is left for renewals.
 SHUTDOWN_LEASE_SHARE_MAX = 0.25
 # After a start, a node tries for this long to reach a quorum before it boots VMs from what may be an outdated state.
@@ -77,7 +80,8 @@ def shutdown_grace_s(spec: VmSpec) -> float:
     """How long before its deadline a VM is asked to shut down."""
     next_s = 0 if spec.next_failover is None else spec.next_failover.failover_s
     shortest_s = min(filter(None, (spec.failover_s, next_s)), default=0)
-    return min(stop_timeout_s(spec.process) + SHUTDOWN_MARGIN_S, shortest_s * SHUTDOWN_LEASE_SHARE_MAX)
+    stop_s = APP_VM_STOP_S if spec.is_app_vm else stop_timeout_s(spec.process)
+    return min(stop_s + SHUTDOWN_MARGIN_S, shortest_s * SHUTDOWN_LEASE_SHARE_MAX)
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -297,7 +301,7 @@ class Leases:
         return _Sent(self.clock.now_ns() // NS_PER_MS, trio.current_time())
 
     def _ours(self) -> list[tuple[VmRecord, Placement]]:
-        vms = self.state.view.vms()
+        vms = without_containers(self.state.view.vms())
         return [(vm, vm.placement) for vm in vms if vm.placement is not None and vm.placement.node_id == self.node_id]
 
     def _count_granted(self, vm_id: str, sent: _Sent) -> bool:

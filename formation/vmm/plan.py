@@ -62,10 +62,23 @@ class ReportedStatus(StrEnum):
     FAILED = "failed"
 
 
+class AppVmState(StrEnum):
+    """What a container's app VM allows."""
+
+    REACHABLE = "reachable"
+    ASLEEP = "asleep"
+    PAUSED = "paused"
+    """Its owner has paused it."""
+    BUSY = "busy"
+    """It is down, or its own worker decides what happens to its containers."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
     """A VM's observed state on this node."""
 
+    app_vm: AppVmState | None = None
+    """None: the VM is not a container."""
     is_held: bool = False
     """The VM may have resources here: a ledger entry, a directory or reserved ports."""
     is_recorded: bool = False
@@ -126,15 +139,31 @@ class Observed:
 
 # For these goals a migrated VM is resumed first, whatever happens to it next.
 _HOLDING_GOALS = frozenset({Goal.RUNNING, Goal.PAUSED, Goal.STOPPED, Goal.LEAVING, Goal.SPARE, Goal.NEW_POLICY, Goal.BARRED})
+# A container needs its app VM's guest for these. Its boot waits in the dependency gate, which reports why.
+_GUEST_STEPS = frozenset({Step.STOP, Step.KILL, Step.SHUT_DOWN, Step.ABORT, Step.PAUSE, Step.RESUME})
 
 
 def next_step(goal: Goal, seen: Observed) -> Step | None:
     """Return the first step towards the goal, if any."""
     step = _step_when_awake(goal, seen)
+    if seen.app_vm is not None:
+        return _step_of_container(goal, seen, step)
     if seen.is_asleep:
         return _step_when_asleep(goal, seen, step)
     is_idle = step is None and goal is Goal.RUNNING and seen.has_process
     return Step.SLEEP if is_idle and seen.must_sleep else step
+
+
+def _step_of_container(goal: Goal, seen: Observed, step: Step | None) -> Step | None:
+    if step is Step.CLAIM:
+        return None
+    if step not in _GUEST_STEPS or seen.app_vm is AppVmState.REACHABLE:
+        return step
+    if seen.app_vm is AppVmState.PAUSED:
+        if goal is Goal.GONE:
+            return Step.KILL
+        return None if seen.said is ReportedStatus.PAUSED else Step.REPORT_PAUSED
+    return Step.WAKE if seen.app_vm is AppVmState.ASLEEP else None
 
 
 def _step_when_asleep(goal: Goal, seen: Observed, step: Step | None) -> Step | None:
@@ -220,7 +249,7 @@ def _raise(seen: Observed) -> Step | None:
         if seen.is_paused:
             return Step.RESUME
         if not seen.is_ready:
-            if seen.is_status_stale:
+            if seen.is_status_stale or seen.said is ReportedStatus.PAUSED:
                 return Step.REPORT_STARTING
             return Step.FIT if seen.is_crashing and not seen.is_fitted else Step.WAIT
         return _fit(seen) if seen.said is ReportedStatus.READY and not seen.is_status_stale else Step.REPORT_READY

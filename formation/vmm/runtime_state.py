@@ -173,6 +173,8 @@ class RuntimeState:
 
     _guest: Guest = field(default_factory=Absent)
     doing: CurrentStep | None = None
+    is_surveyed: bool = False
+    """Whether this process has looked for the container in its app VM."""
     has_queued_progress: bool = False
     """Whether progress was reported since the last retry was. The state may not show it yet."""
     backoff: Backoff = field(default_factory=Backoff)

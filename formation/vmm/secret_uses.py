@@ -24,6 +24,8 @@ class Use:
     only_on: tuple[str, ...]
     vm_id: str = ""
     """Empty for a release."""
+    app_vm_id: str = ""
+    """Empty unless the VM is a container."""
     holder: str = ""
     """The node that has the VM's lease; empty: none."""
     needs_spare: bool = True
@@ -79,7 +81,8 @@ def _vm_uses(digests: Container[str], vms: Iterable[VmRecord]) -> Iterator[Use]:
                     only_on=vm.spec.only_on,
                     vm_id=vm.vm_id,
                     holder=holder_of(vm),
-                    needs_spare=bool(vm.spec.failover_s) or is_changed,
+                    app_vm_id=vm.spec.runs_in_id or "",
+                    needs_spare=bool(vm.spec.failover_s or vm.spec.runs_in) or is_changed,
                 )
 
 

@@ -31,6 +31,7 @@ from formation.core.files.os_errors import CHECK_SPACE, host_errors
 from formation.core.ids import Digest, NodeId, check_digest, digest_of
 from formation.core.model.secret import FILE_MARKER, SECRETS_SIZE_MAX_BYTES, Secrets, parse_secrets, split_stored
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import containers_of
 from formation.p2p.kad.wire import secrets_key
 from formation.releases import Capability
 from formation.state.change_feed import Level
@@ -187,7 +188,7 @@ class SecretStore:
             await self._drop(digest, age_s=0.0)
             return ""
         holders = {use.holder for use in uses if use.holder and is_entitled(uses, use.holder)}
-        wanted = sorted(named | holders)
+        wanted = sorted(named | holders | self._standby_nodes(uses))
         if () in restrictions and any(use.needs_spare for use in uses) and not any(map(is_up, others)):
             members = (node for node in view.nodes() if view.may_write(node.node_id))
             trusted = {holder_of(vm) for vm in view.vms() if vm.owner == uses[0].owner}
@@ -197,6 +198,15 @@ class SecretStore:
             if is_due and is_up(node_id) and (self._node_id in holders or not self._is_old(node_id)):
                 return node_id
         return ""
+
+    def _standby_nodes(self, uses: Sequence[Use]) -> set[str]:
+        """Return the nodes to which containers would fail over. Their app VM's points do not have their secrets."""
+        view = self._view()
+        app_vms = filter(None, (view.vm(use.app_vm_id) for use in uses if use.app_vm_id))
+        sets = filter(None, (view.backup_set(vm.vm_id) for vm in app_vms if vm.spec.failover_s))
+        return {
+            node_id for each in sets for point in each.points[-1:] for node_id in point.holders if is_entitled(uses, node_id)
+        }
 
     async def copy(self, digest: Digest, node_id: NodeId) -> None:
         """Copy secrets to a node, if it is entitled to them. Failures are only logged."""
@@ -223,7 +233,8 @@ class SecretStore:
 
     async def hand_over(self, record: VmRecord, node_id: NodeId) -> None:
         """Copy a VM's secrets to the target of its migration, which would otherwise depend on this node at the next boot."""
-        for digest in digests_of(record.spec):
+        records = (record, *containers_of(record.vm_id, self._view().vms()))
+        for digest in (digest for each in records for digest in digests_of(each.spec)):
             await self.copy(Digest(digest), node_id)
 
     def _find_uses(self, digests: Collection[str]) -> dict[str, list[Use]]:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from formation.core.model.workload.member import Condition, Dependency
 from formation.core.model.workload.runs import has_completed
-from formation.core.spec import VmPhase, VmRecord, VmSpec
+from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
 from formation.net.dns.index import Presence, targets_of
 from formation.vmm.eviction import shall_run
 
@@ -68,6 +68,9 @@ def find_unmet(
     is_first_boot = not (record.status.job.runs or has_ever_run(record, vms, has_run))
     unmet = []
     for dependency in dependencies_of(record.spec):
+        if dependency.name == record.spec.runs_in:
+            # A container's node sees its app VM directly, and waits for it without a limit.
+            continue
         found = by_name.get(dependency.name, [])
         if any(_is_met(dependency.condition, vm, presence_of) for vm in found):
             continue
@@ -97,6 +100,9 @@ def _is_expected(vm: VmRecord) -> bool:
 
 
 def _is_met(condition: Condition, vm: VmRecord, presence_of: Callable[[VmRecord], Presence | None]) -> bool:
+    if vm.spec.runs_in and vm.spec.job is None and vm.spec.desired is Desired.STOPPED:
+        # Its exit status is that of the stop.
+        return False
     if condition is Condition.STARTED and vm.status.exit_status is not None:
         return True
     # A job has no health, so its success takes the place of that.

@@ -49,6 +49,7 @@ def boot_request(
     return BootRequest(
         vm_id=record.vm_id,
         owner=record.owner,
+        is_app_vm=bool(spec.is_app_vm),
         generation=spec.generation,
         recipe=boot_digest(spec),
         vcpus=(ceiling or spec).vcpus,
@@ -59,7 +60,7 @@ def boot_request(
         architecture=image.manifest.architecture,
         kernel_path=image.kernel_path,
         initrd_paths=image.initrd_paths,
-        config_cpio=vm_config_cpio(_guest_config(record.vm_id, spec, nic, secrets), image.manifest),
+        config_cpio=vm_config_cpio(guest_config(record.vm_id, spec, nic, secrets), image.manifest),
         layer_paths=image.layer_paths,
         nic=nic,
         runs_until_s=runs_until_s,
@@ -72,7 +73,8 @@ def boot_request(
     )
 
 
-def _guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secrets | None) -> VmGuestConfig:
+def guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secrets | None) -> VmGuestConfig:
+    """Return the configuration of a VM's guest, or of a container."""
     mesh = nic.mesh if nic is not None else None
     known, private = (secrets.named, secrets.private) if secrets is not None else ((), PrivateConfig())
     ports = spec.host_ports
@@ -111,6 +113,10 @@ def _guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secre
         discards_root=spec.active_job is not None,
         service_restart=spec.guest.service_restart if spec.guest is not None else ServiceRestart.ALWAYS,
         process=private_process(spec.process, private),
+        is_app_vm=bool(spec.is_app_vm),
+        post_start=private.post_start or (),
+        pre_stop=private.pre_stop or (),
+        stops_before=tuple(each.name for each in spec.depends_on if spec.runs_in and each.name != spec.runs_in),
     )
 
 

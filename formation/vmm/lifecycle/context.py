@@ -11,6 +11,7 @@ from formation.core.ids import NodeId
 from formation.net.service import NetService
 from formation.vmm.allocator.placement import Placer
 from formation.vmm.allocator.reservations import Reservations
+from formation.vmm.containers.app_vms import AppVms
 from formation.vmm.dependencies import State
 from formation.vmm.devices.kernels import GuestKernels
 from formation.vmm.devices.passthrough import HostDevices
@@ -42,6 +43,7 @@ class LifecycleContext:
     clock: Clock
     workers: Workers
     admission: Admission
+    apps: AppVms
     observer: VmObserver
     reporter: StatusReporter
     traffic: TrafficGate

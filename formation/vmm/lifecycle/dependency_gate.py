@@ -1,6 +1,7 @@
 """Delays each boot of a VM until its dependencies allow it (`start_order`) and its host folders are there, and reports why.
 
 The wait comes right before the process starts, so no deadline runs meanwhile. A running or migrating guest is never affected.
+A container first waits for its app VM, and last for its mounts there. Neither wait has a limit.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from formation.core.units import format_duration
 from formation.vmm.devices.folders.offers import FolderMissingError
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.reporter import ReportError, status_fields
+from formation.vmm.lifecycle.steps.container import ContainerSteps
 from formation.vmm.machine.status import Notice
 from formation.vmm.machine.steps import Step
 from formation.vmm.plan import Goal, next_step
@@ -38,6 +40,8 @@ NAMED_COUNT_MAX = 3
 
 def is_gated(record: VmRecord, step: Step) -> bool:
     """Whether a step must wait for a VM's dependencies. A job waits before it opens its run, which spends a tick."""
+    if record.spec.runs_in:
+        return step in (Step.BEGIN_RUN, Step.BOOT)
     has_needs = bool(dependencies_of(record.spec)) or any(map(is_folder, record.spec.shares))
     return has_needs and step is (Step.BOOT if record.spec.active_job is None else Step.BEGIN_RUN)
 
@@ -45,10 +49,10 @@ def is_gated(record: VmRecord, step: Step) -> bool:
 class DependencyGate:
     """Holds VMs back before their boot."""
 
-    def __init__(self, context: LifecycleContext) -> None:
+    def __init__(self, context: LifecycleContext, containers: ContainerSteps) -> None:
         self._folders = context.host_devices.folders if context.host_devices else None
         self._state, self._net, self._observer = context.state, context.net, context.observer
-        self._reporter, self._traffic = context.reporter, context.traffic
+        self._reporter, self._traffic, self._containers = context.reporter, context.traffic, containers
 
     async def wait(self, record: VmRecord, step: Step) -> VmRecord | None:
         """Wait until a VM may boot, and return its current record; None if it has changed, and must be planned again."""
@@ -57,16 +61,17 @@ class DependencyGate:
         reported = ""
         try:
             while True:
-                view, now_s = self._state.view, trio.current_time()
-                current = view.vm(vm_id)
+                current, now_s = self._state.view.vm(vm_id), trio.current_time()
                 if current is None or current.spec != record.spec or not self._is_next(vm_id, step):
                     return None
-                unmet = find_unmet(current, view.vms(), has_run=view.has_run, presence_of=self._traffic.presence)
+                if obstacle := self._containers.vm_obstacle(current) if current.spec.runs_in else "":
+                    began_s = now_s
+                unmet = self._find_unmet(current, step)
                 awaited = [each for each in unmet if now_s - began_s < each.wait_s_max]
-                missing = "" if awaited else await self._missing_folder(current)
-                if not (awaited or missing):
+                missing = "" if obstacle or awaited else await self._missing_mount(current)
+                if not (obstacle or awaited or missing):
                     break
-                reason = runtime.dependency_wait = WAITING_PREFIX + (missing or _describe(awaited))
+                reason = runtime.dependency_wait = WAITING_PREFIX + (obstacle or missing or _describe(awaited))
                 if reason != reported and now_s >= report_at_s:
                     log.info("vm.waits_for_dependencies", vm_id=vm_id, reason=reason)
                     report_at_s = now_s + REPORT_INTERVAL_S_MIN
@@ -76,13 +81,25 @@ class DependencyGate:
                 await trio.sleep(FOLDER_POLL_S if missing else POLL_S)
         finally:
             runtime.dependency_wait = ""
+        if reported:
+            # The boot may take long to report anything, as when it checks disks or waits for its turn.
+            with suppress(ReportError):
+                self._report(current, "")
         if unmet:
             remark = f"booted after waiting {format_duration(now_s - began_s)} in vain for {_describe(unmet)}"
             log.warning("vm.dependencies_unmet", vm_id=vm_id, reason=remark)
             runtime.notices[Notice.DEPENDENCIES] = remark
         return current
 
-    async def _missing_folder(self, record: VmRecord) -> str:
+    def _find_unmet(self, record: VmRecord, step: Step) -> list[Unmet]:
+        if step is Step.BOOT and record.spec.active_job is not None:
+            return []
+        view = self._state.view
+        return find_unmet(record, view.vms(), has_run=view.has_run, presence_of=self._traffic.presence)
+
+    async def _missing_mount(self, record: VmRecord) -> str:
+        if record.spec.runs_in:
+            return await self._containers.missing_mount(record)
         try:
             if self._folders is not None:
                 await self._folders.resolve(record.owner, record.spec.shares)

@@ -21,6 +21,7 @@ from formation.core.model.secret import Secrets
 from formation.core.model.workload.reasons import CHECK_FAILED, NOT_HEALTHY_YET
 from formation.core.spec import Restart, VmSpec
 from formation.pack.guest import console_line_program
+from formation.vmm.containers.handle import Container
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.guest.health import Health, HealthTracker, check_program
 from formation.vmm.hypervisor.interface import BootedVm
@@ -71,6 +72,8 @@ async def watch_health(
 
 def _can_respond(runtime: RuntimeState) -> bool:
     guest = runtime.guest
+    if isinstance(runtime.vm, Container) and not runtime.vm.is_reachable:
+        return False
     return isinstance(guest, Running) and not (guest.vm.is_paused or guest.vm.stall_reason or runtime.is_doing(Trait.DRAINS))
 
 

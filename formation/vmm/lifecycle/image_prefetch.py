@@ -34,7 +34,7 @@ async def prefetch_images(node_id: NodeId, state: State, pack: Pack, placer: Pla
         not_before = {digest: at_s for digest, at_s in not_before.items() if at_s > trio.current_time()}
         held = ((each, point) for each in state.view.backup_sets() for point in each.points[::-1] if node_id in point.holders)
         needed = (digest for backups, point in held for digest in backups.images_of(point))
-        for digest in dict.fromkeys((*_sole_images(node_id, state, placer), *needed)):
+        for digest in dict.fromkeys((*_sole_images(node_id, state, placer), *_standby_images(node_id, state), *needed)):
             if digest in not_before or node_id in (providers := _live_providers(digest, state, placer)) or not providers:
                 continue
             try:
@@ -48,6 +48,14 @@ async def prefetch_images(node_id: NodeId, state: State, pack: Pack, placer: Pla
 
 def _live_providers(digest: str, state: State, placer: Placer) -> list[NodeId]:
     return [NodeId(each) for each in image.holders if placer.is_up(each)] if (image := state.view.image(digest)) else []
+
+
+def _standby_images(node_id: NodeId, state: State) -> Iterator[str]:
+    """Yield the current images of the containers whose app VM has a point on this node."""
+    for vm in state.view.vms():
+        backup_set = state.view.backup_set(vm.spec.runs_in_id) if vm.spec.runs_in_id else None
+        if backup_set is not None and any(node_id in point.holders for point in backup_set.points):
+            yield vm.spec.image
 
 
 def _sole_images(node_id: NodeId, state: State, placer: Placer) -> Iterator[str]:

@@ -24,12 +24,13 @@ from formation.core.event.jobs import JobEnded, JobRemoved, JobStarted, VmExited
 from formation.core.files.os_errors import host_errors
 from formation.core.model.process import stop_timeout_s
 from formation.core.model.workload.runs import REASON_LENGTH_MAX, RunLogChunk, RunOutcome, upcoming_tick
-from formation.core.spec import VmRecord
+from formation.core.spec import Desired, VmRecord
 from formation.state.change_feed import Level
 from formation.state.machine.jobs import removal_time_ms
+from formation.vmm.containers.handle import Container
 from formation.vmm.dependencies import node_name
 from formation.vmm.guest.run_log import RunLog, keep_runs, logged_vm_ids
-from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.hypervisor.interface import BootedVm, lacks_service
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.observer import is_outdated
 from formation.vmm.lifecycle.reporter import status_fields
@@ -145,11 +146,14 @@ class JobRunner:
         record, job = self._state.view.vm(vm.vm_id), self._observer.runtime(vm.vm_id).job
         if record is None or job.reported_boot_ms == vm.started_ms:
             return
+        exit_status = None if is_outdated(vm, record.spec) else end.exit_status
+        if exit_status is None and isinstance(vm, Container) and record.spec.desired is Desired.STOPPED:
+            exit_status = None if lacks_service(vm) else vm.stop_status
         if vm.run:
             if (ended := self._note_guest_end(record, vm, end)).outcome is RunOutcome.EXITED:
                 await self._reporter.report(ended, vm.vm_id)
-        elif end.exit_status is not None and not is_outdated(vm, record.spec):
-            event = VmExited(**status_fields(record), exit_status=end.exit_status, exit_generation=record.spec.generation)
+        elif exit_status is not None:
+            event = VmExited(**status_fields(record), exit_status=exit_status, exit_generation=record.spec.generation)
             await self._reporter.report(event, vm.vm_id)
         job.reported_boot_ms = vm.started_ms
 

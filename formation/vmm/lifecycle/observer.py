@@ -21,6 +21,8 @@ from formation.net.service import NetService
 from formation.state.change_feed import Level
 from formation.vmm.allocator.autoscaler import Scaler
 from formation.vmm.allocator.placement import Placer
+from formation.vmm.containers.app_vms import AppVms
+from formation.vmm.containers.handle import Container, is_dormant
 from formation.vmm.dependencies import State
 from formation.vmm.devices.boot_request import boot_digest
 from formation.vmm.disks.retention import Retention
@@ -31,17 +33,19 @@ from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.machine.restart import Cause, decide_restart
-from formation.vmm.machine.states import Asleep, Booting, Ended, Failing, Present, Running, Stopping
+from formation.vmm.machine.states import Absent, Asleep, Booting, Ended, Failing, Present, Running, Stopping
 from formation.vmm.machine.status import derive_status, is_retrying
 from formation.vmm.migration.moves import Moves
 from formation.vmm.migration.source import Migration
-from formation.vmm.plan import Goal, Observed, ReportedStatus
+from formation.vmm.plan import AppVmState, Goal, Observed, ReportedStatus
 from formation.vmm.runtime_state import RuntimeState
 from formation.vmm.start_order import has_ever_run
 
 # A state that has been in sync with a quorum for this long has caught up: a VM that it lacks does not exist.
 CAUGHT_UP_AFTER_S = 20.0
 GOAL_BY_DESIRED = {Desired.RUNNING: Goal.RUNNING, Desired.PAUSED: Goal.PAUSED, Desired.STOPPED: Goal.STOPPED}
+# With any other goal, an app VM's worker ends its guest, and the containers with it.
+_CONTAINING_GOALS = (Goal.RUNNING, Goal.PAUSED, Goal.MOVING, Goal.NEW_POLICY)
 _ABOUT_GUEST = (Reason.STARTING, Reason.UNHEALTHY, Reason.STALLED, Reason.MAINTENANCE)
 _STATUS_BY_PHASE = {
     VmPhase.RUNNING: ReportedStatus.READY,
@@ -69,6 +73,7 @@ class VmObserver:
     placer: Placer
     scaler: Scaler
     admission: Admission
+    apps: AppVms
     clock: Clock
 
     def __post_init__(self) -> None:
@@ -81,8 +86,9 @@ class VmObserver:
         return self.runtimes.get(vm_id) or self.runtimes.setdefault(vm_id, RuntimeState())
 
     def running(self) -> dict[str, BootedVm]:
-        """Return the VMs with a live process, by id."""
-        return {vm_id: vm for vm_id, runtime in self.runtimes.items() if (vm := runtime.live_vm) is not None}
+        """Return the VMs with a live process, by id. Containers have none."""
+        found = ((vm_id, runtime.live_vm) for vm_id, runtime in self.runtimes.items())
+        return {vm_id: vm for vm_id, vm in found if vm is not None and not isinstance(vm, Container)}
 
     def refresh(self) -> None:
         """Record whether the state is in sync with a quorum. Call it regularly."""
@@ -104,6 +110,11 @@ class VmObserver:
         if record is None:
             is_unknown = self.is_caught_up and view.vm(vm_id, Level.OBSERVED) is None
             return Goal.ELSEWHERE if is_unknown and self.is_held(vm_id) else None
+        if record.spec.runs_in_id:
+            return self._container_goal(record, record.spec.runs_in_id)
+        if vm_id in self.apps.logs.vm_ids:
+            # Its app VM was deleted. What the container has left here is cleared before the VM is placed.
+            return Goal.ELSEWHERE
         if record.placement is None:
             return self._unplaced_goal(vm_id, record)
         if record.placement.node_id != self.node_id:
@@ -119,6 +130,36 @@ class VmObserver:
         if held is not None and self._has_been_away(held, vm_id, record.placement):
             return Goal.ELSEWHERE
         return self._held_goal(vm_id, record, record.placement)
+
+    def _container_goal(self, record: VmRecord, app_vm_id: str) -> Goal:
+        if not self._is_placed_here(record):
+            return Goal.ELSEWHERE
+        return Goal.LAPSED if self.goal(app_vm_id) is Goal.LAPSED else self._desired_goal(record)
+
+    def _is_placed_here(self, record: VmRecord) -> bool:
+        return record.placement is not None and record.placement.node_id == self.node_id
+
+    def runs_containers(self, app_vm_id: str) -> bool:
+        """Whether an app VM keeps its guest for now."""
+        return self.goal(app_vm_id) in _CONTAINING_GOALS
+
+    def _app_vm_state(self, record: VmRecord | None, vm: BootedVm | None) -> AppVmState | None:
+        if not isinstance(vm, Container):
+            return AppVmState.BUSY if record is not None and record.spec.runs_in else None
+        guest, goal = self.apps.guests.get(vm.app.vm_id), self.goal(vm.app.vm_id)
+        if guest is None or goal not in _CONTAINING_GOALS:
+            return AppVmState.BUSY
+        if guest.is_reachable:
+            return AppVmState.REACHABLE
+        if guest.is_paused and goal is Goal.PAUSED:
+            return AppVmState.PAUSED
+        return AppVmState.ASLEEP if guest.is_asleep else AppVmState.BUSY
+
+    def _must_adopt_container(self, record: VmRecord) -> bool:
+        runtime = self.runtime(record.vm_id)
+        if not (record.spec.runs_in and self._is_placed_here(record) and isinstance(runtime.guest, Absent)):
+            return False
+        return not runtime.is_surveyed or self.apps.find(record) is not None
 
     def claim_reason(self, record: VmRecord) -> str | None:
         """Return why this node should claim a VM; None if it should not."""
@@ -157,6 +198,9 @@ class VmObserver:
         is_running = has_process and not self.runtime(vm_id).is_asleep
         if not (holds or is_running or has_come or self.leases.is_verified):
             return Goal.UNVERIFIED
+        return self._desired_goal(record)
+
+    def _desired_goal(self, record: VmRecord) -> Goal:
         if self.admission.bar_reason(record):
             return Goal.BARRED
         return Goal.STOPPED if self._has_nothing_to_run(record) else GOAL_BY_DESIRED[record.spec.desired]
@@ -237,7 +281,9 @@ class VmObserver:
 
     def is_held(self, vm_id: str) -> bool:
         """Whether the VM may have resources on this node."""
-        return vm_id in self.ledger or self.net.lease(vm_id) is not None or vm_id in self.hypervisor.inventory()
+        if vm_id in self.ledger or vm_id in self.apps.logs.vm_ids:
+            return True
+        return self.net.lease(vm_id) is not None or vm_id in self.hypervisor.inventory()
 
     def note_gone(self, vm_id: str) -> None:
         """Record that this node has reported the VM as gone."""
@@ -262,7 +308,7 @@ class VmObserver:
         has_files = vm_id in self.hypervisor.inventory()
         reported = self.reported(vm_id, generation)
         is_down = reported in (ReportedStatus.STOPPED, ReportedStatus.FAILED)
-        is_serving = vm is not None and reported is ReportedStatus.READY and not runtime.is_asleep
+        is_serving = vm is not None and reported is ReportedStatus.READY and not (runtime.is_asleep or is_dormant(vm))
         is_address_stale = is_serving and self._is_address_stale(vm_id, generation)
         is_job = record is not None and record.spec.active_job is not None
         is_run_open = record is not None and record.status.job.open_run is not None
@@ -272,20 +318,21 @@ class VmObserver:
             is_over = record.spec.desired is not Desired.RUNNING or self._has_nothing_to_run(record)
             reported = ReportedStatus.STOPPED if is_over else ReportedStatus.NOTHING
         return Observed(
+            app_vm=self._app_vm_state(record, vm),
             must_begin_run=is_job and not may_boot_run,
             must_end_run=is_run_open and vm is None and not may_boot_run,
-            is_held=self.is_held(vm_id) or self._must_report_gone(vm_id),
+            is_held=self.is_held(vm_id) or isinstance(vm, Container) or self._must_report_gone(vm_id),
             is_recorded=held is not None and placement is not None and held.fence == placement.fence,
-            is_admitted=record is None or self.admission.granted(record).vcpus > 0,
+            is_admitted=record is None or bool(record.spec.runs_in) or self.admission.granted(record).vcpus > 0,
             has_image=runtime.provisions.image is not None and is_gathered,
             has_nic=self.net.lease(vm_id) is not None,
             has_files=has_files,
             must_restore=record is not None and vm is None and self.retention.head_to_restore(record) is not None,
-            must_retain=has_files and self.retention.must_retain(vm_id),
+            must_retain=isinstance(vm, Container) or (has_files and self.retention.must_retain(vm_id)),
             is_attached=runtime.provisions.is_attached and is_gathered,
             is_coming=self.moves.is_receiving(vm_id),
             has_come=self.moves.has_come(vm_id),
-            must_adopt=runtime.must_adopt,
+            must_adopt=runtime.must_adopt or (record is not None and self._must_adopt_container(record)),
             must_abort=isinstance(guest, Failing),
             must_reap=isinstance(guest, Ended) or vm is not runtime.vm,
             is_crashing=isinstance(guest, Booting) and parse_reason(guest.service.problem).is_failing,
@@ -338,6 +385,14 @@ class VmObserver:
         runtime, shown = self.runtime(vm_id), self.state.view.vm(vm_id, Level.OBSERVED)
         if runtime.reported.generation == generation:
             status = runtime.reported.status
+            if (
+                status is not ReportedStatus.UNDER_WAY
+                and shown
+                and shown.spec.runs_in
+                and shown.status.phase is VmPhase.PLACING
+            ):
+                # Its app VM has a new placement on this node.
+                return ReportedStatus.NOTHING
         elif shown is None or shown.status.generation != generation or shown.status.since_ms == 0:
             return ReportedStatus.NOTHING
         else:

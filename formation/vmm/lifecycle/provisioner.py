@@ -69,6 +69,7 @@ class Provisioner:
         self._hypervisor, self._ledger, self._leases = context.hypervisor, context.ledger, context.leases
         self._admission, self._observer, self._reporter = context.admission, context.observer, context.reporter
         self._pack, self._host_devices, self._volumes, self._kernels = pack, context.host_devices, volumes, context.kernels
+        self._container_logs = context.apps.logs
         self._secrets, self._supervisor, self._integrity = context.secrets, supervisor, integrity
 
     async def hold(self, record: VmRecord) -> None:
@@ -80,11 +81,16 @@ class Provisioner:
             # The ledger was lost. Restoring the snapshot a second time would discard everything written since.
             restored = record.spec.boot_generation
         held = LedgerEntry(name=record.spec.name, trace_id=record.trace_id, fence=record.placement.fence, restored=restored)
+        if record.spec.runs_in:
+            self._container_logs.create(record.vm_id)
         await self._ledger.add(record.vm_id, held)
-        if before is not None and self._observer.runtime(record.vm_id).vm is not None:
+        has_guest = self._observer.runtime(record.vm_id).vm is not None
+        if before is not None and has_guest:
             # Only the lease is new: the guest has been running all along.
             return
-        self._reporter.report_nowait(VmScheduled(**status_fields(record), node_id=self._node_id), record.vm_id)
+        # A container that has arrived in its app VM only reports its new ports.
+        if not (record.spec.runs_in and has_guest):
+            self._reporter.report_nowait(VmScheduled(**status_fields(record), node_id=self._node_id), record.vm_id)
         self._observer.runtime(record.vm_id).note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
 
     async def prepare(self, record: VmRecord) -> None:
@@ -94,7 +100,7 @@ class Provisioner:
             await self.resolve_image(record, is_shown=True)
             if spec.secrets:
                 await self._secrets.find(record)
-            previous = spec.previous if spec.trial is not None else None
+            previous = spec.previous if spec.trial is not None and not spec.runs_in else None
             if previous is not None and (spec.vcpus > previous.vcpus or spec.memory_mib > previous.memory_mib):
                 needs = msgspec.structs.replace(spec.resources, disk_gib=0)
                 if shortfall := self._admission.grant(record, needs):

@@ -22,6 +22,7 @@ from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.observer import GOAL_BY_DESIRED
 from formation.vmm.lifecycle.provisioner import InvalidRequestError
 from formation.vmm.lifecycle.reporter import ReportError
+from formation.vmm.lifecycle.steps.app_vm import holding_containers
 from formation.vmm.lifecycle.steps.runner import StepRunner
 from formation.vmm.lifecycle.trials import Trials
 from formation.vmm.machine.restart import Cause
@@ -51,6 +52,7 @@ class Reconciler:
 
     def interrupt(self, vm_id: str) -> None:
         """React to a change without waiting for the worker: start watchers, and cancel a step that no longer applies."""
+        self._context.apps.follow(vm_id)
         self._trials.follow(vm_id)
         self._steps.sleeper.follow(vm_id)
         self._traffic.update(vm_id)
@@ -96,6 +98,8 @@ class Reconciler:
                 self._tidy(vm_id, goal)
                 return
             await self._do_guarded(vm_id, goal, step)
+            self._context.apps.follow(vm_id)
+            self._context.apps.schedule_containers(vm_id)
         log.error("vm.runs_in_circles", vm_id=vm_id)
 
     async def _follow_fence(self, vm_id: str, goal: Goal) -> None:
@@ -129,7 +133,8 @@ class Reconciler:
             with trio.CancelScope() as scope:
                 runtime.doing = CurrentStep(step, goal, scope)
                 if not is_disruptive or await self._steps.stopper.drain(vm_id):
-                    await self._steps.run(vm_id, step)
+                    async with holding_containers(self._context, vm_id, step):
+                        await self._steps.run(vm_id, step)
                     runtime.backoff.note_success(step)
         except FormationError as exc:
             if (now := self._state.view.vm(vm_id)) is not None:
@@ -148,8 +153,9 @@ class Reconciler:
 
     async def _note_failure(self, vm_id: str, goal: Goal, step: Step, exc: FormationError) -> None:
         runtime, record = self._observer.runtime(vm_id), self._state.view.vm(vm_id)
-        # A status reason has no separate hint, and only the operator can fix an unreadable file.
-        reason = f"{exc.message}; {exc.hint}" if isinstance(exc, UnreadableFileError) else exc.message
+        # A status reason has no separate hint, and the remedy for an unreadable file or a taken port is not obvious.
+        needs_hint = isinstance(exc, UnreadableFileError) or (step is Step.ATTACH and not isinstance(exc, ReportError))
+        reason = f"{exc.message}; {exc.hint}" if needs_hint and exc.hint else exc.message
         if exc.__cause__ is not None and is_out_of_space(exc.__cause__) and "/" not in reason:
             reason = f"{reason} ({describe_disk(self._ledger.folder)})"
         self._context.back_off(vm_id, goal, runtime.backoff.note_failure(step, goal, reason))

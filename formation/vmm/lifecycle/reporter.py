@@ -31,8 +31,10 @@ from formation.core.spec import Desired, Resources, VmPhase, VmRecord
 from formation.net.service import NetService
 from formation.state.change_feed import Level
 from formation.vmm.allocator.scoring import fits
+from formation.vmm.containers.handle import Container
 from formation.vmm.dependencies import State
 from formation.vmm.devices.published_ports import GuestPorts
+from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.lifecycle.observer import VmObserver
 from formation.vmm.machine.states import Present
@@ -153,7 +155,7 @@ class StatusReporter:
         vm_id, runtime, generation = record.vm_id, self._observer.runtime(record.vm_id), record.spec.generation
         assert runtime.vm is not None
         try:
-            ports_notice = "" if runtime.is_asleep else await self._net.configure_ports(vm_id, GuestPorts(runtime.vm))
+            ports_notice = "" if runtime.is_asleep else await self._configure_ports(runtime.vm)
         except FormationError as exc:
             raise ReportError(exc.message, hint=exc.hint) from exc
         if not isinstance(guest := runtime.guest, Present):
@@ -175,6 +177,11 @@ class StatusReporter:
                 log.info("vm.ready", vm_id=vm_id, fence=self._observer.fence(vm_id), boot_ms=boot_ms, since_created_ms=took_ms)
         runtime.note_reported(ReportedStatus.READY, generation=generation, reason=status.reason)
         runtime.failure = Failure()
+
+    async def _configure_ports(self, vm: BootedVm) -> str:
+        if not isinstance(vm, Container):
+            return await self._net.configure_ports(vm.vm_id, GuestPorts(vm))
+        return "" if vm.is_dormant else await self._observer.apps.networks.configure_ports(vm.app.process, vm.vm_id)
 
     async def report_stopped(self, record: VmRecord) -> None:
         """Report that the VM has stopped, on request or because it lost its memory while paused."""

@@ -24,6 +24,7 @@ from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.pack.guest import SYNC_PROGRAM
 from formation.state.change_feed import Level
 from formation.supervision import contain, supervise
+from formation.vmm.containers.handle import Container
 from formation.vmm.devices.boot_request import boot_request
 from formation.vmm.guest.activity import ActivityMeter
 from formation.vmm.hypervisor.interface import BootedVm, lacks_service
@@ -99,12 +100,16 @@ class Sleeper:
             elif record is not None and record.spec.sleep_after_s and vm.boot_ms is not None and not lacks_service(vm):
                 sleep.followed = vm
                 self._workers.spawn(contain, "idle detection", self._await_idle, vm)
-        if record is not None and (vm is not None or record.status.is_asleep):
+        if record is not None and not record.spec.runs_in and (vm is not None or record.status.is_asleep):
             self._report(record)
 
     def is_asleep(self, vm_id: str) -> bool:
         """Whether a VM's guest does not run because it sleeps, or is being saved."""
         runtime = self._observer.runtimes.get(vm_id)
+        if runtime is not None and isinstance(container := runtime.live_vm, Container):
+            return self.is_asleep(container.app.vm_id)
+        if (guest := self._context.apps.guests.get(vm_id)) is not None and guest.is_reconnecting:
+            return True
         return runtime is not None and (runtime.is_asleep or isinstance(runtime.guest, Saving))
 
     @contextmanager
@@ -272,7 +277,8 @@ class Sleeper:
         with ExitStack() as stack, trio.move_on_after(BOOT_WAIT_S_MAX):
             for connection in connections:
                 stack.enter_context(connection)
-            while not self._has_started(vm_id):  # noqa: ASYNC110 - several tasks contribute to this state
+            vm_ids = (vm_id, *(each.vm_id for each in self._context.apps.records(vm_id) if each.spec.host_ports))
+            while not all(map(self._has_started, vm_ids)):  # noqa: ASYNC110 - several tasks contribute to this state
                 await trio.sleep(POLL_S)
             stack.pop_all()
             for connection in connections:
@@ -287,13 +293,15 @@ class Sleeper:
             raise InUseError("it is writing to its disks", hint="try again when it is idle") from None
         if sleep.session_count:
             raise InUseError("a command or console is attached to it", hint="end that first")
+        if why := self._context.apps.why_busy(vm.vm_id):
+            raise InUseError(why, hint="try again when all of its services are ready")
         if not sleep.is_requested and (sleep.meter is None or await sleep.meter.left_s(record.spec.sleep_after_s) > 0):
             raise InUseError("it is receiving traffic")
 
     async def _await_idle(self, vm: BootedVm) -> None:
         """Request a sleep whenever a guest has been idle, until its process ends or its setting is turned off."""
         runtime = self._observer.runtime(vm.vm_id)
-        meter = runtime.sleep.meter = ActivityMeter(vm.agent)
+        meter = runtime.sleep.meter = ActivityMeter(vm.agent, is_app_vm=vm.vm_id in self._context.apps.guests)
         left_s = float("inf")
         try:
             while (record := self._state.view.vm(vm.vm_id)) is not None and (after_s := record.spec.sleep_after_s):
@@ -306,7 +314,7 @@ class Sleeper:
                     if isinstance(runtime.guest, Saving):
                         continue
                     is_busy = vm.is_paused or vm.stall_reason or runtime.sleep.session_count or record.spec.trial
-                    if is_busy or why_cannot_sleep(record.spec):
+                    if is_busy or why_cannot_sleep(record.spec) or self._context.apps.why_busy(vm.vm_id):
                         meter.touch()
                     elif (left_s := await meter.left_s(after_s)) <= 0 and trio.current_time() >= runtime.sleep.retry_at_s:
                         self._context.post(vm, Signal.IDLE)

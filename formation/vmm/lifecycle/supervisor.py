@@ -18,6 +18,7 @@ from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.pack.guest import OVERDUE_PROGRAM
 from formation.state.change_feed import Level
 from formation.supervision import contain, supervise
+from formation.vmm.containers.handle import Container
 from formation.vmm.devices.folders.events import forward_events
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.exit_reason import TIMED_OUT, ServiceExit, printable
@@ -30,6 +31,7 @@ from formation.vmm.lifecycle.jobs import JobRunner
 from formation.vmm.lifecycle.maintenance import watch_use
 from formation.vmm.lifecycle.observer import is_outdated
 from formation.vmm.lifecycle.problem_monitor import watch_problems
+from formation.vmm.lifecycle.steps.app_vm import watch_containers
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import Booting, End, Running, Service
 from formation.vmm.machine.status import adopted_service
@@ -68,6 +70,8 @@ async def wait_end(vm: BootedVm) -> End:
     reason = await vm.wait_exit()
     if (ended := vm.agent.service_exit) is not None:
         return End(Cause.SERVICE_EXITED, ended.reason, ended.status)
+    if isinstance(vm, Container) and vm.is_interrupted:
+        return End(Cause.INTERRUPTED, "its app VM stopped, or gave up one of its volumes")
     if vm.boot_ms is None:
         return End(Cause.BOOT_FAILED, reason)
     return End(Cause.POWERED_OFF if parse_reason(reason) is Reason.POWERED_OFF else Cause.CRASHED, reason)
@@ -107,9 +111,9 @@ class ProcessSupervisor:
             end = None if record is None else self._find_missed_end(record)
             runtime.post(Signal.CLEARED if end is None else Exited(end))
         elif isinstance(vm, SleepingVm):
-            runtime.post(Saved(vm, self._adopted_service(record, vm)))
+            runtime.post(Saved(vm, self.adopted_service(record, vm)))
         else:
-            runtime.post(Started(vm, self._adopted_service(record, vm)))
+            runtime.post(Started(vm, self.adopted_service(record, vm)))
             if self._was_stopping_to_move(vm_id):
                 # Otherwise its end would look like the guest's own choice, after which the VM stays down.
                 runtime.post(Signal.STOP_BEGAN)
@@ -119,7 +123,8 @@ class ProcessSupervisor:
         shown = self._state.view.vm(vm_id, Level.OBSERVED)
         return shown is not None and shown.status.phase is VmPhase.STOPPING and reports_move_with_restart(shown.status.reason)
 
-    def _adopted_service(self, record: VmRecord | None, vm: BootedVm) -> Service:
+    def adopted_service(self, record: VmRecord | None, vm: BootedVm) -> Service:
+        """Return the state of an adopted guest's service."""
         passed_boot_ms = self._observer.retention.catalog.get(vm.vm_id).passed_boot_ms
         has_passed = passed_boot_ms == vm.started_ms
         if not passed_boot_ms and record is not None and record.spec.health is not None:
@@ -164,7 +169,8 @@ class ProcessSupervisor:
     def watch_soon(self, vm: BootedVm) -> None:
         """Watch a new process in the background until it exits."""
         self._context.workers.spawn(supervise, "guest monitoring", self._watch, vm)
-        self._on_started(vm)
+        if not isinstance(vm, Container):
+            self._on_started(vm)
 
     async def _watch(self, vm: BootedVm) -> None:
         async with trio.open_nursery() as nursery:
@@ -181,7 +187,9 @@ class ProcessSupervisor:
         if record is None or folders is None or not (specs := tuple(filter(is_folder, record.spec.shares))):
             return
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(forward_events, vm, partial(folders.resolve, record.owner, specs))
+            # Each container has its own watches.
+            if not record.spec.is_app_vm:
+                nursery.start_soon(forward_events, vm, partial(folders.resolve, record.owner, specs))
             while not (gone := [spec for spec in specs if folders.find(self._owner(record), spec) is None]):
                 with trio.move_on_after(OWNER_POLL_S):
                     await folders.changed.wait()
@@ -211,11 +219,14 @@ class ProcessSupervisor:
                 return
             self._context.post(vm, ProblemChanged(vm.agent.problem or ""))
             self._context.post(vm, Signal.READY)
-        nursery.start_soon(self._context.kernels.identify, vm)
+        if not isinstance(vm, Container):
+            nursery.start_soon(self._context.kernels.identify, vm)
+        if (record := self._state.view.vm(vm.vm_id)) is not None and record.spec.is_app_vm:
+            nursery.start_soon(watch_containers, self._context, vm)
         nursery.start_soon(partial(watch_ipv4, vm, self._state, is_on_mesh=partial(self._is_on_mesh, vm.vm_id)))
         if lacks_service(vm):
             await watch_use(self._context, vm)
-        elif (record := self._state.view.vm(vm.vm_id)) is not None:
+        elif record is not None:
             await watch_health(self._context, vm, record.spec, partial(self._context.secrets.find, record))
 
     def _is_on_mesh(self, vm_id: str) -> bool:
@@ -268,7 +279,7 @@ class ProcessSupervisor:
                         # An older guest reports nothing else.
                         self._context.post(vm, ProblemChanged(exc.message))
                     await trio.sleep_forever()
-            left_s -= 0 if vm.stall_reason else POLL_S
+            left_s -= 0 if vm.stall_reason or vm.is_paused else POLL_S
         return ""
 
     def _is_retried(self, vm: BootedVm) -> bool:
@@ -297,6 +308,8 @@ class ProcessSupervisor:
         if record is None or digests_of(record.spec):
             # The reason is public, and a service can print its secrets.
             return b""
+        if record.spec.runs_in:
+            return await self._context.apps.logs.read(vm_id, tail_lines=CONSOLE_TAIL_LINES)
         try:
             return await self._hypervisor.read_log(vm_id, tail_lines=CONSOLE_TAIL_LINES)
         except FormationError:

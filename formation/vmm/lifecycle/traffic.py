@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import structlog
@@ -23,6 +24,7 @@ from formation.net.dns.index import Machine, Names, Presence, targets_of
 from formation.net.dns.zone import TTL_MESH_S
 from formation.net.rotation.announcer import Announcer
 from formation.supervision import supervise
+from formation.vmm.containers.handle import Container, is_dormant
 from formation.vmm.dependencies import State
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.health import Health
@@ -30,6 +32,7 @@ from formation.vmm.hypervisor.interface import BootedVm, lacks_service
 from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.lifecycle.port_check import accepts_connections
 from formation.vmm.machine.states import Failing, Present
+from formation.vmm.machine.steps import Trait
 from formation.vmm.runtime_state import RuntimeState
 
 log = structlog.get_logger(__name__)
@@ -126,6 +129,10 @@ class TrafficGate:
         guest = self._guest(vm_id)
         if guest is None:
             return
+        if containers := self._containers(guest):
+            async with trio.open_nursery() as nursery:
+                for each in containers:
+                    nursery.start_soon(partial(self.drain, each, limit_s=limit_s, keeps_running=keeps_running))
         successors = self._successors(guest)
         has_successor = bool(successors)
         if keeps_running and not has_successor:
@@ -146,7 +153,14 @@ class TrafficGate:
         """End a drain, unless the guest is paused."""
         if (guest := self._guests.get(vm_id)) is not None:
             guest.drained_until_s = trio.current_time() + after_s
+            for each in self._containers(guest):
+                if not self.runtimes[each].is_doing(Trait.DRAINS):
+                    self.release(each, after_s=after_s)
         self.update(vm_id)
+
+    def _containers(self, guest: _Guest) -> list[str]:
+        running = (runtime.live_vm for runtime in self.runtimes.values()) if guest.record.spec.is_app_vm else ()
+        return [vm.vm_id for vm in running if isinstance(vm, Container) and vm.app.vm_id == guest.vm.vm_id]
 
     async def wait_turn(self, vm_id: str) -> None:
         """Wait until the previous replica that left this draining node serves again. Call `drain` right afterwards."""
@@ -194,7 +208,7 @@ class TrafficGate:
         if guest.record.spec.health is not None:
             return state.service.health is Health.HEALTHY and guest.record.spec.job is None
         ports, problem = self._published_ports(guest), parse_reason(vm.agent.problem)
-        if runtime.is_asleep:
+        if runtime.is_asleep or is_dormant(vm):
             # It cannot be checked, and must get the request that wakes it.
             guest.open_ports |= ports
             guest.checked_ports |= ports

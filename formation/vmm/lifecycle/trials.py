@@ -122,7 +122,7 @@ class Trials:
         """Whether the present delay counts against the new definition."""
         failed = runtime.backoff.failed
         is_working = failed[0] is Step.RESTORE if failed else runtime.is_doing(Trait.UNTIMED)
-        is_stalled = runtime.vm is not None and runtime.vm.stall_reason
+        is_stalled = runtime.vm is not None and (runtime.vm.stall_reason or runtime.vm.is_paused)
         return self._state.status().has_quorum and not (is_working or is_stalled or runtime.dependency_wait)
 
     def _is_serving(self, record: VmRecord, guest: Guest) -> bool:

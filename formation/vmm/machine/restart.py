@@ -28,6 +28,8 @@ class Cause(Enum):
     """The guest has applied the owner's policy for the service, which the VM's policy must not undo."""
     INVALID_REQUEST = auto()
     """The owner has named disks that the VM cannot have, so only another request can help."""
+    INTERRUPTED = auto()
+    """A container has ended with its app VM, or for a change of that. It starts again whatever its policy."""
     UNUSED = auto()
     """The guest was in maintenance, and nobody ran a command in it."""
 

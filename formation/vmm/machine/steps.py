@@ -31,6 +31,8 @@ class Trait(Flag):
     OPENS_DISKS = auto()
     REPLACES_DISKS = auto()
     """No point may be taken meanwhile."""
+    HOLDS_CONTAINERS = auto()
+    """An app VM's containers neither start nor stop meanwhile."""
     UNTIMED = auto()
     """Its duration does not count against a trial, because it has its own limit."""
 
@@ -71,13 +73,13 @@ class Step(StrEnum):
     REPORT_STARTING = "report_starting", Trait.NONE
     """Report why the guest is not ready yet."""
     REPORT_READY = "say_ready", Trait.ASLEEP
-    PAUSE = "pause", Trait.FATAL | Trait.DRAINS
+    PAUSE = "pause", Trait.FATAL | Trait.DRAINS | Trait.HOLDS_CONTAINERS
     RESUME = "resume", Trait.NONE
     REPORT_PAUSED = "say_paused", Trait.NONE
-    SLEEP = "sleep", Trait.NONE
+    SLEEP = "sleep", Trait.HOLDS_CONTAINERS
     """Save the guest to disk, and end its process."""
     WAKE = "wake", Trait.ATOMIC | Trait.PROVISIONS
-    FIT = "fit", Trait.DRAINS | Trait.KEEPS_RUNNING | Trait.OPENS_DISKS
+    FIT = "fit", Trait.DRAINS | Trait.KEEPS_RUNNING | Trait.OPENS_DISKS | Trait.HOLDS_CONTAINERS
     """Apply spec changes as far as possible without a restart, and report the result."""
     FAIL = "fail", Trait.PROVISIONS
     """Release the VM's ports, and report the failure."""
@@ -91,7 +93,7 @@ class Step(StrEnum):
     CONFIRM_POLICY = "confirm_policy", Trait.STUBBORN
     RELEASE = "release", Trait.NONE
     """Release the lease, so that another node can claim the VM at once."""
-    MOVE = "move", Trait.DRAINS | Trait.KEEPS_RUNNING
+    MOVE = "move", Trait.DRAINS | Trait.KEEPS_RUNNING | Trait.HOLDS_CONTAINERS
     """Send the VM to another node, until it is paused on both, or is down and both have its disks."""
     SETTLE = "settle", Trait.NONE
     """Transfer the lease, or find out which node holds it."""

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import structlog
 import trio
@@ -17,8 +18,9 @@ import trio
 from formation.core.codec import decode
 from formation.core.errors import DeniedError, FormationError, UnavailableError
 from formation.core.ids import Digest, NodeId
-from formation.core.spec import VmRecord
+from formation.core.spec import Desired, VmRecord
 from formation.core.spec.architectures import running_image
+from formation.core.spec.containers import containers_of
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame
 from formation.p2p.router.handlers import run_while
@@ -102,6 +104,15 @@ class Preflight:
                 f"the target node could not fetch the image: no progress for {FETCH_S_MAX:.0f} s", hint="try again"
             ) from exc
 
+    def active_containers(self, record: VmRecord) -> list[VmRecord]:
+        """Return those of a VM's containers that may run when it arrives."""
+        return [each for each in containers_of(record.vm_id, self.state.view.vms()) if each.spec.desired is not Desired.STOPPED]
+
+    async def fetch_container_layers(self, record: VmRecord) -> tuple[Path, ...]:
+        """Pull the images of a VM's containers, and return their layers. Raises `FormationError`."""
+        images = [await self.fetch_image(each) for each in self.active_containers(record)]
+        return tuple(dict.fromkeys(path for image in images for path in image.layer_paths))
+
     async def _serve(self, respond: Callable[[NodeId, bytes], Awaitable[bytes]], caller: NodeId, stream: ByteStream) -> None:
         try:
             with self._slots.take(caller):
@@ -130,6 +141,7 @@ class Preflight:
         record = await self.find(caller, decode(request, PlacementRef))
         self.check_room(record)
         await self.fetch_image(record)
+        await self.fetch_container_layers(record)
         # Other VMs may have taken the capacity during the download.
         self.check_room(record)
         self.moves.reserve(record.vm_id)

@@ -240,6 +240,7 @@ class MigrationTarget:
         if record.spec.desired is not Desired.RUNNING:
             raise ConflictError("the VM's desired state is not running", hint="formation vm start")
         self._check_room(record)
+        self._check_container_ports(record)
 
     def _check_room(self, record: VmRecord) -> None:
         if record.vm_id in self.moves.incoming or record.vm_id in self.ledger or record.vm_id in self.hypervisor.inventory():
@@ -252,6 +253,11 @@ class MigrationTarget:
         self._check_room(record)
         if record.spec.desired is Desired.RUNNING:
             self.net.check_fixed_ports(record.vm_id, record.spec.publish, record.spec.local_ports)
+            self._check_container_ports(record)
+
+    def _check_container_ports(self, record: VmRecord) -> None:
+        for each in self._preflight.active_containers(record):
+            self.net.check_fixed_ports(each.vm_id, each.spec.publish, each.spec.local_ports)
 
     async def _receive(self, caller: NodeId, record: VmRecord, offer: Offer, stream: ByteStream) -> None:
         vm_id = record.vm_id
@@ -286,6 +292,7 @@ class MigrationTarget:
         held = LedgerEntry(name=record.spec.name, trace_id=record.trace_id, fence=placement.fence, comes_from=coming.holder)
         await self.ledger.add(vm_id, held)
         image = await self._preflight.fetch_image(record)
+        container_layers = await self._preflight.fetch_container_layers(record)
         can_move_ports = offer.hypervisor.startswith("qemu/")
         nic = await self.net.attach_nic(vm_id, record.spec.publish, record.spec.local_ports, may_bind_later=can_move_ports)
         ceiling = ceiling_of(record.spec, record.owner, self.state.view.sharing(self.node_id).policy, offer=None)
@@ -293,6 +300,7 @@ class MigrationTarget:
         came_as = replace(
             request,
             generation=offer.generation,
+            plugged_layers=container_layers,
             boot_ms=record.status.boot_ms,
             hypervisor=offer.hypervisor,
             is_processor_checked=self._preflight.has_checked(offer.hold),

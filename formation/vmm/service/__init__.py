@@ -27,6 +27,7 @@ from formation.vmm.allocator.cordon import LocalCordon
 from formation.vmm.allocator.local_sharing import LocalSharing
 from formation.vmm.allocator.placement import OTHER_HYPERVISOR_LABEL
 from formation.vmm.allocator.reservations import Reservations
+from formation.vmm.containers.handle import Container
 from formation.vmm.copies.service import Copies
 from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.devices.kernels import GuestKernels
@@ -104,9 +105,12 @@ class VmmService:
     async def reconcile_vm(self, vm_id: str) -> None:
         """Schedule a reconciliation of a VM without waiting for it, and cancel a step that is no longer wanted."""
         self.scaler.invalidate()
-        if (vm := self.guests.find(vm_id)) is not None:
-            self.deadlines.update(vm)
-        self.context.workers.schedule(vm_id)
+        # A request that names a container may have changed its app VM.
+        for each in dict.fromkeys((self.guests.enclosing_id(vm_id), vm_id)):
+            if (vm := self.guests.find(each)) is not None and not isinstance(vm, Container):
+                self.deadlines.update(vm)
+            self.context.workers.schedule(each)
+        self.context.apps.schedule_containers(vm_id)
         await trio.lowlevel.checkpoint()
 
     @property
@@ -164,6 +168,7 @@ class VmmService:
           ConflictError: the VM is not here, cannot migrate, or fits on no other node.
           FormationError: the migration failed, and the VM stays here.
         """
+        vm_id = self.guests.enclosing_id(vm_id)
         record = self.context.state.view.vm(vm_id)
         if (
             record is not None
@@ -204,7 +209,7 @@ class VmmService:
     def statistics(self) -> dict[str, int]:
         """Return counters for telemetry."""
         return {
-            "held": len(self.context.ledger.vm_ids()),
+            "held": len(set(self.context.ledger.vm_ids()) - self.context.apps.logs.vm_ids),
             "running": sum(not self.context.observer.runtimes[vm_id].is_asleep for vm_id in self.context.observer.running()),
             "working": self.context.workers.working_count,
             "faults": self.context.workers.fault_count,

@@ -9,6 +9,9 @@ from formation.net.rotation.announcer import Announcer
 from formation.supervision import Task
 from formation.vmm.allocator.autoscaler import Scaler
 from formation.vmm.allocator.placement import Placer
+from formation.vmm.containers.app_vms import AppVms
+from formation.vmm.containers.logs import ContainerLogs
+from formation.vmm.containers.network import ContainerNetworks
 from formation.vmm.copies.service import Copies
 from formation.vmm.devices.kernels import GuestKernels
 from formation.vmm.leases import Leases
@@ -65,6 +68,7 @@ def build_vmm(basis: Basis) -> VmmService:
         hypervisor=basis.hypervisor,
         kernels=context.kernels,
         running=observer.running,
+        measure_containers=context.apps.measure,
         room_of=grower.room_of,
         is_live=basis.is_live,
     )
@@ -140,6 +144,15 @@ def _build_context(basis: Basis, storage: Storage) -> LifecycleContext:
         clock=clock,
     )
     migration, arrivals = _build_migration(basis, storage.copies, leases, placer, workers)
+    apps = AppVms(
+        state=state,
+        pack=basis.pack,
+        clock=clock,
+        logs=ContainerLogs(basis.data_dir),
+        networks=ContainerNetworks(state=state, net=net),
+        runtimes=runtimes,
+        schedule=workers.schedule,
+    )
     observer = VmObserver(
         node_id=node_id,
         state=state,
@@ -154,6 +167,7 @@ def _build_context(basis: Basis, storage: Storage) -> LifecycleContext:
         placer=placer,
         scaler=Scaler(is_lost=placer.may_take_over, state=state, clock=clock, runtimes=runtimes),
         admission=storage.admission,
+        apps=apps,
         clock=clock,
     )
     names, announcer = basis.names or Names(founders={}), basis.announcer or Announcer(is_member=lambda _: False)
@@ -167,6 +181,7 @@ def _build_context(basis: Basis, storage: Storage) -> LifecycleContext:
         clock=clock,
         workers=workers,
         admission=storage.admission,
+        apps=apps,
         observer=observer,
         reporter=StatusReporter(node_id=node_id, state=state, net=net, ledger=ledger, observer=observer, clock=clock),
         kernels=GuestKernels(basis.kernels, hypervisor=hypervisor, catalog=storage.retention.catalog, runtimes=runtimes),

@@ -6,6 +6,7 @@ import msgspec
 
 from formation.core.model.workload.reasons import LAPSED_REASON, NO_TARGET_YET, SPARE_REASON, STALLED
 from formation.core.spec import Cordon, Desired, VmRecord, VmSpec
+from formation.core.spec.containers import enclosing_vm_id
 from formation.core.units import format_duration
 from formation.state.change_feed import Level
 from formation.vmm.allocator.autoscaler import Scaler
@@ -41,6 +42,8 @@ class Explanations:
         record = self._state.view.vm(vm_id)
         if record is None:
             return "" if self._state.view.vm(vm_id, Level.OBSERVED) is None else "waiting for a quorum to certify the request"
+        if record.spec.runs_in_id:
+            return self.pending_reason(record.spec.runs_in_id)
         if record.placement is not None and not self._places.is_lost(record):
             return ""
         if record.spec.desired is not Desired.RUNNING:
@@ -63,7 +66,7 @@ class Explanations:
         """Return why a placed VM's node would not let it grow to `spec`; empty if it would, or the VM does not grow."""
         held = self._reservations.held(record)
         # Growth that was requested earlier must not block other changes.
-        if record.placement is None or fits(spec.resources, larger(held, record.spec.resources)):
+        if record.placement is None or record.spec.runs_in or fits(spec.resources, larger(held, record.spec.resources)):
             return ""
         if held.vcpus:
             return self._reservations.shortfall(record, had=held, needs=spec.resources, spec=spec)
@@ -74,6 +77,7 @@ class Explanations:
 
     def start_shortfall(self, record: VmRecord) -> str:
         """Return why a stopped VM's node would not start it now; empty if it would, or if another node may."""
+        record = self._state.view.vm(enclosing_vm_id(record)) or record
         held = self._reservations.held(record)
         if record.placement is None or held.vcpus or not self._places.is_up(record.placement.node_id):
             return ""
@@ -89,6 +93,8 @@ class Explanations:
     def failover_reason(self, vm_id: str) -> str:
         """Explain what happens to a VM whose node is unreachable; empty if it is unplaced or should not run."""
         record = self._state.view.vm(vm_id)
+        if record is not None and record.spec.runs_in_id:
+            return self.failover_reason(record.spec.runs_in_id)
         if record is None or record.placement is None or record.spec.desired is not Desired.RUNNING:
             return ""
         if not self._places.may_fail_over(record):
@@ -121,6 +127,8 @@ class Explanations:
         record = self._state.view.vm(vm_id)
         if self._places.cordon is not Cordon.DRAINING or record is None:
             return ""
+        if record.spec.runs_in_id:
+            return self.stay_reason(record.spec.runs_in_id)
         if record.placement is None:
             return (
                 "it is a standby replica with volumes on this node" if self._places.parked_at(record) == self._node_id else ""
@@ -140,6 +148,7 @@ class Explanations:
 
     def wait_reason(self, record: VmRecord) -> str:
         """Explain why a running VM on this draining node has no target yet; empty if it has one or is not here."""
+        record = self._state.view.vm(enclosing_vm_id(record)) or record
         is_here = record.placement is not None and record.placement.node_id == self._node_id
         if self._places.cordon is not Cordon.DRAINING or not is_here or self._migration.is_requested(record.vm_id):
             return ""

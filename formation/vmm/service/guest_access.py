@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 
 from formation.core.errors import ConflictError
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import enclosing_vm_id
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.console import ConsoleStream
 from formation.vmm.hypervisor.interface import BootedVm
@@ -19,26 +20,34 @@ class GuestAccess:
 
     def __init__(self, context: LifecycleContext, sleeper: Sleeper) -> None:
         self._state, self._hypervisor, self._runtimes = context.state, context.hypervisor, context.observer.runtimes
-        self._sleeper = sleeper
+        self._sleeper, self._container_logs = sleeper, context.apps.logs
+
+    def enclosing_id(self, vm_id: str) -> str:
+        """Return the id of a container's app VM, and any other id unchanged."""
+        return vm_id if (record := self._state.view.vm(vm_id)) is None else enclosing_vm_id(record)
 
     def is_asleep(self, vm_id: str) -> bool:
         """Whether a local VM sleeps, or is being saved or resumed."""
         return self._sleeper.is_asleep(vm_id)
 
-    def keep_awake(self, vm_id: str) -> AbstractContextManager[None]:
+    @contextmanager
+    def keep_awake(self, vm_id: str) -> Iterator[None]:
         """Keep a local VM from falling asleep during a block."""
-        return self._sleeper.keep_awake(vm_id)
+        with self._sleeper.keep_awake(vm_id), self._sleeper.keep_awake(self.enclosing_id(vm_id)):
+            yield
 
     async def sleep_vm(self, vm_id: str) -> None:
         """Put a local VM to sleep until its next traffic. Idempotent. Raises `FormationError`."""
-        await self._sleeper.request_sleep(self._need_running_record(vm_id))
+        await self._sleeper.request_sleep(self._need_running_record(self.enclosing_id(vm_id)))
 
     async def wake_vm(self, vm_id: str) -> None:
         """Wake a local VM, and wait until it is ready. Idempotent. Raises `FormationError`."""
-        await self._sleeper.request_wake(self._need_running_record(vm_id))
+        await self._sleeper.request_wake(self._need_running_record(self.enclosing_id(vm_id)))
 
     async def read_log(self, vm_id: str, tail_lines: int, *, is_timed: bool = False) -> bytes:
         """Return the last lines of a VM's console, optionally with timestamps. Raises `NotFoundError`."""
+        if self.enclosing_id(vm_id) != vm_id:
+            return await self._container_logs.read(vm_id, tail_lines=tail_lines, is_timed=is_timed)
         return await self._hypervisor.read_log(vm_id, tail_lines=tail_lines, is_timed=is_timed)
 
     async def follow_log(self, vm_id: str, *, before_start: Callable[[], Awaitable[None]]) -> ConsoleStream | None:

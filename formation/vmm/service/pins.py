@@ -23,6 +23,7 @@ from formation.core.event.pins import Pin, VmPinned
 from formation.core.failover import policy_of
 from formation.core.ids import NodeId
 from formation.core.spec import VmRecord, WhenCutOff
+from formation.core.spec.containers import without_containers
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import State
 from formation.vmm.leases import CLAIM_DEADLINE_S, Leases
@@ -63,7 +64,7 @@ class Pins:
             self._wanted = trio.Event()
             if not self.state.view.has_level(VmPinned.since):
                 continue
-            for vm in self.state.view.vms():
+            for vm in without_containers(self.state.view.vms()):
                 if vm.placement is not None and vm.placement.node_id == self.node_id:
                     try:
                         await self._step(vm.vm_id)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import trio
 
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import without_containers
 from formation.vmm.allocator.autoscaler import Scaler
 from formation.vmm.allocator.local_sharing import LocalSharing
 from formation.vmm.lifecycle.context import LifecycleContext
@@ -58,11 +59,14 @@ class Sweeper:
         vms = context.state.view.vms()
         # Skip standby replicas, so that they do not delay the other VMs.
         unplaced = [
-            vm for vm in vms if (vm.placement is None or context.placer.may_take_over(vm)) and self.scaler.is_needed(vm)
+            vm
+            for vm in without_containers(vms)
+            if (vm.placement is None or context.placer.may_take_over(vm)) and self.scaler.is_needed(vm)
         ]
         unplaced.sort(key=lambda vm: (vm.created_ms, vm.vm_id))
         ours = {vm.vm_id for vm in vms if vm.placement is not None and vm.placement.node_id == context.node_id}
         held = {*context.ledger.vm_ids(), *context.hypervisor.inventory(), *(lease.vm_id for lease in context.net.leases())}
+        held.update(context.apps.logs.vm_ids)
         if context.host_devices is not None:
             held.update(context.host_devices.vm_ids())
         ours.update(context.state.view.deleted_at(context.node_id))

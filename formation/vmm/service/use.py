@@ -1,13 +1,14 @@
 """Measures what this node's VMs really use, and exchanges that with the other members.
 
-Everything is read on the host, so it costs a guest nothing, wakes none, and works for the guests of every release. Reports
-stay outside the replicated state, and expire. A node is believed only about the VMs that are placed on it.
+A VM is measured on the host, so it costs a guest nothing, wakes none, and works for the guests of every release. A container's
+use comes from its guest, and is a part of its app VM's. Reports stay outside the replicated state, and expire. A node is
+believed only about the VMs that are placed on it.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated
@@ -35,6 +36,8 @@ PEERS_PER_ROUND = 16
 # Smaller changes wait for the next repetition.
 CPU_STEP_PERCENT = 5
 SIZE_STEP_SHARE = 0.02
+# A larger figure from a guest would make the whole report invalid.
+AMOUNT_MAX = 2**53
 # More VMs than a node can run. One with two disks takes 500 bytes.
 VM_COUNT_MAX = 1024
 SIZE_MAX_BYTES = 1024 * VM_COUNT_MAX
@@ -59,6 +62,7 @@ class Uses:
     kernels: GuestKernels
     running: Callable[[], Mapping[str, BootedVm]]
     """Returns this node's VMs that have a process or are saved, by id."""
+    measure_containers: Callable[[], Awaitable[Mapping[str, tuple[BootedVm, HostUsage]]]]
     room_of: Callable[[str], tuple[int, DiskLimit] | None]
     """Returns what a local VM's growing disks can still take, and what limits them."""
     is_live: Callable[[NodeId], bool]
@@ -104,13 +108,13 @@ class Uses:
 
     async def _measure(self) -> None:
         records = [vm for vm in self.state.view.vms() if vm.placement is not None and vm.placement.node_id == self.node_id]
-        running = self.running()
+        containers, running = await self.measure_containers(), self.running()
         readings = await trio.to_thread.run_sync(self._read, [vm.vm_id for vm in records], running) if records else []
         now_s, before, self._cpu, self._own = trio.current_time(), self._cpu, {}, {}
-        for record, (usage, disks) in zip(records, readings, strict=True):
+        for record, (footprint, disks) in zip(records, readings, strict=True):
+            vm, usage = containers.get(record.vm_id) or (running.get(record.vm_id), footprint)
             cpu_percent = 0
-            if usage is not None:
-                vm = running[record.vm_id]
+            if vm is not None and usage is not None:
                 self._cpu[vm] = usage.cpu_s, now_s
                 if vm in before and now_s > before[vm][1]:
                     cpu_percent = max(0, round(100 * (usage.cpu_s - before[vm][0]) / (now_s - before[vm][1])))
@@ -119,8 +123,8 @@ class Uses:
             memory_bytes = 0 if usage is None else usage.memory_bytes
             kernel, next_kernel = self.kernels_of(record)
             self._own[record.vm_id] = VmUse(
-                cpu_percent=cpu_percent,
-                memory_bytes=memory_bytes,
+                cpu_percent=min(cpu_percent, AMOUNT_MAX),
+                memory_bytes=min(memory_bytes, AMOUNT_MAX),
                 disks=tuple(fills[:DISK_COUNT_MAX]),
                 kernel=kernel or msgspec.UNSET,
                 next_kernel=next_kernel or msgspec.UNSET,

@@ -14,6 +14,7 @@ from formation.core.event.pins import Pin
 from formation.core.failover import policy_of
 from formation.core.model.copies import is_automatic
 from formation.core.spec import Desired, WhenCutOff
+from formation.core.spec.containers import containers_of, enclosing_vm_id
 from formation.testing.hypervisor import REPAIRABLE, UNREPAIRABLE
 from formation.vmm.devices.boot_request import boot_digest
 from formation.vmm.hypervisor.process.disk_files import DiskFile
@@ -68,6 +69,10 @@ class Checks:
         self._worked, self._recovered, self._runs = set(), set(), set()
         self._calm_from_s = self._reports_due_s = 0.0
         self._false_since_s = {}
+        self._writers = {}
+        """Row -> the container's service that wrote it. A point of an app VM has the rows of several."""
+        self._spare_stops = {}
+        """(app VM's process, container's id) -> its recipe and generation, if it was stopped without a cause."""
 
     def fail(self, check, text):
         if self.failure is None and not (check in ("once", "reports") and self.has_two_clusters):
@@ -95,19 +100,25 @@ class Checks:
         patch.setattr(DiskFile, "changes", changes)
 
     def allow_restore(self, service, vm_id, root):
-        self._recovered.add(vm_id)
-        self._data[service].chosen.append(self._points[root])
-        return self._points[root]
+        self._recovered.add(self._world.enclosing(vm_id))
+        self._data[service].chosen.append(rows := self._rows_of(service, root))
+        return rows
+
+    def _rows_of(self, service, root):
+        return frozenset(row for row in self._points[root] if self._writers.get(row, service) == service)
 
     def allow_recovery(self, service, vm_id, *, is_empty):
-        self._recovered.add(vm_id)
-        self._data[service].may_be_empty |= is_empty
+        self._recovered.add(vm_id := self._world.enclosing(vm_id))
+        for each in (service, *(vm.spec.app.service for vm in containers_of(vm_id, self._world.records.values()))):
+            self._data[each].may_be_empty |= is_empty
 
     def note_destroyed_rows(self, service, *, kept):
         data = self._data[service]
         data.rows, data.copied = {row: at_s for row, at_s in data.rows.items() if row in kept}, data.copied | kept
 
     def note_write(self, process, row):
+        if process.vm is not process:
+            self._writers[row] = process.model.service
         if not process.plugged:
             self.fail("writes", f"{process} acknowledged row {row} without the volume of its service")
         elif self._is_current(process):
@@ -117,6 +128,8 @@ class Checks:
 
     def note_boot(self, process, *, has_volume):
         service = process.model.service
+        if self._spare_stops.pop((process.vm, process.vm_id), None) == (process.recipe, process.generation):
+            self.fail("alone", f"{process} was restarted in its running app VM, but had not changed or failed")
         if self._data[service].rows and not (has_volume or self._data[service].may_be_empty):
             self.fail("empty", f"{process} booted empty, but its service has {len(self._data[service].rows)} rows")
         if DAMAGE.intersection(process.rows):
@@ -142,6 +155,16 @@ class Checks:
         if is_unchanged and spec.desired is Desired.RUNNING and process.vm_id not in self._recovered:
             self.fail("once", f"{process} has failover off or suspended and has not failed, but is being stopped")
 
+    def note_container_stop(self, container):
+        """Only the end of its app VM, or a change of its volumes, excuses the stop of an unchanged, working container."""
+        record, app, guest = self._own_record(container), self._own_record(container.vm), container.model
+        if record is None or app is None or guest.is_job or guest.has_failed or not guest.has_service:
+            return
+        is_app_changing = app.spec.revision != app.status.revision and container.volumes
+        is_app_stopping = self._world.hypervisors[container.index].node.vmm.context.observer.goal(app.vm_id) != "running"
+        if container.recipe == boot_digest(record.spec) and not (is_app_changing or is_app_stopping):
+            self._spare_stops[container.vm, container.vm_id] = container.recipe, container.generation
+
     def _own_record(self, process):
         return self._world.hypervisors[process.index].node.state.view.vm(process.vm_id)
 
@@ -166,15 +189,18 @@ class Checks:
         for process in world.processes():
             if not process.is_active or (record := world.records.get(process.vm_id)) is None:
                 continue
-            may_run_twice = record.spec.failover_s and policy_of(record.spec).when_cut_off is WhenCutOff.RUN
+            if process.vm is not process and process.plugged != process.volumes:
+                self.fail("empty", f"{process} runs without its volumes")
+            vm = world.records.get(process.vm.vm_id, record)
+            may_run_twice = vm.spec.failover_s and policy_of(vm.spec).when_cut_off is WhenCutOff.RUN
             if seen.setdefault(process.vm_id, process) is not process and not (
-                may_run_twice or process.vm_id in self._recovered
+                may_run_twice or process.vm.vm_id in self._recovered
             ):
                 self.fail("once", f"{process} runs at the same time as {seen[process.vm_id]}")
             if process.model.is_healthy and record.status.phase == "running":
                 self._worked.add(process.vm_id)
-            if process.plugged and self._is_current(process):
-                self._check_rows(process, record)
+            if process.plugged and vm.spec.copies and not record.spec.is_app_vm and self._is_current(process):
+                self._check_rows(process, vm)
 
     def _check_rows(self, process, record):
         data, present, now_s = self._data[process.model.service], set(process.rows), trio.current_time()
@@ -217,10 +243,10 @@ class Checks:
         # A starved node can neither send nor read reports in time.
         if {node.key.node_id, record.placement.node_id} & {self._world.node_ids[index] for index in self._world.starved}:
             return
-        host = self._world.worlds[self._world.node_ids.index(record.placement.node_id)]
-        process, shown = host.processes.get(record.vm_id), node.vm_views.show(record)
+        index, vm = self._world.node_ids.index(record.placement.node_id), node.state.view.vm(enclosing_vm_id(record))
+        process, shown = self._world.process(index, record.vm_id), node.vm_views.show(record)
         phase = shown["phase"] if node.state.status().has_quorum else ""
-        if phase == "running" and record.vm_id not in host.saved:
+        if phase == "running" and vm.vm_id not in self._world.worlds[index].saved:
             if process is None or process.is_paused:
                 yield "is running"
             elif shown["serving"] and record.spec.health and not (process.is_active and process.model.is_healthy):
@@ -228,8 +254,8 @@ class Checks:
         if phase in ("stopped", "failed") and process is not None and process.is_active:
             yield "has ended"
         if shown["copies"]["state"] == "current":
-            point = node.state.view.backup_set(record.vm_id).point(shown["copies"]["point"])
-            copied, before_s = self._points[point.root], trio.current_time() - _window_s(record)
+            point = node.state.view.backup_set(vm.vm_id).point(shown["copies"]["point"])
+            copied, before_s = self._rows_of(record.spec.app.service, point.root), trio.current_time() - _window_s(vm)
             data = self._data[record.spec.app.service]
             is_restored = process is None and copied in data.chosen
             if not is_restored and any(at_s < before_s and row not in copied for row, at_s in data.rows.items()):
@@ -267,7 +293,7 @@ class Checks:
 
         def newest_points():
             view = world[min(world.running)].state.view
-            sets = filter(None, (view.backup_set(vm.vm_id) for vm in world.processes("db") if vm.model.is_healthy))
+            sets = filter(None, (view.backup_set(db.vm.vm_id) for db in world.processes("db") if db.model.is_healthy))
             return {one.points[-1].root for one in sets if one.points}
 
         before = newest_points()
@@ -284,6 +310,26 @@ class Checks:
                 await trio.sleep(1)
             return
         self.fail("repairs", f"the backups of {self._world.name_of(set_id)} are still damaged after {REPAIR_S_MAX:.0f} s")
+
+    async def check_leaks(self):
+        """Nothing of a deleted or moved container may stay in a running app VM, or on a node."""
+        with trio.move_on_after(REPAIR_S_MAX):
+            while leak := next(self._leaks(), ""):  # noqa: ASYNC110 - no event
+                await trio.sleep(1)
+            return
+        self.fail("leaks", leak)
+
+    def _leaks(self):
+        world = self._world
+        for index, node in world.running.items():
+            if not node.state.status().has_quorum:
+                continue
+            for vm in world.worlds[index].processes.values():
+                own = {each.vm_id for each in containers_of(vm.vm_id, world.records.values())}
+                yield from (f"{vm} keeps the files of {world.name_of(vm_id)}" for vm_id in sorted(vm.containers.stored - own))
+            for path in sorted(world.folder.glob(f"n{index}/vms/containers/*")):
+                if world.holder(path.name) != index:
+                    yield f"n{index} keeps the log of {world.name_of(path.name)}"
 
     def check_disks(self):
         """Every row must be on some disk, also one that its service has lost, unless its machine was destroyed."""

@@ -166,6 +166,7 @@ class Faults:
             process.model.is_hung = True
         yield
         saved = [vm for host in self._world.worlds for vm in host.saved.values()]
+        saved += [container for vm in saved for container in vm.containers.running.values()]
         for process in (*self._world.processes(service), *saved):
             process.model.is_hung &= process.model.has_passed_check
 
@@ -175,4 +176,4 @@ class Faults:
 
     def _crash_vms(self, service):
         for process in self._world.processes(service):
-            process.crash(KILLED)
+            process.vm.crash(KILLED)

@@ -18,6 +18,7 @@ from formation.vmm.guest import activity, disk_cap
 
 HEALTH_PROGRAM = "check-health"
 PORT = 80
+APP_VM = "app-vm"
 KERNEL_S = 1.0
 # As in supervisor.c and ready.c.
 BACKOFF_S_MAX, STEADY_S, RECOVERED_S, CRASH_LOOP_COUNT, NO_PORT_S = 30, 10, 60, 3, 15
@@ -52,9 +53,14 @@ class Guest(msgspec.Struct, kw_only=True):
 
     @classmethod
     def boot(cls, request):
-        files = {entry.name: entry.data for entry in read_cpio(request.config_cpio)}
-        env = dict(each.split("=", 1) for each in files["formation/vm/env"].decode().split("\0") if each)
-        return cls(env=env, is_job="formation/vm/job" in files, has_service="formation/vm/maintenance" not in files)
+        if request.is_app_vm:
+            return cls(env={"SERVICE": APP_VM, "VERSION": "0"}, is_job=False, has_service=False)
+        return cls.of_files({entry.name.removeprefix("formation/"): entry.data for entry in read_cpio(request.config_cpio)})
+
+    @classmethod
+    def of_files(cls, files):
+        env = dict(each.split("=", 1) for each in files["vm/env"].decode().split("\0") if each)
+        return cls(env=env, is_job="vm/job" in files, has_service="vm/maintenance" not in files)
 
     @property
     def service(self):

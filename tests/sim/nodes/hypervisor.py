@@ -4,15 +4,18 @@ import math
 import os
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 import msgspec
 import trio
+from tests.sim.nodes.containers import Container
 
 from formation.core.errors import HostError, UnavailableError
 from formation.core.model.guest_exec import Frame, Kind
 from formation.testing.guest_agent import FakeGuestAgent
 from formation.testing.host import FakeHost, FakeVm
 from formation.testing.hypervisor import FakeArrival, FakeHypervisor
+from formation.vmm.containers.app_guest import MOUNTS_PROGRAM
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from tests.sim.nodes.checks import CAPTURED_ROWS
@@ -24,13 +27,22 @@ KILLED = "the hypervisor was killed by signal 9 (SIGKILL)"
 
 @dataclass(slots=True, kw_only=True)
 class Host(FakeHost):
-    """A VM has at most one volume, and its `data` is on that volume."""
+    """A VM's `data` is on its volumes. Only an app VM has several."""
 
+    volume_of: dict = field(default_factory=dict)
+    """Row -> the volume to which a container has written it. All hosts share this."""
     incomplete: set = field(default_factory=set)
     """The VMs whose incoming migration has not delivered everything."""
 
     def disk_content(self, vm_id, name):
-        return msgspec.json.encode((name, self.disks[vm_id][name], [] if name == ROOT_DISK else self.data.get(vm_id, [])))
+        return msgspec.json.encode((name, self.disks[vm_id][name], self.rows_on(vm_id, name)))
+
+    def rows_on(self, vm_id, name):
+        return [] if name == ROOT_DISK else [row for row in self.data.get(vm_id, ()) if self.volume_of.get(row, name) == name]
+
+    def drop_rows(self, vm_id, name):
+        if kept := [row for row in self.data.pop(vm_id, ()) if self.volume_of.get(row, name) != name]:
+            self.data[vm_id] = kept
 
 
 class Process(FakeVm):
@@ -38,6 +50,11 @@ class Process(FakeVm):
         self.model = None
         super().__init__(hypervisor.world, request, hypervisor.clock, hypervisor.capabilities)
         self.cluster, self.index = hypervisor.cluster, hypervisor.index
+        self.vm = self
+        """For a container, this is its app VM."""
+        self.created_volumes = set()
+        """The volumes that had no file before this process."""
+        self.containers.make = partial(Container, self)
         self.connect()
 
     def __str__(self):
@@ -58,6 +75,17 @@ class Process(FakeVm):
     @property
     def rows(self):
         return self._world.data.setdefault(self.vm_id, []) if self.plugged else []
+
+    def write(self, row):
+        self.rows.append(row)
+
+    def tell(self, message):
+        self.messages.send_nowait(message)
+
+    async def add_disk(self, volume):
+        if volume.name not in self._world.disks[self.vm_id]:
+            self.created_volumes.add(volume.name)
+        await super().add_disk(volume)
 
     def connect(self):
         """Forget what the previous node process knew."""
@@ -96,7 +124,7 @@ class Process(FakeVm):
                 raise UnavailableError("the command was interrupted: the VM stopped or its agent disconnected")
             with trio.fail_at(deadline_s):
                 await trio.sleep(0.5)
-        return self.model.run(tuple(arguments))
+        return (0, self.containers.mounts()) if arguments == MOUNTS_PROGRAM else self.model.run(tuple(arguments))
 
     async def _check(self, feature=None):
         await super()._check(feature)
@@ -139,7 +167,8 @@ class Arrival(FakeArrival):
         while chunk := await stream.receive_some(65536):
             data += chunk
         vm = self._vm
-        vm.memory, self._world.data[vm.vm_id] = msgspec.json.decode(data)
+        vm.memory, self._world.data[vm.vm_id], containers = msgspec.json.decode(data)
+        vm.containers.load(containers)
         vm.is_paused, self._world.processes[vm.vm_id] = True, vm
         self._world.incomplete.discard(vm.vm_id)
         vm.cluster.trace(f"{vm} has arrived")
@@ -196,10 +225,11 @@ class Hypervisor(FakeHypervisor):
 
     async def boot_vm(self, request):
         await self.cluster.take_time()
-        has_volume = any(volume.name in self.volumes(request.vm_id) for volume in request.volumes)
+        created = {volume.name for volume in request.volumes}.difference(self.volumes(request.vm_id))
         vm = await super().boot_vm(request)
+        vm.created_volumes = created
         self.cluster.trace(f"{vm} boots version {vm.model.env['VERSION']} with {len(vm.rows)} rows")
-        self.cluster.checks.note_boot(vm, has_volume=has_volume)
+        self.cluster.checks.note_boot(vm, has_volume=len(created) < len(request.volumes))
         return vm
 
     async def adopt_vm(self, vm_id):
@@ -242,7 +272,7 @@ class Hypervisor(FakeHypervisor):
         await trio.lowlevel.checkpoint()
         target.write_bytes(self.world.disk_content(vm_id, name))
         del self.world.disks[vm_id][name]
-        self.world.data.pop(vm_id, None)
+        self.world.drop_rows(vm_id, name)
         self._stamp([target])
 
     def _stamp(self, paths):
@@ -252,11 +282,11 @@ class Hypervisor(FakeHypervisor):
     async def move_in(self, vm_id, source):
         rows = [row for path in source.iterdir() for row in msgspec.json.decode(path.read_bytes())[2]]
         await super().move_in(vm_id, source)
-        self.world.data[vm_id] = rows
+        self.world.data[vm_id] = list(dict.fromkeys(rows))
 
     async def drop_volume(self, vm_id, name):
         await super().drop_volume(vm_id, name)
-        self.world.data.pop(vm_id, None)
+        self.world.drop_rows(vm_id, name)
 
     @asynccontextmanager
     async def capture(self, vm_id, *, since):

@@ -146,6 +146,7 @@ async def _play(world, user):
     await user.reopen()
     await user.replace_destroyed()
     await world.checks.check_return()
+    await world.checks.check_leaks()
     if any(fault.kind in ("starve", "fail_task") for episode in world.plan.episodes for fault in episode.faults):
         await world.checks.check_copying()
     await maybe_cut_off_pinned(world, user)

@@ -14,6 +14,7 @@ from formation.core.errors import HostError
 from formation.core.event import ImageBuilt, ImageHeld, NodeAdmitted
 from formation.core.linux.architecture import ARM64
 from formation.core.spec import Resources
+from formation.core.spec.containers import enclosing_vm_id
 from formation.releases import Capability
 from formation.state.change_feed import Level
 from formation.supervision import start_tasks
@@ -45,7 +46,8 @@ class World(Cluster):
         super().__init__(folder, nursery, voters=plan.voter_count, observers=plan.node_count - plan.voter_count, seed=plan.seed)
         self.plan, self.trace, self.rng = plan, trace, random.Random(f"world {plan.seed}")
         self.settings |= {index: {"architecture": ARM64} for index in plan.arm}
-        self.worlds = [Host() for _ in self.keys]
+        self.volume_of = {}
+        self.worlds = [Host(volume_of=self.volume_of) for _ in self.keys]
         self.network.transport = partial(Transport, self.network)
         self.node_ids = [key.node_id for key in self.keys]
         self.down = set(range(plan.node_count))
@@ -145,7 +147,7 @@ class World(Cluster):
 
     async def cut_power(self, *indices):
         for process in self.processes():
-            if process.index in indices:
+            if process.index in indices and process.vm is process:
                 process.crash("the power was cut")
         await self.kill(*indices)
 
@@ -158,7 +160,16 @@ class World(Cluster):
     # --- what runs where ---
 
     def processes(self, service=None):
-        return [vm for host in self.worlds for vm in host.processes.values() if service in (None, vm.model.service)]
+        """Return the processes of VMs, and the containers in them."""
+        vms = (vm for host in self.worlds for vm in host.processes.values())
+        return [each for vm in vms for each in (vm, *vm.containers.running.values()) if service in (None, each.model.service)]
+
+    def process(self, index, vm_id):
+        return next((each for each in self.processes() if (each.index, each.vm_id) == (index, vm_id)), None)
+
+    def enclosing(self, vm_id):
+        """Return the id of a container's app VM, and any other id unchanged."""
+        return enclosing_vm_id(self.records[vm_id]) if vm_id in self.records else vm_id
 
     def name_of(self, vm_id):
         if vm_id not in self._names:
@@ -213,14 +224,14 @@ class World(Cluster):
         if trio.current_time() >= process.runs_until_s:
             self.checks.note_stop(process)
             process.crash(f"its guard: {KILLED}")
-        if process.stall_reason and process.index not in self.filled and process.index in self.running:
-            process.stall_reason = ""
+        if process.vm.stall_reason and process.index not in self.filled and process.index in self.running:
+            process.vm.stall_reason = ""
         if process.is_active:
             for message in process.model.step(
                 TICK_S, has_db=has_db, is_slow=self.slow[service], is_crashing=self.crashing[service]
             ):
                 self.trace(f"{process} sends: {message}")
-                process.messages.send_nowait(message)
+                process.tell(message)
 
     def _request(self, service):
         """Send a request from a random machine, to a VM that its node names. Without a node, use a connection that is open."""
@@ -237,18 +248,19 @@ class World(Cluster):
         index, vm_id, is_in_rotation = self.rng.choice(targets)
         if not self.can_reach(origin, index):
             return
-        if vm_id in self.worlds[index].saved and vm_id in self.hypervisors[index].traffic:
-            self.hypervisors[index].traffic[vm_id].arrive()
-        process = self.worlds[index].processes.get(vm_id)
+        if (sleeper := self.enclosing(vm_id)) in self.worlds[index].saved and sleeper in self.hypervisors[index].traffic:
+            self.hypervisors[index].traffic[sleeper].arrive()
+        process = self.process(index, vm_id)
         if process is None or not (process.is_active and process.model.is_healthy):
             return
-        process.model.request_count += 1
+        for each in {process, process.vm}:
+            each.model.request_count += 1
         if index in self.filled:
-            process.stall_reason = DISK_FULL_REASON
+            process.vm.stall_reason = DISK_FULL_REASON
             self.trace(f"{process} stalls")
             return
         if service in self.plan.stateful:
-            process.rows.append(row := next(self._numbers))
+            process.write(row := next(self._numbers))
             self.checks.note_write(process, row)
         if is_in_rotation:
             self.checks.served_s[service] = trio.current_time()

@@ -8,7 +8,7 @@ import structlog
 
 from formation.core.clock import NS_PER_MS
 from formation.core.event import VmFailed, VmStopped
-from formation.core.model.workload.reasons import describe_restart
+from formation.core.model.workload.reasons import WAITING_PREFIX, describe_restart
 from formation.core.model.workload.runs import RunOutcome, describe_result
 from formation.core.spec import Desired, VmRecord
 from formation.core.units import format_duration
@@ -50,7 +50,9 @@ class Restarts:
             return
         if is_falling_back and record.spec.desired is Desired.RUNNING:
             return
-        if vm is None:
+        if end.cause is Cause.INTERRUPTED:
+            await self._report_interruption(record)
+        elif vm is None:
             if end.generation == record.spec.generation:
                 await self._apply_policy(record, end)
         # The end of an outdated guest is no failure of the request that replaces it.
@@ -60,6 +62,14 @@ class Restarts:
             if self._context.clock.now_ns() // NS_PER_MS - vm.started_ms >= RESTART_FORGIVEN_AFTER_S * 1000:
                 runtime.backoff.restart_count = 0
             await self._apply_policy(record, end)
+
+    async def _report_interruption(self, record: VmRecord) -> None:
+        is_over = self._observer.reported(record.vm_id, record.spec.generation) in (
+            ReportedStatus.STOPPED,
+            ReportedStatus.FAILED,
+        )
+        if self._observer.goal(record.vm_id) is Goal.RUNNING and not is_over:
+            await self._context.reporter.report_restart(record, f"{WAITING_PREFIX}{record.spec.runs_in}")
 
     async def give_up_step(self, record: VmRecord, end: End) -> None:
         """Handle a step whose retries are exhausted."""

@@ -11,6 +11,7 @@ import trio
 from formation.core.errors import ConflictError, HostError
 from formation.core.event import VmPaused
 from formation.core.spec import Desired, VmRecord
+from formation.vmm.containers.handle import Container
 from formation.vmm.copies.restorer import Restorer
 from formation.vmm.dependencies import Pack
 from formation.vmm.disks.integrity import DiskIntegrity
@@ -24,6 +25,7 @@ from formation.vmm.lifecycle.jobs import JobRunner
 from formation.vmm.lifecycle.provisioner import Provisioner
 from formation.vmm.lifecycle.reporter import status_fields
 from formation.vmm.lifecycle.sleeper import Sleeper
+from formation.vmm.lifecycle.steps.container import ContainerSteps
 from formation.vmm.lifecycle.steps.handover import Handover
 from formation.vmm.lifecycle.steps.restarts import Restarts
 from formation.vmm.lifecycle.steps.stopping import Stopper
@@ -64,7 +66,8 @@ class StepRunner:
         self.sleeper = Sleeper(context, self.provisioner, supervisor, reserved_percent=sleep_reserved_percent)
         self._handover = Handover(context, supervisor)
         self.stopper, self.restarts = Stopper(context, jobs), Restarts(context, jobs)
-        self._disk_restore, self._dependencies = DiskRestore(context, restorer), DependencyGate(context)
+        self._containers = ContainerSteps(context, supervisor)
+        self._disk_restore, self._dependencies = DiskRestore(context, restorer), DependencyGate(context, self._containers)
         self._fetching, self._booting = trio.CapacityLimiter(FETCH_CONCURRENCY_MAX), trio.CapacityLimiter(BOOT_CONCURRENCY_MAX)
 
     async def run(self, vm_id: str, step: Step) -> None:
@@ -74,6 +77,8 @@ class StepRunner:
         if record is not None and is_gated(record, step):
             record = await self._dependencies.wait(record, step)
         match step:
+            case Step.ADOPT if record is not None and record.spec.runs_in:
+                await self._containers.adopt(record)
             case Step.ADOPT:
                 await self.supervisor.adopt(vm_id)
             case Step.ABORT:
@@ -86,6 +91,9 @@ class StepRunner:
                 await self.stopper.end(vm_id, ask_guest=False)
             case Step.SHUT_DOWN:
                 await self.stopper.shut_down(vm_id)
+            case Step.WAKE if isinstance(container := context.observer.runtime(vm_id).vm, Container):
+                if (app := context.state.view.vm(container.app.vm_id)) is not None:
+                    await self.sleeper.request_wake(app)
             case Step.WAKE:
                 await self.sleeper.wake(vm_id)
             case Step.REMOVE:
@@ -100,10 +108,12 @@ class StepRunner:
                 await context.arrivals.drop(vm_id)
                 await context.net.detach_nic(vm_id)
             case Step.REPORT_GONE:
+                context.apps.note_deleted(vm_id)
                 await context.reporter.report_gone(vm_id)
             case Step.FORGET:
                 await context.observer.retention.catalog.put(vm_id, None)
                 await context.ledger.remove(vm_id)
+                await context.apps.logs.remove(vm_id)
                 context.observer.runtimes.pop(vm_id, None)
             case _ if record is None:
                 return  # Deleted or changed meanwhile; the next round handles that.
@@ -134,6 +144,8 @@ class StepRunner:
                     await self.provisioner.fetch(record)
             case Step.ATTACH:
                 await self.provisioner.attach(record)
+            case Step.BOOT if record.spec.runs_in:
+                await self._containers.boot(record)
             case Step.BOOT:
                 async with self._booting:
                     await self.provisioner.boot(record)
@@ -158,6 +170,8 @@ class StepRunner:
                 await self._handover.take(record)
             case Step.FAIL:
                 await self.restarts.fail(record)
+            case Step.FIT if record.spec.runs_in:
+                await self._containers.fit(record)
             case Step.FIT:
                 await self.provisioner.apply_changes(record)
             case Step.STOP:

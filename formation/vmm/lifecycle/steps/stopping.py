@@ -17,6 +17,7 @@ from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.jobs import JobRunner
 from formation.vmm.lifecycle.observer import is_restore_pending
 from formation.vmm.lifecycle.reporter import status_fields
+from formation.vmm.lifecycle.steps.app_vm import stop_containers
 from formation.vmm.lifecycle.traffic import DRAIN_S_MAX, SHORT_DRAIN_S_MAX
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End, Failing
@@ -112,6 +113,8 @@ class Stopper:
         runtime = self._observer.runtime(vm_id)
         if (vm := runtime.vm) is not None:
             runtime.post(Signal.STOP_BEGAN)
+            if ask_guest:
+                await stop_containers(self._context, vm_id)
             log.info("vm.stopped", vm_id=vm_id, how=await vm.stop(ask_guest=ask_guest))
             runtime.post(Exited(End(Cause.REQUESTED)))
 

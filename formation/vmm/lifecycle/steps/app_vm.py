@@ -1,0 +1,127 @@
+"""What an app VM's own steps and watchers do about its containers. For any other VM, these functions do nothing."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import trio
+
+from formation.core.errors import FormationError, UnavailableError
+from formation.core.spec import Desired, VmRecord
+from formation.state.change_feed import Level
+from formation.supervision import supervise
+from formation.vmm.containers.app_guest import AppGuest
+from formation.vmm.containers.handle import Container
+from formation.vmm.containers.upkeep import Upkeep
+from formation.vmm.hypervisor.host_shutdown import StopOrder
+from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.lifecycle.context import LifecycleContext
+from formation.vmm.lifecycle.observer import is_outdated
+from formation.vmm.machine.restart import Cause
+from formation.vmm.machine.states import End
+from formation.vmm.machine.steps import Step, Trait
+from formation.vmm.machine.transition import Failed
+
+POLL_S = 0.05
+# A guest that has just been woken or adopted lists its containers within a second. Without the list, it stops them itself.
+LIST_WAIT_S_MAX = 10.0
+# After this long, a step that waits for the start or the replacement of a container fails, and is retried.
+SETTLE_WAIT_S_MAX = 60.0
+
+
+async def watch_containers(context: LifecycleContext, vm: BootedVm) -> None:
+    """Keep a ready process connected to its containers, and their network current, until cancelled."""
+    apps = context.apps
+    apps.follow(vm.vm_id)
+    if (upkeep := apps.upkeeps.get(vm.vm_id)) is None:
+        return
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(supervise, "container network", apps.networks.follow, vm)
+        nursery.start_soon(supervise, "container upkeep", upkeep.run, partial(_is_stray, context, upkeep))
+        while True:
+            context.post(vm, Failed(End(Cause.CRASHED, await upkeep.guest.serve(vm))))
+
+
+@asynccontextmanager
+async def holding_containers(context: LifecycleContext, vm_id: str, step: Step) -> AsyncIterator[None]:
+    """Keep a VM's containers from starting and stopping during a step that needs that. Raises `FormationError`."""
+    guest = context.apps.guests.get(vm_id)
+    if guest is None or Trait.HOLDS_CONTAINERS not in step.traits:
+        yield
+        return
+    upkeep = context.apps.upkeeps[vm_id]
+    if not await _wait_until(lambda: guest.process.has_ended or _is_settled(context, guest, step), SETTLE_WAIT_S_MAX):
+        raise UnavailableError("its containers are still being started or replaced", hint="try again when they run")
+    guest.is_held = True
+    try:
+        if step is Step.MOVE and not guest.is_suspended:
+            # The target has only the layers of the current images.
+            await upkeep.tidy(partial(_is_stray, context, upkeep))
+        elif step is Step.FIT and (record := context.state.view.vm(vm_id)) is not None:
+            usable = usable_volumes(context, record)
+            await _stop_in_order(context, [one for one in guest.containers.values() if not usable.issuperset(one.note.volumes)])
+        yield
+    finally:
+        guest.is_held, guest.mounted = False, set()
+
+
+def _is_settled(context: LifecycleContext, guest: AppGuest, step: Step) -> bool:
+    if guest.starting or not guest.is_listed:
+        return False
+    specs = {record.vm_id: record.spec for record in context.apps.records(guest.vm_id)} if step is Step.MOVE else {}
+    running = ((guest.containers[vm_id], spec) for vm_id, spec in specs.items() if vm_id in guest.containers)
+    return not any(spec.desired is Desired.STOPPED or is_outdated(container, spec) for container, spec in running)
+
+
+def usable_volumes(context: LifecycleContext, record: VmRecord) -> set[str]:
+    """Return the names of those of an app VM's volumes that are neither leaving, nor about to get other content."""
+    retention = context.observer.retention
+    named = {volume.name: retention.named_volume(record, volume.name) for volume in record.spec.volumes}
+    return {name for name, volume in named.items() if volume is None or volume.taken_ms} - retention.unreleased(record.vm_id)
+
+
+async def stop_containers(context: LifecycleContext, vm_id: str) -> None:
+    """Stop a VM's containers before its shutdown, so that their last output and their exit statuses are kept."""
+    guest = context.apps.guests.get(vm_id)
+    if guest is None or guest.is_suspended or guest.process.boot_ms is None:
+        return
+    if await _wait_until(lambda: guest.process.has_ended or (guest.is_listed and not guest.starting), LIST_WAIT_S_MAX):
+        with suppress(UnavailableError):
+            await _stop_in_order(context, tuple(guest.containers.values()))
+
+
+async def _stop_in_order(context: LifecycleContext, containers: Collection[Container]) -> None:
+    """Stop containers after their dependents. Each starts again as soon as it can, whatever its restart policy."""
+    order = StopOrder((each.vm_id for each in containers), context.observer.retention.catalog.dependents())
+
+    async def stop(container: Container) -> None:
+        await order.wait_turn(container.vm_id)
+        container.is_interrupted = True
+        with suppress(FormationError):
+            await container.stop(ask_guest=True)
+        order.note_end(container.vm_id)
+
+    async with trio.open_nursery() as nursery:
+        for container in containers:
+            nursery.start_soon(stop, container)
+    if not all(each.has_ended for each in containers):
+        raise UnavailableError("one of its containers does not stop", hint="formation vm restart")
+
+
+def _is_stray(context: LifecycleContext, upkeep: Upkeep, vm_id: str) -> bool:
+    """Whether a container in a guest has no record there, and no worker that is stopping it."""
+    view, runtime = context.state.view, context.observer.runtimes.get(vm_id)
+    if runtime is not None and runtime.vm is not None and runtime.vm is upkeep.guest.containers.get(vm_id):
+        return False
+    if (record := view.vm(vm_id, Level.OBSERVED)) is not None:
+        return record.spec.runs_in_id != upkeep.guest.vm_id
+    return view.vm(vm_id) is None and (vm_id in upkeep.deleted or view.vm_is_deleted(vm_id) or context.observer.is_caught_up)
+
+
+async def _wait_until(is_done: Callable[[], bool], timeout_s: float) -> bool:
+    with trio.move_on_after(timeout_s):
+        while not is_done():  # noqa: ASYNC110 - several workers contribute to this state
+            await trio.sleep(POLL_S)
+    return is_done()
