@@ -67,7 +67,7 @@ class App:
         guest = GuestOptions(container=ContainerOptions(), shared=mounts, service_restart=ServiceRestart.NEVER)
         fields = {"failover_s": 0, "restart": Restart.NEVER, "depends_on": (Dependency(name=NAME), *needs)} | fields
         spec = replace(requested(NO_IMAGE, name).spec, runs_in=NAME, runs_in_id=self.vm_id, guest=guest, **fields)
-        return await self.nodes.submit(request_like(spec, runs_in_id=self.vm_id))
+        return await self.nodes.submit(request_like(spec, depends_on=spec.depends_on))
 
     async def desire(self, vm_id, desired, **fields):
         await self.nodes.submit(replace(close_event(self.nodes.record(vm_id)), desired=desired, **fields), vm_id)

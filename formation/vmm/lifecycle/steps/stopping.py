@@ -60,6 +60,9 @@ class Stopper:
     async def stop(self, record: VmRecord) -> None:
         """Report the stop, and shut the guest down."""
         await self._context.reporter.report(VmStopping(**status_fields(record)), record.vm_id)
+        if record.spec.runs_in:
+            # A snapshot may have brought back a container that was reported as stopped.
+            self._observer.runtime(record.vm_id).note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
         await self._end_gracefully(record)
 
     async def stop_to_move(self, record: VmRecord, reason: str) -> None:
