@@ -8,7 +8,6 @@ from functools import partial
 
 import msgspec
 import trio
-from tests.sim.nodes.containers import Container
 
 from formation.core.errors import HostError, UnavailableError
 from formation.core.model.guest_exec import Frame, Kind
@@ -19,6 +18,7 @@ from formation.vmm.containers.app_guest import MOUNTS_PROGRAM
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from tests.sim.nodes.checks import CAPTURED_ROWS
+from tests.sim.nodes.containers import Container
 from tests.sim.nodes.guest import Guest
 from tests.sim.nodes.system import RUNNING_AS, KilledError
 
