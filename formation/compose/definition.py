@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 from formation.compose.history import History
 from formation.core.app import BindMount, Route
+from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.private import PrivateConfig
 from formation.core.spec import PortMap
 
@@ -111,8 +112,18 @@ class VolumeDefinition:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Grouping:
+    """Whether a service runs in the app VM, and why."""
+
+    is_container: bool = False
+    reason: str = ""
+    """A clause such as `it has replicas`; empty if the service follows its app."""
+    required_vm: Literal["shared", "own"] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceDefinition:
-    """One service of an app."""
+    """One service of an app. That of a container still has the volumes and settings which its app VM takes over."""
 
     name: str
     """The service's name in the Compose file."""
@@ -148,6 +159,12 @@ class ServiceDefinition:
     """The size of the volumes for its image's `VOLUME` paths."""
     has_volume_size: bool = False
     """The files state that size. Otherwise those volumes grow."""
+    grouping: Grouping = Grouping()
+    container: ContainerOptions | None = None
+    volumes_from: Mapping[str, bool] = field(default_factory=dict)
+    """The services whose images' volumes it also mounts, each with whether it may only read them."""
+    lends_volumes: bool = False
+    """It is in another service's `volumes_from`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -179,6 +196,8 @@ class AppDefinition:
     """The Compose and environment files, relative to the directory; empty if they are its default ones."""
     usual_name: str = ""
     """The name that the directory's default files give, if it has any."""
+    app_vm: ServiceDefinition | None = None
+    """The settings of the app VM, and the volumes that several containers mount. A release adds what its containers need."""
 
     def without(self, names: Collection[str]) -> AppDefinition:
         """Return the app with these services left as they are."""

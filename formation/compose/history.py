@@ -1,8 +1,9 @@
-"""What an app's earlier releases have decided about its bind mounts."""
+"""What an app's earlier releases have decided about its bind mounts and its VMs."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from formation.core.app import BindMount
@@ -22,3 +23,15 @@ class History:
     """The members that have only the mounts of version 0.2.0."""
     unoffered: frozenset[Path] = frozenset()
     """The directories that no node will offer. One that is empty and has no kind yet becomes data."""
+    containers: frozenset[str] = frozenset()
+    """The services that run in the app VM."""
+    own_vms: frozenset[str] = frozenset()
+    """The services that keep VMs of their own."""
+    served: frozenset[str] = frozenset()
+    """The services that mount volumes of the file server."""
+    unconfined: frozenset[str] = frozenset()
+    """The services that have been root in VMs of their own, and may rely on that."""
+    is_down: bool = False
+    nodes_without_app_vms: tuple[str, ...] = ()
+    obstacles: Mapping[str, str] = field(default_factory=dict)
+    """Why a service cannot be a container, where only its image or the cluster shows that."""

@@ -47,6 +47,11 @@ def vm_name(app: str, service: str, *, is_ambiguous: bool = False) -> str:
     )
 
 
+def app_vm_name(app: str) -> str:
+    """Return the name of an app VM. No service's VM has two hyphens in a row."""
+    return f"{app}--vm"
+
+
 def volume_name(docker_name: str) -> str:
     """Return the name of the volume that Docker would call `docker_name`, which is `APP_KEY` unless the file sets `name`.
 

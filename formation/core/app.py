@@ -9,9 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from enum import StrEnum
+from typing import Literal
 
 import msgspec
 
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.spec import PortMap, VmRecord, VmSpec
 from formation.core.spec.architectures import architecture_of, images_of
 
@@ -96,6 +98,8 @@ class ServiceRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """The published ports that the owner's other nodes do not answer on. Unset if there are none."""
     other_base_images: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     """The equivalent of `base_image` for each of the spec's `other_images`."""
+    required_vm: Literal["shared", "own"] | msgspec.UnsetType = msgspec.UNSET
+    """Where its files require it to run, which regrouping does not change."""
 
     @property
     def bases(self) -> dict[str, str]:
@@ -152,6 +156,22 @@ class AppRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The newest is last. The newest one that was applied is always kept."""
     volumes: tuple[str, ...] = ()
     """The named volumes that any of its releases created. Only `down --volumes` deletes them."""
+
+
+def is_file_server(spec: VmSpec) -> bool:
+    """Whether a VM serves volumes to its app's other VMs."""
+    return not spec.is_app_vm and any(volume.path.startswith(f"{EXPORTS_DIRECTORY}/") for volume in spec.volumes)
+
+
+def is_auxiliary(spec: VmSpec) -> bool:
+    """Whether a VM is an app VM or a file server, and is therefore in no Compose file."""
+    return bool(spec.is_app_vm) or is_file_server(spec)
+
+
+def volume_paths(spec: VmSpec) -> dict[str, str]:
+    """Return where a service mounts each volume, whichever VM has it."""
+    shared = reversed(spec.guest.shared) if spec.guest else ()
+    return {each.volume: each.path for each in shared} | {each.name: each.path for each in spec.volumes}
 
 
 def release_in_use(releases: Sequence[AppRelease], running: Sequence[VmSpec] = ()) -> AppRelease:

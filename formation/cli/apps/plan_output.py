@@ -36,7 +36,10 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
     yield paint(f"Plan for {plan['name']}{back}{against}:", "bold", color=color)
     for service in plan["services"]:
         summary = _summary(service, shows_architectures=plan["has_mixed_nodes"])
-        yield head(service["action"], "job" if service["is_job"] else "service", service["name"], summary)
+        if service["is_app_vm"]:
+            yield head(service["action"], "app VM", service["vms"][0]["name"], summary)
+        else:
+            yield head(service["action"], "job" if service["is_job"] else "service", service["name"], summary)
         yield from (plain(f"{'':13}{line}") for line in _details(service))
     for volume in plan["volumes"]:
         if volume["action"] != "keep":
@@ -53,6 +56,8 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
 def _summary(service: Mapping[str, Any], *, shows_architectures: bool) -> str:
     if service["action"] == "remove":
         return str(service["why"])
+    if service["runs_in"]:
+        return f"{service['size']}, in {service['runs_in']}"
     vms = service["vms"]
     nodes = sorted({node for vm in vms for node in vm["nodes"]})
     names = ", ".join(nodes) if len(nodes) <= _NODE_COUNT_MAX else f"{len(nodes)} nodes"
@@ -68,6 +73,8 @@ def _details(service: Mapping[str, Any]) -> Iterator[str]:
         yield "builds its image" if service["image_action"] == "build" else f"pulls {service['image']}"
     if service["action"] in ("keep", "remove"):
         return
+    if service["grouping_reason"] and service["action"] in ("create", "replace"):
+        yield f"{'runs in the app VM' if service['runs_in'] else 'has its own VM'}, because {service['grouping_reason']}"
     if service["changes"]:
         yield "changes: " + "; ".join(service["changes"])
     if service["action"] == "create" and service["ports"]:

@@ -137,11 +137,12 @@ class Apps:
         from formation.client.apps.data.request import Request
         from formation.client.apps.operations import plan_files
         from formation.compose.definition import AppDefinition
+        from formation.compose.mapping import file_server
 
         if options and isinstance(app, AppDefinition):
             raise UsageError(f"{min(options)} has no effect on an app that is already loaded", hint="pass it to load")
         definition = app if isinstance(app, AppDefinition) else self.load(app, **options)
-        names = [service.name for service in definition.services]
+        names = [file_server.NAME, *(service.name for service in definition.services)]
         request = Request(
             build=build,
             pull=pull,

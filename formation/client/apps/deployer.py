@@ -81,6 +81,8 @@ class Deployer:
         """The VMs of which it has taken any point."""
         self.points: dict[str, str] = {}
         """For each VM, the name of the point that was taken before this release changed it."""
+        self.containers: dict[str, set[str]] = {}
+        """For an app VM among `points`, the containers whose data may have changed since."""
 
     def apply(self, plan: Plan) -> None:
         """Apply a plan. If a service fails, no further one begins, and those that have begun are finished first.
@@ -253,6 +255,8 @@ class Deployer:
         spec = (
             msgspec.structs.replace(step.spec, desired=Desired.STOPPED) if step.has_succeeded or step.is_stopped else step.spec
         )
+        if spec.runs_in:
+            spec = msgspec.structs.replace(spec, runs_in_id=self._vm(spec.runs_in).record.vm_id)
         vm_id = self.session.submit(request_for(spec))
         if step.has_succeeded:
             self.session.submit(JobSkipped(generation=spec.generation + 1), vm_id)
@@ -300,7 +304,9 @@ class Deployer:
 
     def _take_point(self, step: steps.TakePoint) -> None:
         vm = self._waiter.vms.get(step.name)
-        if vm is None or step.name in self.points:
+        if step.container:
+            self.containers.setdefault(step.name, set()).add(step.container)
+        if vm is None or (step.is_kept and step.name in self.points):
             return
         is_required = step.is_required and self.needs_backups
         for attempts_left in reversed(range(POINT_ATTEMPT_COUNT if is_required else 1)):

@@ -30,12 +30,14 @@ from formation.compose.definition import AppDefinition
 from formation.core.errors import ConflictError, UsageError
 
 
-def plan_files(session: Session, images: ImageSession, app: AppDefinition, request: Request) -> AppPlan:
-    """Plan the deployment of an app's files."""
+def plan_files(
+    session: Session, images: ImageSession, app: AppDefinition, request: Request, earlier: Sources | None = None
+) -> AppPlan:
+    """Plan the deployment of an app's files. `earlier` has the images that a first plan has made."""
     if old := nodes_without_trials(session.nodes()):
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
     observed, origin = session.observe(app), release_origin(app)
-    loaded, app = app, as_deployed(app, observed, unoffered=request.unoffered)
+    loaded, app = app, as_deployed(app, observed, unoffered=request.unoffered, obstacles=request.obstacles)
 
     def with_volumes_for(paths: frozenset[Path]) -> AppPlan:
         return plan_files(session, images, loaded, dataclasses.replace(request, unoffered=request.unoffered | paths))
@@ -51,9 +53,28 @@ def plan_files(session: Session, images: ImageSession, app: AppDefinition, reque
     notes += [f"{path} is empty and not offered as a host folder, so it becomes a volume" for path in sorted(request.unoffered)]
     if app.is_selection and not request.may_remove_all:
         app = targets.with_orphans_untouched(app, observed)
-    sources = Sources(session, images, app, observed, build=request.build, pull=request.pull, keeps_images=is_files_only)
+    sources = Sources(
+        session, images, app, observed, build=request.build, pull=request.pull, keeps_images=is_files_only, earlier=earlier
+    )
     if is_files_only:
         sources.by_service = {name: each for name, each in sources.by_service.items() if not each.work}
+
+    def without_obstacles() -> AppPlan | None:
+        if not (found := sources.obstacles()):
+            return None
+        if repeated := found.keys() & request.obstacles.keys():
+            message = f"service {min(repeated)} cannot run in the app VM, because {found[min(repeated)]}"
+            raise UsageError(message, hint="give it a VM of its own with `x-formation: {vm: own}`")
+        return plan_files(
+            session, images, loaded, dataclasses.replace(request, obstacles={**request.obstacles, **found}), sources
+        )
+
+    def make_images(report: Reporter) -> AppPlan | None:
+        sources.fetch(report)
+        return revised.without_questions(questions) if (revised := without_obstacles()) else None
+
+    if revised := without_obstacles():
+        return revised
     wanted = wanted_by(session, app, sources, observed, request)
     target = wanted.target
     plan, placement = plan_with_placement(session, target, observed, pending=folders.pending)
@@ -66,15 +87,17 @@ def plan_files(session: Session, images: ImageSession, app: AppDefinition, reque
     signs = list(targets.takeover_questions(plan, observed, origin=origin_to_check, may_remove_all=request.may_remove_all))
     renaming = find_renaming(app, target, observed, () if observed.members() else list_apps(session.api, session.owner))
     signs += renaming.questions
+    questions = (
+        *signs,
+        *loss_questions(plan),
+        *folders.questions,
+        *wanted.questions,
+        *orphan_questions(session, target, observed),
+    )
     return AppPlan(
         name=app.name,
-        questions=(
-            *signs,
-            *_losses(plan),
-            *folders.questions,
-            *wanted.questions,
-            *orphan_questions(session, target, observed),
-        ),
+        questions=questions,
+        make_images=make_images,
         may_be_other_project=bool(signs),
         cautions=renaming.cautions,
         target=target,
@@ -97,10 +120,10 @@ def plan_rollback(session: Session, number: int | None) -> AppPlan:
     release = targets.rollback_release(observed, number)
     target = targets.target_of_release(release, observed)
     plan, placement = plan_with_placement(session, target, observed)
-    notes = [f"job {name} has succeeded, and does not run again" for name in sorted(target.untouched)]
+    notes = [f"job {name} has succeeded, and does not run again" for name in sorted(target.untouched | target.succeeded)]
     return AppPlan(
         name=session.name,
-        questions=(*_losses(plan), *orphan_questions(session, target, observed)),
+        questions=(*loss_questions(plan), *orphan_questions(session, target, observed)),
         rollback_of=release.number,
         target=target,
         observed=observed,
@@ -118,8 +141,13 @@ def apply_plan(
     if not yes:
         _refuse(shown.questions)
     report, target = Reporter(on_progress), shown.target
-    if shown.sources is not None:
-        shown.sources.fetch(report)
+    if shown.make_images is not None and (revised := shown.make_images(report)):
+        for name in sorted(revised.request.obstacles.keys() - shown.request.obstacles.keys()):
+            report("note", name, f"gets a VM of its own, because {revised.request.obstacles[name]}")
+        for note in (each for each in revised.plan.notes if each not in shown.plan.notes):
+            report("note", "", note)
+        revised = dataclasses.replace(revised, command=shown.command, observed=shown.observed)
+        return apply_plan(session, revised, yes=yes, needs_backups=needs_backups, timeout_s=timeout_s, on_progress=on_progress)
     # The images are known only now, and the plan may have waited for a long build or for an answer.
     observed = session.observe(shown.definition)
     if observed.number != shown.observed.number:
@@ -169,5 +197,6 @@ def _refuse(questions: Collection[str]) -> None:
         raise UsageError(f"{'; '.join(questions)}; nothing was changed", hint="confirm it with --yes, or yes=True in Python")
 
 
-def _losses(plan: Plan) -> tuple[str, ...]:
+def loss_questions(plan: Plan) -> tuple[str, ...]:
+    """Return a question for each thing that a plan would delete."""
     return tuple(f"this would delete {loss}" for loss in plan.losses)

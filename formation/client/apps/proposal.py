@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -22,13 +22,16 @@ from formation.client.apps.planning.steps import (
     SetRoute,
     Target,
 )
+from formation.client.apps.progress import Reporter
 from formation.compose.names import is_data_volume
+from formation.core.app import volume_paths
 from formation.core.errors import ConflictError
-from formation.core.model.workload.sizing import MILLIS_PER_CPU
-from formation.core.spec import VmSpec
+from formation.core.model.workload.sizing import MILLIS_PER_CPU, format_vcpus
+from formation.core.spec import VmSpec, VolumeSpec
 from formation.core.spec.architectures import images_of
 from formation.core.spec.mounts import seen_at
 from formation.core.spec.size_text import describe_size
+from formation.core.units import MIB, format_size
 
 if TYPE_CHECKING:
     from formation.client.apps.placement.folders import FolderPlan
@@ -63,6 +66,12 @@ class AppPlan:
     """Those of `questions` that are asked again once the images are known."""
     plan_unconfirmed: Callable[[], AppPlan] | None = field(default=None, repr=False, compare=False)
     """Plans again with volumes in place of the empty directories that this plan would offer."""
+    make_images: Callable[[Reporter], AppPlan | None] | None = field(default=None, repr=False, compare=False)
+    """Pulls and builds what is missing. If the images call for another plan, it returns that."""
+
+    def without_questions(self, answered: Collection[str]) -> AppPlan:
+        """Return the plan with only its other questions."""
+        return replace(self, questions=tuple(each for each in self.questions if each not in answered))
 
     def unconfirmed(self) -> AppPlan:
         """Return the plan that applies if nobody can answer this one's questions. It may still have some."""
@@ -91,6 +100,9 @@ class AppPlan:
         origins = {volume.name: volume.origin for volume in self.definition.volumes} if self.definition else {}
         specs = [spec for service in self.target.services for spec in _running(service.spec)]
         mounted = {each.name: f"{service_of(spec)}:{seen_at(spec, each)}" for spec in specs for each in spec.volumes}
+        for spec in (each for each in reversed(specs) if each.runs_in):
+            inner = (VolumeSpec(name=name, size_gib=1, path=path) for name, path in volume_paths(spec).items())
+            mounted |= {each.name: f"{service_of(spec)}:{seen_at(spec, each)}" for each in inner}
         paths = path_volumes(self.observed)
         actions = dict.fromkeys(self.observed.own_volumes, "unused") | dict.fromkeys(self.target.external_volumes, "external")
         actions |= {name: "create" if name in created else "keep" for name in self.target.volumes}
@@ -127,7 +139,7 @@ class AppPlan:
                 if isinstance(step, SetRoute)
             ],
             "total": {
-                "vm_count": len(specs),
+                "vm_count": sum(not spec.runs_in for spec in specs),
                 "vcpus": -(-lasting[0] // MILLIS_PER_CPU),
                 "cpu_millis": lasting[0],
                 "memory_mib": lasting[1],
@@ -160,8 +172,11 @@ class AppPlan:
             "schedule": first.job.schedule if first.job else "",
             "vcpus": first.vcpus,
             "memory_mib": first.memory_mib,
-            "size": describe_size(first),
-            "vms": [{"name": each.name, "nodes": list(self.placement.get(each.name, ()))} for each in specs],
+            "size": _limits_text(first) if first.runs_in else describe_size(first),
+            "is_app_vm": bool(first.is_app_vm),
+            "runs_in": first.runs_in or "",
+            "grouping_reason": self.target.grouping_reasons.get(plan.name, ""),
+            "vms": [{"name": each.name, "nodes": list(self.placement.get(each.runs_in or each.name, ()))} for each in specs],
             "ports": [f"{port.host_port or 'any'}:{port.guest_port}/{port.transport}" for port in first.publish],
             "copied": [{"source": str(each.source), "path": each.path} for each in source.service.copied] if source else [],
             "bind_mounts": [
@@ -181,6 +196,14 @@ class AppPlan:
         if any(source.work for source in self._sources.values()):
             notes.append("an image that is yet to be pulled or built may declare further volumes, or prove to be unchanged")
         return [*self.plan.notes, *notes, *self.cautions]
+
+
+def _limits_text(spec: VmSpec) -> str:
+    limit_mib = spec.guest.container.memory_limit_mib if spec.guest and spec.guest.container else 0
+    limit_millis = spec.effective_sizing.cpu_limit_millis
+    limits = [format_vcpus(limit_millis)] if limit_millis else []
+    limits += [format_size(limit_mib * MIB)] if limit_mib else []
+    return f"at most {' and '.join(limits)}" if limits else "CPU and memory as needed"
 
 
 def _running(spec: VmSpec) -> list[VmSpec]:

@@ -135,9 +135,11 @@ class Rollout:
             self.report("note", "", f"going back to release {applied.number}")
             try:
                 # A service whose data is out of reach must not keep the others from going back.
-                lost = {service_of(vm.spec) for vm in observed.members() if vm.phase is VmPhase.UNKNOWN and vm.spec.volumes}
+                holders = {service_of(vm.spec): observed.enclosing(vm) for vm in observed.members()}
+                lost = {name for name, vm in holders.items() if vm.phase is VmPhase.UNKNOWN and vm.spec.volumes}
                 target = target_of_release(applied, observed, untouched=self.target.untouched | lost)
                 target = replace(target, sends=tuple(replace(each, is_undo=True) for each in deployer.data.edited))
+                target = replace(target, succeeded=target.succeeded | self.target.succeeded)
                 reverter.apply(self._plan_again(target, is_revert=True))
                 outcome, lines = Outcome.REVERTED, [f"Release {number} was reverted, and release {applied.number} runs again."]
                 lines += [f"Service {name} was left as it is, because its node is unreachable." for name in sorted(lost)]
@@ -150,7 +152,8 @@ class Rollout:
             self._remove_stand_ins(reverter)
         lines += [
             f"The data of {vm} was not reverted. To get back what it had before: formation backup restore {vm} {point}"
-            for vm, point in deployer.points.items()
+            for holder, point in deployer.points.items()
+            for vm in sorted(deployer.containers.get(holder, [holder]))
         ]
         if options := deployer.backups.restore_options:
             command = f"formation app restore {session.name} {options}"

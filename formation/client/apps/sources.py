@@ -18,9 +18,10 @@ from msgspec.structs import replace
 
 from formation.api.images import GET_IMAGE, FoundImage
 from formation.client.apps.copied import PreparedCopies, add_layer, prepare_copied
-from formation.client.apps.planning.architectures import needs_of_service
+from formation.client.apps.planning.architectures import needs_of_app_vm, needs_of_service
 from formation.client.apps.planning.observed import Observed, has_failed
-from formation.client.apps.planning.release import UNKNOWN_IMAGE, Resolved, release_service
+from formation.client.apps.planning.obstacles import OWN_INIT, find_obstacles
+from formation.client.apps.planning.release import UNKNOWN_IMAGE, Resolved, is_grouped, release_service
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.client.images.dockerfile import build_image
@@ -35,7 +36,10 @@ from formation.client.vms.restriction import resolve_only_on
 from formation.compose.definition import AppDefinition, Build, ServiceDefinition
 from formation.core.app import ServiceRelease, release_in_use
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError, error_from_code
-from formation.core.spec.architectures import images_of
+from formation.core.model.process import ProcessSpec
+from formation.core.model.workload.container import INITS
+from formation.core.model.workload.private import private_process
+from formation.core.spec.architectures import architecture_of, images_of
 from formation.core.spec.kept_data import keeps_data
 
 Pull = Literal["missing", "always", "never"]
@@ -79,12 +83,14 @@ class Source:
     def wants_all(self) -> bool:
         """Whether to make its image for every architecture that suits, unless it has data."""
         platforms = self.service.platforms
+        if is_grouped(self.service):
+            return False
         return platforms.builds_all if self.build else platforms.default not in self.choice.offered
 
     @property
     def widening(self) -> str:
         """How it could get images for further architectures; empty if its files exclude them."""
-        if self.choice.needs.allowed:
+        if self.choice.needs.allowed or is_grouped(self.service):
             return ""
         if self.is_own:
             return "build its image for both platforms"
@@ -116,8 +122,8 @@ class Source:
         )
 
     def keeps_data(self) -> bool:
-        """Whether its VM has data, which its image may decide by declaring a volume."""
-        return keeps_data(release_service(self.service, self.resolved()).spec)
+        """Whether it stays on one architecture: in an app VM, or with data, for which its image may declare a volume."""
+        return is_grouped(self.service) or keeps_data(release_service(self.service, self.resolved()).spec)
 
     def _architectures(self) -> Iterable[str]:
         expected = (self.choice.architectures[0], *(self.choice.offered if self.wants_all else ()))
@@ -128,6 +134,7 @@ class Sources:
     """The sources of an app's services. Creating this object changes nothing.
 
     With `keeps_images`, a deployed service has the image that it runs, whatever its files say or has been pulled since.
+    What the `earlier` sources of the same command have pulled or built is not made again.
     """
 
     def __init__(
@@ -140,16 +147,38 @@ class Sources:
         build: bool,
         pull: Pull | None,
         keeps_images: bool = False,
+        earlier: Sources | None = None,
     ) -> None:
         deployed = release_in_use(observed.releases).services if keeps_images and observed.releases else ()
         self._kept = {service.name: service for service in deployed}
         self._session, self._images, self._app, self._observed = session, images, app, observed
         self._described: dict[str, FoundImage | None] = {}
-        self._made: dict[tuple[str, str], FoundImage] = {}
+        self._made: dict[tuple[str, str], FoundImage] = dict(earlier._made) if earlier else {}
         self._nodes = session.nodes()
         self._here = images.working_node() if is_mixed(self._nodes) else ""
         self._staged = StagedImages(session.api, session.signer, app.name).by_source
-        self.by_service = {service.name: self._find(service, build=build, pull=pull) for service in app.services}
+        self.by_service: dict[str, Source] = {}
+        if app.app_vm is not None and (observed.app_vm or any(each.container for each in app.services)):
+            self.by_service[app.app_vm.name] = self._find_app_vm(app.app_vm)
+        self.by_service |= {service.name: self._find(service, build=build, pull=pull) for service in app.services}
+
+    def obstacles(self) -> dict[str, str]:
+        """Return why services that were to be containers cannot, as far as their images are known."""
+        grouped = {name: each for name, each in self.by_service.items() if is_grouped(each.service)}
+        found = {}
+        for name, source in grouped.items():
+            image = source.base or source.previous
+            process = private_process(source.service.fields.get("process"), source.service.private)
+            if source.service.container and self.has_own_init(image["digest"] if image else "", process):
+                found[name] = OWN_INIT
+        specs = {name: release_service(each.service, each.resolved()).spec for name, each in grouped.items()}
+        return found or find_obstacles(self._app, specs, self._observed)
+
+    def has_own_init(self, digest: str, process: ProcessSpec | None) -> bool:
+        """Whether a service may start an init system. `digest` is empty if its image is not known yet."""
+        process, image = process or ProcessSpec(), self._describe(digest) if digest else None
+        own = image["config"]["entrypoint"] if image and "config" in image and process.entrypoint is None else []
+        return not INITS.isdisjoint([*(process.entrypoint or process.args or ())[:1], *own[:1]])
 
     def fetch(self, reporter: Reporter) -> None:
         """Pull and build what is missing, and add the layers of copied files."""
@@ -206,13 +235,38 @@ class Sources:
                 source.bases.remove(base)
                 reporter("warning", name, f"it loses its image for linux/{architecture}: {exc.message}")
 
+    def _find_app_vm(self, service: ServiceDefinition) -> Source:
+        """An app VM keeps its image for as long as it exists, because another one would restart all of its services."""
+        source, vm = self._find(service, build=False, pull=None), self._observed.app_vm
+        if vm is not None and architecture_of(vm.spec) == source.choice.architectures[0]:
+            same = (each.source for each in self._earlier(service.name) if each.spec.image == vm.spec.image)
+            if bases := self._describe_all(images_of(vm.spec), images_of(vm.spec)):
+                source.digest, source.bases = next(same, source.digest), bases
+        return source
+
+    def _choose(self, service: ServiceDefinition, only_on: tuple[str, ...]) -> Choice:
+        """A container takes the architecture of its app VM if it can. Otherwise it turns out to need its own VM."""
+        app_vm = self._app.app_vm
+        if service is app_vm:
+            return choose(self._nodes, self._here, needs_of_app_vm(self._app, only_on, self._observed))
+        needs = needs_of_service(service, only_on, self._observed)
+        if service.container and app_vm is not None:
+            outer = self.by_service[app_vm.name]
+            architecture = outer.resolved().image["architecture"]
+            needs = dataclasses.replace(needs, current=architecture, node_id=outer.choice.needs.node_id)
+            if architecture not in outer.choice.live and not (needs.allowed or needs.data):
+                needs = dataclasses.replace(needs, allowed=(architecture,), origin="its app VM")
+        return choose(self._nodes, self._here, needs)
+
     def _find(self, service: ServiceDefinition, *, build: bool, pull: Pull | None) -> Source:
         signer, policy = self._session.signer, pull or service.pull
         # A worker often names the image that another service builds.
         builds = (other.build for other in self._app.services if other.image and other.image == service.image)
         recipe = service.build or next(filter(None, builds), None)
         guest, used_bytes = service.fields.get("guest"), sum(len(file.content) for file in service.private.files)
-        copies = prepare_copied(service.copied, used_bytes=used_bytes, needs_nfs=bool(guest and guest.shared))
+        copies = prepare_copied(
+            service.copied, used_bytes=used_bytes, needs_nfs=bool(guest and guest.shared and not service.container)
+        )
         private = replace(service.private, files=(*service.private.files, *copies.private_files))
         salt = source_salt(signer.key)
         try:
@@ -225,7 +279,7 @@ class Sources:
                 copies_digest=hmac.digest(salt, copies.digest.encode(), "sha256").hex()[:16],
                 secrets=encode_private(private, signer, label=f"{self._app.name}/{service.name}"),
                 only_on=only_on,
-                choice=choose(self._nodes, self._here, needs_of_service(service, only_on, self._observed)),
+                choice=self._choose(service, only_on),
             )
             if service.name not in self._kept:
                 source.choice.check("it")
@@ -271,6 +325,8 @@ class Sources:
         }
         for digests in (staged, *(each.bases for each in self._earlier(source.service.name) if each.source == source.digest)):
             names = [name for name in choice.architectures if name in digests]
+            if source.service.container and not self._observed.members(source.service.name):
+                names = [name for name in names if name == choice.architectures[0]]
             is_usable = names and (names[0] in choice.live or choice.architectures[0] not in choice.live)
             if is_usable and (bases := self._describe_all(names, digests)):
                 return bases

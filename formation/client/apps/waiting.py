@@ -116,7 +116,8 @@ class Waiter:
                 for line in unapplied_edits(self._session.api, self._session.signer, vm.record.vm_id):
                     self._report("warning", service, line)
             role = "the stand-in " if spec.stands_in_for else ""
-            self._report("done", service, f"{role}{spec.name} runs on {vm.node}", since_s=started_s)
+            place = f"in {spec.runs_in} " if spec.runs_in else ""
+            self._report("done", service, f"{role}{spec.name} runs {place}on {vm.node}", since_s=started_s)
 
     def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
         """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""
@@ -133,7 +134,7 @@ class Waiter:
             is_slow = vm.phase is not VmPhase.RUNNING and parse_reason(vm.reason) in (Reason.STARTING, Reason.UNHEALTHY)
             is_broken = (is_failing or is_broken) and not (is_up or is_slow or vm.is_waiting)
             up_s, well_s = up_s if is_up else now_s, well_s if is_broken else now_s
-            settle_s = SETTLE_S if spec.health is None else 0.0
+            settle_s = SETTLE_S if spec.health is None and not spec.is_app_vm else 0.0
             is_steady = is_up and now_s - up_s >= max(self.stable_s, settle_s)
             is_ready = is_steady and (vm.is_serving or now_s - up_s >= port_wait_s)
             if vm.phase is VmPhase.STANDBY or ((is_ready or vm.has_completed) and not vm.is_on_trial):
@@ -235,7 +236,8 @@ class Waiter:
     def _error(self, vm: ObservedVm, spec: VmSpec, what: str, lines: list[str], *, is_late: bool = False) -> ServiceError:
         hint = f"formation vm why {spec.name}" if not vm.node_id else f"formation app logs {self._session.name}"
         if "out of memory" in " ".join((what, *lines)).lower():
-            size, service = format_size(spec.memory_mib * MIB), f"services.{service_of(spec)}"
+            limit_mib = spec.guest.container.memory_limit_mib if spec.guest and spec.guest.container else spec.memory_mib
+            size, service = format_size(limit_mib * MIB), f"services.{service_of(spec)}"
             hint = f"it has {size} of memory; raise {service}.x-formation.memory, or its mem_limit"
             if spec.has_memory_ceiling:
                 hint = f"its node allows no more to a service without a size; set {service}.x-formation.memory"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from formation.compose.definition import CopiedPath, HostFolder
+from formation.compose.definition import CopiedPath, Grouping, HostFolder
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping.extension import Setting
 from formation.compose.mapping.key_check import Findings
@@ -17,8 +17,11 @@ from formation.core.errors import UsageError
 from formation.core.model.workload.private import PrivateFile
 from formation.core.spec import PortMap
 
+REFERENCE_PREFIXES = ("service:", "container:")
+"""Begin a value that names another service's namespace."""
 
-@dataclass(slots=True, kw_only=True)
+
+@dataclass(slots=True, kw_only=True, eq=False)
 class Draft:
     """The input of one service's mapping, and the parts of the result that the steps have filled in."""
 
@@ -51,6 +54,17 @@ class Draft:
     """Where it mounts the host's time zone."""
     mounted_zone: str = ""
     """The zone whose file it mounts there, if it names one."""
+    grouping: Grouping = field(default_factory=Grouping)
+    namespaces: dict[str, Draft] = field(default_factory=dict, repr=False)
+    """The service whose namespace it joins, by the key that says so."""
+    volumes_from: list[tuple[Draft, bool]] = field(default_factory=list, repr=False)
+    """The services whose mounts it also has, directly or not, each with whether it may only read them."""
+    implied_dependencies: dict[str, Draft] = field(default_factory=dict, repr=False)
+    """The services that start before it although its `depends_on` does not list them."""
+    tmpfs_options: dict[str, dict[str, Node]] = field(default_factory=dict)
+    """For each tmpfs, its options other than a size in bytes, and where they are written."""
+    unfilled_paths: dict[str, Node] = field(default_factory=dict)
+    """The mount points of its volumes with `nocopy`."""
 
     def setting(self, name: str, default: Any = None) -> Any:
         """Return a value of `x-formation`."""

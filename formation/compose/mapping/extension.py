@@ -169,9 +169,10 @@ SERVICE_OPTIONS = {
     "https_redirect": Option(_boolean, "false", "whether HTTP is [redirected](ingress.md#redirect-to-https) to HTTPS"),
     "proxy_protocol": Option(_boolean, "true", "the ingress sends a PROXY protocol v2 header"),
     "tcp": Option(_tcp_ports, '["32000:5432"]', "TCP ports on the ingress, as `PORT` or `PORT:GUEST_PORT`"),
+    "vm": Option(_choice("shared", "own"), "own", "whether it runs in the [app VM](#app-vms) or in its own VM", True),
     "cpus": Option(_integer(1, spec.VCPUS_MAX), "2", "vCPUs", True),
     "memory": Option(
-        partial(_size, unit=MIB, low=spec.MEMORY_MIB_MIN, high=spec.MEMORY_MIB_MAX), "2GiB", "the VM's memory", True
+        partial(_size, unit=MIB, low=spec.MEMORY_MIB_MIN, high=spec.MEMORY_MIB_MAX), "2GiB", "the service's memory", True
     ),
     "disk": Option(
         _disk_gib, "4GiB", "the root disk, which holds what the service writes outside its volumes; by default it grows", True
@@ -223,7 +224,8 @@ MOUNT_OPTIONS = {
 DEFAULT_OPTIONS = {name: option for name, option in SERVICE_OPTIONS.items() if option.is_inherited}
 TOP_LEVEL_OPTIONS = {
     **DEFAULT_OPTIONS,
-    "file_server": Option(lambda node: node, "{memory: 1GiB}", "the settings of the [file server](#shared-volumes)"),
+    "sleep_after": SERVICE_OPTIONS["sleep_after"],
+    "file_server": Option(lambda node: node, "{memory: 1GiB}", "the settings of the VM that has the shared volumes"),
 }
 # What people write who have not read the table.
 _INSTEAD = {

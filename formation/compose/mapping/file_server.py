@@ -1,4 +1,4 @@
-"""Defines an app's file server: the VM that has the volumes which several services mount, and exports them with NFS."""
+"""Defines an app's file server: the VM that has the volumes which several VMs mount, and exports them with NFS."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from formation.compose import names
-from formation.compose.definition import Build, ServiceDefinition
+from formation.compose.definition import Build, Location, ServiceDefinition
 from formation.compose.mapping import machine, size
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import DEFAULT_OPTIONS, Setting, read_options
+from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, STRICTEST, merged
 from formation.compose.mapping.key_check import EXTENSION
 from formation.core.health import HealthCheck
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions, Tmpfs
@@ -23,17 +24,12 @@ NAME = "shared-files"
 MEMORY_MIB_DEFAULT = 256
 _NFS_PORT = 2049
 _CONTEXT = Path(__file__).parent.parent / "file_server"
-# Of the clients' own settings for their data, the server takes the one that protects it best. Failover `off` is 0.
-_STRICTEST = {
-    **dict.fromkeys(("copies", "keep_hourly", "keep_daily", "keep_deleted", "when_cut_off"), max),
-    **dict.fromkeys(("copy_every", "failover"), min),
-}
 
 
 def server_draft(sibling: Draft, defaults: Mapping[str, Setting]) -> Draft:
     """Return a file server without volumes. `sibling` is any service of the app, and `defaults` the top level's settings."""
     own = defaults["file_server"].node if "file_server" in defaults else None
-    options = {name: option for name, option in DEFAULT_OPTIONS.items() if name not in ("time_zone", "volume_size")}
+    options = {name: option for name, option in DEFAULT_OPTIONS.items() if name not in ("time_zone", "volume_size", "vm")}
     settings = read_options(own, options, f"{EXTENSION}.file_server", sibling.findings)
     node = (own or sibling.project.model.entries["services"]).derive({})
     return Draft(
@@ -61,22 +57,26 @@ def define_server(server: Draft, clients: Sequence[Draft]) -> ServiceDefinition:
     if len(volumes) > VOLUME_COUNT_MAX:
         message = f"the services share {len(volumes)} volumes, but a VM can have {VOLUME_COUNT_MAX}"
         server.error(server.node, message, "use subpaths of one volume, and mount the whole of it in one service")
-    fields = server.fields | {
-        "name": server.vm_name,
-        "app": AppMember(app=server.app, service=NAME),
-        "named_volumes": tuple(volume.name for volume in volumes),
-        "networks": (network_of(server.app),),
+    fields = server.fields | {"named_volumes": tuple(volume.name for volume in volumes)}
+    return replace(server_service(server.app, server.node.location, fields), copied=tuple(server.copied))
+
+
+def server_service(app: str, location: Location, fields: Mapping[str, Any]) -> ServiceDefinition:
+    """Return a file server with these further fields of `VmSubmitted`."""
+    fixed = {
+        "name": names.vm_name(app, NAME),
+        "app": AppMember(app=app, service=NAME),
+        "networks": (network_of(app),),
         "guest": GuestOptions(tmpfs=(Tmpfs(path=EXPORTS_DIRECTORY, size_mib=1),)),
         "health": HealthCheck(port=_NFS_PORT, start_period_s=60),
         "restart": Restart.ALWAYS,
     }
     return ServiceDefinition(
         name=NAME,
-        location=server.node.location,
+        location=location,
         image="",
         build=Build(context=_CONTEXT, dockerfile="Formfile"),
-        fields=fields,
-        copied=tuple(server.copied),
+        fields={**fields, **fixed},
         may_start_first=False,
     )
 
@@ -84,21 +84,13 @@ def define_server(server: Draft, clients: Sequence[Draft]) -> ServiceDefinition:
 def _inherited(server: Draft, clients: Sequence[Draft]) -> dict[str, Setting]:
     """A service's settings for its data still apply when the data moves to the server, unless the server has its own."""
     settings = dict(server.settings)
-    for name in (*_STRICTEST, "only_on", "require"):
+    for name in (*STRICTEST, *PLACEMENT_KEYS):
         given = [client.settings[name] for client in clients if client.own_setting(name) is not None]
         if not given or server.own_setting(name) is not None:
             continue
-        values = [setting.value for setting in given]
-        if name == "only_on":
-            value: Any = tuple(node for node in values[0] if all(node in others for others in values))
-            is_possible = bool(value) or not values[0]
-        elif name == "require":
-            value = {key: label for labels in values for key, label in labels.items()}
-            is_possible = all(labels.items() <= value.items() for labels in values)
-        else:
-            value, is_possible = _STRICTEST[name](values), True
-        if not is_possible:
+        if (value := merged(name, [setting.value for setting in given])) is None:
             message = f"no node meets `{name}` of all the services that share a volume"
             server.error(given[-1].node, message, f"set {name} in the top-level {EXTENSION}.file_server")
+            continue
         settings[name] = replace(given[0], value=value, is_default=True)
     return settings

@@ -44,11 +44,10 @@ def map_restart(draft: Draft) -> None:
     mode = draft.node.value_at("deploy", "mode", default="replicated")
     if mode not in ("replicated", "replicated-job"):
         draft.error(draft.at("deploy", "mode"), f"deploy.mode: {mode} is not supported", "set deploy.replicas instead")
-    is_implied = mode == "replicated-job" or "schedule" in draft.settings or _is_awaited(draft)
-    if is_implied and draft.setting("job") is False:
+    if is_job(draft) and draft.setting("job") is False:
         message = "it has job: false, but it is scheduled, or another service waits for its completion"
         draft.error(draft.settings["job"].node, message, "remove job")
-    if is_implied or draft.setting("job"):
+    if is_job(draft):
         _map_job(draft)
         if node and restart is not ServiceRestart.NEVER:
             draft.warn(node, "its restart policy has no effect, because it is a job, which runs once each time")
@@ -60,6 +59,12 @@ def map_restart(draft: Draft) -> None:
         draft.fields["restart"] = Restart.ALWAYS
 
 
+def is_job(draft: Draft) -> bool:
+    """Whether the service runs to completion."""
+    is_stated = draft.setting("job") or draft.node.value_at("deploy", "mode") == "replicated-job"
+    return bool(is_stated) or "schedule" in draft.settings or _is_awaited(draft)
+
+
 def _is_awaited(draft: Draft) -> bool:
     # Inactive services count, so that a selection of services does not change what this one is.
     services = (*draft.project.section("services").values(), *draft.project.inactive_services.values())
@@ -68,7 +73,7 @@ def _is_awaited(draft: Draft) -> bool:
 
 def map_sleep(draft: Draft) -> None:
     """Set the idle time before sleep. The check of the whole spec refuses it for a VM that cannot sleep."""
-    if after_s := draft.setting("sleep_after"):
+    if after_s := draft.own_setting("sleep_after"):
         draft.fields["sleep_after_s"] = after_s
 
 
@@ -114,7 +119,7 @@ def map_replicas(draft: Draft) -> None:
 
 def map_dependencies(draft: Draft, drafts: Mapping[str, Draft]) -> None:
     """Set what the VM waits for. All services must have been mapped otherwise."""
-    servers = dict.fromkeys(mount.server for mount in draft.guest.get("shared", ()))
+    servers = dict.fromkeys(mount.server for mount in draft.guest.get("shared", ()) if not draft.grouping.is_container)
     dependencies = [Dependency(name=name, condition=Condition.HEALTHY) for name in servers]
     for name, node in draft.at("depends_on").entries.items() if draft.node.get("depends_on") else ():
         other = drafts.get(name)
@@ -130,6 +135,8 @@ def map_dependencies(draft: Draft, drafts: Mapping[str, Draft]) -> None:
         else:
             is_required = node.value_at("required", default=True)
             dependencies.append(Dependency(name=other.vm_name, condition=condition, is_required=is_required))
+    implied = (other for name, other in draft.implied_dependencies.items() if not draft.node.get("depends_on", name))
+    dependencies += [Dependency(name=other.vm_name) for other in implied]
     if len(dependencies) > DEPENDENCY_COUNT_MAX:
         draft.error(draft.at("depends_on"), f"it has more than {DEPENDENCY_COUNT_MAX} dependencies", "omit the indirect ones")
     else:

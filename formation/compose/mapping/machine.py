@@ -6,7 +6,7 @@ import math
 import re
 
 from formation.compose.load.model import Node
-from formation.compose.mapping.draft import Draft
+from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
 from formation.compose.mapping.host_paths import is_video_accelerator
 from formation.compose.mapping.key_check import EXTENSION, removal_hint
 from formation.core.model.copies import CopyPolicy
@@ -17,7 +17,7 @@ _RESOURCES = ("deploy", "resources")
 _GUEST_DEVICES = re.compile(r"/dev/(null|zero|full|u?random|tty|ptmx|shm)")
 _GPU_DEVICES = re.compile(r"/dev/(nvidia|kfd).*|nvidia\.com/gpu.*")
 _PROXY_LABELS = re.compile(r"traefik\.|caddy([._]|$)")
-_COPY_FIELDS = {
+COPY_FIELDS = {
     "copies": "count",
     "copy_every": "every_s",
     "keep_hourly": "hourly",
@@ -66,19 +66,14 @@ def map_isolation(draft: Draft) -> None:
     """Report the keys that reach out of a container."""
     for key in ("pid", "ipc"):
         node = draft.node.get(key)
-        if node is None or not node.value:
+        if node is None or not node.value or node.value.startswith(REFERENCE_PREFIXES):
             continue
         if ":" in node.value or (key, node.value) == ("pid", "host"):
             draft.error(node, f"{key}: {node.value} is not supported: each VM has its own kernel", removal_hint(key))
         elif node.value == "host":
             draft.warn(node, "ipc: host has no effect: the service shares memory with no process outside its VM")
-        else:
+        elif not (draft.grouping.is_container and node.value in ("shareable", "private")):
             draft.findings.no_effect(key, node.location)
-    if node := draft.node.get("cap_add"):
-        if {name.upper().removeprefix("CAP_") for name in node.plain()} & {"NET_ADMIN", "SYS_MODULE", "ALL"}:
-            draft.warn(node, "cap_add applies only within the VM, whose kernel has no TUN, WireGuard or netfilter")
-        else:
-            draft.findings.no_effect("cap_add", node.location)
     for keys in (("labels",), ("deploy", "labels")):
         if node := draft.node.get(*keys):
             if any(_PROXY_LABELS.match(name) for name in node.entries):
@@ -90,7 +85,7 @@ def map_isolation(draft: Draft) -> None:
 def map_guest(draft: Draft) -> None:
     """Set the options of the guest that have a key of their own."""
     value = draft.node.value_at
-    hosts = []
+    hosts, owner = [], draft.namespaces.get("network_mode")
     for name, node in draft.at("extra_hosts").entries.items() if draft.node.get("extra_hosts") else ():
         for address in node.plain():
             if address == "host-gateway":
@@ -98,7 +93,7 @@ def map_guest(draft: Draft) -> None:
             else:
                 hosts.append((name, address))
     draft.guest |= {
-        "hostname": value("hostname", default=""),
+        "hostname": owner.node.value_at("hostname", default=owner.vm_name) if owner else value("hostname", default=""),
         "extra_hosts": tuple(hosts),
         "sysctls": value("sysctls", default={}),
         "shm_size_mib": math.ceil(value("shm_size", default=0) / MIB),
@@ -119,8 +114,8 @@ def map_placement(draft: Draft) -> None:
         else:
             draft.findings.no_effect("deploy.placement.max_replicas_per_node", node.location)
 
-    policy = {field: draft.setting(name) for name, field in _COPY_FIELDS.items() if name in draft.settings}
-    is_asked = any(draft.own_setting(name) is not None for name in _COPY_FIELDS)
+    policy = {field: draft.setting(name) for name, field in COPY_FIELDS.items() if name in draft.settings}
+    is_asked = any(draft.own_setting(name) is not None for name in COPY_FIELDS)
     # The top level's policy is for data. A root disk is replaced by each release.
     if policy and (is_asked or draft.fields.get("volumes") or policy.get("count") == 0):
         draft.fields["copies"] = CopyPolicy(**policy)

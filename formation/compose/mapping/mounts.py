@@ -14,7 +14,7 @@ from formation.compose.mapping.host_paths import Content, content_of, host_path
 from formation.compose.mapping.key_check import EXTENSION, Findings
 from formation.compose.mapping.storage.bind_kinds import DATA_ACTIONS, Bind, BindKinds
 from formation.compose.mapping.storage.binds import Binds
-from formation.compose.mapping.storage.mount import Mount, add_tmpfs, normalised, read_mounts, tmpfs_size
+from formation.compose.mapping.storage.mount import Mount, add_tmpfs, map_tmpfs, normalised, read_mounts
 from formation.compose.mapping.storage.system_mounts import map_system_mount
 from formation.compose.mapping.storage.volume_uses import Uses
 from formation.core.share import ShareSpec, check_shares
@@ -47,9 +47,8 @@ class Storage:
         for draft in drafts:
             for node in draft.at("tmpfs").elements:
                 path, _, options = node.value.partition(":")
-                add_tmpfs(draft, normalised(path), tmpfs_size(draft, node, options))
+                map_tmpfs(draft, normalised(path), node, options)
             draft.fields["named_volumes"] = tuple(volume.name for volume in draft.fields.get("volumes", ()))
-        self._check_shares()
 
     def _read_bind(self, mount: Mount) -> Bind | None:
         """Look at the source of a mount, unless it is one of the host's own files."""
@@ -63,6 +62,8 @@ class Storage:
 
     def _map_other(self, mount: Mount) -> None:
         draft, kind, source = mount.draft, mount.node.value_at("type"), mount.node.get("source")
+        if mount.node.value_at("volume", "nocopy") or (mount.lender and kind == "volume"):
+            draft.unfilled_paths[mount.target] = mount.node
         if "share" in mount.options:
             self._add_share(mount, mount.options["share"])
         elif "volume" in mount.options:
@@ -71,13 +72,15 @@ class Storage:
             draft.error(mount.node, f"the mount at {mount.target} has no host path", f"remove {mount.action} from mounts")
         elif kind == "tmpfs":
             add_tmpfs(draft, mount.target, mount.node.value_at("tmpfs", "size", default=0))
+            if mode := mount.node.get("tmpfs", "mode"):
+                draft.tmpfs_options[mount.target] = {f"mode={mode.value:o}": mode}
         elif kind != "volume":
             draft.error(mount.node, f"mounts of type {kind} are not supported", f"drop it with {mount.override('skip')}")
         elif source is not None and source.value:
             self._map_named(mount, source.value)
         else:
-            name = names.anonymous_volume_name(draft.app, draft.name, mount.target)
-            self.uses.add(mount, name, origin=f"{draft.name}:{mount.target}")
+            name = names.anonymous_volume_name(draft.app, mount.lender or draft.name, mount.target)
+            self.uses.add(mount, name, origin=f"{mount.lender or draft.name}:{mount.target}")
 
     def _map_named(self, mount: Mount, key: str) -> None:
         draft = mount.draft
@@ -104,11 +107,12 @@ class Storage:
             mount.draft.fields["shares"] = (*mount.draft.fields.get("shares", ()), share)
             self._shares.setdefault(name, []).append(mount)
 
-    def _check_shares(self) -> None:
-        """Report the shares that several services expect to have in common."""
+    def check_shares(self) -> None:
+        """Report the shares that several VMs expect to have in common."""
         for name, mounts in self._shares.items():
             nodes = {mount.draft.setting("only_on", ()) for mount in mounts}
-            if len({mount.draft.name for mount in mounts}) > 1 and (len(nodes) > 1 or len(nodes.pop()) != 1):
+            vms = {"" if mount.draft.grouping.is_container else mount.draft.name for mount in mounts}
+            if len(vms) > 1 and (len(nodes) > 1 or len(nodes.pop()) != 1):
                 mounts[-1].draft.warn(
                     mounts[-1].node,
                     f"the services that mount the share {name} may run on different nodes, and then see different directories",
@@ -129,7 +133,8 @@ def _is_disk(mount: Mount, key: str, definition: Node) -> bool:
     node = definition.get("driver_opts") or definition.get("driver") or definition
     hint = f"mount it on a node, offer it as a share, and give the volume `{EXTENSION}: {{share: NAME}}`"
     if driver == "local" and options.get("type") == "tmpfs":
-        add_tmpfs(draft, mount.target, tmpfs_size(draft, node, options.get("o", "")))
+        # Unlike other tmpfs mounts, such a volume allows programs.
+        map_tmpfs(draft, mount.target, node, f"exec,{options.get('o', '')}")
         return False
     if driver == "local" and {"bind", "rbind"} & set(options.get("o", "").split(",")):
         if content_of(draft.project.directory / options.get("device", "")) in (Content.ABSENT, Content.EMPTY):

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from formation.compose.load.model import Node
-from formation.compose.mapping.draft import Draft
+from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
 from formation.compose.mapping.key_check import removal_hint
 from formation.compose.names import network_name
 from formation.core.errors import UsageError
@@ -18,18 +18,20 @@ _REFERRING_KEYS = ("environment", "command", "entrypoint", "extra_hosts", "dns",
 
 def map_networks(draft: Draft) -> dict[str, bool]:
     """Set the service's networks and aliases, and return for each network whether it is external."""
+    if owner := draft.namespaces.get("network_mode"):
+        return _join_network(draft, owner)
     mode, at = draft.node.value_at("network_mode", default=""), draft.at("network_mode")
     attached = draft.at("networks").entries if draft.node.get("networks") else {}
     if mode == "host":
         draft.warn(
             at,
             "network_mode: host publishes the ports that it or its image exposes. The service does not see the host's network: "
-            "it receives no broadcasts, and localhost is its own VM",
+            "it receives no broadcasts, and localhost is the service itself",
             "list its ports under ports, and reach other services by name",
         )
     elif mode == "none":
         draft.warn(at, "network_mode: none isolates the service from other VMs, but not from the Internet")
-    elif mode not in ("", "bridge", "default"):
+    elif mode not in ("", "bridge", "default") and not mode.startswith(REFERENCE_PREFIXES):
         draft.error(
             at, f"network_mode: {mode} is not supported: each VM has its own network stack", removal_hint("network_mode")
         )
@@ -47,6 +49,15 @@ def map_networks(draft: Draft) -> dict[str, bool]:
         name = network_name(docker_name)
         networks[name] = is_external
         draft.aliases[name] = _aliases(draft, attachment, draft.aliases.get(name, ()))
+    draft.fields["networks"] = tuple(networks)
+    return networks
+
+
+def _join_network(draft: Draft, owner: Draft) -> dict[str, bool]:
+    """As in Docker, the owner of the namespace has the names, the ports and the hostname."""
+    if draft.node.value_at("ports") or draft.setting("hostname") or draft.setting("tcp"):
+        draft.error(draft.at("ports"), f"it cannot publish ports in the network of {owner.name}", f"move them to {owner.name}")
+    networks = map_networks(owner)
     draft.fields["networks"] = tuple(networks)
     return networks
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from graphlib import TopologicalSorter
 
@@ -17,12 +17,16 @@ from formation.compose.load.model import Node, Project
 from formation.compose.mapping import file_server, image, lifecycle, machine, process, size
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import SERVICE_OPTIONS, TOP_LEVEL_OPTIONS, Setting, read_options
+from formation.compose.mapping.grouping.app_vm import app_vm_draft, define_app_vm
+from formation.compose.mapping.grouping.container import map_container
+from formation.compose.mapping.grouping.layout import Layout
+from formation.compose.mapping.grouping.references import dependencies_of, resolve_references, start_after
 from formation.compose.mapping.key_check import EXTENSION, Findings, check_keys
 from formation.compose.mapping.mounts import Storage
 from formation.compose.mapping.networks import check_networks_of_app, map_networks
 from formation.compose.mapping.platforms import map_platforms
 from formation.compose.mapping.ports import check_ports_of_app, map_ports
-from formation.compose.mapping.sharing import share_volumes
+from formation.compose.mapping.sharing import find_shared, share_in_app_vm, share_on_server
 from formation.core.app import SERVICE_COUNT_MAX
 from formation.core.errors import UsageError
 from formation.core.model.workload.guest import GuestOptions, check_guest_options
@@ -52,11 +56,14 @@ def map_project(project: Project, history: History) -> AppDefinition:
         message = f"an app needs 1 to {SERVICE_COUNT_MAX} active services, and this has {len(drafts)}"
         raise findings.fatal(project.model.entries["services"].location, message, hint)
     storage = Storage(project, findings, history)
-    server = _map_storage(storage, drafts, defaults)
+    everyone = _with_unselected(drafts, defaults, history)
+    server = file_server.server_draft(next(iter(drafts.values())), defaults)
+    app_vm = _group(storage, everyone, server, defaults, history)
+    served = _define_server(server, list(everyone.values()), active_count=len(drafts))
     networks: dict[str, bool] = {}
     for draft in drafts.values():
         networks |= map_networks(draft)
-        if "shared" in draft.guest:
+        if _is_served(draft):
             networks[file_server.network_of(app)] = False
             draft.fields["networks"] += (file_server.network_of(app),)
         for step in _STEPS:
@@ -66,14 +73,15 @@ def map_project(project: Project, history: History) -> AppDefinition:
             draft.error(draft.at("volumes"), message, "upgrade it; formation node list shows the versions")
     check_networks_of_app(list(drafts.values()))
     check_ports_of_app(list(drafts.values()))
-    graph = {name: [each for each in drafts if draft.node.get("depends_on", each)] for name, draft in drafts.items()}
-    services = tuple(_finish(drafts[name], drafts) for name in TopologicalSorter(graph).static_order())
+    graph = {name: dependencies_of(draft, drafts) for name, draft in drafts.items()}
+    services = tuple(_finish(drafts[name], drafts, everyone, history) for name in TopologicalSorter(graph).static_order())
     inactive = tuple(project.inactive_services)
-    if server is not None and any("shared" in draft.guest for draft in drafts.values()):
-        services = (server, *services)
-    elif server is not None:
-        inactive += (server.name,)
-    used = {volume.name: volume.size_gib for service in services for volume in service.fields.get("volumes", ())}
+    if served is not None and any(map(_is_served, drafts.values())):
+        services = (served, *services)
+    elif served is not None:
+        inactive += (served.name,)
+    holders = (*services, *filter(None, [app_vm]))
+    used = {volume.name: volume.size_gib for service in holders for volume in service.fields.get("volumes", ())}
     findings.summarise()
     for found in (findings.errors, findings.warnings):
         found.sort(key=lambda finding: (finding.location.path, finding.location.line))
@@ -82,6 +90,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
         name=app,
         directory=project.directory,
         services=services,
+        app_vm=app_vm,
         volumes=tuple(replace(each, size_gib=used[name]) for name, each in storage.uses.volumes.items() if name in used),
         networks=tuple(name for name, is_external in networks.items() if not is_external),
         external_networks=tuple(name for name, is_external in networks.items() if is_external),
@@ -105,33 +114,66 @@ _STEPS = (
 )
 
 
-def _map_storage(storage: Storage, drafts: Mapping[str, Draft], defaults: dict[str, Setting]) -> ServiceDefinition | None:
-    """Map the mounts of all services, and return the file server if the app needs one."""
-    any_draft = next(iter(drafts.values()))
-    project, findings = any_draft.project, any_draft.findings
-    # `up SERVICE` must not take a volume from the other services. Those with a profile may never be deployed.
-    nodes = {name: node for name, node in project.inactive_services.items() if _is_only_unselected(node, project)}
-    unselected = _drafts(project, nodes, defaults, Findings())
-    ordered = sorted({**drafts, **unselected}.values(), key=lambda draft: draft.node.location.line)
-    storage.map_mounts([draft for draft in ordered if lifecycle.replica_range(draft) != (0, 0)])
-    server = file_server.server_draft(any_draft, defaults)
-    if not (clients := share_volumes(storage.uses.all, server)):
-        if "file_server" in defaults:
-            findings.warn(server.node.location, f"{EXTENSION}.file_server has no effect, because no volume is shared")
+def _with_unselected(drafts: Mapping[str, Draft], defaults: dict[str, Setting], history: History) -> dict[str, Draft]:
+    """Add the services that `up SERVICE` leaves out, which must lose neither a volume nor the settings of their VM."""
+    project = next(iter(drafts.values())).project
+    # A service with a profile may never be deployed.
+    nodes = {
+        name: node
+        for name, node in project.inactive_services.items()
+        if (name in history.containers or not node.value_at("profiles")) and _has_known_volumes(node, project)
+    }
+    everyone = {**drafts, **_drafts(project, nodes, defaults, Findings())}.values()
+    ordered = sorted(everyone, key=lambda draft: draft.node.location.line)
+    return {draft.name: draft for draft in ordered if lifecycle.replica_range(draft) != (0, 0)}
+
+
+def _group(
+    storage: Storage, drafts: Mapping[str, Draft], server: Draft, defaults: dict[str, Setting], history: History
+) -> ServiceDefinition | None:
+    """Map the mounts, and decide which VM has each service and each shared volume. Return the app VM, if there is one."""
+    resolve_references(drafts)
+    storage.map_mounts(list(drafts.values()))
+    shared, app_vm = find_shared(storage.uses.all), app_vm_draft(server, defaults)
+    Layout(list(drafts.values()), shared, defaults.get("vm"), history).decide()
+    storage.check_shares()
+    for uses in shared:
+        if not uses[0].mount.draft.grouping.is_container:
+            share_on_server(uses, server)
+        elif filler := share_in_app_vm(uses, app_vm):
+            for use in uses:
+                start_after(use.mount.draft, filler, drafts)
+    containers = [draft for draft in drafts.values() if draft.grouping.is_container]
+    if "file_server" in defaults and not shared:
+        server.findings.warn(server.node.location, f"{EXTENSION}.file_server has no effect, because no volume is shared")
+    if "sleep_after" in defaults and not containers:
+        message = f"the top-level {EXTENSION}.sleep_after has no effect, because the app has no app VM"
+        server.findings.warn(defaults["sleep_after"].node.location, message, "move it to the services")
+    return define_app_vm(app_vm, containers) if containers or history.containers else None
+
+
+def _is_served(draft: Draft) -> bool:
+    return "shared" in draft.guest and not draft.grouping.is_container
+
+
+def _define_server(server: Draft, drafts: Sequence[Draft], *, active_count: int) -> ServiceDefinition | None:
+    """Return the file server if the app needs one."""
+    project, findings = server.project, server.findings
+    if not (clients := list(filter(_is_served, drafts))):
         return None
     for name, node in {**project.section("services"), **project.inactive_services}.items():
         if names.slug(name) == server.name:
             findings.error(node.location, f"service {name}: the app's file server needs this name", "rename the service")
-    if len(drafts) == SERVICE_COUNT_MAX:
+    if active_count == SERVICE_COUNT_MAX:
         server.error(server.node, f"with it, the app has more than {SERVICE_COUNT_MAX} services", "split the app")
     return file_server.define_server(server, clients)
 
 
-def _is_only_unselected(service: Node, project: Project) -> bool:
-    """Whether an inactive service has no profile. Its references have not been checked."""
+def _has_known_volumes(service: Node, project: Project) -> bool:
+    """The loader has not checked the references of an inactive service."""
     mounts = (service.get("volumes") or service.derive([])).elements
     named = {mount.value_at("source") for mount in mounts if mount.value_at("type") == "volume"} - {None, ""}
-    return not service.value_at("profiles") and named <= project.section("volumes").keys()
+    return named <= project.section("volumes").keys()
 
 
 def _drafts(project: Project, nodes: Mapping[str, Node], defaults: dict[str, Setting], findings: Findings) -> dict[str, Draft]:
@@ -151,7 +193,8 @@ def _drafts(project: Project, nodes: Mapping[str, Node], defaults: dict[str, Set
     }
 
 
-def _finish(draft: Draft, drafts: Mapping[str, Draft]) -> ServiceDefinition:
+def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Draft], history: History) -> ServiceDefinition:
+    container = map_container(draft, was_unconfined=draft.name in history.unconfined)
     lifecycle.map_dependencies(draft, drafts)
     lifecycle.map_sleep(draft)
     guest, private = GuestOptions(**draft.guest), PrivateConfig(**draft.private, files=tuple(draft.files))
@@ -163,10 +206,13 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft]) -> ServiceDefinition:
         check_private(private)
     with draft.checking(draft.node):
         check_guest_options(guest)
-        _check_spec(VmSpec(**fields | _PLACEHOLDERS | {"replica": int("scaling" in fields)}))
+        # The limit of an app VM's volumes is checked once the images are known.
+        moved = {"volumes": (), "named_volumes": ()} if container else {}
+        _check_spec(VmSpec(**fields | moved | _PLACEHOLDERS | {"replica": int("scaling" in fields)}))
     is_stand_in_name_free = all(other.vm_name != f"{draft.vm_name}-next" for other in drafts.values())
     # Two versions would use the same files at once, which a service that is not replicated rarely expects.
-    default_order = "stop-first" if guest.writes_to_shared else "start-first"
+    lends_volumes = any(lender is draft for other in everyone.values() for lender, _ in other.volumes_from)
+    default_order = "stop-first" if guest.writes_to_shared or lends_volumes or draft.volumes_from else "start-first"
     order = draft.node.value_at("deploy", "update_config", "order") or default_order
     return ServiceDefinition(
         name=draft.name,
@@ -191,6 +237,10 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft]) -> ServiceDefinition:
         publishes_exposed_ports=draft.node.value_at("network_mode") == "host",
         volume_size_gib=draft.setting("volume_size", VOLUME_GIB_DEFAULT),
         has_volume_size="volume_size" in draft.settings,
+        grouping=draft.grouping,
+        container=container,
+        volumes_from={lender.name: is_read_only for lender, is_read_only in draft.volumes_from},
+        lends_volumes=lends_volumes,
     )
 
 

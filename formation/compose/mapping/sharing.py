@@ -1,6 +1,6 @@
-"""Finds the mounts that expect a common file system, and moves their volumes to the app's file server.
+"""Finds the mounts that expect a common file system, and moves their volumes to the app VM or the file server.
 
-A volume has the same name whether a service or the file server has it, so its data stays when its users change.
+A volume has the same name whichever VM has it, so its data stays when its users change.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _DATABASE_FILES = re.compile(
 _SOCKETS = re.compile(r"(/var)?/run/(?!secrets).+|.*[/_.-]sock(et)?s?")
 
 
-def share_volumes(uses: Sequence[Use], server: Draft) -> list[Draft]:
-    """Give the server the volumes that several services use, and return those services. Report what cannot be shared."""
+def find_shared(uses: Sequence[Use]) -> list[list[Use]]:
+    """Return the uses of each volume that several services mount. Report what cannot be shared."""
     groups = {use: [use] for use in uses}
     for first, second in combinations(uses, 2):
         if groups[first] is not groups[second] and _have_common_files(first, second):
@@ -37,15 +37,39 @@ def share_volumes(uses: Sequence[Use], server: Draft) -> list[Draft]:
     for first, second in combinations(uses, 2):
         if groups[first] is not groups[second] and second not in reported and _is_stored_separately(first, second):
             reported.add(second)
-    clients: dict[str, Draft] = {}
+    shared = []
     for group in {id(group): group for group in groups.values() if len(group) > 1}.values():
         members = sorted(group, key=uses.index)
         if all(use.mount.draft is members[0].mount.draft for use in members):
             _mount_again(members)
         elif _can_share(members):
-            _share(members, server)
-            clients |= {use.mount.draft.name: use.mount.draft for use in members}
-    return list(clients.values())
+            shared.append(members)
+    return shared
+
+
+def share_in_app_vm(uses: Sequence[Use], app_vm: Draft) -> Draft | None:
+    """Give a volume to the app VM. Return the service that copies local files into it, if any."""
+    filler = _root(uses).mount.draft
+    if (copied := _share(uses, app_vm)) is None:
+        return None
+    filler.copied.append(copied)
+    return filler
+
+
+def share_on_server(uses: Sequence[Use], server: Draft) -> None:
+    """Give a volume to the file server, and warn of what a network file system lacks."""
+    root, clients = _root(uses), dict.fromkeys(use.mount.draft for use in uses)
+    _warn_of_risks(uses)
+    if copied := _share(uses, server):
+        path = f"{EXPORTS_DIRECTORY}/{root.volume}"
+        server.copied.append(CopiedPath(source=copied.source, path=path, is_read_only=False, volume=root.volume))
+    services = ", ".join(client.name for client in clients)
+    server.findings.warn(
+        root.mount.node.location,
+        f"{root.origin} is mounted by {services}, so it is a network file system, served by the VM {server.vm_name}",
+        "inotify and Unix sockets do not work between services, only one may open an SQLite database in WAL mode, and an "
+        "exclusive flock fails on a file that is open only for reading",
+    )
 
 
 def _outer_first(first: Use, second: Use) -> tuple[Use, Use]:
@@ -96,23 +120,32 @@ def _mount_again(uses: Sequence[Use]) -> None:
 
 
 def _can_share(uses: Sequence[Use]) -> bool:
-    """Return whether the file server can serve these uses. Otherwise report why not."""
+    """Return whether one volume can serve these uses. Otherwise report why not."""
     for use in uses:
-        draft = use.mount.draft
-        other = next(each for each in reversed(uses) if each.mount.draft is not draft)
-        shared = f"{use.origin} is also mounted by {other.mount.draft.name}"
-        drop = f"drop it from {other.mount.draft.name} with {other.mount.override('skip')}"
         if not use.is_directory:
-            message = f"{shared}, but two VMs cannot share a copied file or a directory in memory"
-            draft.error(use.mount.node, message, f"mount a volume, or {drop}")
+            _, shared, drop = _other_use(use, uses)
+            message = f"{shared}, but two services cannot share a copied file or a directory in memory"
+            use.mount.draft.error(use.mount.node, message, f"mount a volume, or {drop}")
             return False
+    # A use without a volume is a read-only copy, or has been reported as invalid.
+    return bool(_root(uses).spec)
+
+
+def _other_use(use: Use, uses: Sequence[Use]) -> tuple[Use, str, str]:
+    """Return another service's use, a clause that names it, and one that says how to remove it."""
+    other = next(each for each in reversed(uses) if each.mount.draft is not use.mount.draft)
+    name = other.mount.draft.name
+    return other, f"{use.origin} is also mounted by {name}", f"drop it from {name} with {other.mount.override('skip')}"
+
+
+def _warn_of_risks(uses: Sequence[Use]) -> None:
+    for use in uses:
         if why := _risk(use):
+            draft, (other, shared, drop) = use.mount.draft, _other_use(use, uses)
             is_nested = use.bound is not None and other.bound is not None and use.bound.subpath != other.bound.subpath
             hint = f"to avoid that, {drop}" + (f", or give {draft.name} {use.mount.override('separate')}" if is_nested else "")
             draft.warn(use.mount.node, f"{shared}, but {why}", hint)
             draft.sharing_risks[_root(uses).volume] = f"{shared}, but {why} ({hint})"
-    # A use without a volume is a read-only copy, or has been reported as invalid.
-    return bool(_root(uses).spec)
 
 
 def _risk(use: Use) -> str:
@@ -131,7 +164,8 @@ def _root(uses: Sequence[Use]) -> Use:
     return min(uses, key=lambda use: (len(use.place), use.mount.is_read_only, not use.spec))
 
 
-def _share(uses: Sequence[Use], server: Draft) -> None:
+def _share(uses: Sequence[Use], server: Draft) -> CopiedPath | None:
+    """Replace the uses by mounts of a volume of `server`, and return the local files that belong into it."""
     root = _root(uses)
     assert root.spec is not None
     name, path = root.spec.name, f"{EXPORTS_DIRECTORY}/{root.spec.name}"
@@ -139,8 +173,7 @@ def _share(uses: Sequence[Use], server: Draft) -> None:
     sized = max((use.spec for use in uses if use.spec), key=lambda spec: (not spec.is_growing, spec.size_gib))
     volume = replace(root.spec, path=path, size_gib=sized.size_gib, is_growing=sized.is_growing, is_read_only=False)
     server.fields["volumes"] = (*server.fields.get("volumes", ()), volume)
-    if source := next((each.source for each in root.mount.draft.copied if each.path == root.mount.target), None):
-        server.copied.append(CopiedPath(source=source, path=path, is_read_only=False, volume=name))
+    copied = next((each for each in root.mount.draft.copied if each.path == root.mount.target), None)
     for use in uses:
         draft, target = use.mount.draft, use.spec.path if use.spec else use.mount.target
         mount = SharedMount(
@@ -149,16 +182,10 @@ def _share(uses: Sequence[Use], server: Draft) -> None:
             path=target,
             subpath=use.place.removeprefix(f"{root.place}/") if use.place.startswith(f"{root.place}/") else "",
             is_read_only=use.mount.is_read_only and use.bound is None,
-            is_copied=source is not None,
+            is_copied=copied is not None,
         )
         draft.guest["shared"] = tuple(dict.fromkeys((*draft.guest.get("shared", ()), mount)))
         draft.copied = [each for each in draft.copied if each.path != target]
         draft.fields["volumes"] = tuple(each for each in draft.fields.get("volumes", ()) if each.path != target)
         draft.fields["named_volumes"] = tuple(each.name for each in draft.fields["volumes"])
-    services = ", ".join(dict.fromkeys(use.mount.draft.name for use in uses))
-    server.findings.warn(
-        root.mount.node.location,
-        f"{root.origin} is mounted by {services}, so it is a network file system, served by the VM {server.vm_name}",
-        "inotify and Unix sockets do not work between services, only one may open an SQLite database in WAL mode, and an "
-        "exclusive flock fails on a file that is open only for reading",
-    )
+    return copied

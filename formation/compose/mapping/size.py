@@ -28,6 +28,8 @@ GUEST_OVERHEAD_MIB = 96
 _PAGE_OVERHEAD = 1 / 64
 _MEMORY_STEP_MIB = 64
 _LIMITED_MEMORY_MIB_MIN = 256
+# Docker's minimum.
+_CONTAINER_MEMORY_MIB_MIN = 6
 _CPU_PERIOD_DEFAULT_US = 100_000
 _RESOURCES = ("deploy", "resources")
 
@@ -41,6 +43,14 @@ def map_size(draft: Draft) -> None:
             draft.fields |= {name: high, "sizing": Sizing()}
     if "disk" in draft.settings:
         draft.fields["disk_gib"] = draft.setting("disk")
+
+
+def memory_limit_mib(draft: Draft) -> int:
+    """Return the limit of a container's memory, with the precedence of `map_size`; 0: it has none."""
+    limit_bytes = draft.node.value_at(*_RESOURCES, "limits", "memory") or draft.node.value_at("mem_limit", default=0)
+    if limit_bytes > 0 and not draft.own_setting("memory"):
+        return int(max(_CONTAINER_MEMORY_MIB_MIN, math.ceil(limit_bytes / MIB)))
+    return int(draft.fields["memory_mib"]) if "memory" in draft.settings else 0
 
 
 def _map_cpus(draft: Draft) -> Sizing:

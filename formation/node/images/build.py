@@ -266,7 +266,7 @@ async def with_heartbeat(on_progress: Callable[[BuildLine], None], work: Callabl
             await trio.sleep_until(last_report_s + HEARTBEAT_S)
             if trio.current_time() >= last_report_s + HEARTBEAT_S:
                 report(
-                    BuildProgress(step="log", text=f"(still building after {format_duration(trio.current_time() - started_s)})")
+                    BuildProgress(step="log", text=f"(still working after {format_duration(trio.current_time() - started_s)})")
                 )
 
     async with trio.open_nursery() as nursery:

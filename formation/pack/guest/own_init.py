@@ -24,14 +24,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from formation.core.model.guest_exec import BUSYBOX
+from formation.core.model.workload.container import INITS
 from formation.pack.manifest import ImageConfig, UserAccount
 from formation.pack.service_options import OPTIONS_SCOPE
 
-INITS = frozenset(
-    f"{folder}/{name}"
-    for folder in ("/sbin", "/usr/sbin", "/bin", "/usr/bin", "/lib/systemd", "/usr/lib/systemd")
-    for name in ("init", "systemd")
-)
 _HOME = "/run/formation/formation"
 # Without default dependencies, the agent starts first and stops last.
 _AGENT_UNIT = f"""[Unit]

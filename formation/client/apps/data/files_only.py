@@ -26,6 +26,7 @@ def with_files_only(target: Target, observed: Observed, services: Collection[str
     if release is None or not deployed:
         return Target(services=(), untouched=frozenset(vm.spec.app.service for vm in observed.members() if vm.spec.app))
     servers = {mount.server for each in deployed if each.spec.guest for mount in each.spec.guest.shared}
+    servers |= {each.spec.runs_in for each in deployed if each.spec.runs_in}
     active = {each.name for each in release.services if each in deployed or each.spec.name in servers}
     others = {*(each.name for each in release.services), *(vm.spec.app.service for vm in observed.members() if vm.spec.app)}
     kept = target_of_release(release, observed, untouched=others - active)

@@ -15,11 +15,12 @@ from formation.client.apps.waiting import ServiceError, Wait, Waiter
 from formation.client.session import run_program
 from formation.client.trees.guest import GuestTree
 from formation.client.vms import maintenance
+from formation.core.app import BindMount
 from formation.core.errors import ConflictError
-from formation.core.model.guest_exec import AGENT, Program
+from formation.core.model.guest_exec import AGENT, BUSYBOX, Program
 from formation.core.model.workload.copied import GUEST_HOME
 from formation.core.model.workload.trial import STABLE_S
-from formation.core.spec import VmPhase
+from formation.core.spec import Desired, VmPhase
 from formation.core.spec.mounts import mounted_at
 from formation.core.units import format_count, format_size
 
@@ -39,24 +40,30 @@ def _tree(session: Session, vm: ObservedVm, volume: str, subpath: str) -> GuestT
 
 
 class DataSteps:
-    """Boots VMs without their services, and transfers their data. The steps that follow start or stop them."""
+    """Transfers data. A VM other than an app VM boots without its service for that, and later steps start or stop it."""
 
     def __init__(self, session: Session, waiter: Waiter, report: Reporter, beat: Callable[[], None]) -> None:
         self._session, self._waiter, self._report, self._beat = session, waiter, report, beat
         self.edited: list[SendData] = []
         """The steps that have changed files which a service already had."""
+        self._sent: set[BindMount] = set()
 
     def send(self, step: SendData) -> Wait:
         """Merge the local files into a volume, or take back such a merge."""
         started_s, source = time.monotonic(), step.mount.source
-        yield from self._open(step.name)
+        yield from self._open(step.name, step.mount.volume)
+        if step.container and step.mount in self._sent:
+            return None
         vm = self._waiter.vms[step.name]
+        service = step.container or service_of(vm.spec)
         with self._transfer(vm, source, started_s) as on_progress:
             tree = _tree(self._session, vm, step.mount.volume, step.mount.subpath)
             if step.is_undo:
                 tree.undo(step.local.digest)
-                return self._report("done", service_of(vm.spec), f"took back the edits of {source}", since_s=started_s)
+                self._sent.add(step.mount)
+                return self._report("done", service, f"took back the edits of {source}", since_s=started_s)
             merge = tree.send(step.local, prefer=step.prefer, may_delete=step.may_delete, on_progress=on_progress)
+        self._sent.add(step.mount)
         if merge.has_changes and not merge.is_first:
             self.edited.append(step)
             # An edit is an update, but its node knows of no new definition to put on trial.
@@ -67,19 +74,36 @@ class DataSteps:
         if merge.replaced:
             done += f"; its own version of {format_count(len(merge.replaced), 'file')} is kept in {merge.replaced_path}"
         done = done if merge.has_changes else f"has all edits of {source}"
-        return self._report("done", service_of(vm.spec), done, since_s=started_s)
+        return self._report("done", service, done, since_s=started_s)
 
     def fetch(self, step: FetchData) -> Wait:
         """Bring the services' changes back to this machine."""
         started_s, source = time.monotonic(), step.mount.source
-        yield from self._open(step.name)
+        yield from self._open(step.name, step.mount.volume)
         vm = self._waiter.vms[step.name]
         with self._transfer(vm, source, started_s) as on_progress:
             tree = _tree(self._session, vm, step.mount.volume, step.mount.subpath)
             tree.fetch(Path(step.destination), excluded=step.excluded, prefer=step.prefer, on_progress=on_progress)
         self._report("done", service_of(vm.spec), f"wrote its changes to {source}", since_s=started_s)
 
-    def _open(self, name: str) -> Wait:
+    def _open(self, name: str, volume: str) -> Wait:
+        return self._await_mount(name, volume) if self._vm(name).spec.is_app_vm else self._boot_without_service(name)
+
+    def _await_mount(self, name: str, volume: str) -> Wait:
+        """Files that arrived before their volume would end up on the app VM's root disk."""
+        session, vm = self._session, self._vm(name)
+        vm_id, deadline_s = vm.record.vm_id, time.monotonic() + self._waiter.timeout_s(vm.spec)
+        check = Program(arguments=(BUSYBOX, "grep", "-qF", f" {mounted_at(vm.spec, volume)} ", "/proc/mounts"))
+        if vm.needs_start:
+            session.submit(maintenance.close_event(vm.record, Desired.RUNNING), vm_id)
+        while time.monotonic() < deadline_s:
+            is_ready = (vm := self._vm(name)).is_current and maintenance.runs_commands(vm.record)
+            if is_ready and not run_program(session.api, vm_id, check, permit=session.permit("vm.exec", vm_id)).status:
+                return
+            yield f"{name} to mount volume {volume}"
+        raise self._waiter.failure(vm, f"did not mount volume {volume}: {vm.record.status.rest or vm.reason or vm.phase}")
+
+    def _boot_without_service(self, name: str) -> Wait:
         vm, deadline_s = self._vm(name), time.monotonic() + maintenance.OPEN_TIMEOUT_S
         if maintenance.is_open(vm.record) and not vm.has_ended:
             return
@@ -107,7 +131,8 @@ class DataSteps:
 
         vm_id = vm.record.vm_id
         try:
-            run_program(self._session.api, vm_id, _RELEASE_MOUNTS, permit=self._session.permit("vm.exec", vm_id))
+            if not vm.spec.is_app_vm:
+                run_program(self._session.api, vm_id, _RELEASE_MOUNTS, permit=self._session.permit("vm.exec", vm_id))
             yield on_progress
         except ConflictError as exc:
             # Planning again would not help.

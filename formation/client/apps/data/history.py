@@ -1,20 +1,22 @@
-"""Reads from an app's releases what its bind mounts have become. Pure."""
+"""Reads from an app's releases what its bind mounts have become, and where its services run. Pure."""
 
 from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.observed import Observed, service_of
 from formation.compose import names
 from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.history import History
-from formation.core.app import AppRelease, was_reverted
+from formation.compose.mapping.grouping.container import unconfined
+from formation.core.app import AppRelease, Outcome, is_auxiliary, was_reverted
+from formation.core.spec import VmSpec
 
 _DIGESTED = re.compile(r".*-[a-z2-7]{6}")
 
@@ -30,7 +32,8 @@ def history_of(observed: Observed) -> History:
     services = [service for release in sorted(observed.releases, key=has_run) for service in release.services]
     recorded = (each for service in services for each in service.bind_mounts or ())
     newest = {service.name: service for service in services}
-    return History(
+    return dataclasses.replace(
+        _layout_of(observed),
         bind_mounts=tuple(replace(each, digest="") for each in recorded if not each.volume or each.volume in volumes),
         volumes=volumes,
         unrecorded_copies=frozenset(
@@ -43,9 +46,39 @@ def history_of(observed: Observed) -> History:
     )
 
 
-def as_deployed(app: AppDefinition, observed: Observed, *, unoffered: frozenset[Path] = frozenset()) -> AppDefinition:
-    """Return the app with the mounts that its earlier releases imply, and with what the caller has changed since loading it."""
-    history = dataclasses.replace(history_of(observed), unoffered=unoffered)
+def _layout_of(observed: Observed) -> History:
+    """The newest release counts even if it is unfinished, so that `up` completes an interrupted regrouping."""
+    releases = list(filter(has_run, observed.releases))
+    newest = releases[-1].services if releases else ()
+    specs = {service_of(vm.spec): vm.spec for vm in observed.members()} | {each.name: each.spec for each in newest}
+    specs = {name: spec for name, spec in specs.items() if not is_auxiliary(spec)}
+    containers = frozenset(name for name, spec in specs.items() if spec.runs_in)
+    # These join an existing app VM once their files allow it.
+    held_apart = {each.name for each in newest if containers and (each.spec.scaling or each.required_vm == "own")}
+    return History(
+        containers=containers,
+        own_vms=frozenset(specs.keys() - containers - held_apart),
+        served=frozenset(name for name, spec in specs.items() if spec.guest and spec.guest.shared) - containers,
+        unconfined=frozenset(name for name, spec in specs.items() if _is_unconfined(spec)),
+        is_down=bool(releases) and observed.releases[-1].outcome is Outcome.REMOVED,
+        nodes_without_app_vms=observed.nodes_without_app_vms or observed.nodes_without_sizing,
+    )
+
+
+def _is_unconfined(spec: VmSpec) -> bool:
+    options = spec.guest.container if spec.guest else UNSET
+    return options is UNSET or options == unconfined(options)
+
+
+def as_deployed(
+    app: AppDefinition,
+    observed: Observed,
+    *,
+    unoffered: frozenset[Path] = frozenset(),
+    obstacles: Mapping[str, str] | None = None,
+) -> AppDefinition:
+    """Return the app as its earlier releases imply, and with what the caller has changed since loading it."""
+    history = dataclasses.replace(history_of(observed), unoffered=unoffered, obstacles=obstacles or {})
     if app.with_history is None or history == History():
         return app
     fresh, mapped = app.with_history(History()), app.with_history(history)
@@ -55,12 +88,15 @@ def as_deployed(app: AppDefinition, observed: Observed, *, unoffered: frozenset[
         for each in mapped.services
         if each.name in given or each.name not in loaded
     ]
-    left_out = (name for name in app.inactive_services if name not in fresh.inactive_services)
+    left_out = [name for name in app.inactive_services if name not in fresh.inactive_services]
+    services = [each for each in services if each.name not in left_out]
+    known = {*loaded, *(each.name for each in services)}
     return dataclasses.replace(
         app,
-        services=(*services, *(each for name, each in given.items() if name not in loaded)),
-        volumes=(*mapped.volumes, *(each for each in app.volumes if each not in fresh.volumes)),
-        networks=(*mapped.networks, *(each for each in app.networks if each not in fresh.networks)),
+        services=(*services, *(each for name, each in given.items() if name not in known)),
+        app_vm=mapped.app_vm,
+        volumes=(*mapped.volumes, *(each for each in app.volumes if each not in (*fresh.volumes, *mapped.volumes))),
+        networks=(*mapped.networks, *(each for each in app.networks if each not in (*fresh.networks, *mapped.networks))),
         inactive_services=(*mapped.inactive_services, *left_out),
         warnings=mapped.warnings,
     )

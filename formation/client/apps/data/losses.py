@@ -68,6 +68,8 @@ def data_questions(target: Target, observed: Observed, *, moved: Collection[str]
 
 def _view(spec: VmSpec) -> _View:
     """Return a service's mounts by path."""
+    if spec.is_app_vm:
+        return {}
     guest = spec.guest or GuestOptions()
     view = dict.fromkeys([each.path for each in guest.tmpfs] + [each.path for each in guest.copied], _Files())
     view |= {each.path: _Files(each.name) for each in spec.volumes}

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.steps import Target
 from formation.compose.definition import AppDefinition
-from formation.core.app import AppRecord, ServiceRelease
+from formation.core.app import AppRecord, ServiceRelease, is_auxiliary, volume_paths
 
 
 class Renaming(NamedTuple):
@@ -83,9 +83,9 @@ def _former_origins(directory: Path, name: str) -> Iterator[str]:
 
 
 def _names(services: Sequence[ServiceRelease]) -> set[str]:
-    return {service.name for service in services}
+    return {service.name for service in services if not is_auxiliary(service.spec)}
 
 
 def _outline(services: Sequence[ServiceRelease]) -> dict[str, set[str]]:
     """Return the paths of each service's volumes. The names of volumes and of built images change with the app's."""
-    return {service.name: {volume.path for volume in service.spec.volumes} for service in services}
+    return {service.name: set(volume_paths(service.spec).values()) for service in services if not is_auxiliary(service.spec)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -33,6 +34,8 @@ class Request:
     prefer: Prefer | None = None
     unoffered: frozenset[Path] = frozenset()
     """The empty directories that become volumes, because no node will offer them."""
+    obstacles: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """Why services have turned out to need their own VMs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -39,7 +39,8 @@ def sharing_questions(
 
 
 def _shared(service: ServiceRelease) -> list[str]:
-    return list(dict.fromkeys(each.volume for each in (service.spec.guest.shared if service.spec.guest else ())))
+    guest = None if service.spec.runs_in else service.spec.guest
+    return list(dict.fromkeys(each.volume for each in (guest.shared if guest else ())))
 
 
 def _content(session: Session, volume: str, observed: Observed, local: Mapping[BindMount, LocalTree]) -> str:

@@ -108,8 +108,9 @@ def plan_transfers(
             f"what services write to {format_names(new, count_max=_NAMED_COUNT_MAX)} stays in volumes, with backups, and does "
             "not appear on this machine; for a live directory, set its mount to `host` in x-formation.mounts"
         )
-    for vm in (vm for service in active for vm in observed.members(service.name) if vm.is_up and not vm.spec.sleep_after_s):
-        if vm.spec.guest and any(each.volume for each in vm.spec.guest.copied):
+    for vm in (vm for service in active for vm in observed.members(service.name) if vm.is_up):
+        may_sleep = observed.enclosing(vm).spec.sleep_after_s
+        if not may_sleep and vm.spec.guest and any(each.volume for each in vm.spec.guest.copied):
             transfers.notes += unapplied_edits(session.api, session.signer, vm.record.vm_id)
     return transfers
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import chain
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.api.node import ShownNode
@@ -13,12 +15,22 @@ from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.observed import Observed, ObservedVm
 from formation.client.apps.planning.planner import plan_release
 from formation.client.apps.planning.release import request_for
-from formation.client.apps.planning.steps import AdoptVolumes, CreateVm, DeleteVm, Plan, Problem, RedefineVm, Target
+from formation.client.apps.planning.steps import (
+    AdoptVolumes,
+    AwaitVm,
+    CreateVm,
+    DeleteVm,
+    Plan,
+    Problem,
+    RedefineVm,
+    Step,
+    Target,
+)
 from formation.client.apps.session import Session
 from formation.core.model.restriction import permits
 from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
-from formation.core.spec import LOCAL_MESH_LABELS, Cordon, VmSpec
+from formation.core.spec import LOCAL_MESH_LABELS, PUBLISH_COUNT_MAX, Cordon, VmSpec
 from formation.core.spec.architectures import suits
 
 Placement = Mapping[str, tuple[str, ...]]
@@ -38,6 +50,8 @@ def plan_with_placement(
     nodes = {row["node_id"]: row for row in session.nodes()}
     free = {node_id: _free_of(row) for node_id, row in nodes.items()}
     candidates = [_candidate(session, spec, observed, nodes) for spec in _new_vms(plan)]
+    unrestricted = {each.spec.name: each.nodes for each in candidates}
+    candidates = [_with_ports(session, each, target) if each.spec.is_app_vm else each for each in candidates]
     found = _estimate(plan, observed, candidates, free)
     deleted = [
         observed.vms[step.name]
@@ -56,6 +70,10 @@ def plan_with_placement(
         found = _estimate(plan, observed, widened, free)
     reasons = dict.fromkeys(found.without_stand_in, "no node has capacity for a second VM")
     plan = plan_release(target, observed, restart_reasons=reasons, removes_first=removes_first, is_revert=is_revert)
+    for each in candidates:
+        usable, others = found.nodes.get(each.spec.name, ()), set(unrestricted[each.spec.name]) - set(each.nodes)
+        if usable and others.difference(usable):
+            plan = _created_on(max(usable, key=lambda node_id: free[node_id][1]), each.spec.name, plan)
     notes = [*plan.notes, *found.doubts]
     hosts = {vm.node_id for vm in observed.members()}.union(*found.nodes.values())
     notes += _mesh_notes(target, [row for node_id, row in nodes.items() if node_id in hosts])
@@ -64,11 +82,39 @@ def plan_with_placement(
     return plan, placement | {name: tuple(nodes[one]["name"] for one in ids) for name, ids in found.nodes.items()}
 
 
+def _with_ports(session: Session, app_vm: Candidate, target: Target) -> Candidate:
+    """Leave out the nodes on which a port of the containers is taken. An app VM is placed before it has any."""
+    ports = [port for each in target.services if each.spec.runs_in for port in each.spec.host_ports if port.host_port]
+    if not ports or not app_vm.nodes:
+        return app_vm
+    spec = replace(app_vm.spec, publish=tuple(replace(port, guest_port=port.host_port) for port in ports[:PUBLISH_COUNT_MAX]))
+    probe = replace(spec, is_app_vm=UNSET, volumes=(), named_volumes=(), shares=())
+    answer = session.api.ask_placement(session.sign(request_for(probe)).signed.raw)
+    verdicts = [each for each in answer["nodes"] if each["node_id"] in app_vm.nodes]
+    nodes = tuple(each["node_id"] for each in verdicts if each["fits"])
+    return dataclasses.replace(
+        app_vm, spec=spec, nodes=nodes, why_not="; ".join(f"{each['name']} {each['why']}" for each in verdicts)
+    )
+
+
+def _created_on(node_id: str, name: str, plan: Plan) -> Plan:
+    """Return the plan with a new VM tied to a node until it runs there."""
+
+    def tied(step: Step) -> list[Step]:
+        if not (isinstance(step, CreateVm) and step.spec.name == name):
+            return [step]
+        spec = replace(step.spec, require=step.spec.require | {NODE_ID_LABEL: node_id})
+        return [CreateVm(spec), AwaitVm(spec), RedefineVm(step.spec, has_trial=False, has_fresh_root=False)]
+
+    services = (dataclasses.replace(each, steps=tuple(chain(*map(tied, each.steps)))) for each in plan.services)
+    return dataclasses.replace(plan, services=tuple(services))
+
+
 def _withdrawn_folders(owner: str, plan: Plan, observed: Observed, pending: Collection[str]) -> Iterator[Problem]:
     """Check the folders of an earlier release, which knows their mount points but not their paths."""
     for spec in (step.spec for step in plan.steps if isinstance(step, CreateVm | RedefineVm)):
         labels = observed.node_labels.get(spec.require.get(NODE_ID_LABEL, ""), {})
-        for share in filter(is_folder, spec.shares):
+        for share in () if spec.is_app_vm else filter(is_folder, spec.shares):
             if share.name not in pending and (lacking := lacking_share((share,), labels, owner=owner)):
                 command = offer_command("PATH", owner, is_read_only=share.is_read_only)
                 message = f"{labels.get('node', 'its node')} offers {spec.name} no {lacking}"
@@ -77,7 +123,8 @@ def _withdrawn_folders(owner: str, plan: Plan, observed: Observed, pending: Coll
 
 def _mesh_notes(target: Target, hosts: Sequence[ShownNode]) -> Iterator[str]:
     """Name the nodes on which services cannot reach each other. Some apps work all the same, so this is no error."""
-    networks = [name for service in target.services for name in service.spec.networks]
+    joined = {(each.spec.runs_in or each.spec.name, name) for each in target.services for name in each.spec.networks}
+    networks = [name for _, name in joined]
     for node in hosts if len(set(networks)) < len(networks) else ():
         has_local_mesh = LOCAL_MESH_LABELS.items() <= node["labels"].items()
         if node.get("mesh") is None and not (has_local_mesh and len(hosts) == 1):
@@ -95,7 +142,7 @@ def _estimate(plan: Plan, observed: Observed, candidates: list[Candidate], free:
 
 
 def _new_vms(plan: Plan) -> list[VmSpec]:
-    specs = [step.spec for step in plan.steps if isinstance(step, CreateVm)]
+    specs = [step.spec for step in plan.steps if isinstance(step, CreateVm) and not step.spec.runs_in]
     return [spec for spec in specs if spec.scaling is None or spec.replica <= spec.scaling.replicas_min]
 
 
@@ -129,10 +176,10 @@ def _candidate(session: Session, spec: VmSpec, observed: Observed, known: Collec
 
 def _check_growth(plan: Plan, observed: Observed, free: dict[str, Amounts]) -> Iterator[Problem]:
     """Check that the VMs which stay on their nodes get their new sizes and ports there, and reserve the sizes in `free`."""
-    members = observed.members()
-    for spec in (step.spec for step in plan.steps if isinstance(step, RedefineVm)):
-        vm = observed.vms[spec.name]
-        if vm.node_id not in free:
+    members, created = observed.members(), {step.spec.name for step in plan.steps if isinstance(step, CreateVm)}
+    for spec in (step.spec for step in plan.steps if isinstance(step, CreateVm | RedefineVm)):
+        vm = observed.vms.get(spec.runs_in or spec.name)
+        if vm is None or vm.node_id not in free or vm.spec.name in created:
             continue
         move = f"formation vm migrate {spec.name} --to NODE"
         before, after = amounts_of(vm.spec), amounts_of(spec)

@@ -86,6 +86,8 @@ def estimate(candidates: Sequence[Candidate], free: Mapping[str, Amounts]) -> Es
 def _clear_shortages(candidates: Sequence[Candidate], free: Mapping[str, Amounts]) -> list[Problem]:
     """Return what no placement can solve: the VMs that are confined to a set of nodes need more than those have."""
     hint = "change its size or placement under x-formation, stop other VMs, or add a node; see formation node list"
+    if any(each.spec.is_app_vm for each in candidates):
+        hint += "; a service with `x-formation: {vm: own}` can run on another node than the app VM"
     # A job holds its vCPUs and memory only until it has finished.
     needs = {each.spec.name: (0, 0, each.needs[2]) if each.spec.job else each.needs for each in candidates}
     nowhere = {service_of(each.spec): each.why_not for each in candidates if not each.nodes}

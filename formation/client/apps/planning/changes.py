@@ -19,6 +19,7 @@ from formation.core.event import (
 )
 from formation.core.failover import policy_of
 from formation.core.model.copies import CopyPolicy
+from formation.core.model.workload.guest import GuestOptions
 from formation.core.share import hides_volume
 from formation.core.spec import PortMap, VmSpec, VolumeSpec, definition_of
 from formation.core.spec.architectures import image_fields, images_of
@@ -29,6 +30,8 @@ from formation.core.units import MIB, format_size
 _FIXED_FIELDS = ("gpus", "cpu_pin", "replica")
 # Parts of the definition that a running guest need not restart for.
 _LIVE_FIELDS = ("expose", "depends_on", "restart", "require", "apart", "spread")
+# An app VM has no limit, so its size mainly decides what it reserves.
+_LIVE_IN_APP_VM = ("vcpus", "memory_mib", "sizing")
 # The fields whose names a user would not recognise.
 _TITLES = {
     "env": "environment",
@@ -56,7 +59,7 @@ def definition_changes(has: VmSpec, wanted: VmSpec) -> list[str]:
 
 def needs_restart(has: VmSpec, wanted: VmSpec) -> bool:
     """Whether the definitions differ in a way that only a new boot applies."""
-    live = {name: getattr(wanted, name) for name in _LIVE_FIELDS}
+    live = {name: getattr(wanted, name) for name in (*_LIVE_FIELDS, *(_LIVE_IN_APP_VM if wanted.is_app_vm else ()))}
     live |= image_fields(images_of(wanted)) if _keeps_images(has, wanted) else {}
     return bool(definition_changes(replace(has, **live), wanted))
 
@@ -70,6 +73,14 @@ def fixed_changes(has: VmSpec, wanted: VmSpec) -> list[str]:
 
 def live_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]]:
     """Yield the differences that apply to a running VM, each with its event. Leaving a network is not among them."""
+    if not wanted.runs_in:
+        yield from _whole_vm_changes(has, wanted)
+    for name in wanted.networks:
+        if name not in has.networks:
+            yield f"joins network {name}", NetworkAttached(name=name)
+
+
+def _whole_vm_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]]:
     if (has.next_failover or policy_of(has)) != (policy := policy_of(wanted)):
         yield f"failover {f'after {policy.failover_s} s' if policy.failover_s else 'off'}", VmFailoverSet(policy=policy)
     if set(has.only_on) != set(wanted.only_on):
@@ -82,9 +93,6 @@ def live_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]]:
         yield f"root disk {has.disk_gib}GiB -> {wanted.disk_gib}GiB", VmResized(disk_gib=wanted.disk_gib)
     if wanted.is_root_growing and not has.is_root_growing:
         yield "root disk grows as needed", VmResized(is_root_growing=True)
-    for name in wanted.networks:
-        if name not in has.networks:
-            yield f"joins network {name}", NetworkAttached(name=name)
     sizes = {volume.name: volume.size_gib for volume in has.volumes}
     for volume in wanted.volumes:
         if volume.size_gib > (size_gib := sizes.get(volume.name, volume.size_gib)):
@@ -143,7 +151,7 @@ def _describe(name: str, has: VmSpec, wanted: VmSpec) -> str:
             return f"{'architectures' if _keeps_images(has, wanted) else 'image for'} {before} -> {after}"
         case "secrets" if wanted.guest and wanted.guest.copied:
             return "environment, secrets, configs or copied files"
-        case "guest" if has.guest and wanted.guest and replace(has.guest, bound=wanted.guest.bound) == wanted.guest:
+        case "guest" if has.guest and wanted.guest and _without_mounts(has.guest) == _without_mounts(wanted.guest):
             return "mounts"
         case "vcpus":
             return both("vCPUs", str)
@@ -156,6 +164,10 @@ def _describe(name: str, has: VmSpec, wanted: VmSpec) -> str:
         case "local_ports":
             return both("local ports", _ports_text)
     return _TITLES.get(name, name)
+
+
+def _without_mounts(guest: GuestOptions) -> GuestOptions:
+    return replace(guest, bound=(), shared=())
 
 
 def _ports_text(ports: Iterable[PortMap]) -> str:

@@ -25,7 +25,7 @@ def with_conditions(plans: Sequence[ServicePlan], services: Sequence[ServiceRele
     for name, plan in by_target.items():
         spec, started, waits = specs[plan.name], set[str](), list[AwaitVm]()
         for each in spec.depends_on:
-            if (other := by_target.get(each.name)) is None:
+            if (other := by_target.get(each.name)) is None or each.name == spec.runs_in:
                 continue
             vms = observed.members(other.name)
             if each.condition is Condition.STARTED and other.action in _STARTS and not _needs_port(spec, specs[other.name]):

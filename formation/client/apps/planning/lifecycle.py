@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Collection, Iterator, Mapping
 
 from formation.client.apps.planning.conditions import with_conditions
+from formation.client.apps.planning.containers import detach_volumes
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of, target_of
 from formation.client.apps.planning.planner import plan_removal, reachable, removal_order
 from formation.client.apps.planning.steps import Action, AwaitReplicas, AwaitVm, Plan, ServicePlan, StartVm, Step, StopVm
@@ -13,6 +14,7 @@ from formation.core.app import ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.member import Condition
 from formation.core.spec import Desired, VmPhase
+from formation.core.spec.containers import mounted_volumes
 
 Edges = Mapping[str, Collection[str]]
 
@@ -74,6 +76,7 @@ def plan_start(observed: Observed, services: Collection[str], *, is_restart: boo
         releases.append(ServiceRelease(name=name, spec=vms[0].spec))
     conditions = (each for release in releases for each in release.spec.depends_on)
     required = {each.name for each in conditions if each.is_required and each.condition is not Condition.STARTED}
+    required |= {each.spec.name for each in releases if each.spec.is_app_vm}
     optional = {each.name for each in releases if not must_run and target_of(each.spec) not in required}
     return Plan(
         services=tuple(
@@ -84,10 +87,24 @@ def plan_start(observed: Observed, services: Collection[str], *, is_restart: boo
 
 
 def plan_service_removal(observed: Observed, services: Collection[str]) -> Plan:
-    """Plan to delete the VMs of services. The app's release, routes and networks stay for the next `up`."""
-    others = {vm.spec.name for vm in observed.members() if service_of(vm.spec) not in services}
-    part = plan_removal(dataclasses.replace(observed, vms={k: vm for k, vm in observed.vms.items() if k not in others}))
-    return Plan(services=part.services, losses=part.losses)
+    """Plan to delete the VMs of services. The app's release, routes and networks stay for the next `up`.
+
+    An app VM goes with all of its containers. While it stays, it gives up the volumes that only the deleted ones mount.
+    """
+    app_vm, members = observed.app_vm, observed.members()
+    leaving = {
+        vm.spec.name: vm for vm in members if {service_of(vm.spec), service_of(observed.enclosing(vm).spec)} & {*services}
+    }
+    staying, last = [vm.spec for vm in members if vm.spec.runs_in and vm.spec.name not in leaving], list[Step]()
+    if app_vm is not None and staying:
+        unused = {name for vm in leaving.values() for name in mounted_volumes(vm.spec)}.difference(
+            *map(mounted_volumes, staying)
+        )
+        last = detach_volumes(app_vm, sorted(unused.intersection(app_vm.spec.named_volumes)), is_required=False)
+    elif app_vm is not None:
+        leaving[app_vm.spec.name] = app_vm
+    part = plan_removal(dataclasses.replace(observed, vms=leaving))
+    return Plan(services=part.services, last=tuple(last), losses=part.losses)
 
 
 def _needs_stop(vm: ObservedVm) -> bool:

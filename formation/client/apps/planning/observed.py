@@ -9,7 +9,6 @@ from formation.client.vms.condition import is_failing
 from formation.core.app import AppRecord, AppRelease, Outcome
 from formation.core.failover import failover_source
 from formation.core.model.ingress import Publication
-from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
 
@@ -110,15 +109,16 @@ class ObservedVm:
     @property
     def has_copies(self) -> bool:
         """Whether it has named volumes that are copied, and disks to take a point of."""
-        return self.spec.copies is not None and self.spec.copies.count > 0 and self._has_named_disks
+        return self.spec.copies is not None and self.spec.copies.count > 0 and self.has_named_disks
 
     @property
     def needs_last_point(self) -> bool:
         """Whether the backups of its named volumes would lack their last writes if it were simply deleted."""
-        return self.has_copies or (self.has_points and self._has_named_disks)
+        return self.has_copies or (self.has_points and self.has_named_disks)
 
     @property
-    def _has_named_disks(self) -> bool:
+    def has_named_disks(self) -> bool:
+        """Whether a reachable node has named volumes of it."""
         has = self.record.status.has
         return has is not None and has.disk_gib > 0 and self.phase is not VmPhase.UNKNOWN and bool(self.spec.named_volumes)
 
@@ -175,6 +175,7 @@ class Observed:
     """Maps a node's id to its labels."""
     nodes_without_sizing: tuple[str, ...] = ()
     """The names of the members whose version keeps all sizes fixed."""
+    nodes_without_app_vms: tuple[str, ...] = ()
     are_ports_routed: bool = False
     """Whether the connected node answers on the ports of services that run elsewhere."""
     foreign_ports: Mapping[str, str] = field(default_factory=dict)
@@ -203,6 +204,22 @@ class Observed:
                 return release if release.outcome is Outcome.APPLIED else None
         return None
 
+    @property
+    def app_vm(self) -> ObservedVm | None:
+        """The VM in which the app's containers run."""
+        return next((vm for vm in self.members() if vm.spec.is_app_vm), None)
+
+    def enclosing(self, vm: ObservedVm) -> ObservedVm:
+        """Return the VM that has a service's disks: its app VM, or else its own."""
+        return self.vms.get(vm.spec.runs_in or "", vm)
+
+    def home_of(self, name: str) -> str:
+        """Return the id of the node that has a volume's data; empty if none does."""
+        if (volume := self.volumes.get(name)) is None:
+            return ""
+        vm = self.vm_by_id(volume.vm_id)
+        return vm.node_id if vm and vm.node_id else volume.node_id
+
     def members(self, service: str | None = None) -> list[ObservedVm]:
         """Return the VMs of the app or of one of its services, including stand-ins, by replica number and name."""
         found = [
@@ -220,11 +237,6 @@ class Observed:
 def has_failed(release: AppRelease) -> bool:
     """Whether a release failed or was reverted. `down` replaces that outcome, but keeps the reason."""
     return release.outcome in (Outcome.REVERTED, Outcome.FAILED) or bool(release.reason)
-
-
-def is_file_server(spec: VmSpec) -> bool:
-    """Whether a VM serves its app's shared volumes, and is therefore in no Compose file."""
-    return any(volume.path.startswith(f"{EXPORTS_DIRECTORY}/") for volume in spec.volumes)
 
 
 def service_of(spec: VmSpec) -> str:

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.conditions import with_conditions
 from formation.client.apps.planning.conflicts import find_conflicts, own_targets, port_warnings
+from formation.client.apps.planning.containers import ContainerPlanner, detach_volumes
+from formation.client.apps.planning.grouping import namespace_owners
 from formation.client.apps.planning.observed import Observed, ObservedVm, ObservedVolume, service_of, target_of
 from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.service_planner import ServicePlanner, lost_with, retire
@@ -38,6 +40,7 @@ from formation.core.app import ServiceRelease
 from formation.core.event.volumes import VolumeDetached
 from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.spec import Desired, VmPhase, VmSpec
+from formation.core.spec.containers import mounted_volumes
 
 
 def plan_release(
@@ -60,8 +63,14 @@ def plan_release(
     problems = list(find_conflicts(target, services, observed))
     wanted = {spec.name: spec for service in services for spec in replicas_of(service.spec)}
     surplus = [vm for vm in removal_order(observed.members()) if _is_surplus(vm, wanted, target)]
-    early = [vm for vm in surplus if removes_first or _is_in_the_way(vm, wanted)]
-    first: list[Step] = [CreateNetwork(name) for name in missing_networks(target, observed)]
+    containers = ContainerPlanner(target, wanted, observed)
+    problems += containers.problems()
+    early = [
+        vm
+        for vm in removal_order(observed.members())
+        if containers.must_go_first(vm) or (vm in surplus and (removes_first or _is_in_the_way(vm, wanted)))
+    ]
+    first = [*containers.backups(early), *(CreateNetwork(name) for name in missing_networks(target, observed))]
     first += [AdoptVolumes(vm.spec.name, vm.record.vm_id) for vm in adopted]
     growing = {volume.name for spec in wanted.values() for volume in spec.volumes if volume.is_growing}
     first += [
@@ -69,28 +78,11 @@ def plan_release(
         for name, size_gib in target.volumes.items()
         if name not in observed.volumes
     ]
-    remaining = {name: vm for name, vm in observed.vms.items() if vm not in early}
-    for vm in removal_order(observed.members()):
-        if (volume := _lost_shared_volume(vm, target, observed)) and service_of(vm.spec) in target.untouched:
-            message = f"{vm.spec.name} is not being deployed, but would lose the shared volume {volume}"
-            problems.append(Problem(message, f"deploy it too, or delete it: formation vm delete {vm.spec.name}"))
-        is_leaving = volume or _has_transfer(vm, target)
-        is_running = vm.node_id and vm.phase is not VmPhase.UNKNOWN and not vm.is_finished
-        if is_leaving and is_running and service_of(vm.spec) not in target.untouched:
-            first.append(StopVm(vm.spec.name))
-            remaining |= {} if vm in early else {vm.spec.name: _stopped(vm, vm.spec)}
-    for fetch in (each for each in target.fetches if each.name in observed.vms):
-        if fetch.mount.volume in (vm := observed.vms[fetch.name]).spec.named_volumes:
-            first += [fetch, StopVm(fetch.name)]
-            remaining |= {} if vm in early else {fetch.name: _stopped(vm, vm.spec)}
-    used = {name for spec in wanted.values() for name in spec.named_volumes}
-    first += [step for vm in early for step in retire(vm, has_successor=not used.isdisjoint(vm.spec.named_volumes))]
-    for vm in observed.members():
-        if vm not in early and service_of(vm.spec) not in target.untouched:
-            remaining[vm.spec.name] = _give_up_volumes(remaining[vm.spec.name], wanted, first)
-    rest = dataclasses.replace(observed, vms=remaining)
+    problems += _cut_off_clients(target, observed)
+    rest = _make_way(containers, early, first)
 
-    plans, losses, notes = list[ServicePlan](), [loss for vm in surplus for loss in lost_with(vm)], list(target.notes)
+    deleted = [*surplus, *(vm for vm in early if vm not in surplus)]
+    plans, losses, notes = list[ServicePlan](), [loss for vm in deleted for loss in lost_with(vm)], list(target.notes)
     losses += [f"the VM {vm.spec.name} with its root disk; the app takes over its volumes" for vm in adopted]
     notes += port_warnings(services, observed)
     for service, after in _in_order(services, rest, is_revert=is_revert):
@@ -99,6 +91,10 @@ def plan_release(
         plan = planner.plan()
         if plan.action is Action.KEEP and any(service_of(vm.spec) == service.name for vm in surplus):
             plan = dataclasses.replace(plan, action=Action.CHANGE, changes=("replicas",))
+        elif service.name in containers.moves:
+            plan = dataclasses.replace(plan, action=Action.REPLACE, why=containers.moves[service.name])
+        elif service.spec.runs_in and plan.action in (Action.START, Action.UPDATE):
+            plan = dataclasses.replace(plan, why=containers.why_stopped(observed.vms[service.spec.name]) or plan.why)
         plans.append(dataclasses.replace(plan, after=after))
         problems += planner.problems
         losses += planner.losses
@@ -106,11 +102,11 @@ def plan_release(
     plans = plans if is_revert else with_conditions(plans, services, rest)
     for name in dict.fromkeys(service_of(vm.spec) for vm in surplus):
         if all(service.name != name for service in services):
-            kept = ", ".join(volume for vm in observed.members(name) for volume in vm.spec.named_volumes)
+            kept = ", ".join(volume for vm in observed.members(name) for volume in _data_of(vm.spec))
             plans.append(ServicePlan(name=name, action=Action.REMOVE, why=f"keeps the data in {kept}" if kept else ""))
 
     last = [*_removed_routes(target, observed), *(step for vm in surplus if vm not in early for step in retire(vm))]
-    last += _leftovers(target, observed)
+    last += [*containers.last_steps(), *_leftovers(target, observed)]
     return Plan(
         first=tuple(first),
         services=tuple(plans),
@@ -119,6 +115,60 @@ def plan_release(
         losses=tuple(losses),
         notes=tuple(notes),
     )
+
+
+def _make_way(containers: ContainerPlanner, early: Sequence[ObservedVm], first: list[Step]) -> Observed:
+    """Add the steps that stop VMs, delete the `early` ones and free volumes. Return the account as it is afterwards."""
+    target, wanted, observed = containers.target, containers.wanted, containers.observed
+    touched = [vm for vm in removal_order(observed.members()) if service_of(vm.spec) not in target.untouched]
+    vms = dict(observed.vms)
+
+    def stop(vm: ObservedVm) -> None:
+        first.append(StopVm(vm.spec.name))
+        vms[vm.spec.name] = _stopped(vm, vm.spec)
+
+    for vm in touched:
+        if vm.spec.runs_in:
+            must_stop = vm in early or bool(containers.why_stopped(vm))
+        else:
+            must_stop = (
+                containers.must_go_first(vm) or bool(_lost_shared_volume(vm, target, observed)) or _has_transfer(vm, target)
+            )
+        if must_stop and vm.node_id and vm.phase is not VmPhase.UNKNOWN and not _is_done(vm):
+            stop(vm)
+    for fetch in (each for each in target.fetches if each.name in observed.vms):
+        if fetch.mount.volume in (vm := observed.vms[fetch.name]).spec.named_volumes:
+            first.append(fetch)
+            if not vm.spec.is_app_vm:
+                stop(vm)
+    used = {name for spec in wanted.values() for name in spec.named_volumes}
+    for vm in early:
+        first += retire(vm, has_successor=not used.isdisjoint(vm.spec.named_volumes))
+        del vms[vm.spec.name]
+    for name in (vm.spec.name for vm in touched if vm not in early):
+        if (vm := vms[name]).spec.is_app_vm:
+            first += detach_volumes(vm, containers.early_volumes, is_required=True)
+            spec = _without_volumes(vm.spec, containers.early_volumes)
+            vms[name] = dataclasses.replace(vm, record=replace(vm.record, spec=spec))
+        else:
+            vms[name] = _give_up_volumes(vm, wanted, first)
+    return dataclasses.replace(observed, vms=vms)
+
+
+def _is_done(vm: ObservedVm) -> bool:
+    return vm.is_finished and not (vm.spec.runs_in and vm.is_idle)
+
+
+def _cut_off_clients(target: Target, observed: Observed) -> Iterator[Problem]:
+    for vm in observed.members():
+        is_kept = service_of(vm.spec) in target.untouched and not vm.spec.runs_in
+        if is_kept and (volume := _lost_shared_volume(vm, target, observed)):
+            message = f"{vm.spec.name} is not being deployed, but would lose the shared volume {volume}"
+            yield Problem(message, f"deploy it too, or delete it: formation vm delete {vm.spec.name}")
+
+
+def _data_of(spec: VmSpec) -> list[str]:
+    return [*spec.named_volumes, *sorted(mounted_volumes(spec))]
 
 
 def plan_removal(observed: Observed) -> Plan:
@@ -195,12 +245,15 @@ def _give_up_volumes(vm: ObservedVm, wanted: Mapping[str, VmSpec], steps: list[S
         return vm
     steps += [StopVm(spec.name), *([TakePoint(spec.name)] if vm.has_copies else [])]
     steps += [ChangeVm(spec.name, VolumeDetached(name=name)) for name in moving]
-    spec = replace(
+    return _stopped(vm, _without_volumes(spec, moving))
+
+
+def _without_volumes(spec: VmSpec, names: Collection[str]) -> VmSpec:
+    return replace(
         spec,
-        volumes=tuple(volume for volume in spec.volumes if volume.name not in moving),
-        named_volumes=tuple(name for name in spec.named_volumes if name not in moving),
+        volumes=tuple(volume for volume in spec.volumes if volume.name not in names),
+        named_volumes=tuple(name for name in spec.named_volumes if name not in names),
     )
-    return _stopped(vm, spec)
 
 
 def _stopped(vm: ObservedVm, spec: VmSpec) -> ObservedVm:
@@ -236,8 +289,10 @@ def _in_order(
         for service in services
     }
     if is_revert:
-        # A service cannot boot before its dependencies, so those that are down still go first.
+        # A service cannot boot before its dependencies, so those that are down, or that it runs in, still go first.
         down = {name for name in after if not _is_up(observed.members(name))}
+        owners = {name for service in services for name in (service.spec.runs_in, *namespace_owners(service.spec))}
+        down |= {service.name for service in services if service.spec.name in owners}
         edges = [(name, other) for name, others in after.items() for other in others]
         after = {name: others & down for name, others in after.items()}
         for user, needed in edges:

@@ -49,7 +49,10 @@ class Resolved:
 
 
 def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRelease:
-    """Return a service's part of a release. Raises UsageError."""
+    """Return a service's part of a release. Raises UsageError.
+
+    The spec is that of a separate VM. `grouping` makes a container of it, and completes an app VM.
+    """
     fields, image = dict(service.fields), resolved.image
     exposed = [(int(port), str(transport)) for port, transport in image.get("expose") or ()]
     published = tuple(fields.get("publish", ()))
@@ -79,6 +82,10 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
         has_fixed_port = any(port.host_port for port in (*published, *fields.get("local_ports", ())))
         fields |= {"name": f"{scaling.service}-1", "replica": 1, "spread": fields.get("spread") or scaling.service}
         fields["apart"] = fields.get("apart") or (scaling.service if has_fixed_port else "")
+    # These volumes count against the limit of the app VM.
+    moved = {name: fields.pop(name) for name in ("volumes", "named_volumes") if is_grouped(service)}
+    if moved:
+        image = {**image, "other_images": {}}
     try:
         spec = request_of(image, **fields).spec
         if "disk_gib" not in fields and spec.disk_gib == UNSTATED_DISK_GIB:
@@ -90,7 +97,8 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
         raise UsageError(f"{service.location}: service {service.name}: {exc.message}", hint=exc.hint) from exc
     return ServiceRelease(
         name=service.name,
-        spec=spec,
+        spec=replace(spec, **moved),
+        required_vm=service.grouping.required_vm or UNSET,
         aliases=dict(service.aliases),
         routes=service.routes,
         node_ports=service.node_ports or msgspec.UNSET,
@@ -105,6 +113,11 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
             for each in service.bind_mounts
         ),
     )
+
+
+def is_grouped(service: ServiceDefinition) -> bool:
+    """Whether a service is a container or an app VM."""
+    return service.container is not None or "is_app_vm" in service.fields
 
 
 def replicas_of(spec: VmSpec) -> Sequence[VmSpec]:
@@ -140,7 +153,7 @@ def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Seq
     Jobs and replicas get none: they often use a database's image only for its client, and replicas cannot have named volumes.
     """
     fields = service.fields
-    if fields.get("job") is not None or fields.get("scaling") is not None:
+    if (fields.get("job") is not None and not service.lends_volumes) or fields.get("scaling") is not None:
         return
     guest = fields.get("guest") or GuestOptions()
     mounts = (*fields.get("volumes", ()), *fields.get("shares", ()), *guest.tmpfs, *guest.shared, *copied)
@@ -150,7 +163,7 @@ def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Seq
     for path in sorted({path.rstrip("/") for path in paths} - {""}):
         if _is_in_memory(path) or any(f"{path}/".startswith(f"{other.rstrip('/')}/") for other in covered):
             continue
-        if (count := count + 1) > VOLUME_COUNT_MAX:
+        if (count := count + 1) > VOLUME_COUNT_MAX and service.container is None:
             raise UsageError(
                 f"{service.location}: service {service.name} needs more than {VOLUME_COUNT_MAX} volumes with {path}",
                 hint="mount one volume at a common parent directory, or a tmpfs where the data need not last",

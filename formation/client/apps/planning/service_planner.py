@@ -15,7 +15,8 @@ from collections.abc import Collection, Iterator, Sequence
 from msgspec.structs import replace
 
 from formation.client.apps.planning import changes
-from formation.client.apps.planning.observed import Observed, ObservedVm, is_file_server, target_of
+from formation.client.apps.planning.grouping import namespace_owners
+from formation.client.apps.planning.observed import Observed, ObservedVm, target_of
 from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.steps import (
     Action,
@@ -37,7 +38,7 @@ from formation.client.apps.planning.steps import (
     TakePoint,
     Target,
 )
-from formation.core.app import ServiceRelease
+from formation.core.app import ServiceRelease, is_file_server
 from formation.core.event import NetworkDetached, VmFailoverSet, VmScaled, VmSleepSet
 from formation.core.event.volumes import VolumeDetached
 from formation.core.failover import policy_of, runs_when_cut_off
@@ -46,6 +47,7 @@ from formation.core.model.restriction import permits
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, VmSpec, WhenCutOff
 from formation.core.spec.architectures import images_of, running_architecture
+from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.mounts import seen_at
 
 # A service shows the first of these that applies to one of its VMs.
@@ -64,10 +66,15 @@ class ServicePlanner:
         self._service, self._target, self._observed = service, target, observed
         self._restart_reason = restart_reason
         self._restarts_with = [name for name in target.restarts_with.get(service.name, ()) if name in updated]
+        owners = namespace_owners(service.spec)
+        self._restarts_with += [each.name for each in target.services if each.spec.name in owners and each.name in updated]
         members = observed.members(service.name)
         self._vms = {vm.spec.name: vm for vm in members if not vm.spec.stands_in_for}
         self._stand_ins = [vm for vm in members if vm.spec.stands_in_for]
-        self._specs = [self._with_default_policy(self._with_real_sizes(spec)) for spec in replicas_of(service.spec)]
+        self._specs = [
+            self._with_default_policy(self._with_real_sizes(spec))
+            for spec in replicas_of(self._with_added_mounts(service.spec))
+        ]
         self._early: list[Step] = []
         """What needs no restart, and the new version may depend on."""
         self._main: list[Step] = []
@@ -114,6 +121,16 @@ class ServicePlanner:
             why=self._why,
         )
 
+    def _with_added_mounts(self, spec: VmSpec) -> VmSpec:
+        """A container keeps a volume that its owner has added by hand, as a VM does."""
+        vm = self._vms.get(spec.name)
+        if vm is None or not (spec.runs_in and spec.guest and vm.spec.guest):
+            return spec
+        outer = self._observed.enclosing(vm).spec
+        added = {each.name for each in outer.volumes}.difference(outer.named_volumes)
+        mounts = (*spec.guest.shared, *(each for each in vm.spec.guest.shared if each.volume in added))
+        return replace(spec, guest=replace(spec.guest, shared=mounts))
+
     def _with_real_sizes(self, spec: VmSpec) -> VmSpec:
         """Volumes do not shrink, and the file does not decide the size of an external one."""
         volumes = []
@@ -142,16 +159,22 @@ class ServicePlanner:
     def _create(self, spec: VmSpec) -> None:
         self._created.add(spec.name)
         sends, has_succeeded = self._sends(spec), self._service.name in self._target.succeeded
-        self._main += [*self._points_before_job(spec), CreateVm(spec, has_succeeded, is_stopped=bool(sends))]
+        self._main += [] if has_succeeded else self._points_before_job(spec)
+        if spec.runs_in:
+            self._main += [*self._points_of_container(spec), *sends]
+            sends = []
+        self._main.append(CreateVm(spec, has_succeeded, is_stopped=bool(sends)))
         if spec.scaling is None:
             self._main += [SetAliases(network, spec.name, names) for network, names in self._service.aliases.items() if names]
             self._main += [*sends, StartVm(spec.name)] if sends else []
             self._main.append(AwaitVm(spec, must_serve=any(vm.is_serving for vm in self._vms.values())))
 
     def _sends(self, spec: VmSpec) -> list[SendData]:
-        return [
-            dataclasses.replace(each, name=spec.name) for each in self._target.sends if each.mount.volume in spec.named_volumes
-        ]
+        if spec.runs_in:
+            own = (each for each in self._target.sends if each.mount.volume in mounted_volumes(spec))
+            return [dataclasses.replace(each, name=spec.runs_in, container=self._service.name) for each in own]
+        volumes = () if spec.is_app_vm else spec.named_volumes
+        return [dataclasses.replace(each, name=spec.name) for each in self._target.sends if each.mount.volume in volumes]
 
     def _plan_existing(self, vm: ObservedVm, spec: VmSpec) -> None:
         redefined = changes.definition_changes(vm.spec, spec)
@@ -165,6 +188,9 @@ class ServicePlanner:
             self._create(spec)
             return
         self._plan_live_changes(vm, spec)
+        if spec.is_app_vm:
+            self._plan_app_vm(vm, spec)
+            return
         detached, attached = changes.volume_changes(vm.spec, spec)
         self._changes += [*redefined, *(f"detaches volume {each.name} from {seen_at(vm.spec, each)}" for each in detached)]
         self._changes += [f"mounts volume {each.name} at {seen_at(spec, each)}" for each in attached]
@@ -189,7 +215,7 @@ class ServicePlanner:
         self._updated.append(vm)
         steps: list[Step] = [*self._points_before_job(spec)]
         steps += [StopVm(spec.name)] if detached or attached or sends else []
-        steps += [TakePoint(spec.name)] if vm.has_copies else []
+        steps += [TakePoint(spec.name)] if vm.has_copies else self._points_of_container(spec)
         steps += [ChangeVm(spec.name, VolumeDetached(name=volume.name)) for volume in detached]
         steps += [AttachVolume(spec.name, volume) for volume in attached]
         if redefined:
@@ -199,9 +225,33 @@ class ServicePlanner:
         steps += [*sends, StartVm(spec.name)]
         self._main += steps if vm.is_standby else [*steps, AwaitVm(spec, must_serve=vm.is_serving and bool(spec.scaling))]
 
+    def _plan_app_vm(self, vm: ObservedVm, spec: VmSpec) -> None:
+        """Its root disk has the containers' files, so it is never a fresh one. `containers` plans when volumes leave."""
+        detached, attached = changes.volume_changes(vm.spec, spec)
+        redefined, steps = changes.definition_changes(vm.spec, spec), list[Step]()
+        for text in (*redefined, *(f"detaches volume {each.name}" for each in detached)):
+            self._note_change(text)
+        if changes.needs_restart(vm.spec, spec):
+            self._actions.add(Action.UPDATE)
+            self._updated.append(vm)
+            steps.append(StopVm(spec.name))
+        for volume in attached:
+            self._note_change(f"attaches volume {volume.name}")
+            steps.append(AttachVolume(spec.name, volume))
+        if redefined:
+            steps.append(RedefineVm(spec, has_trial=False, has_fresh_root=False))
+        if steps:
+            self._main += [*steps, StartVm(spec.name), AwaitVm(spec)]
+        else:
+            self._plan_repair(vm, spec)
+
     def _why_replaced(self, vm: ObservedVm, spec: VmSpec) -> str:
         """Return why the VM must make way for a new one. If its data prevents that, record the problem instead."""
         name, kept = spec.name, [volume for volume in vm.spec.named_volumes if volume in spec.named_volumes]
+        if self._service.name in self._target.succeeded and vm.needs_start and not vm.has_completed:
+            return "an interruption has left its success unrecorded"
+        if spec.runs_in:
+            return ""
         if vm.phase is VmPhase.UNKNOWN:
             if not vm.spec.volumes and not vm.spec.snapshots:
                 return f"its node {vm.node} is unreachable"
@@ -368,6 +418,10 @@ class ServicePlanner:
         spec = self._specs[0]
         if spec.job is not None:
             return "it is a job"
+        if spec.is_app_vm:
+            return "its host directories or its image change, so all of its services restart too"
+        if namespace_owners(spec) or any(spec.name in namespace_owners(each.spec) for each in self._target.services):
+            return "it shares a namespace with another service"
         if is_file_server(spec):
             return "it is the file server, so the services that share its volumes wait meanwhile"
         if why := self._why_other_data():
@@ -384,7 +438,7 @@ class ServicePlanner:
         """Return why a stand-in would not have the service's data, by its new definition or by one that runs."""
         specs = [self._specs[0], *(vm.spec for vm in (*self._vms.values(), *self._stand_ins))]
         guests = [spec.guest or GuestOptions() for spec in specs]
-        if volumes := [volume.name for spec in specs for volume in spec.volumes]:
+        if volumes := [volume.name for spec in specs for volume in spec.volumes] or self._unshared_volumes(specs):
             return f"its data is in volume {volumes[0]}"
         if any(not share.is_read_only for spec in specs for share in spec.shares):
             return "it writes to a shared directory"
@@ -394,6 +448,14 @@ class ServicePlanner:
             return "its shared volumes change"
         return ""
 
+    def _unshared_volumes(self, specs: Sequence[VmSpec]) -> list[str]:
+        """Return the volumes that are about to get files, and those in which a container expects no second writer."""
+        left_out = {self._service.name, *self._target.untouched}
+        shared = {name for each in self._target.services if each.name not in left_out for name in mounted_volumes(each.spec)}
+        guests = (spec.guest for spec in specs if spec.runs_in and spec.guest and spec.guest.writes_to_shared)
+        written = [each.volume for guest in guests for each in guest.shared if not each.is_read_only]
+        return [each.mount.volume for each in self._sends(specs[0])] + [name for name in written if name not in shared]
+
     def _stand_in(self, spec: VmSpec) -> VmSpec:
         return replace(
             spec,
@@ -401,7 +463,7 @@ class ServicePlanner:
             publish=tuple(PortMap(port.guest_port, port.transport, 0) for port in spec.publish),
             local_ports=(),
             copies=None,
-            failover_s=FAILOVER_S_DEFAULT,
+            failover_s=0 if spec.runs_in else FAILOVER_S_DEFAULT,
             when_cut_off=None,
             apart="",
             replica=0,
@@ -422,8 +484,15 @@ class ServicePlanner:
         names = [each.name for each in spec.depends_on] if spec.job is not None and not spec.job.schedule else []
         for name in names:
             names += [each.name for each in specs[name].depends_on if each.name not in names] if name in specs else []
-            if (vm := self._observed.vms.get(name)) is not None and vm.has_copies:
-                yield TakePoint(name)
+            if (vm := self._observed.vms.get(name)) is not None and not vm.spec.is_app_vm:
+                yield from [TakePoint(name)] if vm.has_copies else self._points_of_container(vm.spec)
+
+    def _points_of_container(self, spec: VmSpec) -> list[Step]:
+        """A release takes one point of the app VM, before the first container that could change its data."""
+        outer = self._observed.vms.get(spec.runs_in or "")
+        if outer is None or not outer.has_copies or mounted_volumes(spec).isdisjoint(outer.spec.named_volumes):
+            return []
+        return [TakePoint(outer.spec.name, container=spec.name)]
 
     def _note_change(self, text: str) -> None:
         self._actions.add(Action.CHANGE)
@@ -436,7 +505,8 @@ def retire(vm: ObservedVm, *, stops_first: bool = False, has_successor: bool = F
     name = vm.spec.name
     if vm.needs_last_point:
         return [StopVm(name), TakePoint(name, is_kept=False, is_required=has_successor and vm.has_copies), DeleteVm(name)]
-    return [StopVm(name), DeleteVm(name)] if stops_first and vm.node_id else [DeleteVm(name)]
+    # A container's volumes may be detached next.
+    return [StopVm(name), DeleteVm(name)] if (stops_first or mounted_volumes(vm.spec)) and vm.node_id else [DeleteVm(name)]
 
 
 def lost_with(vm: ObservedVm) -> list[str]:
@@ -456,7 +526,7 @@ def _without_start(step: Step) -> list[Step]:
         return [dataclasses.replace(step, is_stopped=True)]
     if isinstance(step, RedefineVm):
         return [StopVm(step.spec.name), step]
-    if isinstance(step, SendData):
+    if isinstance(step, SendData) and not step.container:
         return [step, StopVm(step.name)]
     return [] if isinstance(step, StartVm | AwaitVm | AwaitReplicas) else [step]
 

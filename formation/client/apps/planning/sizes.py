@@ -30,6 +30,9 @@ def with_usable_sizes(
     """Return the services with the sizes that they get, and notes on those that differ from their files."""
     found, fixed, notes = [], [], []
     for written in services:
+        if written.spec.runs_in:
+            found.append(written)
+            continue
         has = next((vm.spec for vm in observed.members(written.name) if not vm.spec.stands_in_for), None)
         service = replace(written, spec=_with_real_growth(written.spec, has, observed, is_recreated=written.name in recreated))
         notes += [

@@ -83,10 +83,12 @@ class RedefineVm(Step):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SendData(Step):
-    """Boot a VM without its service, and merge local files into one of its volumes."""
+    """Merge local files into a volume. Its VM boots without its service for that, unless it is an app VM."""
 
     name: str = ""
     """The VM. The planner fills it in."""
+    container: str = ""
+    """The service that needs the files, if the VM is an app VM. Each user of a volume has this step, and the first one acts."""
     mount: BindMount
     local: LocalTree = field(repr=False, compare=False)
     text: str
@@ -99,7 +101,7 @@ class SendData(Step):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FetchData(Step):
-    """Boot a VM without its service, and merge the changes in one of its volumes into a local directory."""
+    """Merge the changes in a volume into a local directory. Its VM runs as for `SendData`."""
 
     name: str
     mount: BindMount
@@ -151,6 +153,8 @@ class TakePoint(Step):
     """Whether the point is named after the release, so that it does not expire soon."""
     is_required: bool = True
     """Whether the release goes on to use the data, so that a failure stops it."""
+    container: str = ""
+    """The container whose data is about to change, if the VM is an app VM."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,6 +246,8 @@ class Target:
     fetches: tuple[FetchData, ...] = ()
     notes: tuple[str, ...] = ()
     """How it differs from its files."""
+    grouping_reasons: Mapping[str, str] = field(default_factory=dict)
+    """Why a service is a container, or has its own VM."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

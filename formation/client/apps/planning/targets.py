@@ -9,13 +9,14 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.client.apps.planning.changes import loses_backups
+from formation.client.apps.planning.grouping import as_container, named_disks, with_borrowed_volumes, with_containers
 from formation.client.apps.planning.observed import Observed, has_failed, service_of
 from formation.client.apps.planning.planner import missing_networks, own_networks, plan_release
 from formation.client.apps.planning.sizes import with_usable_sizes
 from formation.client.apps.planning.steps import Action, DeleteVm, Plan, RedefineVm, SendData, Target
 from formation.client.trees.sealed_paths import seal_services
 from formation.compose.definition import AppDefinition
-from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
+from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, volume_paths
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event.apps import AppReleased, release_event
@@ -31,25 +32,59 @@ def target_of_files(
     app: AppDefinition, services: Sequence[ServiceRelease], observed: Observed, *, recreated: Collection[str] = ()
 ) -> Target:
     """Return the target for an app's files. A service that is left out keeps its part of the current release."""
+    newest = observed.releases[-1] if observed.releases else None
+    current = observed.applied or (newest if newest and newest.outcome is not Outcome.REMOVED else None)
+    services, untouched = _grouped(app, services, observed, current.services if current else ())
     services, notes = with_usable_sizes(services, observed, recreated=recreated)
     if observed.nodes_without_sizing:
         services = [replace(each, bind_mounts=UNSET, node_ports=UNSET) for each in services]
-    newest = observed.releases[-1] if observed.releases else None
-    current = observed.applied or (newest if newest and newest.outcome is not Outcome.REMOVED else None)
-    carried = [service for service in (current.services if current else ()) if service.name in app.inactive_services]
+    if observed.nodes_without_app_vms:
+        services = [replace(each, required_vm=UNSET) for each in services]
+    carried = [service for service in (current.services if current else ()) if service.name in untouched]
     external = {volume.name for volume in app.volumes if volume.is_external}
-    external |= {name for each in carried for name in each.spec.named_volumes if current and name in current.external_volumes}
+    external |= {name for each in carried for name in volume_paths(each.spec) if current and name in current.external_volumes}
     everything = (*services, *carried)
     return Target(
         services=everything,
         volumes=_volumes_of(services, external),
         external_volumes=tuple(sorted(external)),
         networks=tuple(name for name in app.networks if any(name in service.spec.networks for service in everything)),
-        untouched=frozenset(app.inactive_services),
+        untouched=frozenset(untouched),
         recreated=frozenset(recreated),
         restarts_with={service.name: service.restarts_with for service in app.services},
         notes=tuple(notes),
+        grouping_reasons={service.name: service.grouping.reason for service in app.services},
     )
+
+
+def _grouped(
+    app: AppDefinition, services: Sequence[ServiceRelease], observed: Observed, current: Sequence[ServiceRelease]
+) -> tuple[list[ServiceRelease], set[str]]:
+    """Return the services with their containers and app VM, and the names of those that stay as they are."""
+    base = next((each for each in services if each.spec.is_app_vm), None)
+    if base is None or app.app_vm is None:
+        return list(services), {*app.inactive_services, *(each.name for each in current if each.spec.is_app_vm and app.app_vm)}
+    untouched = set(app.inactive_services) - {base.name}
+    before = [*(each.spec for each in current), *(vm.spec for vm in observed.members() if not vm.spec.stands_in_for)]
+    staying = {service_of(spec): spec for spec in before if spec.runs_in and service_of(spec) in untouched}
+    found, containers = {each.name: each for each in services if each is not base}, dict(staying)
+    for service in app.services:
+        if service.container is None or service.name not in found:
+            continue
+        made = as_container(found[service.name], base.spec, service.container)
+        for lender in (name for name in service.volumes_from if name in containers):
+            spec = with_borrowed_volumes(made.spec, containers[lender], is_read_only=service.volumes_from[lender])
+            made = replace(made, spec=spec)
+        found[service.name], containers[service.name] = made, made.spec
+    if not containers:
+        return list(found.values()), untouched
+    if containers == staying == {service_of(spec): spec for spec in before if spec.runs_in}:
+        return list(found.values()), untouched | {base.name}
+    disks = named_disks([*before, *(each.spec for each in services)])
+    spec = with_containers(base.spec, list(containers.values()), disks)
+    if (spec.volumes or spec.shares) and "failover_s" not in app.app_vm.fields:
+        spec = replace(spec, failover_s=0, when_cut_off=None)
+    return [replace(base, spec=spec), *found.values()], untouched
 
 
 def target_of_release(release: AppRelease, observed: Observed, *, untouched: Collection[str] = ()) -> Target:
@@ -58,11 +93,11 @@ def target_of_release(release: AppRelease, observed: Observed, *, untouched: Col
     A job that has succeeded since does not run again, because an old migration cannot undo a newer one. Nor are backups deleted
     for the sake of a shorter retention.
     """
-    services, finished = [], set()
+    services, finished, moved = [], set[str](), set[str]()
     for service in release.services:
         vm = observed.vms.get(service.spec.name)
         if vm is not None and vm.is_finished and service.spec.job is not None and not service.spec.job.schedule:
-            finished.add(service.name)
+            (finished if vm.spec.runs_in == service.spec.runs_in else moved).add(service.name)
         keeps_copies = vm is not None and loses_backups(vm.spec, service.spec)
         services.append(replace(service, spec=replace(service.spec, copies=vm.spec.copies)) if vm and keeps_copies else service)
     return Target(
@@ -71,6 +106,7 @@ def target_of_release(release: AppRelease, observed: Observed, *, untouched: Col
         external_volumes=release.external_volumes,
         networks=tuple(name for name in release.networks if any(name in service.spec.networks for service in services)),
         untouched=frozenset({*untouched, *finished}),
+        succeeded=frozenset(moved),
     )
 
 
@@ -144,8 +180,8 @@ def takeover_questions(plan: Plan, observed: Observed, *, origin: str, may_remov
     if plan.steps and is_from_elsewhere(observed, origin):
         yield f"the app {observed.name} was deployed from another directory or machine, and may be another project"
         return
-    existing = {service_of(vm.spec) for vm in observed.members()}
-    if existing and not may_remove_all and existing == {each.name for each in plan.services if each.action is Action.REMOVE}:
+    existing = {service_of(vm.spec) for vm in observed.members() if not vm.spec.is_app_vm}
+    if existing and not may_remove_all and existing <= {each.name for each in plan.services if each.action is Action.REMOVE}:
         yield f"every service that {observed.name} has now would be removed: {', '.join(sorted(existing))}"
 
 

@@ -8,10 +8,11 @@ from contextlib import contextmanager, suppress
 
 from formation.client.apps.deployer import Deployer
 from formation.client.apps.planning.lifecycle import plan_start, plan_stop, selected
-from formation.client.apps.planning.observed import ObservedVm, is_file_server, service_of
+from formation.client.apps.planning.observed import ObservedVm, service_of
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.client.session import run_program
+from formation.core.app import is_auxiliary
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
 from formation.core.linux.signals import SIGNAL_NUMBERS
 from formation.core.model.guest_exec import BUSYBOX, Program
@@ -49,7 +50,7 @@ def start_services(
         raise NotFoundError(f"{missing[0]} has no VM to start", hint="create it: formation compose up -d")
     if is_restart and not services:
         # Its clients would wait for it, and it has no settings that a restart could apply.
-        names -= {service_of(vm.spec) for vm in observed.members() if is_file_server(vm.spec)}
+        names -= {service_of(vm.spec) for vm in observed.members() if is_auxiliary(vm.spec)}
     plan = plan_start(observed, names, is_restart=is_restart, must_run=must_run)
     if plan.steps:
         Deployer(session, report, number=observed.number, timeout_s=timeout_s).apply(plan)
@@ -95,11 +96,11 @@ def stopping_within(session: Session, services: Collection[str], timeout_s: int 
 
 
 def _running(session: Session, services: Collection[str], *, wakes: bool) -> list[ObservedVm]:
-    """Return the VMs whose guests can run a command. The file server counts only if it is named."""
+    """Return the VMs whose guests can run a command. An app VM or a file server counts only if it is named."""
     return [
         vm
         for vm in session.observe().members()
-        if (service_of(vm.spec) in services if services else not is_file_server(vm.spec))
+        if (service_of(vm.spec) in services if services else not is_auxiliary(vm.spec))
         and vm.spec.desired is Desired.RUNNING
         and vm.phase in (VmPhase.BOOTING, VmPhase.RUNNING)
         and not vm.is_waiting

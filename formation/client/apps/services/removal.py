@@ -14,13 +14,19 @@ from formation.client.apps.session import Session
 from formation.client.images.session import ImageSession
 from formation.client.volumes import Volumes
 from formation.compose.names import anonymous_volume_name
+from formation.core.app import volume_paths
 from formation.core.errors import ConflictError, FormationError
+from formation.core.spec.containers import mounted_volumes
 
 
 def narrowed(removal: Removal, services: Collection[str], *, only_anonymous: bool = False) -> Removal:
     """Return the part of an app's removal that concerns these services. With `only_anonymous`, named volumes stay."""
     specs = [vm.spec for vm in removal.observed.members() if service_of(vm.spec) in services]
     mounted = {volume.name: (service_of(spec), volume.path) for spec in specs for volume in spec.volumes}
+    in_use = {name for vm in removal.observed.members() if vm.spec not in specs for name in mounted_volumes(vm.spec)}
+    released = {name: (service_of(spec), volume_paths(spec)[name]) for spec in specs for name in mounted_volumes(spec) - in_use}
+    named = dict.fromkeys((*(name for spec in specs for name in spec.named_volumes), *sorted(released)))
+    mounted |= released
     deleted = tuple(
         name
         for name in removal.deleted_volumes
@@ -30,7 +36,7 @@ def narrowed(removal: Removal, services: Collection[str], *, only_anonymous: boo
         removal,
         vms=tuple(spec.name for spec in specs),
         deleted_volumes=deleted,
-        kept_volumes=tuple(name for spec in specs for name in spec.named_volumes if name not in deleted),
+        kept_volumes=tuple(name for name in named if name not in deleted),
         losses=plan_service_removal(removal.observed, services).losses,
         forgets_history=False,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from formation.client.apps.data.history import as_deployed
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.client.apps.sources import Source, Sources
@@ -66,13 +67,16 @@ class Upgrade:
 
     def _sources(self, *, is_forced: bool) -> Sources:
         """Leave out the file server, whose image comes with Formation, and the mounted files, which need not exist yet."""
-        services = tuple(replace(each, copied=()) for each in self.app.services if each.name != file_server.NAME or each.image)
-        app, observed = replace(self.app, services=services), self.session.observe()
+        observed = self.session.observe(self.app)
+        app = as_deployed(self.app, observed)
+        services = tuple(replace(each, copied=()) for each in app.services if each.name != file_server.NAME or each.image)
+        app = replace(app, services=services)
         return Sources(self.session, self.images, app, observed, build=is_forced, pull="always" if is_forced else "missing")
 
     def _distinct(self, sources: Sources) -> Iterator[list[Source]]:
         """Yield the services that have the same source together."""
         chosen = [source for name, source in sources.by_service.items() if not self.services or name in self.services]
+        chosen = [source for source in chosen if "is_app_vm" not in source.service.fields]
         for digest in dict.fromkeys(source.digest for source in chosen):
             yield [source for source in chosen if source.digest == digest]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import posixpath
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from formation.compose.load.model import InvalidValueError, Node
@@ -30,6 +30,8 @@ class Mount:
     action: str = ""
     """One of `_ACTIONS`; empty: decide by the source."""
     options: dict[str, Any] = field(default_factory=dict)
+    lender: str = ""
+    """The service whose entry this is, if `volumes_from` has brought it."""
 
     def override(self, value: str) -> str:
         """Return the text that sets this mount's treatment."""
@@ -37,7 +39,18 @@ class Mount:
 
 
 def read_mounts(draft: Draft) -> list[Mount]:
-    """Return the mounts that are valid and not skipped."""
+    """Return the mounts that are valid and not skipped. A service's own ones cover those of `volumes_from`."""
+    borrowed = {
+        mount.target: replace(mount, draft=draft, lender=lender.name, is_read_only=mount.is_read_only or is_read_only)
+        for lender, is_read_only in draft.volumes_from
+        for mount in _own_mounts(lender)
+        if mount.node.value_at("type") != "tmpfs"
+    }
+    draft.findings.spend(draft.node.location, count=len(borrowed))
+    return list((borrowed | {mount.target: mount for mount in _own_mounts(draft)}).values())
+
+
+def _own_mounts(draft: Draft) -> list[Mount]:
     overrides = {normalised(path): node for path, node in draft.setting("mounts", {}).items()}
     # As in Docker, the last mount at a path wins.
     nodes = {normalised(node.value_at("target", default="")): node for node in draft.at("volumes").elements}
@@ -75,9 +88,9 @@ def normalised(path: str) -> str:
     return re.sub("^/+", "/", posixpath.normpath(path))
 
 
-def tmpfs_size(draft: Draft, node: Node, options: str) -> int:
-    """Return the size in bytes that mount options give; 0: none."""
-    size_bytes = 0
+def map_tmpfs(draft: Draft, path: str, node: Node, options: str) -> None:
+    """Add a tmpfs with these mount options."""
+    size_bytes, others = 0, {}
     for option in filter(None, options.split(",")):
         name, _, value = option.partition("=")
         if name == "size" and not value.endswith("%"):
@@ -85,9 +98,10 @@ def tmpfs_size(draft: Draft, node: Node, options: str) -> int:
                 size_bytes = parse_size(value)
             except InvalidValueError as exc:
                 draft.error(node, f"tmpfs size: {exc.message}", exc.hint)
-        elif name not in ("rw", "exec"):
-            draft.findings.no_effect(f"the tmpfs option {name}", node.location)
-    return size_bytes
+        else:
+            others[option] = node
+    add_tmpfs(draft, path, size_bytes)
+    draft.tmpfs_options[path] = others
 
 
 def add_tmpfs(draft: Draft, path: str, size_bytes: int) -> None:

@@ -6,7 +6,7 @@ import re
 
 from formation.compose.mapping.host_paths import ZONE_PATHS, HostPath, host_dependency, is_provided, is_video_accelerator
 from formation.compose.mapping.known_images import feature_of_socket
-from formation.compose.mapping.storage.mount import Mount, add_tmpfs
+from formation.compose.mapping.storage.mount import Mount, map_tmpfs
 from formation.compose.mapping.storage.volume_uses import Use, Uses
 from formation.core.model.workload.private import PrivateFile
 
@@ -26,7 +26,7 @@ def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
             draft.findings.no_effect(f"the mount of {path}", mount.node.location)
         else:
             draft.warn(mount.node, f"{path} is replaced by a directory in the guest's memory")
-            add_tmpfs(draft, mount.target, 0)
+            map_tmpfs(draft, mount.target, mount.node, "exec")
     elif (mount.target == path and is_provided(source.path)) or {path, mount.target} == {"/dev/random", "/dev/urandom"}:
         draft.findings.no_effect(f"the mount of {path}", mount.node.location)
     elif is_video_accelerator(path):

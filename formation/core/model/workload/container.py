@@ -12,6 +12,12 @@ CONTAINERS_VARIABLE = "FORMATION_CONTAINERS"
 """An image that is built with this variable gets crun, and the kernel modules that containers need."""
 SHARES_DIRECTORY = "/.formation-shares"
 """An app VM mounts each host directory here, under the share's name. Its volumes are in `EXPORTS_DIRECTORY`."""
+INITS = frozenset(
+    f"{folder}/{name}"
+    for folder in ("/sbin", "/usr/sbin", "/bin", "/usr/bin", "/lib/systemd", "/usr/lib/systemd")
+    for name in ("init", "systemd")
+)
+"""An entrypoint among these is an init system. It must be PID 1 of a VM, so it cannot run in a container."""
 # The services of the largest app, and the stand-ins of those that are updated at one time.
 CONTAINER_COUNT_MAX = 80
 # Each volume is a PCI device, and a bus has 32 slots.

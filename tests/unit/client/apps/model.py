@@ -76,6 +76,7 @@ class World:
     def __init__(self, *services):
         self.vms, self.volumes, self.networks, self.routes, self.app = {}, {}, {}, {}, None
         self._ids, self.older_nodes = count(), ()
+        self._sent = set()
         if services:
             self.up(target(*services))
 
@@ -99,6 +100,7 @@ class World:
         return plan_release(target(*services, **more), self.observed)
 
     def record(self, wanted):
+        self._sent.clear()
         event = event_of(wanted, self.observed, KEY, origin="here")
         content, before = event.content, self.app or AppRecord(owner="me", name=APP, releases=())
         release = AppRelease(number=event.after + 1, created_ms=0, **asdict(content))
@@ -138,14 +140,25 @@ class World:
     def _detach(self, name):
         self.volumes[name] = dataclasses.replace(self.volumes[name], vm_id="")
 
+    def _containers(self, name):
+        return [vm for vm in self.vms.values() if vm.spec.runs_in == name]
+
+    def _check_mounts(self, spec):
+        if spec.runs_in:
+            outer = self.vms[spec.runs_in].spec
+            assert volumes_of(spec) <= {each.name for each in outer.volumes}, "a container would start without its data"
+            assert {each.name for each in spec.shares} <= {each.name for each in outer.shares}
+
     def delete_vm(self, name):
+        assert not self._containers(name)
         for volume in self.vms.pop(name).spec.named_volumes:
             self._detach(volume)
 
     def _change(self, name, event):
         spec = self.vms[name].spec
         if isinstance(event, VolumeDetached):
-            assert spec.desired is Desired.STOPPED
+            assert spec.desired is Desired.STOPPED or spec.is_app_vm
+            assert all(vm.has_ended for vm in self._containers(name) if event.name in volumes_of(vm.spec))
             volumes = tuple(volume for volume in spec.volumes if volume.name != event.name)
             self.set(name, replace(spec, volumes=volumes, named_volumes=tuple(volume.name for volume in volumes)))
             self._detach(event.name)
@@ -156,6 +169,7 @@ class World:
 
     def _settle(self, name):
         assert self.vms[name].spec.desired is Desired.RUNNING
+        self._check_mounts(self.vms[name].spec)
         is_job = self.vms[name].spec.job is not None
         phase = VmPhase.STOPPED if is_job else VmPhase.RUNNING
         self.set(name, phase=phase, is_serving=not is_job, is_on_trial=False, has_completed=is_job)
@@ -178,19 +192,22 @@ class World:
                     self.apply(steps.StopVm(step.spec.name))
             case steps.SendData() | steps.FetchData():
                 users = (vm for vm in self.vms.values() if step.mount.volume in volumes_of(vm.spec))
-                assert all(vm.has_ended for vm in users), "a service could write meanwhile"
+                is_repeated = isinstance(step, steps.SendData) and step.container and step.mount in self._sent
+                assert is_repeated or all(vm.has_ended or vm.spec.is_app_vm for vm in users), "a service could write meanwhile"
+                self._sent.add(step.mount)
                 assert step.mount.volume in self.vms[step.name].spec.named_volumes
             case steps.ChangeVm():
                 self._change(step.name, step.event)
             case steps.AttachVolume():
                 spec, volume = self.vms[step.name].spec, step.volume
-                assert spec.desired is Desired.STOPPED
+                assert spec.desired is Desired.STOPPED or spec.is_app_vm
                 self.set(
                     step.name, replace(spec, volumes=(*spec.volumes, volume), named_volumes=(*spec.named_volumes, volume.name))
                 )
                 self._attach(volume, self.vms[step.name].record.vm_id)
             case steps.RedefineVm():
                 spec = with_definition(self.vms[step.spec.name].spec, definition_of(step.spec))
+                assert not (spec.is_app_vm and step.has_fresh_root)
                 boots = step.has_fresh_root and spec.desired is Desired.RUNNING
                 self.set(spec.name, spec, is_on_trial=step.has_trial, **(booting if boots else {}))
             case steps.StopVm():

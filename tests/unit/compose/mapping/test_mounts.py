@@ -121,6 +121,9 @@ def test_two_services_can_read_one_copy_or_use_one_share(tmp_path: Path) -> None
     write(tmp_path / "src/index.php")
     keys = 'volumes: ["./src:/a:ro", "./absent:/c:ro", "v:/b"]'
     text = one(keys, f"  worker: {{image: app, {keys}}}\nvolumes: {{v: {{x-formation: {{share: files}}}}}}\n")
+    assert all(each.container for each in load(tmp_path, text).services)
+    assert "different nodes" not in text_of(load(tmp_path, text).warnings)
+    text = text.replace("worker: {", "worker: {x-formation: {vm: own}, ")
     assert "different nodes" in text_of(load(tmp_path, text).warnings)
     app = load(tmp_path, text + "x-formation: {only_on: attic}")
     assert (app.volumes, {each.message.partition(": ")[2][:23] for each in app.warnings}) == ((), {"./absent does not exist"})

@@ -1,14 +1,21 @@
-"""Volumes that several services mount."""
+"""Volumes that several services of a deployed app mount from its file server."""
 
 from pathlib import Path
 
 import pytest
 
 from formation.compose.app import load_app
+from formation.compose.history import History
 from formation.core.model.workload.member import Condition
-from tests.unit.compose.mapping.apps import errors, load, one, text_of
+from tests.unit.compose.mapping import apps
+from tests.unit.compose.mapping.apps import errors, one, text_of
 
 SERVER = "shop-shared-files"
+DEPLOYED = History(own_vms=frozenset({"web", "worker", "other"}), served=frozenset({"web", "worker"}))
+
+
+def load(directory: Path, text: str):
+    return apps.load(directory, text).with_history(DEPLOYED)
 
 
 def two(first: str, second: str, *, web: str = "", worker: str = "image: app") -> str:
@@ -92,7 +99,10 @@ def test_the_file_server_keeps_the_protection_that_its_clients_ask_for(tmp_path:
 def test_a_selection_of_services_does_not_move_a_volume(tmp_path: Path) -> None:
     whole = load(tmp_path, two("v:/a", "v:/b").replace("volumes: {v", "  other: {image: app}\nvolumes: {v"))
     by_name = {service.name: service for service in whole.services}
-    selected = load_app(directory=tmp_path, name="shop", services=["web"], environ={})
+    selected = load_app(directory=tmp_path, name="shop", services=["web"], environ={}).with_history(DEPLOYED)
     assert selected.services == (by_name["shared-files"], by_name["web"])
-    assert "shared-files" in load_app(directory=tmp_path, name="shop", services=["other"], environ={}).inactive_services
+    assert (
+        "shared-files"
+        in load_app(directory=tmp_path, name="shop", services=["other"], environ={}).with_history(DEPLOYED).inactive_services
+    )
     assert len(load(tmp_path, two("v:/a", "v:/b", worker="image: app, profiles: [debug]")).services) == 1

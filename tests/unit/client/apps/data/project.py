@@ -19,24 +19,31 @@ class Project:
     def __init__(self, directory, **services):
         directory.mkdir(exist_ok=True)
         self.directory, self.services, self.settings, self.environ, self.world = directory, services, {}, {}, World()
+        self.extension, self.image_volumes = {}, {}
+        """The top-level `x-formation`, and the paths that each service's image declares."""
         self.files = set()
         """Each file's volume or share, and its path there."""
 
-    def load(self):
+    def load(self, *selected):
         services = {
             name: {"image": "app", "volumes": each, **self.settings.get(name, {})} for name, each in self.services.items()
         }
-        (self.directory / "compose.yaml").write_text(json.dumps({"services": services, "volumes": {"v": {}, "w": {}}}))
-        app = load_app(directory=self.directory, name=APP, environ=self.environ | {"PWD": str(self.directory)})
+        (self.directory / "compose.yaml").write_text(
+            json.dumps({"services": services, "volumes": {"v": {}, "w": {}}, "x-formation": self.extension})
+        )
+        app = load_app(
+            directory=self.directory, name=APP, services=selected, environ=self.environ | {"PWD": str(self.directory)}
+        )
         return as_deployed(app, self.world.observed)
 
-    def target(self):
-        app, services = self.load(), []
-        for service in app.services:
+    def target(self, *selected):
+        app, services = self.load(*selected), []
+        for service in filter(None, (app.app_vm, *app.services)):
             mounts = tuple(
                 CopiedMount(path=each.path, is_read_only=each.is_read_only, volume=each.volume) for each in service.copied
             )
             record = {"digest": image(1), "name": "app", "vcpus": 1, "memory_mib": 512, "disk_gib": 1}
+            record["volumes"] = self.image_volumes.get(service.name, ())
             services.append(release_service(service, Resolved(image=record, mounts=mounts)))
         return target_of_files(app, services, self.world.observed)
 

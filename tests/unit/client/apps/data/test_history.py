@@ -141,7 +141,7 @@ def test_a_callers_changes_to_a_loaded_app_are_kept(upgraded):
     changed = [dataclasses.replace(each, image="other", fields={**each.fields, "vcpus": 3}) for each in app.services]
     app = dataclasses.replace(app, services=tuple(changed), inactive_services=("orphan",))
     deployed = as_deployed(app, upgraded.world.observed)
-    assert {(each.image, each.fields["vcpus"]) for each in deployed.services} == {("other", 3)}
+    assert {(each.image, each.fields["vcpus"]) for each in deployed.services if each.name != "shared-files"} == {("other", 3)}
     assert deployed.inactive_services == ("orphan",)
     assert [each.copied for each in deployed.services] == [each.copied for each in upgraded.load().services]
 
@@ -151,12 +151,14 @@ def with_sends(target, **more):
     return dataclasses.replace(target, sends=tuple(steps.SendData(mount=each, local=None, text="") for each in records), **more)
 
 
-@pytest.mark.parametrize("is_shared", [False, True])
-def test_no_service_runs_while_its_data_is_sent(tmp_path, is_shared):
+@pytest.mark.parametrize(("is_shared", "replica_count"), [(False, 1), (True, 1), (True, 2)])
+def test_no_service_runs_while_its_data_is_sent(tmp_path, is_shared, replica_count):
     project = Project(tmp_path, web=["./data:/data"], worker=["./data:/data"] * is_shared)
+    project.settings["worker"] = {"scale": replica_count}
     for _ in range(2):
         target = with_sends(project.target())
-        assert kinds(plan_release(target, project.world.observed)).count("SendData") == 1
+        plan = plan_release(target, project.world.observed)
+        assert len({step.name for step in plan.steps if isinstance(step, steps.SendData)}) == 1
         project.world.up(target)
         assert all(vm.is_serving for vm in project.world.vms.values())
 

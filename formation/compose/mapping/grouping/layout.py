@@ -1,0 +1,165 @@
+"""Decides which services are containers in the app VM.
+
+Services that share a volume or a namespace form a *group*, and any other service is a group of one. The first of these rules
+that applies decides for the whole group:
+
+1. If a service cannot be a container, each has its own VM, and a file server has their shared volumes.
+2. If a service can only be a container, all are. It is an error if rule 1 applies too.
+3. Services that have a file server keep it. Any others that share are containers.
+4. A deployed service stays where it is.
+5. A service with VM settings of its own gets its own VM.
+6. Any other service follows its app.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import TypeVar
+
+from formation.compose.definition import Grouping
+from formation.compose.history import History
+from formation.compose.mapping.draft import Draft
+from formation.compose.mapping.extension import Setting
+from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, STRICTEST, merged
+from formation.compose.mapping.key_check import EXTENSION
+from formation.compose.mapping.lifecycle import replica_range
+from formation.compose.mapping.storage.volume_uses import Use
+from formation.core.app import SERVICE_COUNT_MAX
+from formation.releases import Capability
+
+DEFAULT_VM = "own"
+"""The top-level `x-formation.vm` of a new app whose files have none."""
+HOOK_KEYS = ("post_start", "pre_stop")
+_VM_KEYS = ("cpus", "memory", "disk", "apart", "spread", "sleep_after", *PLACEMENT_KEYS, *STRICTEST)
+_Item = TypeVar("_Item", bound=Hashable)
+
+
+def connected(items: Sequence[_Item], links: Iterable[Iterable[_Item]]) -> list[list[_Item]]:
+    """Divide items into the groups that the links join, keeping their order."""
+    groups = {item: frozenset([item]) for item in items}
+    for link in links:
+        joined = frozenset(other for item in link for other in groups[item])
+        groups |= dict.fromkeys(joined, joined)
+    return [[item for item in items if item in group] for group in dict.fromkeys(groups.values())]
+
+
+@dataclass(eq=False)
+class Layout:
+    """`shared` has the uses of each shared volume, and `stated` is the top-level `vm`."""
+
+    drafts: Sequence[Draft]
+    shared: Sequence[Sequence[Use]]
+    stated: Setting | None
+    history: History
+
+    def decide(self) -> None:
+        """Set each service's `grouping`."""
+        if self.stated is not None and self.history.is_down:
+            self.history = replace(self.history, containers=frozenset(), own_vms=frozenset(), served=frozenset())
+        links = [[use.mount.draft for use in uses] for uses in self.shared]
+        links += [[draft, *draft.implied_dependencies.values()] for draft in self.drafts]
+        groups = connected(self.drafts, links)
+        is_whole = self._is_whole([group[0] for group in groups if len(group) == 1])
+        # Where placements conflict, the containers that exist and the services that share have precedence.
+        for group in sorted(groups, key=lambda group: (group[0].name not in self.history.containers, len(group) == 1)):
+            self._decide_group(group, is_whole=is_whole)
+
+    def _is_whole(self, single: Sequence[Draft]) -> bool:
+        """Whether new services join the app VM. The deployed ones that could run in either place show the app's layout."""
+        free = [draft for draft in single if not (self._obstacle(draft) or _requirement(draft) or _own_key(draft))]
+        names = {draft.name for draft in free if not self._common_folder(draft)}
+        wanted = DEFAULT_VM if self.stated is None else self.stated.value
+        if names & self.history.containers:
+            actual = "shared"
+        else:
+            actual = "own" if names & self.history.own_vms or self.history.served else wanted
+        if self.stated is not None and actual != wanted and free:
+            command = f"formation app regroup {free[0].app}{' --separate' if wanted == 'own' else ''}"
+            message = f"{EXTENSION}.vm does not change a deployed app; to apply it: {command}"
+            free[0].findings.warn(self.stated.node.location, message)
+        return bool(actual == "shared")
+
+    def _decide_group(self, group: Sequence[Draft], *, is_whole: bool) -> None:
+        obstacles = {draft: why for draft in group if (why := self._obstacle(draft) or self._misplaced(draft, group))}
+        is_required = any(map(_requirement, group))
+        is_wanted = is_required or self._prefers_app_vm(group, is_whole=is_whole)
+        for draft, why in obstacles.items():
+            if is_required or (len(group) > 1 and draft.own_setting("vm") == "own"):
+                message = f"it must run in the app VM because {self._reason(draft, group)}, but cannot because {why}"
+                draft.error(draft.node, message, "remove one of the two causes")
+        for draft in group:
+            if is_wanted and not obstacles:
+                reason = self._reason(draft, group)
+            elif is_wanted:
+                reason = obstacles.get(draft) or f"it shares files with {next(iter(obstacles)).name}, which needs its own"
+            else:
+                reason = f"it sets {EXTENSION}.{key}" if is_whole and (key := _own_key(draft)) else ""
+            required_vm = "shared" if is_required else draft.own_setting("vm")
+            draft.grouping = Grouping(is_container=is_wanted and not obstacles, reason=reason, required_vm=required_vm)
+
+    def _prefers_app_vm(self, group: Sequence[Draft], *, is_whole: bool) -> bool:
+        history, names = self.history, {draft.name for draft in group}
+        if names & history.containers:
+            return True
+        if len(group) > 1:
+            return not names & history.served
+        if names & history.own_vms:
+            return False
+        return bool(self._common_folder(group[0])) or (is_whole and not _own_key(group[0]))
+
+    def _obstacle(self, draft: Draft) -> str:
+        """Return why a service cannot be a container."""
+        if older := self.history.nodes_without_app_vms:
+            return f"{older[0]} runs a version before {Capability.APP_VMS.since}"
+        obstacles = (
+            (draft.own_setting("vm") == "own", f"it sets {EXTENSION}.vm to own"),
+            (replica_range(draft)[1] != 1, "it has replicas"),
+            (draft.setting("gpus"), "it has a GPU"),
+            (len(self.drafts) >= SERVICE_COUNT_MAX - 1, f"the app has {len(self.drafts)} services"),
+        )
+        return next((text for applies, text in obstacles if applies), self.history.obstacles.get(draft.name, ""))
+
+    def _misplaced(self, draft: Draft, group: Sequence[Draft]) -> str:
+        together = [*(each for each in self.drafts if each.grouping.is_container), *group]
+        for key in (key for key in PLACEMENT_KEYS if key in draft.settings):
+            if merged(key, [each.setting(key) for each in together if key in each.settings]) is None:
+                return f"no node meets both its {key} and that of the other services"
+        return ""
+
+    def _reason(self, draft: Draft, group: Sequence[Draft]) -> str:
+        """Return why a service belongs in the app VM, whatever the layout of its app."""
+        if why := _requirement(draft):
+            return why
+        if user := next((each for each in group if draft.name in each.implied_dependencies), None):
+            return f"{user.name} uses its {'namespace' if draft in user.namespaces.values() else 'volumes'}"
+        for uses in self.shared:
+            if own := next((use for use in uses if use.mount.draft is draft), None):
+                other = next(use.mount.draft for use in uses if use.mount.draft is not draft)
+                return f"it shares {own.origin} with {other.name}"
+        return self._common_folder(draft)
+
+    def _common_folder(self, draft: Draft) -> str:
+        """Name a host directory that it and another service write to, because locks there hold only within one VM."""
+        written = {share.name: share.path for share in draft.fields.get("shares", ()) if not share.is_read_only}
+        for other in self.drafts if written else ():
+            if other is draft or other.name in self.history.own_vms or self._obstacle(other):
+                continue
+            for share in other.fields.get("shares", ()):
+                if share.name in written and not share.is_read_only:
+                    return f"it shares {written[share.name]} with {other.name}"
+        return ""
+
+
+def _requirement(draft: Draft) -> str:
+    """Return why a service can only be a container."""
+    reasons = [f"its {key} is that of {other.name}" for key, other in draft.namespaces.items()]
+    reasons += [f"it mounts the volumes of {other.name}" for other, _ in draft.volumes_from]
+    reasons += [f"it has {key} hooks" for key in HOOK_KEYS if draft.node.value_at(key)]
+    reasons += [f"it sets {EXTENSION}.vm to shared"] if draft.own_setting("vm") == "shared" else []
+    return next(iter(reasons), "")
+
+
+def _own_key(draft: Draft) -> str:
+    """Return a key of the service's own `x-formation` that describes a whole VM."""
+    return next((key for key in _VM_KEYS if draft.own_setting(key) is not None), "")
