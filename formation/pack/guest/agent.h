@@ -11,8 +11,10 @@
 #define RUNTIME "/run/formation"
 #define AGENT RUNTIME "/formation/agent"
 #define BUSYBOX RUNTIME "/base/bin/busybox"
-/* Where an app's file server has its volumes, as in formation/core/model/workload/guest.py. */
+/* Where an app VM or a file server has its volumes, as in formation/core/model/workload/guest.py. */
 #define EXPORTS "/.formation-exports"
+/* Copied files, and the volumes of which a service sees only parts. It is inside the root, so that a fresh root has none. */
+#define TREES "/.formation-trees"
 
 /* ---- home.c */
 
@@ -38,6 +40,20 @@ int64_t now_ms(void);
 void reset_signals(void);
 /* Close a descriptor unless it is -1, and set it to -1. */
 void shut(int *fd);
+/* Close this descriptor and all higher ones. */
+void close_from(int fd);
+/* Like `asprintf`, but exits without memory. */
+char *formatted(const char *format, ...) __attribute__((format(printf, 1, 2)));
+/* `ACTION SUBJECT: ` and the text of `errno`. */
+const char *failure_of(const char *action, const char *subject);
+/* The number after `key` in a kernel file; 0 if it is missing. */
+unsigned long long read_field(const char *path, const char *key, int base);
+/* The status that a shell would report for this result of `wait`. */
+int exit_status_of(int wait_status);
+bool bind_read_only(const char *source, const char *path);
+/* Whether `home` is that of an app VM, or that of one of its containers. */
+bool is_app_vm(void);
+bool is_sub_guest(void);
 
 /* ---- host/agent.c */
 
@@ -55,6 +71,24 @@ int accept_vsock(int listener);
 
 /* ---- begin.c */
 
+enum { GROUP_COUNT_MAX = 128 };
+
+/* The user and groups that a program runs as, given as `NAME` or `ID` with an optional `:GROUP`. */
+struct identity {
+    const char *name, *folder;
+    unsigned long id;
+    gid_t groups[GROUP_COUNT_MAX];
+    int group_count;
+};
+
+struct command {
+    char *folder, **arguments, **variables;
+    bool is_folder_optional; /* if it cannot be entered, the command runs in the root directory */
+    bool may_use_tools; /* the runtime's busybox stands in for a missing program */
+};
+
+/* Execute a command as the present user. */
+_Noreturn void execute(const struct command *command);
 /* Execute the program that START's payload names; never returns. Standard input, output and error are already set up. */
 void begin_program(char *data, size_t size);
 /* `agent service HOME`: execute the image's service; returns only on failure. */
@@ -99,8 +133,8 @@ bool reseed(const uint8_t *seed);
 
 /* ---- service.c */
 
-/* Start the service with `output` as its standard output and error. Returns its main process, or -1. */
-pid_t start_service(int output);
+/* Start the service with these streams; `output` is also its standard error. Returns its main process, or -1. */
+pid_t start_service(int input, int output);
 /* Whether a service that begins with this program must be PID 1 of its own namespace. */
 bool needs_pid_1(const char *program);
 /* Whether the signal's default action would end this child, were it not PID 1. If so, the child is left suspended. */
@@ -130,6 +164,8 @@ void prepare_container(void);
 /* Mount the cgroups below `home`, and create the service's. Idempotent. */
 void mount_cgroups(void);
 bool enter_service_cgroup(void);
+/* Remove an empty cgroup with its descendants. */
+void remove_cgroup(const char *path);
 /* Give this process the default resource limits, and those in `vm/limits`. Call it before dropping privileges. */
 void apply_limits(void);
 
@@ -155,6 +191,9 @@ int serve_tree(const char *root, bool may_write);
 void recover_tree(const char *root);
 /* Whether the volume has only a part of an import or a transfer, so that no service may use it. */
 bool is_tree_unfinished(const char *root);
+#define UNFINISHED_IMPORT "an import is incomplete; run `formation volume import` again, or with --abort"
+/* Like `rm -rf`, within one file system. */
+bool remove_tree(const char *name);
 
 /* ---- setup/volume_fill.c */
 
@@ -179,17 +218,30 @@ const char *mount_shared(const char *source, const char *path, const char *mode)
 
 /* ---- setup/volumes.c */
 
+/* A new volume is filled here, before it covers the directory that it is filled from. */
+#define VOLUME_STAGING RUNTIME "/formation/staging"
+
 /* `agent volumes …` mounts, unmounts, grows and trims the VM's disks. Returns the exit status. */
 int manage_volumes(int count, char **arguments);
 /* Like `sync`, but waits only a few seconds for a file server. */
 void sync_guest(void);
 
+/* ---- supervisor.c */
+
+/* `agent supervise HOME`, as PID 1; or the first process of a sub-guest. Returns the exit status. */
+int supervise(void);
+/* The seconds between the stop signal and SIGKILL, for the service with this home. */
+int stop_timeout_s(const char *directory);
+
+/* ---- setup/one_off.c */
+
+/* `agent run …` runs a command in a root of its own. Returns the exit status. */
+int run_one_off(int count, char **arguments);
+/* Return in a child of `fork_for_crun`. The caller's process passes signals on, and ends with the command's status. */
+void fork_temporary_container(void);
+
 /* ---- one function per file; an `int` result is an exit status */
 
-/* supervisor.c: `agent supervise HOME`, as PID 1. */
-int supervise(void);
-/* setup/one_off.c: `agent run …` runs a command in a root of its own. */
-int run_one_off(int count, char **arguments);
 /* setup/one_off_root.c: make that root in `directory`, and change to it. Returns NULL, or why it failed. */
 const char *enter_one_off_root(const char *directory, const char *workdir, char **mounts, int mount_count);
 /* ready.c: `agent ready HOME` reports when the service is ready. */

@@ -16,11 +16,14 @@
 #include <unistd.h>
 
 #include "agent.h"
+#include "container/container.h"
 
 enum {
     STRING_COUNT_MAX = 8192,
-    GROUP_COUNT_MAX = 128,
     HOST_NAME_SIZE_MAX = 256,
+    /* Flags of START, as in container/__init__.py. A hook has the service's user and secrets. */
+    IS_PRIVILEGED = 4,
+    IS_HOOK = 8,
 };
 
 #define SECRETS "/run/secrets"
@@ -69,7 +72,7 @@ static void read_variables(const char *name) {
         if (!is_option(item)) set_variable(item);
 }
 
-static void fail(int status, const char *what, const char *name) {
+static _Noreturn void fail(int status, const char *what, const char *name) {
     dprintf(2, "formation: %s %s: %s\n", what, name, strerror(errno));
     _exit(status);
 }
@@ -80,14 +83,6 @@ static bool next_row(char **rows, char **fields, int count) {
     for (int i = 0; i < count; i++) fields[i] = row && (fields[i] = strsep(&row, ":")) ? fields[i] : "";
     return *rows || *fields[0];
 }
-
-/* The user and groups that a program runs as, given as `NAME` or `ID` with an optional `:GROUP`. */
-struct identity {
-    const char *name, *folder;
-    unsigned long id;
-    gid_t groups[GROUP_COUNT_MAX];
-    int group_count;
-};
 
 /* Look the user up in the guest's /etc/passwd and /etc/group. A numeric ID needs no entry. */
 static struct identity find_identity(char *user) {
@@ -151,9 +146,29 @@ static char *prepare(const struct identity *who) {
     set_variable(join("HOSTNAME", host));
     set_variable(join("HOME", who->folder));
     set_variable(join("USER", who->name));
+    if (!access(in_home("container/terminal"), F_OK)) set_variable("TERM=xterm");
     read_variables("/image/env");
     read_variables("/vm/env");
     return read_file(home, "/image/workdir", &size);
+}
+
+static struct identity service_identity(void) {
+    size_t size;
+    char *user = read_file(home, "/image/user", &size);
+    return find_identity(user && *user ? user : (char[]){"root"});
+}
+
+_Noreturn void execute(const struct command *command) {
+    const char *program = command->arguments[0];
+    if (chdir(command->folder) && (!command->is_folder_optional || chdir("/"))) fail(126, "cannot enter", command->folder);
+    environ = command->variables;
+    execvp(program, command->arguments);
+    if (errno == ENOENT && command->may_use_tools && !strchr(program, '/')) {
+        /* Fall back to the runtime's tools, so that users can inspect an image that has no shell. */
+        putenv(formatted("PATH=%s:" TOOLS_PATH, getenv("PATH")));
+        execvp(program, command->arguments);
+    }
+    fail(errno == ENOENT ? 127 : 126, "cannot run", program);
 }
 
 /* START's payload: flags, rows, columns, number of arguments; then strings: user, directory, arguments, variables. */
@@ -163,27 +178,25 @@ void begin_program(char *data, size_t size) {
     char *user = data + 7, *folder = user + strlen(user) + 1, *item = folder + strlen(folder) + 1, *end = data + size;
     for (unsigned i = 0; i < argument_count && i < STRING_COUNT_MAX && item < end; i++, item += strlen(item) + 1)
         arguments[i] = item;
-    struct identity who = find_identity(*user ? user : (char[]){"root"});
+    bool is_hook = data[0] & IS_HOOK, is_tool = !strncmp(arguments[0], RUNTIME "/", strlen(RUNTIME "/"));
+    struct identity who = is_hook && !*user ? service_identity() : find_identity(*user ? user : (char[]){"root"});
     /* A missing group must not prevent the inspection of the guest. */
     add_groups(&who);
     char *own_folder = prepare(&who);
     /* Opening /dev/stdout checks the owner of the pipe or terminal behind it. */
     for (int fd = 0; fd < 3; fd++) fchown(fd, who.id, -1);
-    /* The host's own programs must work whatever limits the service has. */
-    if (strncmp(arguments[0], RUNTIME "/", strlen(RUNTIME "/"))) apply_limits();
-    become(&who);
+    if (is_hook) read_variables("/vm/secret_env");
     for (; item < end; item += strlen(item) + 1) set_variable(item);
-    if (*folder && chdir(folder)) fail(126, "cannot enter", folder);
-    if (!*folder && (!own_folder || chdir(own_folder))) chdir("/");
-    environ = environment;
-    execvp(arguments[0], arguments);
-    if (errno == ENOENT && !strchr(arguments[0], '/')) {
-        /* Fall back to the runtime's tools, so that users can inspect an image that has no shell. */
-        char *path;
-        if (asprintf(&path, "PATH=%s:" TOOLS_PATH, getenv("PATH")) > 0) set_variable(path);
-        execvp(arguments[0], arguments);
-    }
-    fail(errno == ENOENT ? 127 : 126, "cannot run", arguments[0]);
+    struct command command = {*folder || !own_folder ? folder : own_folder, arguments, environment, !*folder, .may_use_tools = true};
+
+    /* While the service is down, its programs must not get the privileges of the sub-guest. */
+    if (!is_tool && !is_about_to_join() && !is_forked_for_crun() && is_sub_guest()) fork_temporary_container();
+    if (is_forked_for_crun()) execute_with_crun(&who, &command);
+    /* The host's own programs must work whatever limits the service has. */
+    if (!is_tool) apply_limits();
+    if (is_about_to_join() && !join_container(data[0] & IS_PRIVILEGED)) fail(126, "cannot enter", "the container");
+    become(&who);
+    execute(&command);
 }
 
 /* The VM's secrets are files that only the service's user can read. */
@@ -192,12 +205,6 @@ static void give_secrets(const struct identity *who) {
     DIR *folder = fd < 0 ? NULL : fdopendir(fd);
     for (struct dirent *item; folder && (item = readdir(folder));)
         if (*item->d_name != '.') fchownat(fd, item->d_name, who->id, who->groups[0], AT_SYMLINK_NOFOLLOW);
-}
-
-static struct identity service_identity(void) {
-    size_t size;
-    char *user = read_file(home, "/image/user", &size);
-    return find_identity(user && *user ? user : (char[]){"root"});
 }
 
 void service_owner(uid_t *user, gid_t *group) {
@@ -217,12 +224,11 @@ int begin_service(void) {
     read_variables("/vm/secret_env");
     give_secrets(&who);
     own_private_files(who.id, who.groups[0]);
-    if (folder) make_directories(folder);
+    if (!count || !folder) fail(126, "cannot enter", "nothing");
+    make_directories(folder);
+    struct command command = {folder, arguments, environment};
+    if (is_forked_for_crun()) execute_with_crun(&who, &command);
     apply_limits();
     become(&who);
-    if (!count || !folder || chdir(folder)) fail(126, "cannot enter", folder ? folder : "nothing");
-    environ = environment;
-    execvp(arguments[0], arguments);
-    fail(errno == ENOENT ? 127 : 126, "cannot run", arguments[0]);
-    return 126;
+    execute(&command);
 }

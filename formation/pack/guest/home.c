@@ -1,5 +1,6 @@
 /* Access to the runtime's directory, and the few system calls that every part of the agent wraps in the same way. */
 #define _GNU_SOURCE
+#include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
 #include <signal.h>
@@ -7,8 +8,10 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mount.h>
 #include <sys/param.h>
 #include <sys/stat.h>
+#include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -21,6 +24,8 @@ enum {
     BUFFER_SIZE_MIN = 256 * 1024,
     /* Below PIPE_BUF, so that the messages of two processes never mix. */
     MESSAGE_SIZE_MAX = 256,
+    /* The same on every architecture. Older C libraries lack its name. */
+    SYS_CLOSE_RANGE = 436,
 };
 
 const char *home;
@@ -103,3 +108,34 @@ void shut(int *fd) {
     if (*fd >= 0) close(*fd);
     *fd = -1;
 }
+
+void close_from(int fd) { syscall(SYS_CLOSE_RANGE, fd, ~0U, 0); }
+
+char *formatted(const char *format, ...) {
+    char *result;
+    va_list values;
+    va_start(values, format);
+    if (vasprintf(&result, format, values) < 0) _exit(125);
+    va_end(values);
+    return result;
+}
+
+const char *failure_of(const char *action, const char *subject) { return formatted("%s %s: %s", action, subject, strerror(errno)); }
+
+unsigned long long read_field(const char *path, const char *key, int base) {
+    size_t size;
+    char *text = read_file(path, "", &size), *field = text ? strstr(text, key) : NULL;
+    unsigned long long value = field ? strtoull(field + strlen(key), NULL, base) : 0;
+    free(text);
+    return value;
+}
+
+int exit_status_of(int wait_status) { return WIFSIGNALED(wait_status) ? 128 + WTERMSIG(wait_status) : WEXITSTATUS(wait_status); }
+
+bool bind_read_only(const char *source, const char *path) {
+    return !mount(source, path, NULL, MS_BIND, NULL) && !mount(NULL, path, NULL, MS_REMOUNT | MS_BIND | MS_RDONLY, NULL);
+}
+
+bool is_app_vm(void) { return !access(in_home("vm/app_vm"), F_OK); }
+
+bool is_sub_guest(void) { return !access(in_home("container"), F_OK); }

@@ -2,6 +2,7 @@
 #include <string.h>
 
 #include "agent.h"
+#include "container/container.h"
 #include "net/router.h"
 
 int main(int count, char **arguments) {
@@ -15,6 +16,8 @@ int main(int count, char **arguments) {
     if (!strcmp(command, "export")) return serve_exports();
     if (!strcmp(command, "volumes")) return manage_volumes(count - 2, arguments + 2);
     if (!strcmp(command, "run")) return run_one_off(count - 2, arguments + 2);
+    if (!strcmp(command, "containers")) return manage_containers(count - 2, arguments + 2);
+    if (!strcmp(command, "launch")) return launch_command();
     if (count > 2) {
         if (!strcmp(command, "connect")) return connect_to(arguments[2], arguments[3]);
         home = arguments[2];

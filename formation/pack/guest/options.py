@@ -18,7 +18,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from formation.core.model.guest_path import is_at_or_below
-from formation.core.model.workload.guest import ULIMIT_NAMES, GuestOptions, check_guest_options
+from formation.core.model.workload.container import ContainerOptions
+from formation.core.model.workload.guest import ULIMIT_NAMES, GuestOptions, Tmpfs, check_guest_options
 from formation.core.model.workload.private import PrivateFile
 from formation.pack.fs.cpio import CpioEntry, regular_file
 from formation.pack.manifest import ImageConfig
@@ -26,6 +27,10 @@ from formation.pack.service_options import options_of, with_options
 
 # Before and after the volumes, shares and copied files are mounted.
 _EARLY, _LATE = "early", "late"
+# Docker's defaults, and the flags of mount(2). The other words without a value do not matter for a tmpfs.
+_TMPFS_DEFAULTS = ("nosuid", "nodev", "noexec")
+_SET_FLAGS = {"ro": 1, "nosuid": 2, "nodev": 4, "noexec": 8, "noatime": 1024}
+_CLEARED_FLAGS = {"rw": 1, "suid": 2, "dev": 4, "exec": 8, "atime": 1024}
 
 
 def apply_options(config: ImageConfig, options: GuestOptions) -> ImageConfig:
@@ -70,11 +75,24 @@ def _steps(options: GuestOptions, *, mounts: Sequence[str], has_files: bool) -> 
         is_inside = any(is_at_or_below(tmpfs.path, path) for path in mounts)
         # A late tmpfs must not hide a volume, whose data would then go to memory.
         if not (is_inside and any(is_at_or_below(path, tmpfs.path) for path in mounts)):
-            yield _LATE if is_inside else _EARLY, "tmpfs", tmpfs.path, f"size={tmpfs.size_mib}m" if tmpfs.size_mib else ""
+            yield _LATE if is_inside else _EARLY, *_tmpfs_step(tmpfs, options)
     if has_files:
         yield _LATE, "files", "", ""
     if options.is_root_read_only:
         yield _LATE, "read-only", "", ""
+
+
+def _tmpfs_step(tmpfs: Tmpfs, options: GuestOptions) -> tuple[str, str, str]:
+    size = f"size={tmpfs.size_mib}m" if tmpfs.size_mib else ""
+    if not isinstance(options.container, ContainerOptions):
+        return "tmpfs", tmpfs.path, size
+    flags, own = 0, []
+    for word in (*_TMPFS_DEFAULTS, size, *options.container.tmpfs_options.get(tmpfs.path, "").split(",")):
+        if word in _SET_FLAGS or word in _CLEARED_FLAGS:
+            flags = (flags | _SET_FLAGS.get(word, 0)) & ~_CLEARED_FLAGS.get(word, 0)
+        elif "=" in word:
+            own.append(word)
+    return "container tmpfs", tmpfs.path, f"{flags} {','.join(own)}"
 
 
 def _id_text(number: int | None) -> str:

@@ -101,14 +101,15 @@ static void report_ready(void) {
     const char *kernel_s = getenv("kernel_s"), *template_s = getenv("template_s");
     double ready_s = now_ms() / 1000.0 - (template_s ? atof(template_s) : 0);
     write_text(in_home("ready"), "");
-    report("note ready after %.2f s, of which the kernel took %s s", ready_s, kernel_s ? kernel_s : "0");
+    if (is_sub_guest()) report("note ready after %.2f s", ready_s);
+    else report("note ready after %.2f s, of which the kernel took %s s", ready_s, kernel_s ? kernel_s : "0");
     report("ready");
 }
 
 int await_ready(void) {
-    has_own_init = !access(in_home("image/own_init"), F_OK);
+    has_own_init = !access(in_home("image/own_init"), F_OK) && !is_sub_guest();
     read_ports();
-    if (!port_count && !has_own_init) usleep(SURVIVAL_MS * 1000);
+    if (!port_count && !has_own_init && !is_app_vm()) usleep(SURVIVAL_MS * 1000);
     while (!port_count && !has_booted()) usleep(SLOW_POLL_US);
     bool has_problem = wait_for_ports();
     if (has_problem && listening_count()) report("problem "), has_problem = false;

@@ -2,7 +2,7 @@
  *
  * A service that expects to be PID 1 also gets its own PID and mount namespaces. That holds for container images and for the
  * usual container init programs; the variable FORMATION_PID_1 decides otherwise. The link `namespaces` in the runtime's
- * directory leads to them while the service runs.
+ * directory leads to them while the service runs. In an app VM, crun makes the namespaces, and every service has them.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -21,14 +21,13 @@
 #include <unistd.h>
 
 #include "agent.h"
+#include "container/container.h"
 
 enum {
     POLL_US = 10 * 1000,
     /* A killed process ends when its disk I/O does. */
     KILL_TIMEOUT_MS = 5000,
     SUSPEND_TIMEOUT_MS = 1000,
-    /* The same on every architecture. Older C libraries lack its name. */
-    SYS_CLOSE_RANGE = 436,
 };
 
 static const char *const INIT_PROGRAMS[] = {
@@ -42,15 +41,6 @@ bool needs_pid_1(const char *program) {
     for (size_t i = 0; program && i < sizeof INIT_PROGRAMS / sizeof *INIT_PROGRAMS; i++)
         is_init |= !strcmp(strrchr(program, '/') ? strrchr(program, '/') + 1 : program, INIT_PROGRAMS[i]);
     return service_option("FORMATION_PID_1", is_init);
-}
-
-/* The number after `key` in a kernel file; 0 if it is missing. */
-static unsigned long long read_field(const char *path, const char *key, int base) {
-    size_t size;
-    char *text = read_file(path, "", &size), *field = text ? strstr(text, key) : NULL;
-    unsigned long long value = field ? strtoull(field + strlen(key), NULL, base) : 0;
-    free(text);
-    return value;
 }
 
 static void prepare_once(void) {
@@ -82,15 +72,34 @@ static bool enter_namespaces(void) {
            && !mount("proc", "/proc", "proc", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL) && !symlink(path, in_home("namespaces"));
 }
 
-pid_t start_service(int output) {
+static void take_streams(int input, int output) {
+    dup2(input, 0);
+    dup2(output, 1);
+    dup2(output, 2);
+}
+
+static pid_t start_with_crun(int input, int output) {
+    char path[64], *program = read_file(home, "/image/entrypoint", &(size_t){0});
+    pid_t pid = fork_for_crun("service", !needs_pid_1(program));
+    free(program);
+    if (!pid) {
+        take_streams(input, output);
+        _exit(begin_service());
+    }
+    is_pid_1 = !shared_pid_namespace;
+    snprintf(path, sizeof path, "/proc/%d/ns", pid);
+    if (pid > 0) symlink(path, in_home("namespaces"));
+    return pid;
+}
+
+pid_t start_service(int input, int output) {
+    if (is_sub_guest()) return start_with_crun(input, output);
     prepare_once();
     pid_t pid = is_pid_1 ? syscall(SYS_clone, CLONE_NEWPID | CLONE_NEWNS | SIGCHLD, 0, 0, 0, 0) : fork();
     if (pid) return pid;
     reset_signals();
     setsid();
-    dup2(open("/dev/null", O_RDWR | O_CLOEXEC), 0);
-    dup2(output, 1);
-    dup2(output, 2);
+    take_streams(input, output);
     if (enter_service_cgroup() && (!is_pid_1 || enter_namespaces())) _exit(begin_service());
     dprintf(2, "formation: cannot isolate the service: %s\n", strerror(errno));
     _exit(126);
@@ -122,6 +131,11 @@ void kill_service(void) {
     write_text(in_home(SERVICE_CGROUP "/cgroup.kill"), "1");
     int64_t until_ms = now_ms() + KILL_TIMEOUT_MS;
     while (read_field(in_home(SERVICE_CGROUP "/cgroup.events"), "populated ", 10) && now_ms() < until_ms) usleep(POLL_US);
+    if (!is_sub_guest()) return;
+    /* As in Docker, each run of a container has a new cgroup and empty tmpfs mounts. */
+    remove_cgroup(in_home(SERVICE_CGROUP));
+    mkdir(in_home(SERVICE_CGROUP), 0755);
+    empty_container_tmpfs();
 }
 
 int64_t service_cpu_us(void) { return read_field(in_home(SERVICE_CGROUP "/cpu.stat"), "usage_usec ", 10); }
@@ -136,7 +150,9 @@ static void fork_below_reaper(int reports) {
     sigset_t all;
     sigfillset(&all);
     sigprocmask(SIG_BLOCK, &all, NULL);
+    signal(SIGCHLD, SIG_DFL);
     prctl(PR_SET_CHILD_SUBREAPER, 1);
+    if (is_sub_guest()) prepare_to_join();
     pid_t child = news.reaper ? fork() : -1;
     if (child < 0) _exit(125);
     if (!child) {
@@ -144,8 +160,9 @@ static void fork_below_reaper(int reports) {
         if (write(reports, &news, sizeof news) < 0) _exit(125);
         return;
     }
+    if (is_about_to_join()) disarm();
     dup2(reports, 0);
-    syscall(SYS_CLOSE_RANGE, 1, ~0U, 0);
+    close_from(1);
     for (pid_t pid; (pid = wait(&news.status)) > 0;)
         if (pid == child && write(0, &news, sizeof news) >= 0) child = 0;
     _exit(0);
@@ -160,7 +177,7 @@ pid_t fork_beside_service(int reports) {
         pid = fork();
         if (pid) setns(own, CLONE_NEWPID);
         else fork_below_reaper(reports);
-        if (!pid && setns(mounts, CLONE_NEWNS)) _exit(126);
+        if (!pid && !is_about_to_join() && setns(mounts, CLONE_NEWNS)) _exit(126);
     }
     close(pids);
     close(mounts);

@@ -4,6 +4,8 @@
  * outlives the main process; (3) on a stop request only the main process gets the stop signal; (4) the disks are synced before
  * anything waits for the log; (5) after the final exit of its service, the guest waits for the host's stop request, so the
  * status and the log outlast a node process that is down.
+ *
+ * Each container of an app VM has a supervisor too, which ends in place of a power-off.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -22,6 +24,7 @@
 #include <unistd.h>
 
 #include "agent.h"
+#include "container/container.h"
 
 enum {
     /* The restart delay doubles up to the maximum, and starts over once the service has run for STEADY_MS. */
@@ -36,6 +39,10 @@ enum {
     TIMEOUT_STATUS = 124,
     /* Docker's default, as in formation/core/model/process.py. */
     STOP_TIMEOUT_S_DEFAULT = 10,
+    /* A service has this long even if its hooks have used up the stop timeout, as in Kubernetes. */
+    AFTER_HOOKS_MS = 2000,
+    /* A container that is killed this soon after one of its processes ran out of memory has ended because of that. */
+    OOM_CAUSE_MS = 3000,
     OPEN_FILE_COUNT_MAX = 1024 * 1024,
     /* A little longer than log.c takes to give up. */
     FLUSH_TIMEOUT_MS = 6000,
@@ -48,7 +55,12 @@ enum {
 };
 
 static pid_t service, probe, oom_victim;
-static int output, signals, kernel_log;
+static int output, signals, service_input, service_output, terminal = -1;
+/* The kernel's log, or a container's `memory.events`. */
+static int oom_events;
+static int64_t oom_at_ms;
+/* How the service last ended; -1: it never has. */
+static int last_status = -1;
 static int backoff_s = 1, crash_count;
 /* 0: not scheduled. */
 static int64_t started_at_ms, restart_at_ms, steady_at_ms, recovered_at_ms, timeout_at_ms;
@@ -56,7 +68,7 @@ static int64_t started_at_ms, restart_at_ms, steady_at_ms, recovered_at_ms, time
    between two crashes has relapsed, and its crash loop ends only after RECOVERED_MS. */
 static bool has_relapsed;
 static char last_cause[64];
-static bool is_stopping, is_job, is_timed_out, has_oom_kill;
+static bool is_container, is_stopping, is_job, is_timed_out, has_oom_kill;
 static bool restarts_on_success = true, restarts_on_failure = true;
 
 static pid_t spawn(const char *program, char *const *arguments, unsigned delay_us) {
@@ -71,10 +83,27 @@ static pid_t spawn(const char *program, char *const *arguments, unsigned delay_u
     _exit(127);
 }
 
+/* A container is ready only after its hooks. This process ends with them if an earlier run has been ready. */
+static _Noreturn void probe_container(void) {
+    reset_signals();
+    /* The reapers of hooks must not remain as zombies, which would keep the container from ending. */
+    signal(SIGCHLD, SIG_IGN);
+    int status = service ? run_hooks("post_start") : 0;
+    if (status) {
+        report("problem a post_start hook ended with status %d", status);
+        report("failed a post_start hook ended with status %d", status);
+    }
+    _exit(status || !access(in_home("ready"), F_OK) ? 0 : await_ready());
+}
+
 static void start_probe(void) {
     if (is_job) {
         write_text(in_home("ready"), "");
         report("ready");
+    }
+    if (is_container) {
+        probe = fork();
+        if (!probe) probe_container();
     } else if (access(in_home("ready"), F_OK)) {
         probe = spawn(AGENT, (char *[]){"agent", "ready", (char *)home, NULL}, 0);
     }
@@ -112,8 +141,8 @@ static void finish(int status, const char *cause) {
 
 static void start(void) {
     started_at_ms = now_ms();
-    restart_at_ms = oom_victim = 0;
-    service = start_service(output);
+    restart_at_ms = oom_at_ms = oom_victim = 0;
+    service = start_service(service_input, service_output);
     if (service < 0) {
         service = 0;
         if (restarts_on_failure) schedule_restart("could not be started: no memory or too many processes");
@@ -128,11 +157,13 @@ static void start(void) {
 /* The kernel logs each out-of-memory kill, with the victim's id and name. */
 static void read_kernel_log(void) {
     char record[KERNEL_RECORD_SIZE_MAX], name[16];
-    for (ssize_t size; (size = read(kernel_log, record, sizeof record - 1)) > 0 || (size < 0 && errno == EPIPE);) {
+    for (ssize_t size; (size = read(oom_events, record, sizeof record - 1)) > 0 || (size < 0 && errno == EPIPE);) {
         record[MAX(size, 0)] = 0;
         const char *text = strstr(record, "ut of memory: Killed process ");
         pid_t pid;
         if (!text || sscanf(text, "ut of memory: Killed process %d (%15[^)\n]", &pid, name) != 2) continue;
+        /* A container that exceeds its own limit reports that itself. */
+        if (strstr(record, "Memory cgroup") && is_app_vm()) continue;
         has_oom_kill = true;
         if (pid == service) {
             oom_victim = pid;
@@ -143,12 +174,32 @@ static void read_kernel_log(void) {
     }
 }
 
+static void read_memory_events(void) {
+    static long known_count;
+    char text[256] = "";
+    const char *field = pread(oom_events, text, sizeof text - 1, 0) > 0 ? strstr(text, "oom_kill ") : NULL;
+    long count = field ? atol(field + strlen("oom_kill ")) : known_count;
+    if (count == known_count) return;
+    known_count = count;
+    has_oom_kill = true;
+    oom_at_ms = now_ms();
+    report("problem out of memory: the kernel killed a process of the service");
+    if (!restart_at_ms) recovered_at_ms = now_ms() + RECOVERED_MS;
+}
+
+static void read_oom_events(void) {
+    if (is_container) read_memory_events();
+    else read_kernel_log();
+}
+
 static void handle_service_exit(int wait_status) {
     char cause[64];
-    int status = WIFSIGNALED(wait_status) ? 128 + WTERMSIG(wait_status) : WEXITSTATUS(wait_status);
+    int status = last_status = exit_status_of(wait_status);
     end_probe();
     kill_service();
-    read_kernel_log();
+    if (terminal >= 0) drain_terminal(terminal, output);
+    read_oom_events();
+    if (status == 128 + SIGKILL && oom_at_ms && now_ms() - oom_at_ms < OOM_CAUSE_MS) oom_victim = service;
     if (oom_victim == service) strcpy(cause, "ran out of memory");
     else sprintf(cause, "ended with status %d", status);
     service = 0;
@@ -160,11 +211,12 @@ static void handle_service_exit(int wait_status) {
 
 /* Wait for the next event, at most until `until_ms` (0: without limit), and handle it. */
 static void handle_events(int64_t until_ms) {
-    struct pollfd polls[] = {{signals, POLLIN, 0}, {kernel_log, POLLIN, 0}};
+    struct pollfd polls[] = {{signals, POLLIN, 0}, {oom_events, is_container ? POLLPRI : POLLIN, 0}, {terminal, POLLIN, 0}};
     struct signalfd_siginfo received;
     int status;
-    poll(polls, 2, until_ms ? MAX(0, until_ms - now_ms()) : -1);
-    if (polls[1].revents) read_kernel_log();
+    poll(polls, 3, until_ms ? MAX(0, until_ms - now_ms()) : -1);
+    if (polls[1].revents) read_oom_events();
+    if (polls[2].revents) drain_terminal(terminal, output);
     while (read(signals, &received, sizeof received) > 0) is_stopping |= received.ssi_signo != SIGCHLD;
     for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG)) > 0;) {
         if (pid == probe) probe = 0;
@@ -172,15 +224,33 @@ static void handle_events(int64_t until_ms) {
     }
 }
 
+int stop_timeout_s(const char *directory) {
+    const char *text = read_file(directory, "/vm/stop_timeout_s", &(size_t){0});
+    return text ? atoi(text) : STOP_TIMEOUT_S_DEFAULT;
+}
+
+static void run_pre_stop(int64_t until_ms) {
+    end_probe();
+    probe = fork();
+    if (!probe) _exit(run_hooks("pre_stop"));
+    while (probe > 0 && now_ms() < until_ms) handle_events(until_ms);
+    if (probe > 0) report("note the pre_stop hooks did not end within the stop timeout");
+    end_probe();
+}
+
 static void stop_service(void) {
-    size_t size;
-    const char *text = read_file(home, "/vm/stop_timeout_s", &size);
-    int timeout_s = text ? atoi(text) : STOP_TIMEOUT_S_DEFAULT, number = service_option("FORMATION_STOP_SIGNAL", SIGTERM);
-    signal_service(service, number > 0 && number < NSIG ? number : SIGTERM);
-    for (int64_t until_ms = now_ms() + timeout_s * 1000LL; service && now_ms() < until_ms;) handle_events(until_ms);
+    int timeout_s = stop_timeout_s(home), number = service_option("FORMATION_STOP_SIGNAL", SIGTERM);
+    int64_t until_ms = now_ms() + timeout_s * 1000LL;
+    if (!access(in_home("container/pre_stop.0"), F_OK)) {
+        run_pre_stop(until_ms);
+        until_ms = MAX(until_ms, now_ms() + AFTER_HOOKS_MS);
+    }
+    if (service) signal_service(service, number > 0 && number < NSIG ? number : SIGTERM);
+    while (service && now_ms() < until_ms) handle_events(until_ms);
     if (!service) return;
     report("note the service did not stop within %d s and was killed", timeout_s);
     kill_service();
+    last_status = 128 + SIGKILL;
 }
 
 static void time_out(void) {
@@ -199,16 +269,17 @@ static void read_restart_policy(void) {
     if (is_job && atoi(timeout_s)) timeout_at_ms = now_ms() + atoi(timeout_s) * 1000LL;
 }
 
-static void shut_down(void) {
-    end_probe();
-    report("note shutting down");
-    report("stopping");
-    if (service) stop_service();
-    /* Terminate shells and their children. The agent ignores the signal. */
-    kill(-1, SIGTERM);
+static void flush_disks_and_log(void) {
     sync_guest();
     report("flush");
     for (int64_t until_ms = now_ms() + FLUSH_TIMEOUT_MS; access(in_home("flushed"), F_OK) && now_ms() < until_ms;) usleep(POLL_US);
+}
+
+static void power_off(void) {
+    if (is_app_vm()) stop_containers();
+    /* Terminate shells and their children. The agent ignores the signal. */
+    kill(-1, SIGTERM);
+    flush_disks_and_log();
     kill(-1, SIGKILL);
     for (int64_t until_ms = now_ms() + REAP_TIMEOUT_MS; now_ms() < until_ms;) {
         pid_t pid = waitpid(-1, NULL, WNOHANG);
@@ -220,6 +291,19 @@ static void shut_down(void) {
     reboot(RB_POWER_OFF);
 }
 
+static void shut_down(void) {
+    end_probe();
+    report("note shutting down");
+    report("stopping");
+    if (service) stop_service();
+    if (!is_container) return power_off();
+    if (last_status >= 0) {
+        report("note the service stopped with status %d", last_status);
+        report("stopped %d", last_status);
+    }
+    flush_disks_and_log();
+}
+
 static void open_descriptors(void) {
     sigset_t handled;
     sigemptyset(&handled);
@@ -227,8 +311,8 @@ static void open_descriptors(void) {
     for (const int *number = (int[]){SIGCHLD, SIGTERM, SIGUSR1, SIGUSR2, SIGPWR, 0}; *number; number++) sigaddset(&handled, *number);
     sigprocmask(SIG_BLOCK, &handled, NULL);
     signals = signalfd(-1, &handled, SFD_NONBLOCK | SFD_CLOEXEC);
-    kernel_log = open("/dev/kmsg", O_RDONLY | O_NONBLOCK | O_CLOEXEC);
-    lseek(kernel_log, 0, SEEK_END);
+    oom_events = open(is_container ? in_home("cgroup/memory.events") : "/dev/kmsg", O_RDONLY | O_NONBLOCK | O_CLOEXEC);
+    lseek(oom_events, 0, SEEK_END);
     /* Both pipes keep a reader here, so they lose nothing and raise no SIGPIPE while the agent restarts. */
     open(in_home("words"), O_RDWR | O_CLOEXEC);
     open(in_home("log"), O_RDWR | O_CLOEXEC);
@@ -238,19 +322,31 @@ static void open_descriptors(void) {
     /* Container images write to /proc/1/fd/1 to reach the log. */
     dup2(output, 1);
     dup2(output, 2);
+    service_input = open("/dev/null", O_RDWR | O_CLOEXEC);
+    service_output = output;
+    if (is_container) terminal = open_streams(&service_input, &service_output);
+}
+
+static void spawn_guest_programs(void) {
+    spawn(AGENT, (char *[]){"agent", (char *)home, NULL}, 0);
+    spawn(AGENT, (char *[]){"agent", "volumes", "grow", NULL}, 0);
+    /* Without the port, the agent needs one of those modules to reach the host. */
+    spawn(BUSYBOX, (char *[]){"sh", RUNTIME "/init", "console", NULL}, find_port() ? CONSOLE_DELAY_US : 0);
 }
 
 int supervise(void) {
     char hostname[MAXHOSTNAMELEN + 1] = "";
     struct stat command;
+    is_container = is_sub_guest();
     /* The supervisor powers the machine off, so it must run only as a guest's PID 1. */
-    if (getpid() != 1) return 2;
-    redirect_watches();
+    if (getpid() != 1 && !is_container) return 2;
+    /* A process can have only one such filter, and each container installs its own. */
+    if (!is_app_vm()) redirect_watches();
     open_descriptors();
     setrlimit(RLIMIT_NOFILE, &(struct rlimit){OPEN_FILE_COUNT_MAX, OPEN_FILE_COUNT_MAX});
     gethostname(hostname, sizeof hostname - 1);
     read_restart_policy();
-    if (!is_job) dprintf(output, "formation: %s: press Enter for a shell\n", hostname);
+    if (!is_job && !is_container) dprintf(output, "formation: %s: press Enter for a shell\n", hostname);
     const char *notes = read_file(home, "/notes", &(size_t){0});
     if (notes) dprintf(output, "%s", notes);
     if (!stat(in_home("image/entrypoint"), &command) && command.st_size) {
@@ -259,13 +355,13 @@ int supervise(void) {
         dprintf(output, "formation: the image has no command, and none was given\n");
         finish(NOT_FOUND_STATUS, "");
     } else {
-        report(access(in_home("vm/maintenance"), F_OK) ? "note no entrypoint" : "note in maintenance: the service is not started");
+        if (!access(in_home("vm/maintenance"), F_OK)) report("note in maintenance: the service is not started");
+        else if (!is_app_vm()) report("note no entrypoint");
         start_probe();
     }
-    spawn(AGENT, (char *[]){"agent", (char *)home, NULL}, 0);
-    spawn(AGENT, (char *[]){"agent", "volumes", "grow", NULL}, 0);
-    /* Without the port, the agent needs one of those modules to reach the host. */
-    spawn(BUSYBOX, (char *[]){"sh", RUNTIME "/init", "console", NULL}, find_port() ? CONSOLE_DELAY_US : 0);
+    /* A container's listener is the standard input. */
+    if (is_container) spawn(AGENT, (char *[]){"agent", (char *)home, "", "0", NULL}, 0);
+    else spawn_guest_programs();
     while (!is_stopping) {
         if (restart_at_ms && now_ms() >= restart_at_ms) start();
         if (steady_at_ms && now_ms() >= steady_at_ms) {

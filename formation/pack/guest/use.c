@@ -7,6 +7,7 @@
  *   disk ALL AVAILABLE           KiB, of the root file system
  *   process PID USER STATE TICKS MEMORY NAME     MEMORY in KiB; NAME may contain anything but a newline
  *
+ * For a container, the busy ticks and the memory are those of its cgroup.
  * If the line is `listeners`, the output of `print_listeners` replaces the processes.
  */
 #define _GNU_SOURCE
@@ -14,11 +15,13 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <unistd.h>
 
 #include "agent.h"
+#include "container/container.h"
 
 /* Limits on the load that sampling puts on the guest. */
 enum { PAUSE_US = 100 * 1000, PROCESS_COUNT_MAX = 1000 };
@@ -37,6 +40,7 @@ static void print_machine(void) {
                        ticks + 5, ticks + 6, ticks + 7) == 8) {
         /* The fourth field is idle time, the fifth is I/O wait. */
         for (int i = 0; i < 8; i++) all += ticks[i], busy += i == 3 || i == 4 ? 0 : ticks[i];
+        if (is_sub_guest()) busy = read_field(in_home("cgroup/cpu.stat"), "usage_usec ", 10) * sysconf(_SC_CLK_TCK) / 1000000;
         printf("cpu %llu %llu %ld\n", busy, all, sysconf(_SC_NPROCESSORS_ONLN));
     }
     if (file) fclose(file);
@@ -46,6 +50,12 @@ static void print_machine(void) {
         if (sscanf(line, "MemAvailable: %llu", &available) == 1) break;
     }
     if (file) fclose(file);
+    if (is_sub_guest()) {
+        unsigned long long limit = read_field(in_home(SERVICE_CGROUP "/memory.max"), "", 10) / 1024;
+        if (limit) total = MIN(total, limit);
+        unsigned long long used = cgroup_memory_bytes(in_home("cgroup")) / 1024;
+        available = total - MIN(total, used);
+    }
     printf("memory %llu %llu\n", total, available);
     if (!statvfs("/", &disk))
         printf("disk %llu %llu\n", (unsigned long long)disk.f_blocks * disk.f_frsize / 1024,

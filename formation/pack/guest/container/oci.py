@@ -45,7 +45,8 @@ def oci_values(config: VmGuestConfig, options: GuestOptions, architecture: Archi
     """Return the files that restrict a container, by name. Raises UsageError for an unknown capability."""
     container = options.container or ContainerOptions()
     capabilities = capabilities_of(container)
-    top: dict[str, object] = {"ociVersion": "1.0.2", "root": {"path": _ROOT}, "mounts": _mounts(container)}
+    root = {"path": _ROOT, "readonly": options.is_root_read_only}
+    top: dict[str, object] = {"ociVersion": "1.0.2", "root": root, "mounts": _mounts(container)}
     values = {"capabilities": b"%x" % sum(1 << CAPABILITIES.index(name) for name in capabilities)}
     if container.has_seccomp and not container.is_privileged:
         values["seccomp"] = seccomp_filter(architecture, capabilities)
@@ -117,8 +118,8 @@ def _mounts(container: ContainerOptions) -> list[dict[str, object]]:
     return [
         _mount("/proc", "proc", "proc", *inert),
         devices,
-        _mount("/dev/pts", "bind", f"{_OWN_DEV}/pts", "bind"),
-        _mount("/dev/shm", "bind", f"{_OWN_DEV}/shm", "rbind"),  # noqa: S108 - in the guest
+        _mount("/dev/pts", "bind", f"{_OWN_DEV}/pts", "bind", "nosuid", "noexec"),
+        _mount("/dev/shm", "bind", f"{_OWN_DEV}/shm", "rbind", *inert),  # noqa: S108 - in the guest
         _mount("/dev/mqueue", "mqueue", "mqueue", *inert),
         _mount("/sys", "sysfs", "sysfs", *inert, access),
         _mount("/sys/fs/cgroup", "cgroup", "cgroup", *inert, access),

@@ -58,8 +58,8 @@ static int port = -1, words = -1, listener = -1, log_pipe = -1;
 static pid_t init;
 static bool is_host_here, is_greeted, owes_hello, owes_awake = true, owes_state, is_ready;
 static uint8_t nonce[NONCE_SIZE];
-/* False if the port was passed as an argument: the agent then runs outside a VM. */
-static bool is_in_guest;
+/* False if the port was passed as an argument: the agent then runs outside a VM, or for a container. */
+static bool is_in_guest, is_for_container;
 static bool wants_log, owes_problem;
 static char word[WORD_SIZE_MAX], problem[WORD_SIZE_MAX] = "problem ";
 /* The log's length when `word` was reported. A host may end the guest on `failed`, so it gets that much of the log first. */
@@ -167,7 +167,8 @@ static void take_word(const char *line) {
         owes_problem = wants_log;
     } else {
         strcpy(word, line);
-        word_after = starts_with(line, "failed") && is_in_guest ? log_settle() : 0;
+        bool follows_log = starts_with(line, "failed") || starts_with(line, "stopped ");
+        word_after = follows_log && (is_in_guest || is_for_container) ? log_settle() : 0;
     }
 }
 
@@ -268,9 +269,9 @@ static void compose(void) {
         *word = 0;
     } else {
         /* The log takes turns with the programs. */
-        for (unsigned i = 0; i <= PROGRAM_COUNT_MAX; i++) {
-            unsigned index = turn++ % (PROGRAM_COUNT_MAX + 1);
-            if (index == PROGRAM_COUNT_MAX ? make_log_frame() : make_program_frame(programs + index)) return;
+        for (unsigned i = 0; i <= slot_count; i++) {
+            unsigned index = turn++ % (slot_count + 1);
+            if (index == slot_count ? make_log_frame() : make_program_frame(programs + index)) return;
         }
     }
 }
@@ -303,7 +304,7 @@ static void serve(void) {
         reap();
         int wait_ms = sooner(see_to_the_dying(), log_advance(is_host_here));
         /* Before the host learns that the service is ready. */
-        if (is_in_guest) wait_ms = sooner(wait_ms, keep_backlogs());
+        if (is_in_guest || is_for_container) wait_ms = sooner(wait_ms, keep_backlogs());
         write_port();
         bool has_room = frame_sent == frame_size;
         unsigned count = FIXED_POLL_COUNT;
@@ -312,7 +313,7 @@ static void serve(void) {
         polls[2] = (struct pollfd){listener, POLLIN, 0};
         polls[3] = (struct pollfd){log_is_congested(is_host_here) ? -1 : log_pipe, POLLIN, 0};
         polls[4] = (struct pollfd){reports[0], POLLIN, 0};
-        for (struct program *program = programs; program < programs + PROGRAM_COUNT_MAX; program++) {
+        for (struct program *program = programs; program < programs + slot_count; program++) {
             if (!program->pid) continue;
             polled[(count - FIXED_POLL_COUNT) / 3] = program;
             bool may_write = has_room && program->credit && !program->is_reaped;
@@ -323,7 +324,7 @@ static void serve(void) {
         if (!is_host_here) {
             /* While the host is disconnected, poll would always return at once for the port. */
             polls[0].fd = -1;
-            wait_ms = TICK_MS;
+            if (listener < 0) wait_ms = TICK_MS;
         }
         struct timespec wait = {wait_ms / 1000, wait_ms % 1000 * 1000000};
         if (ppoll(polls, count, wait_ms < 0 ? NULL : &wait, &unblocked) < 0) continue;
@@ -342,12 +343,12 @@ static void serve(void) {
         }
         bool is_away = port < 0 || now.revents & (POLLHUP | POLLRDHUP);
         if (is_host_here && is_away)
-            for (struct program *program = programs; program < programs + PROGRAM_COUNT_MAX; program++) let_go(program);
+            for (struct program *program = programs; program < programs + slot_count; program++) let_go(program);
         is_host_here = !is_away;
         if (now.revents & POLLIN) read_port();
         if (polls[3].revents & POLLIN) log_read_pipe();
         if (polls[1].revents & POLLIN) read_words();
-        for (struct program *program = programs; program < programs + PROGRAM_COUNT_MAX; program++)
+        for (struct program *program = programs; program < programs + slot_count; program++)
             if (program->pid && !program->is_let_go) write_input(program);
     }
 }
@@ -365,6 +366,7 @@ int serve_host(int count, char **arguments) {
     home = arguments[1];
     if (count > 2) snprintf(word, sizeof word, "%s", arguments[2]);
     is_in_guest = count <= 3;
+    is_for_container = is_sub_guest();
     words = open(in_home("words"), O_RDWR | O_NONBLOCK | O_CLOEXEC);
     log_pipe = log_open();
     is_ready = !access(in_home("ready"), F_OK);

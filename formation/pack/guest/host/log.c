@@ -14,6 +14,7 @@
 #include <stdio.h>
 #include <string.h>
 #include <sys/ioctl.h>
+#include <sys/mman.h>
 #include <sys/param.h>
 #include <unistd.h>
 
@@ -25,6 +26,9 @@ enum {
     /* After an overflow the ring needs free space, or every frame would start with another notice. */
     KEPT_AFTER_OVERFLOW_SIZE = RING_SIZE / 4 * 3,
     LOG_WINDOW = 256 * 1024,
+    /* The ring's pages are given back after this much output. */
+    RELEASE_SIZE = 128 * 1024,
+    PAGE_SIZE_MAX = 4096,
     READ_SIZE = 64 * 1024,
     /* The largest pipe that a service can ask for without privileges (fs.pipe-max-size). */
     BACKLOG_SIZE_MAX = 1024 * 1024,
@@ -40,7 +44,7 @@ enum {
 #define NOTE_PREFIX "formation: "
 #define UNSENT_FILE "../disk/unsent.log"
 
-static uint8_t ring[RING_SIZE];
+static _Alignas(PAGE_SIZE_MAX) uint8_t ring[RING_SIZE];
 /* Positions in the whole log; the ring holds the RING_SIZE bytes before `written`. */
 static uint64_t written, sent;
 static uint32_t unacknowledged;
@@ -148,7 +152,16 @@ size_t log_take(uint8_t *data, size_t size_max) {
     return size;
 }
 
-void log_acknowledge(uint32_t size) { unacknowledged -= MIN(size, unacknowledged); }
+void log_acknowledge(uint32_t size) {
+    static uint64_t released;
+    unacknowledged -= MIN(size, unacknowledged);
+    if (unacknowledged || sent < written || written - released < RELEASE_SIZE) return;
+    /* `is_line_start` needs the last byte. */
+    uint8_t last = ring[(written - 1) % RING_SIZE];
+    madvise(ring, sizeof ring, MADV_DONTNEED);
+    ring[(written - 1) % RING_SIZE] = last;
+    released = written;
+}
 
 static void compose_console_line(void) {
     static char *name;

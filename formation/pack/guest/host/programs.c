@@ -33,6 +33,7 @@ enum {
 };
 
 struct program programs[PROGRAM_COUNT_MAX];
+unsigned slot_count;
 int reports[2] = {-1, -1};
 
 void set_oom_score(const char *score) {
@@ -80,7 +81,7 @@ void let_go(struct program *program) {
 }
 
 void forget_all(void) {
-    for (struct program *program = programs; program < programs + PROGRAM_COUNT_MAX; program++) {
+    for (struct program *program = programs; program < programs + slot_count; program++) {
         if (!program->pid) continue;
         for (int pass = 0; pass < KILL_PASS_COUNT_MAX; pass++)
             if (!signal_session(program->pid, SIGKILL)) break;
@@ -99,7 +100,7 @@ static void note_child(int number) {
 }
 
 static struct program *running_as(pid_t child) {
-    for (struct program *program = programs; program < programs + PROGRAM_COUNT_MAX; program++)
+    for (struct program *program = programs; program < programs + slot_count; program++)
         if (program->pid && program->child == child && !program->is_reaped) return program;
     return NULL;
 }
@@ -107,7 +108,7 @@ static struct program *running_as(pid_t child) {
 static void note_end(struct program *program, int status) {
     if (!program) return;
     program->is_reaped = true;
-    program->status = WIFSIGNALED(status) ? 128 + WTERMSIG(status) : WEXITSTATUS(status);
+    program->status = exit_status_of(status);
     program->left[0] = program->left[1] = PIPE_SIZE;
 }
 
@@ -186,6 +187,8 @@ static void wait_for_session(int ends[2]) {
 void start_program(struct program *program, uint8_t *data, size_t size) {
     int inner[3] = {-1, -1, -1}, session[2] = {-1, -1};
     memset(program, 0, offsetof(struct program, input));
+    if (!program->input) program->input = malloc(INPUT_WINDOW);
+    if (program >= programs + slot_count) slot_count = program - programs + 1;
     program->in = program->out = program->err = -1;
     program->is_tty = size && data[0] & 1;
     program->credit = OUTPUT_WINDOW;
@@ -205,7 +208,7 @@ void start_program(struct program *program, uint8_t *data, size_t size) {
     }
     for (int i = 0; i < 3; i++) fcntl((int[]){program->in, program->out, program->err}[i], F_SETFL, O_NONBLOCK);
     open_pipe(&session[0], &session[1]);
-    if (inner[0] < 0 || inner[1] < 0 || inner[2] < 0) program->pid = -1;
+    if (!program->input || inner[0] < 0 || inner[1] < 0 || inner[2] < 0) program->pid = -1;
     else program->pid = program->child = is_runtime_tool((char *)data) ? fork() : fork_beside_service(reports[1]);
     if (!program->pid) {
         reset_signals();
@@ -231,6 +234,9 @@ void start_program(struct program *program, uint8_t *data, size_t size) {
 /* ---- input */
 
 void take_input(struct program *program, const uint8_t *data, size_t size) {
+    if (!program->input) return;
+    /* Pages that are never written cost no memory. */
+    if (!program->count) program->start = 0;
     /* Drop input that exceeds the window. */
     if (size > INPUT_WINDOW - program->count) size = INPUT_WINDOW - program->count;
     for (size_t done = 0; done < size;) {
@@ -267,7 +273,7 @@ void write_input(struct program *program) {
 
 int see_to_the_dying(void) {
     int wait_ms = -1;
-    for (struct program *program = programs; program < programs + PROGRAM_COUNT_MAX; program++) {
+    for (struct program *program = programs; program < programs + slot_count; program++) {
         if (!program->pid || !program->kill_at_ms) continue;
         bool is_late = now_ms() >= program->kill_at_ms;
         if (!signal_session(program->pid, is_late ? SIGKILL : 0) && program->is_reaped) program->kill_at_ms = 0;

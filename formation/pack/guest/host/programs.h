@@ -8,7 +8,8 @@
 #include <sys/types.h>
 
 enum {
-    PROGRAM_COUNT_MAX = 16,
+    /* The host uses more than 16 only for the containers of an app VM. */
+    PROGRAM_COUNT_MAX = 192,
     INPUT_WINDOW = 64 * 1024,
     OUTPUT_WINDOW = 256 * 1024,
     /* Poll interval while the host is disconnected or a session is being killed; neither change raises an event. */
@@ -27,10 +28,12 @@ struct program {
     uint32_t taken; /* input bytes consumed since the last CREDIT frame */
     uint32_t start, count; /* the used part of the ring buffer `input` */
     uint32_t left[2]; /* the most bytes still to read from out and err after the program has exited */
-    uint8_t input[INPUT_WINDOW];
+    uint8_t *input;
 };
 
 extern struct program programs[PROGRAM_COUNT_MAX];
+/* The slots beyond this number have never been used. */
+extern unsigned slot_count;
 /* The pipe of `struct reaper_report`s. */
 extern int reports[2];
 

@@ -22,6 +22,7 @@ static bool is_container(void) { return !access(in_home("image/container"), F_OK
 void prepare_container(void) {
     if (!is_container()) return;
     close(open("/.dockerenv", O_RDONLY | O_CREAT | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0755));
+    if (is_sub_guest()) return;
     mount_cgroups();
     write_text(in_home("cgroup/cgroup.subtree_control"), "+cpu +memory +pids");
     /* It is writable, as in a privileged container, for a service that manages cgroups itself. */
@@ -37,6 +38,12 @@ void mount_cgroups(void) {
 static int remove_child(const char *path, const struct stat *status, int kind, struct FTW *place) {
     if (kind == FTW_DP && place->level) rmdir(path);
     return 0;
+}
+
+void remove_cgroup(const char *path) {
+    if (!rmdir(path) || errno == ENOENT) return;
+    nftw(path, remove_child, WALK_DESCRIPTOR_COUNT, FTW_DEPTH | FTW_PHYS);
+    rmdir(path);
 }
 
 bool enter_service_cgroup(void) {

@@ -19,6 +19,7 @@
 #include <string.h>
 #include <sys/mount.h>
 #include <sys/stat.h>
+#include <sys/vfs.h>
 #include <unistd.h>
 
 #include "../agent.h"
@@ -29,8 +30,6 @@ enum { INNER_COUNT_MAX = 128 };
 
 #define IN_IMAGE "/.formation-copied"
 #define IN_MEMORY RUNTIME "/formation/copied"
-/* Inside the root, so that a fresh root has none. */
-#define ON_DISK "/.formation-trees"
 
 struct entry {
     const char *name, *path, *access, *volume;
@@ -95,25 +94,33 @@ static void note_refusal(const struct entry *entry, const char *reason) {
 }
 
 static int open_volume(const struct entry *entry, char *directory) {
-    snprintf(directory, PATH_MAX, ON_DISK "/volume-%s", entry->volume);
+    snprintf(directory, PATH_MAX, TREES "/volume-%s", entry->volume);
     return open(directory, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 }
 
 static int open_directory(const struct entry *entry, bool is_in_memory, char *directory) {
-    if (!is_in_memory && mkdir(ON_DISK, 0700)) chmod(ON_DISK, 0700);
+    if (!is_in_memory && mkdir(TREES, 0700)) chmod(TREES, 0700);
     if (*entry->volume) return open_volume(entry, directory);
     unsigned long long key = hash_bytes(1, entry->path, strlen(entry->path));
-    snprintf(directory, PATH_MAX, "%s/tree-%016llx", is_in_memory ? IN_MEMORY : ON_DISK, key);
+    snprintf(directory, PATH_MAX, "%s/tree-%016llx", is_in_memory ? IN_MEMORY : TREES, key);
     mkdir(directory, 0755);
     return open(directory, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 }
 
+/* Whether a path leads to a volume or a share, and not to what only a sub-guest may see. */
+static bool is_on_disk(const char *path) {
+    enum { EXT4_MAGIC = 0xEF53, FUSE_MAGIC = 0x65735546 };
+    struct statfs system;
+    return !hides_runtime(path) && !statfs(path, &system) && (system.f_type == EXT4_MAGIC || system.f_type == FUSE_MAGIC);
+}
+
 static int mount_bound(const struct entry *entry) {
     char source[PATH_MAX];
-    chmod(ON_DISK, 0700);
+    chmod(TREES, 0700);
     snprintf(source, sizeof source, "%s", entry->volume);
     enum source_state state = prepare_source(source, entry->name, entry->path, !strcmp(entry->access, "rw"));
     if (state == SOURCE_AWAITED && !access(in_home("vm/maintenance"), F_OK)) return 0;
+    if (state != SOURCE_AWAITED && is_sub_guest() && !is_on_disk(source)) return refuse(entry, "a link leads out of their volume");
     const char *reason = state == SOURCE_AWAITED ? "its files have not arrived; run formation up in the project's directory"
                                                  : cover(entry->path, source, state == SOURCE_FILE);
     return reason ? printf("cannot mount %s: %s\n", entry->path, reason), 1 : 0;
@@ -138,6 +145,8 @@ static int mount_entry(const struct entry *entry) {
     /* A file server keeps the owner that a client has given the directory. */
     struct stat owner = {.st_uid = uid, .st_gid = gid};
     if (is_below(entry->path, EXPORTS)) fstat(root, &owner);
+    /* Of the containers that share a volume, only a writer that is not root takes the files. */
+    if (*entry->volume && is_sub_guest() && (!uid || !strcmp(entry->access, "ro"))) fstat(root, &owner);
     if (root < 0 || !update_tree(root, &content, owner.st_uid, owner.st_gid, &reason)) return refuse(entry, strerror(errno));
     close(root);
     if (reason) note_refusal(entry, reason);

@@ -18,12 +18,14 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
+#include <sys/mount.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
 #include "../agent.h"
+#include "../container/container.h"
 
 enum { FIXED_COUNT = 5, MOUNT_FIELD_COUNT = 3, START_HEAD_SIZE = 7, NOT_RUN_STATUS = 125 };
 
@@ -114,6 +116,34 @@ static int refuse(const char *why) {
     return NOT_RUN_STATUS;
 }
 
+/* Block all signals, and clone a process with its own PID and mount namespaces. */
+static pid_t fork_isolated(void) {
+    sigset_t all;
+    if (is_sub_guest() && isatty(0)) {
+        /* A container lacks the privilege to take a terminal from another session. */
+        signal(SIGHUP, SIG_IGN);
+        ioctl(0, TIOCNOTTY);
+        signal(SIGHUP, SIG_DFL);
+    }
+    sigfillset(&all);
+    sigprocmask(SIG_BLOCK, &all, NULL);
+    return syscall(SYS_clone, CLONE_NEWPID | CLONE_NEWNS | SIGCHLD, 0, 0, 0, 0);
+}
+
+/* Return in a child of `fork_for_crun`. The caller is PID 1, so the container does not outlive it. */
+static void fork_container(bool has_init) {
+    setpgid(0, 0);
+    pid_t first = fork_for_crun("commands", has_init);
+    if (first) _exit(first < 0 ? refuse(strerror(errno)) : wait_for(first, true));
+}
+
+void fork_temporary_container(void) {
+    pid_t child = fork_isolated();
+    if (child) _exit(child < 0 ? refuse(strerror(errno)) : wait_for(child, false));
+    if (umount2("/proc", MNT_DETACH) || mount("proc", "/proc", "proc", 0, NULL)) _exit(refuse(strerror(errno)));
+    fork_container(true);
+}
+
 int run_one_off(int count, char **arguments) {
     char directory[PATH_MAX], link[PATH_MAX], process[32];
     int mount_count = count < FIXED_COUNT ? -1 : atoi(arguments[4]), started = -1;
@@ -130,17 +160,18 @@ int run_one_off(int count, char **arguments) {
     gid_t group;
     if (!access(in_home("vm/maintenance"), F_OK)) service_owner(&user, &group), own_private_files(user, group);
     if (strchr(arguments[1], 'd')) detach(&started);
-    sigset_t all;
-    sigfillset(&all);
-    sigprocmask(SIG_BLOCK, &all, NULL);
     char *program = payload->data + START_HEAD_SIZE;
     next_string(&program), next_string(&program);
     bool is_pid_1 = needs_pid_1(program);
-    pid_t child = syscall(SYS_clone, CLONE_NEWPID | CLONE_NEWNS | SIGCHLD, 0, 0, 0, 0);
+    pid_t child = fork_isolated();
     if (child < 0) return refuse(strerror(errno));
     if (!child) {
         const char *why = enter_one_off_root(directory, folder, mounts, mount_count);
         if (why) _exit(refuse(why));
+        if (is_sub_guest()) {
+            fork_container(!is_pid_1);
+            begin_program(payload->data, payload->size);
+        }
         pid_t inner = is_pid_1 ? 0 : fork();
         if (!inner) begin(payload);
         _exit(inner < 0 ? refuse(strerror(errno)) : wait_for(inner, false));

@@ -13,6 +13,7 @@
 #include <sys/stat.h>
 
 #include "../agent.h"
+#include "../container/container.h"
 
 enum { TMPFS_FLAGS = MS_NOSUID | MS_NODEV };
 
@@ -40,6 +41,10 @@ static int make_root_read_only(void) {
     size_t size;
     const char *workdir = read_file(home, "/image/workdir", &size);
     if (workdir) make_directories(workdir);
+    /* A container's /run is a part of its root, but a mount of its own. */
+    struct stat root, run;
+    bool has_run = !stat("/", &root) && !stat("/run", &run) && root.st_dev == run.st_dev;
+    if (has_run && mount(NULL, "/run", NULL, MS_REMOUNT | MS_BIND | MS_RDONLY, NULL)) return refuse("read-only root", "/run");
     return mount(NULL, "/", NULL, MS_REMOUNT | MS_BIND | MS_RDONLY, NULL) ? refuse("read-only root", "/") : 0;
 }
 
@@ -47,6 +52,7 @@ static int apply(const char *kind, const char *path, const char *value) {
     if (!strcmp(kind, "sysctl")) set_sysctl(path, value);
     if (!strcmp(kind, "shm") && mount(NULL, "/dev/shm", NULL, MS_REMOUNT | TMPFS_FLAGS, value)) return refuse("size of", "/dev/shm");
     if (!strcmp(kind, "tmpfs")) return mount_tmpfs(path, value);
+    if (!strcmp(kind, "container tmpfs")) return mount_container_tmpfs(path, value) ? 0 : refuse("tmpfs", path);
     if (!strcmp(kind, "files")) return mount_private_files("");
     return strcmp(kind, "read-only") ? 0 : make_root_read_only();
 }

@@ -11,6 +11,7 @@
 #include <unistd.h>
 
 #include "../agent.h"
+#include "../container/container.h"
 
 enum { HOSTS_LINE_SIZE_MAX = 512 };
 
@@ -55,6 +56,7 @@ static bool is_entry(const char *line, const char *address, const char *name) {
 static void write_hosts(const char *address, const char *name, const char *old_name) {
     char *line = NULL;
     size_t capacity = 0;
+    unlink(NEW_HOSTS);
     FILE *old = fopen("/etc/hosts", "re"), *new = fopen(NEW_HOSTS, "we");
     if (!new) return;
     fputs(LOCALHOST_4 LOCALHOST_6, new);
@@ -69,6 +71,8 @@ static void write_hosts(const char *address, const char *name, const char *old_n
     char *extra = read_file(home, "/vm/hosts", &extra_size);
     for (char *end = extra + extra_size; extra < end;) fprintf(new, "%s" EXTRA_LINE_END, next_string(&extra));
     const char *mesh_address = first_line(home, "/vm/hostname_address", first_line(home, "/vm/relay", NULL));
+    /* A container can have another address at each start. */
+    if (!mesh_address && is_sub_guest()) mesh_address = address;
     fprintf(new, "%s\t%s%s", mesh_address ? mesh_address : address, name, mesh_address ? MESH_LINE_END : "\n");
     /* On a full disk the old file stays. */
     if (fflush(new) || ferror(new) || rename(NEW_HOSTS, "/etc/hosts")) unlink(NEW_HOSTS);
@@ -79,10 +83,11 @@ int prepare_root(void) {
     for (size_t i = 0; i < sizeof LINKS / sizeof *LINKS; i++) symlink(LINKS[i][0], LINKS[i][1]);
     for (size_t i = 0; i < sizeof SETTINGS / sizeof *SETTINGS; i++) write_text(SETTINGS[i][0], SETTINGS[i][1]);
     mkdir("/dev/mqueue", 0755);
-    mount("mqueue", "/dev/mqueue", "mqueue", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL);
+    if (!is_sub_guest()) mount("mqueue", "/dev/mqueue", "mqueue", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL);
     const char *name = first_line(home, "/vm/hostname", "guest");
     write_hosts(first_line(home, "/vm/address", NO_NETWORK_ADDRESS), name, first_line("/etc/", "hostname", name));
     prepare_container();
+    if (is_app_vm()) prepare_app_vm();
     start_resolver();
     return 0;
 }

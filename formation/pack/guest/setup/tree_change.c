@@ -83,7 +83,7 @@ static int remove_entry(const char *name, const struct stat *status, int type, s
     return remove(name);
 }
 
-static bool remove_tree(const char *name) {
+bool remove_tree(const char *name) {
     return !exists(name) || !nftw(name, remove_entry, OPEN_DIRECTORY_COUNT_MAX, FTW_DEPTH | FTW_PHYS | FTW_MOUNT);
 }
 

@@ -35,7 +35,8 @@ enum {
     /* A hot-plugged disk takes a second or two to appear under emulation. */
     WAIT_COUNT_MAX = 250,
     WAIT_US = 20 * 1000,
-    SERIAL_SIZE = 20,
+    /* A starting container has all volumes for a moment. */
+    RELEASE_WAIT_COUNT_MAX = 25,
     LIST_SIZE_MAX = 64 * 1024,
     SECTOR_SIZE = 512,
     /* Blocks that were freed without `discard`, or just before a power cut, are trimmed once the service has started. */
@@ -51,9 +52,7 @@ enum {
 
 #define LIST "/run/formation/formation/vm/volumes"
 #define MAINTENANCE "/run/formation/formation/vm/maintenance"
-/* A new volume is filled here, before it covers the directory that it is filled from. */
-#define STAGING "/run/formation/formation/staging"
-/* That directory without the mounts inside it, so that no private file is copied to a disk. */
+/* The directory that a volume is filled from, without the mounts inside it, so that no private file is copied to a disk. */
 #define ORIGINAL "/run/formation/formation/original"
 /* FITRIM of linux/fs.h: start, length and the smallest extent, in bytes. */
 #define TRIM _IOWR('X', 121, uint64_t[3])
@@ -63,23 +62,6 @@ enum {
 static int refuse(const char *name, const char *why) {
     printf("volume %s: %s\n", name, why);
     return 1;
-}
-
-/* Store the path of the disk with this serial, such as `/dev/vdb`, in `device`. Returns whether it was found. */
-static bool find_disk(const char *name, char *device) {
-    for (char letter = 'a'; letter <= 'z'; letter++) {
-        char path[64], serial[SERIAL_SIZE + 1] = "";
-        snprintf(path, sizeof path, "/sys/block/vd%c/serial", letter);
-        int fd = open(path, O_RDONLY | O_CLOEXEC);
-        if (fd < 0) continue;
-        ssize_t size = read(fd, serial, SERIAL_SIZE);
-        close(fd);
-        serial[size < 0 ? 0 : size] = 0;
-        serial[strcspn(serial, "\n")] = 0;
-        sprintf(device, "/dev/vd%c", letter);
-        if (!strcmp(serial, name) && !access(device, F_OK)) return true;
-    }
-    return false;
 }
 
 static bool is_mounted(const char *device, const char *path) {
@@ -93,24 +75,24 @@ static bool is_mounted(const char *device, const char *path) {
 
 /* With `discard`, the blocks of a deleted file become a hole in the disk's file on the host. */
 static const char *mount_writable(const char *device, const char *path) {
-    mkdir(STAGING, 0700);
+    mkdir(VOLUME_STAGING, 0700);
     /* An interrupted call may have left a volume here. */
-    umount2(STAGING, MNT_DETACH);
-    if (mount(device, STAGING, "ext4", MS_NOATIME | MS_NODEV, "discard")) return strerror(errno);
-    recover_tree(STAGING);
+    umount2(VOLUME_STAGING, MNT_DETACH);
+    if (mount(device, VOLUME_STAGING, "ext4", MS_NOATIME | MS_NODEV, "discard")) return strerror(errno);
+    recover_tree(VOLUME_STAGING);
     mkdir(ORIGINAL, 0700);
     umount2(ORIGINAL, MNT_DETACH);
-    const char *failure = mount(path, ORIGINAL, NULL, MS_BIND, NULL) ? strerror(errno) : fill_volume(STAGING, ORIGINAL);
+    const char *failure = mount(path, ORIGINAL, NULL, MS_BIND, NULL) ? strerror(errno) : fill_volume(VOLUME_STAGING, ORIGINAL);
     umount2(ORIGINAL, MNT_DETACH);
-    if (!failure && mount(STAGING, path, NULL, MS_BIND, NULL)) failure = strerror(errno);
-    umount2(STAGING, MNT_DETACH);
+    if (!failure && mount(VOLUME_STAGING, path, NULL, MS_BIND, NULL)) failure = strerror(errno);
+    umount2(VOLUME_STAGING, MNT_DETACH);
     return failure;
 }
 
 static int add(const char *name, const char *path, const char *mode) {
     char device[16];
     int waits = 0;
-    while (!find_disk(name, device) && waits++ < WAIT_COUNT_MAX) usleep(WAIT_US);
+    while (!find_virtio_disk(name, device, sizeof device) && waits++ < WAIT_COUNT_MAX) usleep(WAIT_US);
     if (waits > WAIT_COUNT_MAX) return refuse(name, "its disk did not appear");
     if (is_mounted(device, path)) return 0;
     make_directories(path);
@@ -118,9 +100,10 @@ static int add(const char *name, const char *path, const char *mode) {
     const char *failure = NULL;
     if (strcmp(mode, "ro")) failure = mount_writable(device, path);
     else if (mount(device, path, "ext4", MS_NOATIME | MS_NODEV | MS_RDONLY, NULL)) failure = strerror(errno);
-    if (!failure && is_tree_unfinished(path) && access(MAINTENANCE, F_OK)) {
+    /* In an app VM, only the containers that mount the volume are refused. */
+    if (!failure && !is_app_vm() && is_tree_unfinished(path) && access(MAINTENANCE, F_OK)) {
         umount2(path, MNT_DETACH);
-        failure = "an import is incomplete; run `formation volume import` again, or with --abort";
+        failure = UNFINISHED_IMPORT;
     }
     return failure ? refuse(name, failure) : 0;
 }
@@ -163,9 +146,18 @@ static void grow(const char *device, const char *path) {
     if (fd >= 0) close(fd);
 }
 
+/* Whether no mount namespace has the disk mounted. */
+static bool is_released(const char *device) {
+    for (int waits = 0; waits < RELEASE_WAIT_COUNT_MAX; waits++, usleep(WAIT_US)) {
+        int fd = open(device, O_RDONLY | O_EXCL | O_CLOEXEC);
+        if (fd >= 0) return !close(fd);
+    }
+    return false;
+}
+
 static int remove_disk(const char *name) {
     char device[16], path[PATH_MAX];
-    if (!find_disk(name, device)) return 0;
+    if (!find_virtio_disk(name, device, sizeof device)) return 0;
     for (bool found = true; found;) {
         found = false;
         FILE *table = setmntent("/proc/self/mounts", "re");
@@ -176,7 +168,9 @@ static int remove_disk(const char *name) {
         if (table) endmntent(table);
         if (found && umount2(path, 0)) return refuse(name, errno == EBUSY ? "the guest uses it" : strerror(errno));
     }
-    return 0;
+    if (!is_app_vm() || is_released(device)) return 0;
+    mount(device, formatted(EXPORTS "/%s", name), "ext4", MS_NOATIME | MS_NODEV, "discard");
+    return refuse(name, "a container uses it");
 }
 
 /* Groups that were never used are skipped. They are most of a growing disk, and each would take memory, and be copied again. */
@@ -207,12 +201,12 @@ static void seal(const char *device, const char *path) {
 
 /* Call `action` once for each writable file system on the VM's disks, regardless of bind mounts. */
 static int for_each(void (*action)(const char *device, const char *path)) {
-    bool seen[26] = {false};
+    const char *seen = "";
     FILE *table = setmntent("/proc/self/mounts", "re");
     for (struct mntent *row; table && (row = getmntent(table));) {
         const char *device = row->mnt_fsname;
-        if (strncmp(device, "/dev/vd", 7) || device[7] < 'a' || device[7] > 'z' || seen[device[7] - 'a']) continue;
-        seen[device[7] - 'a'] = true;
+        if (strncmp(device, "/dev/vd", 7) || strstr(seen, formatted("%s ", device))) continue;
+        seen = formatted("%s%s ", seen, device);
         if (!hasmntopt(row, "ro")) action(device, row->mnt_dir);
     }
     if (table) endmntent(table);

@@ -1,0 +1,190 @@
+/* Sets up a sub-guest as `init` does a plain guest, without starting a program for each step.
+ *
+ * All mounts are in the sub-guest's own namespace, so they end with its last process. The app VM's root stays in that namespace,
+ * outside the root directory, and crun.c returns to it. No path of the container is resolved before the change of root.
+ */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <glob.h>
+#include <limits.h>
+#include <sched.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/mount.h>
+#include <sys/stat.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "../net/router.h"
+#include "container.h"
+
+enum {
+    INERT = MS_NOSUID | MS_NODEV | MS_NOEXEC,
+    /* The same on every architecture. Older C libraries lack their names. */
+    SYS_MOVE_MOUNT = 429,
+    FROM_DESCRIPTOR = 4,
+};
+
+static bool bind_mount(const char *source, const char *path) { return !mount(source, path, NULL, MS_BIND, NULL); }
+
+/* ---- in the unpacked archive, which becomes /run/formation */
+
+static const char *isolate(const char *id) {
+    const char *runtime = strdup(state_path(id, "runtime"));
+    home = formatted("%s/formation", runtime);
+    if (!write_text(formatted(CGROUPS "/%s/runtime/cgroup.procs", id), "0")) return failure_of("cannot enter", "its cgroup");
+    const char *why = enter_container_network(id);
+    if (why) return why;
+    bool is_isolated = !unshare(CLONE_NEWNS | CLONE_NEWUTS) && !mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL);
+    return is_isolated && bind_mount(runtime, runtime) && !chdir(runtime) ? NULL : failure_of("cannot create", "its namespaces");
+}
+
+/* Keep only the container's own volumes and shares, so that the others can be detached. */
+static const char *take_sources(void) {
+    size_t size = 0;
+    for (char *list = read_file(home, "/container/sources", &size), *end = list + size; list < end;) {
+        struct stat own, parent;
+        const char *source = next_string(&list);
+        if (stat(source, &own) || stat(formatted("%s/..", source), &parent) || own.st_dev == parent.st_dev)
+            return formatted("%s is not attached to the app VM", strrchr(source, '/') + 1);
+        make_directories(source + 1);
+        if (!bind_mount(source, source + 1)) return failure_of("cannot mount", source);
+    }
+    for (const char *const *path = (const char *[]){EXPORTS, SHARES, VOLUME_STAGING, NULL}; *path; path++) umount2(*path, MNT_DETACH);
+    return NULL;
+}
+
+static const char *mount_runtime(const char *id) {
+    const char *disk = formatted(UPPER_LAYERS "/%s", id);
+    make_directories(disk);
+    if (!bind_mount(disk, "disk")) return "the app VM's root disk is full, or not writable";
+    bool is_mounted = bind_mount(TOOLS "/base", "base") && bind_mount(RUNTIME "/ssh", "ssh")
+                      && bind_mount(formatted(CGROUPS "/%s", id), "formation/cgroup")
+                      && bind_read_only("formation/container", "formation/container");
+    return is_mounted ? NULL : failure_of("cannot mount", "the runtime");
+}
+
+/* `init` has the rules for revisions. They have nothing to do until a container has had a second root. */
+static bool choose_root(void) {
+    int status;
+    if (access("formation/vm/root", F_OK) && glob("disk/root.*", 0, NULL, &(glob_t){0})) return true;
+    pid_t pid = fork();
+    if (!pid) {
+        if (!chroot(".")) execl("/base/bin/busybox", "sh", "/init", "choose-root", NULL);
+        _exit(127);
+    }
+    return pid > 0 && waitpid(pid, &status, 0) == pid && !status;
+}
+
+static const char *prepare_upper_layer(void) {
+    if (!choose_root()) return "cannot switch to another root; is the app VM's root disk full?";
+    /* As in a plain guest, /run starts as the image has it. */
+    bool is_discarded = !access("formation/vm/discard_root", F_OK);
+    if (!remove_tree(is_discarded ? "disk/upper" : "disk/upper/run")) return failure_of("cannot empty", "the root");
+    remove_tree("disk/runs");
+    mkdir("disk/upper", 0755);
+    mkdir("disk/work", 0755);
+    return NULL;
+}
+
+/* Containers that mount the same layer share its page cache. */
+static const char *mount_root(void) {
+    const char *lower = "";
+    for (char *names = read_file(home, "/image/layers", &(size_t){0}), *name; (name = strsep(&names, "\n")) && *name;) {
+        char device[NAME_MAX];
+        bool is_base = !strcmp(name, "base");
+        const char *path = is_base ? name : formatted("layers/%s", name);
+        lower = formatted("%s%s%s", lower, *lower ? ":" : "", path);
+        if (is_base) continue;
+        if (!find_plugged_layer(name, device, sizeof device)) return formatted("no disk: %s of the image did not appear", name);
+        make_directories(path);
+        if (mount(device, path, "erofs", MS_RDONLY, NULL)) return failure_of("cannot mount the image's layer", name);
+    }
+    const char *options = formatted("lowerdir=%s,upperdir=disk/upper,workdir=disk/work", lower);
+    return mount("overlay", CONTAINER_ROOT, "overlay", MS_NODEV, options) ? failure_of("cannot stack", "the root") : NULL;
+}
+
+/* Replace anything but a directory, above all a link. */
+static bool ensure_directory(const char *path) {
+    struct stat status;
+    if (!lstat(path, &status) && S_ISDIR(status.st_mode)) return true;
+    unlink(path);
+    return !mkdir(path, 0755);
+}
+
+static const char *change_root(void) {
+    for (const char *const *path = (const char *[]){"/dev", "/proc", "/sys", "/run", RUNTIME, NULL}; *path; path++)
+        if (!ensure_directory(formatted(CONTAINER_ROOT "%s", *path))) return failure_of("cannot create", *path);
+    /* The service cannot rename a mount point, and so cannot put programs of its own in the place of the runtime's. */
+    if (!bind_mount(CONTAINER_ROOT "/run", CONTAINER_ROOT "/run") || mount(".", CONTAINER_ROOT RUNTIME, NULL, MS_MOVE, NULL)
+        || chroot(CONTAINER_ROOT) || chdir("/"))
+        return failure_of("cannot enter", "the root");
+    home = RUNTIME "/formation";
+    return NULL;
+}
+
+/* ---- in the root */
+
+static const char *mount_system(int shm) {
+    if (mount("proc", "/proc", "proc", INERT, NULL)) return failure_of("cannot mount", "/proc");
+    if (!bind_mount(RUNTIME "/dev", "/dev") || mount("devpts", "/dev/pts", "devpts", MS_NOEXEC, "gid=5,mode=620,ptmxmode=666"))
+        return failure_of("cannot mount", "/dev");
+    if (shm < 0 ? mount("tmpfs", "/dev/shm", "tmpfs", INERT, "mode=1777,size=64m")
+                : syscall(SYS_MOVE_MOUNT, shm, "", AT_FDCWD, "/dev/shm", FROM_DESCRIPTOR))
+        return failure_of("cannot mount", "/dev/shm");
+    /* The service sees only parts of the volumes in here. crun.c unmounts them all through this mount. */
+    if (!access(in_home("vm/copied"), F_OK) && !(ensure_directory(TREES) && bind_mount(TREES, TREES)))
+        return failure_of("cannot mount", TREES);
+    return NULL;
+}
+
+static void copy_setting(const char *name, const char *path) {
+    const char *text = read_file(home, name, &(size_t){0});
+    if (!text) return;
+    unlink(path);
+    write_text(path, text);
+    chmod(path, 0644);
+}
+
+static void set_names(void) {
+    const char *name = read_file(home, "/vm/hostname", &(size_t){0});
+    sethostname(name, strcspn(name, "\n"));
+    mkdir("/etc", 0755);
+    prepare_root();
+    copy_setting("/vm/hostname", "/etc/hostname");
+    copy_setting("/vm/dns", "/etc/resolv.conf");
+}
+
+static const char *mount_secrets(void) {
+    if (access(RUNTIME "/run/secrets", F_OK)) return NULL;
+    bool is_mounted = ensure_directory("/run/secrets") && bind_mount(RUNTIME "/run/secrets", "/run/secrets");
+    return is_mounted ? NULL : failure_of("cannot mount", "/run/secrets");
+}
+
+static bool check(const char *why) {
+    if (why) puts(why);
+    return !why;
+}
+
+/* A kernel setting that cannot be changed is no failure, but a line in the log. */
+static bool apply_early_options(void) {
+    int notes = open(in_home("notes"), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+    dup2(notes, 2);
+    bool is_applied = !apply_options("early");
+    dup2(1, 2);
+    shut(&notes);
+    return is_applied;
+}
+
+bool enter_sub_guest(const char *id, int shm) {
+    if (!check(isolate(id)) || !check(take_sources()) || !check(mount_runtime(id))) return false;
+    int locks = open(STATES "/.volume-locks", O_RDWR | O_CREAT | O_CLOEXEC, 0600);
+    if (!check(prepare_upper_layer()) || !check(mount_root()) || !check(change_root()) || !check(mount_system(shm))) return false;
+    set_names();
+    if (!apply_early_options() || !check(mount_secrets()) || !check(mount_container_volumes(locks))) return false;
+    if (mount_shares() || manage_copied("mount") || apply_options("late") || manage_copied("seal")) return false;
+    close(locks);
+    /* Whatever the steps have printed was no failure. */
+    return !ftruncate(1, 0) && !chdir("/");
+}
