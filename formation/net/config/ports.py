@@ -67,19 +67,16 @@ def plan_ports(
     for index, request in sorted(enumerate(publish), key=lambda pair: pair[1].host_port == 0):
         port = request.host_port or _dynamic_port(request, previous, used=used, is_free=is_free, start_index=start_index)
         if request.host_port and ((request.transport, port) in used or not is_free(request.transport, port)):
-            # A failed boot reports only the message, so a remedy that is not obvious is part of it.
             if request.transport == "tcp" and (request.transport, port) not in used and is_of_ingress(port):
                 raise HostError(
-                    f"port {port}/tcp is used by the node's ingress; "
-                    "publish another port, or set x-formation.hostname to reach the VM through the ingress",
-                    hint="without a Compose file: formation net publish",
+                    f"port {port}/tcp is used by the node's ingress",
+                    hint="publish another port, or use the ingress with x-formation.hostname or formation net publish",
                 )
             if port == DNS_PORT and (request.transport, port) not in used:
                 # Clients of DNS cannot choose another port.
                 raise HostError(
-                    f"port {port}/{request.transport} is already in use on the node, usually by systemd-resolved; "
-                    "set node.public_address to the node's LAN address, or DNSStubListener=no in resolved.conf",
-                    hint="see docs/reference/ports.md",
+                    f"port {port}/{request.transport} is already in use on the node, usually by systemd-resolved",
+                    hint="set node.public_address to the node's LAN address, or DNSStubListener=no in resolved.conf",
                 )
             raise HostError(
                 f"port {port}/{request.transport} is already in use on the node",

@@ -153,10 +153,10 @@ class ContainerNetworks:
             router.has_mesh, router.memberships = parse_listing(await _run_router(router.vm, "list"))
             router.is_read = True
         # The containers of a deleted app VM need their network until they have stopped.
-        if self._state.view.vm(router.vm.vm_id) is None:
+        if (record := self._state.view.vm(router.vm.vm_id)) is None:
             return
         mesh = self._mesh_routes(router)
-        router.containers = self._find_containers(router, is_on_mesh=mesh is not None)
+        router.containers = self._find_containers(router, record.owner, is_on_mesh=mesh is not None)
         plan = write_plan(list(router.containers.values()), networks=self._net.scopes.networks, mesh=mesh)
         if len(plan) > PLAN_SIZE_MAX_BYTES:
             raise ConflictError("the app's services have too many names", hint="remove some of their network aliases")
@@ -172,9 +172,11 @@ class ContainerNetworks:
         ipv4_prefix = str(self._state.view.ipv4_range() or "")
         return MeshRoutes(name_server=lease.mesh.name_server, ipv6_prefix=lease.mesh.prefix, ipv4_prefix=ipv4_prefix)
 
-    def _find_containers(self, router: _Router, *, is_on_mesh: bool) -> dict[str, Container]:
+    def _find_containers(self, router: _Router, owner: str, *, is_on_mesh: bool) -> dict[str, Container]:
         view = self._state.view
-        records = sorted(containers_of(router.vm.vm_id, view.vms()), key=lambda each: (each.created_ms, each.vm_id))
+        # Until it is final, a record can name any VM.
+        own = (each for each in containers_of(router.vm.vm_id, view.vms()) if each.owner == owner)
+        records = sorted(own, key=lambda each: (each.created_ms, each.vm_id))
         deleted = [vm_id for vm_id in router.containers if view.vm(vm_id) is None and self._net.lease(vm_id) is not None]
         memberships = assign_namespaces(records, router.memberships, deleted=deleted)
         describe = partial(self._describe, is_on_mesh=is_on_mesh)

@@ -60,4 +60,4 @@ def test_the_search_wraps_around() -> None:
 def test_a_conflict_on_the_dns_port_names_the_resolver() -> None:
     with pytest.raises(HostError, match="systemd-resolved") as error:
         plan_ports([PortMap(53, "udp", 53)], previous=(), taken=frozenset(), is_free=lambda *_: False, start_index=0)
-    assert "DNSStubListener=no" in error.value.message
+    assert "DNSStubListener=no" in error.value.hint
