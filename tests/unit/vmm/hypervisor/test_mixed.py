@@ -13,10 +13,11 @@ import pytest
 import trio
 
 from formation.core.clock import SystemClock
-from formation.core.errors import ConflictError
+from formation.core.errors import ConflictError, HostError
 from formation.testing.host import FakeHost
 from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.hypervisor.detect import CLOUD_HYPERVISOR_ENV, choose_hypervisor
+from formation.vmm.hypervisor.hardware import Feature
 from formation.vmm.hypervisor.host_shutdown import shut_down_guests
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.hypervisor.mixed import CLOUD_HYPERVISOR, QEMU, MixedHypervisor
@@ -146,3 +147,13 @@ async def test_migrated_vm_keeps_its_hypervisor(kind: str, bench: Bench) -> None
         assert kind_of(await target.boot_vm(there.request())) == kind
         await source.remove_vm(VM)
         await target.remove_vm(VM)
+
+
+async def test_an_app_vm_gets_qemu_where_cloud_hypervisor_cannot_plug_disks(bench: Bench) -> None:
+    request = replace(bench.request(), is_app_vm=True)
+    async with node(bench, *BOTH) as hypervisor:
+        driver = hypervisor._drivers[CLOUD_HYPERVISOR]
+        driver.capabilities = replace(driver.capabilities, features=driver.capabilities.features - {Feature.PLUG_DISK})
+        with pytest.raises(HostError, match="cannot run an app VM"):
+            await driver.boot_vm(request)
+        assert kind_of(await hypervisor.boot_vm(request)) == QEMU

@@ -153,3 +153,26 @@ async def test_other_mismatches_are_found_before_a_transfer() -> None:
     assert "machine type" in find_mismatch(needs, KVM, ("12.0",))
     for invalid in (b"", needs[:-1], needs.replace(b"kvm", b"\xff"), b'{"x":' + b"[" * 16_000):
         assert "invalid" in find_mismatch(invalid, KVM, ("7.2",))
+
+
+SERIAL, OTHER_SERIAL = "l." + "a" * 18, "l." + "b" * 18
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"layers": {"../../disk.raw": 1}},
+        {"layers": {SERIAL + "\n": 1}},
+        {"layers": {SERIAL: 0}},
+        {"layers": {SERIAL: 249}},
+        {"layers": {SERIAL: 1, OTHER_SERIAL: 1}},
+        {"extras": []},
+    ],
+)
+async def test_plugged_layers_are_validated(change: dict[str, Any]) -> None:
+    plain = msgspec.to_builtins(await read_shape(Qemu((7, 2), "7.2"), TCG))
+    assert "layers" not in plain, "released versions reject the field"
+    valid = plain | {"disks": [{"name": "root", "size_bytes": 1}], "extras": ["layers"], "layers": {SERIAL: 1}}
+    assert parse_shape(msgspec.json.encode(valid), what="it").is_app_vm
+    with pytest.raises(ConflictError):
+        parse_shape(msgspec.json.encode(valid | change), what="it")
