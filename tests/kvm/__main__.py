@@ -21,6 +21,7 @@ from formation.vmm.hypervisor.detect import CLOUD_HYPERVISOR_ENV, examine_hyperv
 from tests.cache import CACHE
 from tests.e2e.conftest import Commands
 from tests.kvm import outer
+from tests.kvm.app import CACHE_FOLDER, export_cache
 from tests.kvm.lab import ONE_VOTER
 from tests.kvm.run import CONTROL_BEGINS, CONTROL_FAILED_STATUS, CONTROL_PASSED_STATUS, IMAGE_FILE
 
@@ -64,7 +65,9 @@ def main() -> int:
             if tree is None:
                 results[suite] = verdict(partial(_run_here, command))
             else:
+                export_cache(out / CACHE_FOLDER)
                 results[suite] = verdict(partial(_run_inside, tree, (*command, "--slow"), out, cloud_hypervisor))
+                shutil.rmtree(out / CACHE_FOLDER)
             (out / IMAGE_FILE).unlink()
             if results[suite] != "passed":
                 print_logs(out)

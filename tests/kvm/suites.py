@@ -11,6 +11,7 @@ from functools import partial
 from formation.client.cloud import Vm
 from formation.core.linux.architecture import ARM64, NATIVE
 from formation.vmm.guest.console import CHUNK_SIZE_MAX_BYTES
+from tests.kvm.app import run_app
 from tests.kvm.lab import Lab, command, eventually, fetch, shell
 
 # Much longer than the tolerance and than an `exec` under emulation, so that a clock that stood still is noticed.
@@ -267,6 +268,7 @@ LIFE_CYCLE: Sequence[tuple[str, Step]] = (
     ("restore", restore),
     ("node restart by SIGTERM", partial(restart_node, how=signal.SIGTERM)),
     ("node restart by SIGKILL", partial(restart_node, how=signal.SIGKILL)),
+    ("an app in one VM", run_app),
     ("start a second node", start_second_node),
     ("move", move),
     ("kernel panic", panic),
