@@ -50,7 +50,7 @@ class _Run(VolumeRun):
     vm, volume = "shop-db", "shop-data"
 
     def _create_vm(self, size_gib: int) -> None:
-        options = {"volume_size": f"{size_gib}GiB", "disk": "1GiB", "copies": 0}
+        options = {"volume_size": f"{size_gib}GiB", "disk": "1GiB", "copies": 0, "vm": "own"}
         service = {"image": "hello", "volumes": ["data:/data"], "x-formation": options}
         file = self._cluster.folder / "compose.yaml"
         file.write_text(json.dumps({"name": "shop", "services": {"db": service}, "volumes": {"data": {}}}))

@@ -9,7 +9,8 @@ import json
 import re
 import socket
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean
@@ -66,14 +67,21 @@ def record(plan: Plan, sheet: Sheet) -> None:
         with sheet.attempt(PODMAN), private_podman(folder / "podman") as podman:
             podman("pull", "--quiet", "--tls-verify=false", image := f"{registry.host}/library/{IMAGE}")
             _containers(plan, sheet, podman, image)
-        mirrors = f'registry_mirrors = ["docker.io={registry.host}", "docker.io=none"]'
-        with formation_network(voter_count=1, settings=(*SETTINGS, mirrors)) as voters:
-            formation, (node_pid,) = Commands(voters.local), voters.pids()
-            is_emulated = voters.local.nodes[0].client.get("/v1/status")["host"]["accelerator"] == "tcg"
-            sheet.notes.append("Guests were emulated" if is_emulated else "Guests ran with KVM")
-            formation("image", "import", f"oci:docker.io/library/{IMAGE}", timeout_s=TIMEOUT_S)
+        with node_with_image(sheet, registry.host) as (formation, node_pid):
             _services(plan, sheet, formation, folder, node_pid)
             _sleepers(plan, sheet, formation, folder, node_pid)
+
+
+@contextmanager
+def node_with_image(sheet: Sheet, mirror: str) -> Iterator[tuple[Commands, int]]:
+    """Start one node, import `IMAGE` from a local registry, and yield the node's commands and process id."""
+    mirrors = f'registry_mirrors = ["docker.io={mirror}", "docker.io=none"]'
+    with formation_network(voter_count=1, settings=(*SETTINGS, mirrors)) as voters:
+        formation, (node_pid,) = Commands(voters.local), voters.pids()
+        is_emulated = voters.local.nodes[0].client.get("/v1/status")["host"]["accelerator"] == "tcg"
+        sheet.notes.append("Guests were emulated" if is_emulated else "Guests ran with KVM")
+        formation("image", "import", f"oci:docker.io/library/{IMAGE}", timeout_s=TIMEOUT_S)
+        yield formation, node_pid
 
 
 def _containers(plan: Plan, sheet: Sheet, podman: Podman, image: str) -> None:
@@ -85,7 +93,7 @@ def _containers(plan: Plan, sheet: Sheet, podman: Podman, image: str) -> None:
     if len(podman("ps", "--quiet").split()) != plan.service_count:
         raise CannotMeasureError("a container has ended")
     monitors = [pid for pid in podman.pids() if _read(pid, "comm") == "conmon\n"]
-    sheet.add("memory per service beyond its processes", _total_mib(monitors) / plan.service_count, "MiB", system=PODMAN)
+    sheet.add("memory per service beyond its processes", total_mib(monitors) / plan.service_count, "MiB", system=PODMAN)
     _burst(plan, sheet, PODMAN, podman.pids, lambda: podman("exec", "s0", "python3", "-c", _BURST))
 
 
@@ -99,9 +107,9 @@ def _services(plan: Plan, sheet: Sheet, formation: Commands, folder: Path, node_
 
     _idle(plan, sheet, OURS, pids)
     guests = {vm["spec"]["name"]: hypervisors_of(vm["vm_id"]) for vm in _running(formation, count)}
-    code_mib = sum(_code_mib(pid) for own in guests.values() for pid in own)
+    code_mib = sum(translated_mib(pid) for own in guests.values() for pid in own)
     # This includes the guards, and whatever else the node has started.
-    others_mib = _total_mib(descendants_of(node_pid)) - code_mib
+    others_mib = total_mib(descendants_of(node_pid)) - code_mib
     own_mib = mean(_own_mib(formation, f"idle-s{number}") for number in range(min(count, SAMPLE_COUNT)))
     sheet.add("translation cache per service", code_mib / count, "MiB")
     sheet.add("memory of a service's own processes", own_mib, "MiB")
@@ -117,7 +125,7 @@ def _sleepers(plan: Plan, sheet: Sheet, formation: Commands, folder: Path, node_
         names = (f"s{number}" for number in range(first, min(count, first + APP_SERVICE_COUNT)))
         _up(formation, folder, f"sleepy{first}", dict.fromkeys(names, service))
     wait_for(lambda: all(vm["status"]["is_asleep"] for vm in _running(formation, count)), what="all sleep", timeout_s=TIMEOUT_S)
-    sheet.add("memory of all while asleep, with the node", _total_mib([node_pid, *descendants_of(node_pid)]), "MiB", at=count)
+    sheet.add("memory of all while asleep, with the node", total_mib([node_pid, *descendants_of(node_pid)]), "MiB", at=count)
     for vm in _running(formation, count):
         started_s = time.monotonic()
         with socket.create_connection((vm["status"]["address"], vm["status"]["ports"][0][2]), timeout=TIMEOUT_S) as connection:
@@ -129,7 +137,8 @@ def _sleepers(plan: Plan, sheet: Sheet, formation: Commands, folder: Path, node_
 
 def _up(formation: Commands, folder: Path, name: str, services: Mapping[str, Mapping[str, Any]]) -> float:
     file = folder / f"{name}.yaml"
-    file.write_text(json.dumps({"name": name, "services": {key: {"image": IMAGE, **each} for key, each in services.items()}}))
+    with_image = {key: {"image": IMAGE, **each} for key, each in services.items()}
+    file.write_text(json.dumps({"name": name, "x-formation": {"vm": "own"}, "services": with_image}))
     started_s = time.monotonic()
     formation("up", "-f", str(file), timeout_s=TIMEOUT_S)
     return time.monotonic() - started_s
@@ -150,12 +159,12 @@ def _idle(plan: Plan, sheet: Sheet, system: str, pids: Callable[[], Sequence[int
     sheet.add(
         "idle CPU of all", 100 * used_s / (time.monotonic() - started_s), "% of a core", system=system, at=plan.service_count
     )
-    sheet.add("memory of all", _total_mib(pids()), "MiB", system=system, at=plan.service_count)
+    sheet.add("memory of all", total_mib(pids()), "MiB", system=system, at=plan.service_count)
 
 
 def _burst(plan: Plan, sheet: Sheet, system: str, pids: Callable[[], Iterable[int]], allocate: Callable[[], object]) -> None:
     def measure() -> float:
-        return _total_mib(pids()) - sum(map(_code_mib, pids()))
+        return total_mib(pids()) - sum(map(translated_mib, pids()))
 
     idle_mib = measure()
     allocate()
@@ -163,11 +172,13 @@ def _burst(plan: Plan, sheet: Sheet, system: str, pids: Callable[[], Iterable[in
     sheet.add(f"memory above idle after freeing {BURST_MIB} MiB", max(0, measure() - idle_mib), "MiB", system=system)
 
 
-def _total_mib(pids: Iterable[int]) -> float:
+def total_mib(pids: Iterable[int]) -> float:
+    """Return the proportional set size of these processes."""
     return sum(_pss_mib(_PSS, _read(pid, "smaps_rollup")) for pid in pids)
 
 
-def _code_mib(pid: int) -> float:
+def translated_mib(pid: int) -> float:
+    """Return the size of an emulator's translation cache."""
     return _pss_mib(_CODE_MAPPING, _read(pid, "smaps"))
 
 
