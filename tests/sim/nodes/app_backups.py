@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import trio
 
+from formation.core.spec.containers import mounted_volumes
 from formation.node.backups import imports
 from formation.node.backups.imports import PointImports
 from formation.node.backups.targets import contents
@@ -40,7 +41,9 @@ def restore(world, cloud, on_progress=None, **options):
     """Restore the app, and tell the checks which content its owner has chosen. Return that of the database."""
     plan, chosen = cloud.apps.plan_restore(APP, **options), {}
     for volume in plan.found.backup.volumes:
-        for service in (each for each in plan.target.services if volume.name in each.spec.named_volumes):
+        for service in (
+            each for each in plan.target.services if volume.name in (*each.spec.named_volumes, *mounted_volumes(each.spec))
+        ):
             chosen[service.name] = world.checks.allow_restore(service.name, "", volume.root)
     cloud.apps.apply_restore(plan, yes=True, timeout_s=TIMEOUT_S, on_progress=on_progress)
     return chosen.get("db", set())

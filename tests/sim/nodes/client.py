@@ -79,7 +79,8 @@ class Terminal:
         for module in _modules_with_time():
             patch.setattr(module, "time", self)
         patch.setattr(node, "NodeTransport", lambda _, **__: self)
-        patch.setattr(sources, "pull_image", lambda session, *_, **__: _describe(IMAGES[session.choice().architectures[0]]))
+        for name in ("pull_image", "build_image"):
+            patch.setattr(sources, name, lambda session, *_, **__: _describe(IMAGES[session.choice().architectures[0]]))
         patch.setattr(sources, "describe_image", lambda _, digest: _describe(digest))
         patch.setattr(renaming, "origin_of", lambda _: "0" * 32)
         patch.setattr(logs, "threading", SimpleNamespace(Thread=_inline_thread))

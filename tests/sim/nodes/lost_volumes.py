@@ -25,7 +25,9 @@ async def lose_volume(world, user):
     process = next((vm for vm in world.processes("db") if vm.is_active and vm.model.is_healthy and vm.rows), None)
     if not kind or process is None:
         return
-    index, vm_id, saved = process.index, process.vm_id, set(process.rows)
+    index, vm_id, saved = process.index, process.vm.vm_id, set(process.rows)
+    # The other services of an app VM lose their volumes too.
+    others = {each.model.service: set(each.rows) for each in process.vm.containers.running.values()}
     if not await user._run("back up db", lambda cloud: cloud.backups.take_point(vm_id)) or not process.is_active:
         return
     world.trace(f"FAULT of the volume of {process}: {kind}")
@@ -33,7 +35,8 @@ async def lose_volume(world, user):
     await world.cut_power(index)
     _harm(world.worlds[index], vm_id, kind)
     if kind != REPAIRABLE:
-        checks.note_destroyed_rows("db", kept=saved)
+        for service, rows in (others or {"db": saved}).items():
+            checks.note_destroyed_rows(service, kept=rows)
     await world.boot_machines(index)
     for _ in range(READ_COUNT_MAX):
         await trio.sleep(NOTICE_S)

@@ -28,13 +28,13 @@ def draw_hog(seed):
 async def maybe_hog_memory(world):
     """The host never runs out, only the runaway is killed, its owner is told, and it returns."""
     kind, checks = draw_hog(world.plan.seed), world.checks
-    hog = next((vm for vm in world.processes("web") if vm.is_active and vm.model.is_healthy), None)
+    hog = next((web.vm for web in world.processes("web") if web.is_active and web.model.is_healthy), None)
     if not kind or hog is None or not world.records[hog.vm_id].spec.may_borrow_memory:
         return
     world.trace(f"FAULT of {hog}: a runaway {kind}")
     checks.fault_count += 1
     hog.model.has_failed, is_reported = True, False
-    others = [vm for vm in world.processes() if vm is not hog]
+    others = [vm for vm in world.processes() if vm is not hog and vm.vm is vm]
     hog.memory_bytes = (START_MIB - IDLE_MIB * sum(vm.index == hog.index for vm in others)) << 20
     for vm in others:
         vm.memory_bytes = IDLE_MIB << 20

@@ -31,6 +31,7 @@ async def cut_off_pinned(world, user, *, end=None, race=None):
       race: the restriction is lifted before the outage, which begins when another node sees this pin.
     """
     vms = [vm for service in ("web", "db") for vm in world.vms_of(service) if vm.spec.desired is Desired.RUNNING]
+    vms = [world.records[world.enclosing(vm.vm_id)] for vm in vms]
     vm = next((vm for vm in vms if policy_of(vm.spec).when_cut_off is WhenCutOff.STOP and not vm.spec.sleep_after_s), None)
     if vm is None or vm.status.phase != "running":
         return
@@ -53,7 +54,7 @@ async def cut_off_pinned(world, user, *, end=None, race=None):
         await world.submit(VmRestricted(only_on=()), vm.vm_id)
     await trio.sleep(OUTAGE_S)
     # A service that needs a database on another machine may have failed.
-    if not race and (vm.vm_id not in world.worlds[home].processes and vm.spec.app.service == "db"):
+    if not race and (vm.vm_id not in world.worlds[home].processes and vm.spec.app.service != "web"):
         world.checks.fail("once", f"no other node could take {vm.spec.name} over, but it does not run on n{home}")
     world.partition()
     world.checks.fault_count -= 1

@@ -15,6 +15,8 @@ FAULTS = (*SERVICE_FAULTS, "kill", "kill", "cut_power", "cut_power", "black_out"
 CLUSTER_FAULTS = ("partition", "partition", "kill_others", "cut_power", "destroy")
 # The longest outlasts a lease with the default failover.
 LENGTHS_S = {1: 20, 8: 30, 35: 35, 70: 12, 180: 2, 330: 1}
+# Smaller seeds give each service its own VM, so that those of regressions and mutations keep their meaning.
+FIRST_APP_VM_SEED = 10_000_000
 RACE_COUNT = 5
 TASK_ERROR_COUNT = 12
 
@@ -86,6 +88,8 @@ def draw_plan(seed):
         episodes.insert(-1, _draw_starvation(mode_rng))
     if seed % 10 == 7:
         episodes.insert(-1, _draw_task_errors(mode_rng, actions))
+    if seed >= FIRST_APP_VM_SEED:
+        _share_a_vm(random.Random(f"app vm {seed}"), services)
     return Plan(
         has_ticking_clock=seed % 4 == 2,
         seed=seed,
@@ -99,6 +103,21 @@ def draw_plan(seed):
         arm=(2, 3) * (node_count == 4 and seed % 4 != 2),
         sync_slowdown=_weighted(rng, {1: 1, 5: 7}),
     )
+
+
+def _share_a_vm(rng, services):
+    """Make containers of the database, the jobs, and mostly the web service. They have the database's policies."""
+    db, web = services["db"]["x-formation"], services["web"]["x-formation"]
+    has_own_vm = "replicas" in web or rng.random() < 0.1
+    policies = {key: db[key] for key in ("failover",) if key in db}
+    for name, service in services.items():
+        if name != "web" or not has_own_vm:
+            own = {
+                key: value for key, value in service.get("x-formation", {}).items() if key not in ("failover", "when_cut_off")
+            }
+            service["x-formation"] = own | policies | {"vm": "shared"}
+    if "sleep_after" in web and not has_own_vm:
+        services["db"]["x-formation"]["sleep_after"] = web["sleep_after"]
 
 
 def _draw_starvation(rng):

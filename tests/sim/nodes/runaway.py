@@ -24,7 +24,7 @@ def _is_warned(world, process):
 
 
 async def maybe_run_away(world):
-    writers = [vm for vm in world.processes("db") if vm.is_active and vm.model.is_healthy and vm.plugged]
+    writers = [db.vm for db in world.processes("db") if db.is_active and db.model.is_healthy and db.plugged]
     if world.plan.seed % 4 != 1 or len(writers) != 1 or not world[min(world.running)].state.status().has_quorum:
         return
     (process,), fail = writers, world.checks.fail

@@ -55,7 +55,7 @@ class User:
         )
 
     async def up(self, service="", **options):
-        compose = {"services": self._services, "volumes": {"data": {}, "files": {}}}
+        compose = {"services": self._services, "volumes": {"data": {}, "files": {}}, "x-formation": {"vm": "own"}}
         (self._directory / "compose.yaml").write_text(json.dumps(compose))
 
         def command(cloud):
@@ -144,7 +144,7 @@ class User:
 
         def command(cloud):
             vm = cloud.vms.get(self._name(service))
-            originals = self._originals(vm.id)
+            originals = self._originals(self._world.enclosing(vm.id))
             is_empty = not originals and vm.phase in ("unknown", "pending") and not vm.record["copies"]["point"]
             self._world.checks.allow_recovery(service, vm.id, is_empty=is_empty)
             if originals:
@@ -171,7 +171,7 @@ class User:
         world = self._world
         destroyed = {world.node_ids[index] for index in world.destroyed}
         for service in world.plan.stateful:
-            for vm in world.vms_of(service):
+            for vm in (world.records[world.enclosing(each.vm_id)] for each in world.vms_of(service)):
                 shown = world[min(world.running)].vm_views.show(vm)
                 node_id = vm.spec.recovery.node_id if vm.spec.recovery and not vm.placement else shown["disks_on"]
                 can_fail_over = vm.placement and vm.spec.failover_s and shown["copies"]["point"]

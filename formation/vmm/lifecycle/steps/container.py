@@ -93,8 +93,7 @@ class ContainerSteps:
         if status.phase in _UP_PHASES or container.is_presumed:
             container.assume_ready(status.boot_ms)
         runtime.post(Started(container, self._supervisor.adopted_service(record, container)))
-        if container.run and container.run != note_of(record, started_ms=0).run:
-            # A snapshot has brought back a run that is over.
+        if _is_run_over(record, container):
             runtime.post(Signal.STOP_BEGAN)
         self._supervisor.watch_soon(container)
 
@@ -176,6 +175,12 @@ class ContainerSteps:
         event = VmFitted(**status_fields(record), reason=shown.status.reason, revision=spec.revision, has=spec.resources)
         await self._reporter.report(event, record.vm_id)
         self._observer.runtime(record.vm_id).provisions.fitted_revision = spec.revision
+
+
+def _is_run_over(record: VmRecord, container: Container) -> bool:
+    """Whether a container is of a job's closed run, as after the restore of a snapshot."""
+    run = record.status.job.open_run
+    return bool(container.run) and (run is None or run.number != container.run)
 
 
 def _missed_end(record: VmRecord) -> End | None:
