@@ -6,6 +6,7 @@
 | Hypervisor Interface | `Hypervisor`, `QemuHypervisor`, `CloudHypervisor`, `Sandbox`, `GuestAgent`, `Console` |
 | Device Manager | `HostDevices`, `boot_request`, `apply_to_running` |
 | VM Allocator | `place`, `Placer`, `Scaler` |
+| Containers of app VMs | `AppVms`, `AppGuest`, `Container`, `ContainerSteps` |
 | Disk retention | `Retention`, `DiskCatalog`, `DiskSets` |
 | Failover | `Leases`, `Absence`, the guard |
 | Live migration | `Migration`, `MigrationTarget` |

@@ -49,6 +49,7 @@ from formation.core.model.copies import PointRef
 from formation.core.model.restriction import permits
 from formation.core.model.workload.reasons import WITH_RESTART
 from formation.core.spec import NodeRecord, VmPhase, VmRecord
+from formation.core.spec.containers import containers_of
 from formation.p2p.router.framing import request_on, send_frame
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.p2p.transport import ByteStream
@@ -267,6 +268,10 @@ class Migration:
         except NoLiveTargetError as exc:
             if not self.may_restart(record):
                 attempts.no_live_target = exc.message
+                raise
+            containers = containers_of(vm_id, self.state.view.vms())
+            if any(each.status.job.open_run or each.spec.is_in_maintenance for each in containers):
+                # A restart would cut that short, so the drain tries again later.
                 raise
             await self._send_with_restart(record, attempts.pick(record, "", restarts=True), shut_down, why=exc.message)
             return

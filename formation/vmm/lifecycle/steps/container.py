@@ -113,7 +113,12 @@ class ContainerSteps:
             return f"{name} to start"
         if not (guest.is_reachable and self._observer.runs_containers(app.vm_id)):
             return f"{name} to continue ({guest.process.stall_reason or 'it is being changed'})"
-        missing = sorted(set(mounted_volumes(record.spec)) - usable_volumes(self._context, app))
+        volumes = mounted_volumes(record.spec)
+        if any(
+            volumes.intersection(each.note.volumes) for each in guest.containers.values() if not guest.is_member(each.vm_id)
+        ):
+            return "a deleted service that uses the same volume to stop"
+        missing = sorted(volumes - usable_volumes(self._context, app))
         return f"volume {missing[0]} to be attached to {name}{_cause(app)}" if missing else ""
 
     async def missing_mount(self, record: VmRecord) -> str:
