@@ -8,7 +8,7 @@ from formation.core.codec import encode, sha256
 from formation.core.model.process import ProcessSpec
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import PortMap
-from formation.vmm.devices.boot_request import _guest_config, boot_digest
+from formation.vmm.devices.boot_request import boot_digest, guest_config
 from tests.unit.vmm.fakes import record
 
 
@@ -24,6 +24,6 @@ def test_a_service_of_an_app_is_ready_only_once_it_listens() -> None:
     """Its image may expose no port, and `up` must not end, or an update be confirmed, before the service answers."""
     ports = {"publish": (PortMap(8000, "tcp", 80),), "local_ports": (PortMap(9000, "tcp", 9000),), "expose": ((8000, "tcp"),)}
     spec = msgspec.structs.replace(record().spec, **ports)
-    assert _guest_config("vm", spec, None, None).expose is None
+    assert guest_config("vm", spec, None, None).expose is None
     spec = msgspec.structs.replace(spec, app=AppMember(app="shop", service="web"))
-    assert _guest_config("vm", spec, None, None).expose == ((8000, "tcp"), (9000, "tcp"))
+    assert guest_config("vm", spec, None, None).expose == ((8000, "tcp"), (9000, "tcp"))
