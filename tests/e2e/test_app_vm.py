@@ -87,7 +87,7 @@ def test_services_change_alone_and_return_after_a_power_cut(shop: Shop) -> None:
     wait_for(lambda: shop.starts()[3:] == ["db", "web2"], what="both are back", timeout_s=120)
     cli("vm", "stop", "shop-web")
     assert cli.json("vm", "show", "shop-web")["status"]["exit_status"] == 128 + signal.SIGTERM
-    cli("down", "shop")
+    cli("down", "-p", "shop", "--yes")
     wait_for(lambda: not list(network.folder.glob("*/vms/containers/*")), what="nothing of the containers is left")
 
 
