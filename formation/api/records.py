@@ -303,6 +303,7 @@ class ServiceReleaseJson(TypedDict):
     bind_mounts: NotRequired[list[BindMountJson]]
     node_ports: NotRequired[list[tuple[int, str, int]]]
     other_base_images: NotRequired[dict[str, str]]
+    required_vm: NotRequired[str]
 
 
 class AppReleaseJson(TypedDict):
