@@ -366,7 +366,7 @@ class FakeState:
 class FakeImage:
     kernel_path: Path = Path("/kernel")
     initrd_paths: tuple[Path, ...] = ()
-    layer_paths: tuple[Path, ...] = ()
+    layer_paths: tuple[Path, ...] = (Path("/layer"),) * len(MANIFEST.layers)
     manifest: ImageManifest = MANIFEST
     cached: bool = True
     pulled_bytes: int = 0
