@@ -41,7 +41,7 @@ CONFIG_SIZE_MAX_BYTES = 2 * MIB
 MANIFEST_SIZE_MAX_BYTES = 3 * MIB
 # A vmlinux is 53 MB, and Debian with a web server 100 MB.
 BLOB_SIZE_MAX_BYTES = 4 * GIB
-# Images currently have up to two: the base and the SSH server.
+# Images currently have up to five: the base, the SSH server, crun, and two of kernel modules.
 INITRAMFS_COUNT_MAX = 8
 # Each layer is a separate disk, which adds 0.1 s to an emulated boot. Builds merge any further layers.
 LAYER_COUNT_MAX = 6

@@ -42,11 +42,11 @@ def base_packages(folder: Path, suite: DebianSuite, report: Callable[[str], None
 
 def crun_packages(folder: Path, suite: DebianSuite, report: Callable[[str], None]) -> tuple[Path, ...]:
     """Return crun's package files. They are downloaded only if a version before 0.4.0 has filled `folder`."""
-    if found := packages_in(folder, crun.PACKAGES) or packages_in(folder / "crun", crun.PACKAGES):
+    if found := packages_in(folder, crun.PACKAGES) or packages_in(folder.with_name("crun"), crun.PACKAGES):
         return found
     suite.refresh(report)
     report("downloading crun (5 MB, once)")
-    return download_packages(folder / "crun", suite, crun.PACKAGES)
+    return download_packages(folder.with_name("crun"), suite, crun.PACKAGES)
 
 
 def download_packages(folder: Path, suite: DebianSuite, names: Sequence[str]) -> tuple[Path, ...]:

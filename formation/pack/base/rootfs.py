@@ -162,6 +162,7 @@ def _caches_in(cache_dir: Path) -> tuple[Cache, ...]:
         cache(pattern=pattern, idle_max_s=WEEK_S, is_needed=is_current),
         # Another download could bring a newer kernel, which would change the digest of every image that is built again.
         cache(pattern="packages", idle_max_s=None),
+        cache(pattern="crun", idle_max_s=None),
         cache(name="cross compiler", pattern="cross", idle_max_s=None),
         # A VM reads its runtime archive at every boot.
         cache(pattern="runtime", idle_max_s=None),
@@ -219,7 +220,7 @@ def _is_whole(place: Path) -> bool:
 def _base_key(packages: Sequence[Path], compiler: Compiler) -> str:
     """Return a hash of all inputs of the base, as 16 hex digits."""
     digest = hashlib.sha256(f"{BASE_VERSION} {MODULES_FIRST} {MODULES_LAYERS} {MODULES_LATER} {MODULES_SHARES}".encode())
-    digest.update(encode([RUNTIME_VERSION, dict(BASE_ETC_FILES), MODULES_NFS, MODULES_CONTAINERS]))
+    digest.update(encode([RUNTIME_VERSION, dict(BASE_ETC_FILES), MODULES_NFS, MODULES_CONTAINERS, crun.PACKAGES]))
     for name in GUEST_FILES:
         digest.update(guest_file(name))
     digest.update(agent_key(agent_sources(), compiler))

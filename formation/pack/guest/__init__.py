@@ -189,6 +189,8 @@ class VmGuestConfig:
     """The published UDP ports, whose IPv6 replies leave through the mesh interface."""
     expose: tuple[tuple[int, str], ...] | None = None
     """(port, transport) that readiness waits for; None: the image's own."""
+    may_be_worker: bool = False
+    """Whether readiness waits only briefly for those ports; see `ready.c`."""
     root_revision: int = 0
     """Identifies the root's upper layer. A higher number than the disk has gives the guest a fresh one."""
     kept_root_revision: int | None = None
@@ -420,6 +422,8 @@ def _vm_values(config: VmGuestConfig) -> dict[str, bytes]:
         values["job"] = b"%d\n" % config.job.timeout_s
     if config.service_restart is not ServiceRestart.ALWAYS:
         values["service_restart"] = config.service_restart.encode()
+    if config.may_be_worker:
+        values["may_be_worker"] = b""
     if config.expose is not None:
         values["expose"] = encode_expose(config.expose)
     return {f"vm/{name}": data for name, data in values.items()}

@@ -21,7 +21,9 @@ enum {
     /* The largest file has the image's variables; see formation/pack/manifest.py. */
     FILE_SIZE_MAX = 2 * 1024 * 1024,
     /* The kernel's files do not report their size. */
-    BUFFER_SIZE_MIN = 256 * 1024,
+    UNKNOWN_SIZE_MAX = 256 * 1024,
+    /* Enough for the status of a process with the most groups, and for the statistics of a cgroup. */
+    FIELDS_SIZE_MAX = 4096,
     /* Below PIPE_BUF, so that the messages of two processes never mix. */
     MESSAGE_SIZE_MAX = 256,
     /* The same on every architecture. Older C libraries lack its name. */
@@ -42,7 +44,7 @@ char *read_file(const char *directory, const char *name, size_t *size) {
     int fd = open(path, O_RDONLY | O_CLOEXEC);
     if (fd < 0) return NULL;
     struct stat status;
-    size_t capacity = fstat(fd, &status) ? BUFFER_SIZE_MIN : MIN(MAX(status.st_size, BUFFER_SIZE_MIN), FILE_SIZE_MAX);
+    size_t capacity = fstat(fd, &status) || !status.st_size ? UNKNOWN_SIZE_MAX : MIN(status.st_size, FILE_SIZE_MAX);
     char *data = malloc(capacity + 1);
     *size = 0;
     for (ssize_t got; data && *size < capacity && (got = read(fd, data + *size, capacity - *size)) > 0;) *size += got;
@@ -123,11 +125,11 @@ char *formatted(const char *format, ...) {
 const char *failure_of(const char *action, const char *subject) { return formatted("%s %s: %s", action, subject, strerror(errno)); }
 
 unsigned long long read_field(const char *path, const char *key, int base) {
-    size_t size;
-    char *text = read_file(path, "", &size), *field = text ? strstr(text, key) : NULL;
-    unsigned long long value = field ? strtoull(field + strlen(key), NULL, base) : 0;
-    free(text);
-    return value;
+    char text[FIELDS_SIZE_MAX] = "";
+    int fd = open(path, O_RDONLY | O_CLOEXEC);
+    const char *field = fd >= 0 && read(fd, text, sizeof text - 1) > 0 ? strstr(text, key) : NULL;
+    shut(&fd);
+    return field ? strtoull(field + strlen(key), NULL, base) : 0;
 }
 
 int exit_status_of(int wait_status) { return WIFSIGNALED(wait_status) ? 128 + WTERMSIG(wait_status) : WEXITSTATUS(wait_status); }

@@ -5,11 +5,15 @@
  *   - some listen, and the service has gone idle or has had 10 s for the others, or
  *   - none listens, and the service has been idle for 15 s or the host's deadline has passed (the file `overdue`).
  * In the last case a problem is reported until a port opens. An image with its own init is idle once it has booted.
+ *
+ * An app's service that publishes no port may be a worker that shares its image with a web server. It is never idle for long, so
+ * its pauses are added up: without a port, it is ready after 5 s of them, or after 30 s in any case.
  */
 #define _GNU_SOURCE
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h>
 #include <unistd.h>
 
 #include "agent.h"
@@ -21,6 +25,8 @@ enum {
     OTHER_PORTS_IDLE_MS = 2000,
     OTHER_PORTS_TIMEOUT_MS = 10 * 1000,
     NO_PORT_IDLE_MS = 15 * 1000,
+    WORKER_IDLE_MS = 5000,
+    WORKER_TIMEOUT_MS = 30 * 1000,
     /* A service that uses less than a twentieth of a processor is idle. */
     IDLE_CPU_US_PER_MS = 50,
     IDLE_SAMPLE_MS = 500,
@@ -28,12 +34,16 @@ enum {
     FAST_POLL_FOR_MS = 3000,
     FAST_POLL_US = 20 * 1000,
     SLOW_POLL_US = 200 * 1000,
-    LATE_POLL_S = 2,
+    /* A port may never open, so the pause grows with the time that has passed. */
+    LATE_POLL_S_MIN = 2,
+    LATE_POLL_S_MAX = 60,
+    LATE_POLL_DIVISOR = 60,
     TCP_LISTEN_STATE = 0x0A,
 };
 
 static unsigned ports[PORT_COUNT_MAX], port_count;
 static bool has_own_init;
+static int64_t idle_total_ms;
 
 static void read_ports(void) {
     size_t size;
@@ -73,6 +83,7 @@ static int64_t idle_ms(void) {
     if (at_ms - sampled_at_ms >= IDLE_SAMPLE_MS) {
         int64_t total_us = service_cpu_us();
         if (!sampled_at_ms || !has_booted() || total_us - used_us > (at_ms - sampled_at_ms) * IDLE_CPU_US_PER_MS) busy_at_ms = at_ms;
+        else idle_total_ms += at_ms - sampled_at_ms;
         sampled_at_ms = at_ms, used_us = total_us;
     }
     return sampled_at_ms - busy_at_ms;
@@ -85,11 +96,15 @@ static void report_no_port(void) {
 /* Returns whether a problem was reported. */
 static bool wait_for_ports(void) {
     int64_t started_at_ms = now_ms(), opened_at_ms = 0;
-    bool is_reported = false;
+    bool is_reported = false, may_be_worker = !access(in_home("vm/may_be_worker"), F_OK) && !has_own_init;
     for (unsigned count, known_count = 0; (count = listening_count()) < port_count; known_count = count) {
         int64_t at_ms = now_ms(), quiet_ms = idle_ms();
         if (count > known_count) opened_at_ms = at_ms;
         if (count && has_booted() && at_ms - opened_at_ms >= (quiet_ms ? OTHER_PORTS_IDLE_MS : OTHER_PORTS_TIMEOUT_MS)) break;
+        if (!count && may_be_worker && (idle_total_ms >= WORKER_IDLE_MS || at_ms - started_at_ms >= WORKER_TIMEOUT_MS)) {
+            report_no_port();
+            return true;
+        }
         if (!count && !is_reported && at_ms - started_at_ms >= NO_PORT_IDLE_MS) report_no_port(), is_reported = true;
         if (is_reported && (quiet_ms >= NO_PORT_IDLE_MS || !access(in_home("overdue"), F_OK))) break;
         usleep(at_ms - started_at_ms < FAST_POLL_FOR_MS ? FAST_POLL_US : SLOW_POLL_US);
@@ -116,7 +131,8 @@ int await_ready(void) {
     start_relay();
     report_ready();
     if (!has_problem) return 0;
-    while (!listening_count()) sleep(LATE_POLL_S);
+    for (int64_t since_ms = now_ms(); !listening_count();)
+        sleep(MIN(LATE_POLL_S_MIN + (now_ms() - since_ms) / 1000 / LATE_POLL_DIVISOR, LATE_POLL_S_MAX));
     report("problem ");
     return 0;
 }

@@ -59,7 +59,7 @@ static int output, signals, service_input, service_output, terminal = -1;
 /* The kernel's log, or a container's `memory.events`. */
 static int oom_events;
 static int64_t oom_at_ms;
-/* How the service last ended; -1: it never has. */
+/* How the service last ended; -1: it never has, or that has been reported as final. */
 static int last_status = -1;
 static int backoff_s = 1, crash_count;
 /* 0: not scheduled. */
@@ -134,6 +134,7 @@ static void schedule_restart(const char *cause) {
 /* Report that the service has ended for good. `cause` is empty, or starts with a space. */
 static void finish(int status, const char *cause) {
     timeout_at_ms = steady_at_ms = recovered_at_ms = 0;
+    last_status = -1;
     sync_guest();
     report("note the service ended with status %d", status);
     report("exited %d%s", status, cause);

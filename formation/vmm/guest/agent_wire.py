@@ -7,7 +7,7 @@ Besides the `Frame` kinds for programs, it has these messages:
 | HELLO | host | 16-byte nonce, a line `status`, optionally a line `log` | new connection; earlier programs are killed |
 | HELLO | guest | the same nonce | the following frames belong to this connection |
 | AWAKE | guest | | the agent has just started; the host must send HELLO again |
-| WORD | guest | text | `starting`, `ready`, `stopping`, `failed REASON`, `problem TEXT` or `exited STATUS [CAUSE]` |
+| WORD | guest | text | a status message, such as `ready` or `failed REASON`; `pack/guest` lists them |
 | SHUTDOWN | host | a line `shutdown` | stop the service, sync, unmount, power off |
 | DATA at `GUEST_INDEX` | guest | bytes | the service's log |
 | CREDIT at `GUEST_INDEX` | host | 4-byte count | acknowledges stored log bytes |

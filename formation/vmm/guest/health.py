@@ -65,6 +65,9 @@ class HealthTracker:
 
 def check_program(check: HealthCheck) -> tuple[str, ...]:
     """Return the command that runs the check in the guest; status 0 means healthy."""
+    if check.command and check.command[0].startswith("/run/formation/"):
+        # The agent runs programs with this prefix outside the container, which an image must not be able to ask for.
+        return (f"/{check.command[0]}", *check.command[1:])
     if check.command:
         return check.command
     return (AGENT_PROGRAM, "connect", str(check.port), *((check.path,) if check.path else ()))

@@ -55,9 +55,9 @@ static const char *describe_user(const struct identity *who) {
 /* The network, IPC and UTS namespaces are the sub-guest's, so they outlast a restart of the service. */
 static const char *describe_isolation(void) {
     const char *joined = shared_pid_namespace ? formatted(",\"path\":\"%s\"", shared_pid_namespace) : "";
-    return formatted("\"cgroupsPath\":\"/containers/%s/%s\","
+    return formatted("\"cgroupsPath\":\"/%s\","
                      "\"namespaces\":[{\"type\":\"mount\"},{\"type\":\"cgroup\"},{\"type\":\"pid\"%s}]",
-                     strtok(setting("/vm/id"), "\n"), own_cgroup, joined);
+                     own_cgroup, joined);
 }
 
 static const char *describe_container(const struct identity *who) {
@@ -87,12 +87,14 @@ static bool pass_descriptors(const struct command *command) {
 
 /* Return to the app VM's root, and take the sub-guest's own mounts out of the container's. */
 static bool leave_root(void) {
+    const char *cgroup = formatted(CGROUPS "/%s", strtok(setting("/vm/id"), "\n"));
     if (unshare(CLONE_NEWNS) || umount2(RUNTIME, MNT_DETACH)) return false;
     umount2(TREES, MNT_DETACH | UMOUNT_NOFOLLOW);
-    /* Entering a mount namespace resets the root directory. */
+    /* Entering a mount namespace resets the root directory. crun enables every controller that it finds in /sys/fs/cgroup. */
     return !setns(open("/proc/self/ns/mnt", O_RDONLY | O_CLOEXEC), CLONE_NEWNS)
            && !mount(CONTAINER_ROOT "/proc", "/proc", NULL, MS_MOVE, NULL)
            && !mount(CONTAINER_ROOT "/dev", CONTAINER_DEV, NULL, MS_MOVE, NULL)
+           && !mount(cgroup, "/sys/fs/cgroup", NULL, MS_BIND, NULL)
            && !mount("tmpfs", BUNDLE, "tmpfs", 0, NULL) && !chdir(BUNDLE);
 }
 

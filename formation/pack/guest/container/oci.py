@@ -36,6 +36,7 @@ _MASKED_PATHS = ("/proc/acpi", "/proc/kcore", "/proc/keys", "/proc/timer_list", 
 _READ_ONLY_PATHS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 # As in container.h.
 _ROOT, _OWN_DEV, _TOOLS = "/run/formation/newroot", "/run/formation/dev", "/run/formation/crun/tools"
+_SHM = "/dev/shm"  # noqa: S108 - in the guest
 _UNLIMITED = 2**64 - 1
 # The kernel's fs.nr_open.
 _OPEN_FILE_COUNT_MAX = 1024 * 1024
@@ -111,6 +112,8 @@ def _linux(container: ContainerOptions, *, cpu_limit_millis: int) -> dict[str, o
 
 def _mounts(container: ContainerOptions) -> list[dict[str, object]]:
     inert = ("nosuid", "noexec", "nodev")
+    # crun replaces the flags of what it binds.
+    shm_flags = ("nosuid", "nodev") if "exec" in container.tmpfs_options.get(_SHM, "").split(",") else inert
     if container.is_privileged:
         access, devices = "rw", _mount("/dev", "bind", "/dev", "bind")
     else:
@@ -119,7 +122,7 @@ def _mounts(container: ContainerOptions) -> list[dict[str, object]]:
         _mount("/proc", "proc", "proc", *inert),
         devices,
         _mount("/dev/pts", "bind", f"{_OWN_DEV}/pts", "bind", "nosuid", "noexec"),
-        _mount("/dev/shm", "bind", f"{_OWN_DEV}/shm", "rbind", *inert),  # noqa: S108 - in the guest
+        _mount(_SHM, "bind", f"{_OWN_DEV}/shm", "rbind", *shm_flags),
         _mount("/dev/mqueue", "mqueue", "mqueue", *inert),
         _mount("/sys", "sysfs", "sysfs", *inert, access),
         _mount("/sys/fs/cgroup", "cgroup", "cgroup", *inert, access),

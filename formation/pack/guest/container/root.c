@@ -167,13 +167,18 @@ static bool check(const char *why) {
     return !why;
 }
 
-/* A kernel setting that cannot be changed is no failure, but a line in the log. */
-static bool apply_early_options(void) {
+/* The supervisor copies these lines to the log. */
+static void take_errors_as_notes(void) {
     int notes = open(in_home("notes"), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
     dup2(notes, 2);
+    shut(&notes);
+}
+
+/* A kernel setting that cannot be changed is no failure. */
+static bool apply_early_options(void) {
+    take_errors_as_notes();
     bool is_applied = !apply_options("early");
     dup2(1, 2);
-    shut(&notes);
     return is_applied;
 }
 
@@ -185,6 +190,7 @@ bool enter_sub_guest(const char *id, int shm) {
     if (!apply_early_options() || !check(mount_secrets()) || !check(mount_container_volumes(locks))) return false;
     if (mount_shares() || manage_copied("mount") || apply_options("late") || manage_copied("seal")) return false;
     close(locks);
+    take_errors_as_notes();
     /* Whatever the steps have printed was no failure. */
     return !ftruncate(1, 0) && !chdir("/");
 }

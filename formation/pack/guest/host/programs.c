@@ -50,7 +50,8 @@ static bool signal_session(pid_t session, int number) {
     for (struct dirent *entry; folder && (entry = readdir(folder));) {
         char path[32], text[512];
         pid_t pid = atoi(entry->d_name);
-        if (pid <= 1) continue;
+        /* An app VM has hundreds of processes, and ends the sessions of all its tunnels at once. */
+        if (pid <= 1 || getsid(pid) != session) continue;
         snprintf(path, sizeof path, "/proc/%d/stat", pid);
         int fd = open(path, O_RDONLY | O_CLOEXEC);
         ssize_t size = fd < 0 ? -1 : read(fd, text, sizeof text - 1);

@@ -10,7 +10,7 @@ import pytest
 
 from formation.core.errors import HostError
 from formation.core.linux.architecture import AMD64, ARM64, NATIVE
-from formation.pack.base import ssh_server
+from formation.pack.base import crun, ssh_server
 from formation.pack.base.modules import (
     MODULES_CONTAINERS,
     MODULES_FIRST,
@@ -112,7 +112,7 @@ case $2 in
     ;;
 *)
     for name in """
-    + " ".join((*ssh_server._FILES, NATIVE.loader))
+    + " ".join((*ssh_server._FILES, *crun._FILE_OF_PACKAGE.values(), NATIVE.loader))
     + """; do echo $name >$3/$name; done
     ;;
 esac""",
@@ -171,6 +171,18 @@ def test_a_corrupt_base_is_rebuilt(tmp_path: Path, tools: Path, name: str, data:
     assert not again.cached
     assert (again.kernel_path.read_bytes(), again.initramfs_path.read_bytes()) == (kernel, initramfs)
     assert prepare_base(tmp_path / "cache", report=lambda _: None).cached
+
+
+def test_the_cache_of_an_older_version_gets_crun_only_when_it_is_needed(tmp_path: Path, tools: Path) -> None:
+    """Its kernel stays, and with it the digests of images. A damaged archive is made again."""
+    archive = prepare_base(tmp_path / "cache", report=print).prepare_crun()
+    content = archive.read_bytes()
+    archive.write_bytes(b"damaged")
+    next(tmp_path.glob("cache/packages/crun_*")).unlink()
+    base = prepare_base(tmp_path / "cache", report=print)
+    assert (base.cached, (tmp_path / "downloads").read_text()) == (True, "run\n")
+    assert base.prepare_crun().read_bytes() == content
+    assert (tmp_path / "downloads").read_text() == "run\nrun\n"
 
 
 def test_the_base_does_not_depend_on_the_cache_directory(tmp_path: Path, tools: Path) -> None:

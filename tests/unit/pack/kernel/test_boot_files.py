@@ -5,7 +5,7 @@ import pytest
 from formation.core.model.images.kernel import parse_banner
 from formation.pack.kernel.files import BUSYBOX_PATH, KERNEL_FILE, SSH_PATH
 from formation.pack.kernel.store import KernelStore
-from tests.unit.pack.kernel.updates import add_update, banner, image_files, modules, nfs, release, unpacked
+from tests.unit.pack.kernel.updates import add_update, archive, banner, containers, image_files, modules, nfs, release, unpacked
 
 
 @pytest.fixture
@@ -44,6 +44,14 @@ def test_an_image_that_the_update_does_not_suit_keeps_its_files(tmp_path, store,
         archives[0].write_bytes(b"\x1f\x8b")
     files = store.boot_files(kernel, archives)
     assert (files.kernel_path, files.initrd_paths, files.update) == (kernel, archives, None)
+
+
+def test_an_app_vm_gets_the_container_modules_of_a_newer_kernel(tmp_path, store):
+    add_update(store, 100)
+    kernel, archives = image_files(tmp_path / "image", 99)
+    (tmp_path / "containers").write_bytes(archive(containers(99)))
+    files = store.boot_files(kernel, (*archives, tmp_path / "containers"))
+    assert unpacked(files.initrd_paths).items() >= (modules(100) | containers(100)).items()
 
 
 def test_a_damaged_or_skipped_update_gives_way_to_the_one_before(tmp_path, store):

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from formation.core.model.process import ProcessSpec
-from formation.core.model.workload.container import ContainerOptions
+from formation.core.model.workload.container import SHARES_DIRECTORY, ContainerOptions
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions, SharedMount
 from formation.pack.guest import AGENT_PROGRAM, VmGuestConfig, vm_config_cpio
 from formation.pack.guest.container import container_cpio
@@ -42,8 +42,8 @@ class Container:
     """One connection to a container's agent."""
 
     def __init__(self, name):
-        self.id, self.log, self.words = id_of(name), "", []
-        self.agent = GuestAgent(self.id, self._take_word, on_log=self._take_log)
+        self.vm_id, self.log, self.words = id_of(name), "", []
+        self.agent = GuestAgent(self.vm_id, self._take_word, on_log=self._take_log)
         self.scope, self.has_ended = trio.CancelScope(), False
 
     async def _take_word(self, word):
@@ -54,7 +54,7 @@ class Container:
 
     async def serve(self, containers):
         with self.scope:
-            async with containers.connect(self.id) as port:
+            async with containers.connect(self.vm_id) as port:
                 await self.agent.serve(port)
         self.has_ended = True
 
@@ -78,10 +78,11 @@ class AppVm:
     def __init__(self, hypervisor, own_image, images, nursery):
         self._hypervisor, self._own_image, self.images, self._nursery = hypervisor, own_image, images, nursery
 
-    async def boot(self):
+    async def boot(self, shares=()):
         image = self._own_image
         volumes = tuple((name, f"{EXPORTS_DIRECTORY}/{name}", False) for name in VOLUMES)
-        config = VmGuestConfig(vm_id=VM, hostname="app--vm", is_app_vm=True, volumes=volumes)
+        places = tuple((share.name, f"{SHARES_DIRECTORY}/{share.name}", False) for share in shares)
+        config = VmGuestConfig(vm_id=VM, hostname="app--vm", is_app_vm=True, volumes=volumes, shares=places)
         request = BootRequest(
             vm_id=VM,
             generation=1,
@@ -94,6 +95,7 @@ class AppVm:
             config_cpio=vm_config_cpio(config, image.manifest),
             layer_paths=image.layer_paths,
             volumes=tuple(Volume(name=name, size_gib=1) for name in VOLUMES),
+            shares=shares,
             nic=None,
             is_app_vm=True,
         )
@@ -144,7 +146,7 @@ def _context(directory, lines):
 
 
 @asynccontextmanager
-async def app_vm(directory):
+async def app_vm(directory, *, shares=()):
     """Boot an app VM. Each of the three images for containers has its name in /www/index.html."""
     pack = PackService(data_dir=directory / "services", cache_dir=CACHE, p2p=NoPeers())
     context = _context(directory / "app", "ENV FORMATION_CONTAINERS=1")
@@ -157,7 +159,7 @@ async def app_vm(directory):
             images.append(await pack.resolve_image(built.digest, holders=(), progress=lambda _: None))
         app = AppVm(hypervisor, own_image, images, nursery)
         try:
-            await app.boot()
+            await app.boot(shares)
             yield app
         finally:
             with trio.CancelScope(shield=True):

@@ -53,7 +53,7 @@ async def test_replacing_a_container_leaks_nothing(tmp_path, count):
         log.info("measured", growth_kib=growth_kib, **before)
         assert await inventory(app) == before
         assert growth_kib < GROWTH_KIB_MAX
-        assert await app.containers.list() == {neighbour.id: (True, b"db")}
+        assert await app.containers.list() == {neighbour.vm_id: (True, b"db")}
         assert await ask(neighbour, "wc -l </data/rounds") == str(count + 1)
         assert not neighbour.agent.problem
 

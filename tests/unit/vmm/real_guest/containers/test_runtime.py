@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from formation.core.errors import HostError
+from formation.core.health import HealthCheck
 from formation.core.model.guest_exec import AGENT, BUSYBOX, Kind, Program
 from formation.core.model.workload import copied
 from formation.core.model.workload.container import Hook
@@ -11,6 +12,8 @@ from formation.core.model.workload.guest import EXPORTS_DIRECTORY, BoundMount, C
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.private import PrivateFile
 from formation.pack.guest import console_line_program
+from formation.vmm.guest import health
+from formation.vmm.guest.freeze import Freezer
 from tests.unit.vmm.real_guest.containers.app_vm import IDLE, app_vm, mount, options
 from tests.unit.vmm.real_guest.test_changes import ask, pytestmark, until  # noqa: F401
 
@@ -44,24 +47,24 @@ async def check_isolation(app):
     assert await output_of(two, "sh", "-c", "tty", terminal=(24, 80)) == (0, "/dev/pts/0")
     await output_of(two, *console_line_program("from the host"))
     await two.until(lambda: "formation: from the host" in two.log)
-    assert (await app.containers.use()).keys() == {one.id, two.id}
+    assert (await app.containers.use()).keys() == {one.vm_id, two.vm_id}
 
 
 async def check_reconnection(app):
     web = await app.run("web", "trap 'echo bye; exit 7' TERM; sleep 9999 & wait")
-    await app.containers.start(web.id, b"", note=b"web")
+    await app.containers.start(web.vm_id, b"", note=b"web")
     with pytest.raises(HostError, match="previous configuration"):
-        await app.containers.start(web.id, b"", note=b"other")
-    await app.containers.freeze(web.id)
-    await until(app.vm, f"grep frozen /sys/fs/cgroup/containers/{web.id}/service/cgroup.events", "frozen 1")
-    await app.containers.thaw(web.id)
+        await app.containers.start(web.vm_id, b"", note=b"other")
+    await app.containers.freeze(web.vm_id)
+    await until(app.vm, f"grep frozen /sys/fs/cgroup/containers/{web.vm_id}/service/cgroup.events", "frozen 1")
+    await app.containers.thaw(web.vm_id)
     again = await app.connect("web").ready()
     await web.until(lambda: web.has_ended)
     await again.stop()
     assert ("bye" in again.log, again.words[-1]) == (True, "stopped 7")
-    assert (await app.containers.list())[web.id] == (False, b"web")
+    assert (await app.containers.list())[web.vm_id] == (False, b"web")
     with pytest.raises(HostError, match="cannot store"):
-        await app.containers.start(web.id, b"070701", note=b"")
+        await app.containers.start(web.vm_id, b"070701", note=b"")
 
 
 async def check_volumes(app):
@@ -81,6 +84,15 @@ async def check_volumes(app):
     await app.run("bystander")
     await app.remove("php", "nginx", "reader")
     assert await ask(app.vm, f"{AGENT} volumes remove other && {AGENT} volumes add other {EXPORTS_DIRECTORY}/other rw") == ""
+
+
+async def check_freezing_for_a_backup(app):
+    writer, freezer = await app.run("writer", options=DATA), Freezer(app.vm.agent)
+    await freezer.flush()
+    async with freezer.frozen():
+        assert await ask(writer, "setsid touch /data/late >/dev/null 2>&1 & sleep 1; pidof touch") != ""
+    assert not freezer.failure
+    await until(writer, "ls /data/late", "/data/late")
 
 
 async def check_files(app):
@@ -152,7 +164,7 @@ async def check_commands_without_the_service(app):
     assert await ask(idle, "ls /data/one-off") == "/data/one-off"
     with pytest.raises(trio.TooSlowError):
         await idle.agent.run(("sleep", "99"), timeout_s=1)
-    await until(app.vm, f"cat /sys/fs/cgroup/containers/{idle.id}/commands/cgroup.procs", "")
+    await until(app.vm, f"cat /sys/fs/cgroup/containers/{idle.vm_id}/commands/cgroup.procs", "")
 
 
 async def check_root_revisions(app):
@@ -181,6 +193,29 @@ async def check_hooks(app):
         await app.run("hooks", post_start=(Hook(command=("false",)),))
 
 
+async def check_worker_with_an_unused_port(app):
+    script = "while :; do timeout 1 yes >/dev/null; sleep 4; done"
+    worker = await app.run("worker", script, expose=((80, "tcp"),), may_be_worker=True)
+    assert worker.agent.problem == "the service does not listen on its exposed port 80"
+    await app.remove("worker")
+
+
+async def check_the_hosts_programs(app):
+    web = await app.run("served", "exec httpd -f -h /www", expose=((80, "tcp"),))
+    assert (await output_of(web, *health.check_program(HealthCheck(port=80, path="/"))))[0] == 0
+    assert await output_of(web, *health.check_program(HealthCheck(command=(BUSYBOX, "sh", "-c", RESTRICTIONS)))) == (
+        0,
+        AS_IN_DOCKER,
+    )
+    assert " httpd\n" in (await output_of(web, BUSYBOX, "sh", "-c", f"echo | {AGENT} use"))[1]
+    async with web.agent.start(Program(arguments=("/run/formation/ssh/serve-ssh",), has_socket=True)) as server:
+        while (frame := await server.receive()).kind is Kind.ERROR_DATA:
+            continue
+    assert frame.data.startswith(b"SSH-2.0")
+    await ask(web, "head -c 1000000 /dev/zero | tr '\\0' @ >/proc/1/fd/1")
+    await web.until(lambda: web.log.count("@") == 1_000_000)
+
+
 async def check_shutdown_order(app):
     for name, pause_s, dependencies in (("db", 0, ()), ("api", 1, ("db",)), ("proxy", 9999, ("api",))):
         script = f"trap 'echo {name} >>/data/order; sleep {pause_s}; echo ended >>/data/order; exit' TERM; sleep 9999 & wait"
@@ -189,7 +224,7 @@ async def check_shutdown_order(app):
     assert last.words[-1] == "stopped 137"
     await app.boot()
     assert (await ask(app.vm, f"cat {EXPORTS_DIRECTORY}/data/order")).split() == ["proxy", "api", "ended", "db", "ended"]
-    assert (await app.containers.list())[last.id] == (False, b"")
+    assert (await app.containers.list())[last.vm_id] == (False, b"")
 
 
 CHECKS = [check for name, check in globals().items() if name.startswith("check_")]

@@ -1,0 +1,29 @@
+"""A container uses the host folders of its app VM, and gets their inotify events."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+import trio
+
+from formation.core.share import folder_share_name
+from formation.vmm.hypervisor.hardware import Share
+from tests.unit.vmm.real_guest.containers.app_vm import app_vm
+from tests.unit.vmm.real_guest.test_changes import ask
+from tests.unit.vmm.real_guest.test_folders import ROOT, check_events, public_path, pytestmark  # noqa: F401
+
+
+@pytest.mark.deep("guests")
+async def test_a_container_watches_host_folders(tmp_path, public_path):  # noqa: F811
+    data, photos = public_path / "data", public_path / "photos"
+    data.mkdir()
+    photos.mkdir()
+    source = Path(__file__).parents[1] / "folder_probe.c"
+    await trio.run_process(["musl-gcc", "-static", "-o", photos / "probe", source], stderr=subprocess.DEVNULL)
+    shares = tuple(Share(name=folder_share_name(path), path=path, is_read_only=False, owners=ROOT) for path in (data, photos))
+    async with app_vm(tmp_path, shares=shares) as app:
+        web = await app.run("web", shares=tuple((share.name, f"/{share.path.name}", share.path == photos) for share in shares))
+        assert "Read-only" in await ask(web, "touch /photos/new")
+        await check_events(web, {share.name: share for share in shares}, data, photos)
+        await web.stop()
+        assert await ask(await app.run("other"), "grep virtiofs /proc/mounts") == ""
