@@ -17,7 +17,7 @@ count mounts $(cut -d' ' -f1 /proc/1/mountinfo)
 count cgroups $(find /sys/fs/cgroup -type d)
 count interfaces /sys/class/net/*
 count files $(find /run/formation/containers /run/formation/network /run/formation/disk/containers)
-count supervisors $(grep -l "^containers" /proc/[0-9]*/cmdline)
+count supervisors $(ps | awk '/containers [s]tart/ { print $1 }')
 """
 # Unlike MemAvailable, this does not depend on the free pages that the balloon is reporting.
 USED_KIB = """
@@ -36,8 +36,12 @@ async def replace(app, number):
     assert (await web.agent.run(("true",), timeout_s=60))[0] == 0
     if number % 3:
         await web.stop()
-    await app.remove(name)
+    await remove(app, name)
     await web.until(lambda: web.has_ended)
+
+
+async def remove(app, name):
+    await app.remove(name)
     await app.vm.keep_layers([layer_serial_of(path) for path in app.images[0].layer_paths])
 
 
@@ -45,6 +49,10 @@ async def replace(app, number):
 async def test_replacing_a_container_leaks_nothing(tmp_path, count):
     async with app_vm(tmp_path) as app:
         neighbour = await app.run("db", options=options(shared=(mount("data", "/data"),)))
+        alone = await inventory(app)
+        await app.run("extra", image=2)
+        assert [name for name, found in (await inventory(app)).items() if found <= alone[name]] == [], "these would miss a leak"
+        await remove(app, "extra")
         await replace(app, 0)
         before_kib, before = int(await ask(app.vm, USED_KIB)), await inventory(app)
         for number in range(1, count + 1):
@@ -56,10 +64,6 @@ async def test_replacing_a_container_leaks_nothing(tmp_path, count):
         assert await app.containers.list() == {neighbour.vm_id: (True, b"db")}
         assert await ask(neighbour, "wc -l </data/rounds") == str(count + 1)
         assert not neighbour.agent.problem
-
-        await app.run("left", image=1)
-        await app.run("behind", image=2)
-        assert all(found > before[name] for name, found in (await inventory(app)).items()), "the inventory would miss a leak"
 
 
 async def inventory(app):

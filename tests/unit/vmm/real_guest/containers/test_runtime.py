@@ -231,6 +231,7 @@ CHECKS = [check for name, check in globals().items() if name.startswith("check_"
 
 
 @pytest.mark.deep("guests")
+@pytest.mark.timeout(900)
 async def test_containers_behave_as_in_docker(tmp_path):
     async with app_vm(tmp_path) as app:
         for check in CHECKS:
