@@ -105,6 +105,8 @@ class Apps:
     apply = _awaited(apps.Apps.apply)
     up = _awaited(apps.Apps.up)
     rollback = _awaited(apps.Apps.rollback)
+    plan_regroup = _awaited(apps.Apps.plan_regroup)
+    regroup = _awaited(apps.Apps.regroup)
     down = _awaited(apps.Apps.down)
     stop = _awaited(apps.Apps.stop)
     start = _awaited(apps.Apps.start)

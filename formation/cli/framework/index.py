@@ -36,7 +36,10 @@ SECTIONS = {
         "up": _entry("Deploy an app from a Compose file.", "apps.up"),
         "plan": _entry("Show what up would change.", "apps.up"),
         "down": _entry("Stop and remove an app.", "apps.down"),
-        "app": _entry("Inspect, roll back and restore apps.", "apps.inspect apps.logs apps.outdated apps.rollback apps.backup"),
+        "app": _entry(
+            "Inspect, roll back and restore apps.",
+            "apps.inspect apps.logs apps.outdated apps.rollback apps.regroup apps.backup",
+        ),
         "compose": _entry(
             "Manage an app with the verbs of Docker Compose.",
             "compose.up compose.down compose.inspect compose.logs compose.lifecycle compose.images compose.config "

@@ -160,6 +160,12 @@ class Apps:
 
         return plan_rollback(self._session(name), to)
 
+    def plan_regroup(self, name: str, *, separate: bool = False) -> AppPlan:
+        """Plan to run an app's services as containers in one VM, or with `separate` in VMs of their own. It needs no files."""
+        from formation.client.apps.services.regroup import Regroup
+
+        return Regroup(self._session(name), self._images, separates=separate).plan()
+
     def apply(
         self,
         plan: AppPlan,
@@ -228,6 +234,25 @@ class Apps:
         """Deploy an earlier release again: `plan_rollback`, and then `apply`. Data in volumes stays as it is."""
         return self.apply(
             self.plan_rollback(name, to=to),
+            yes=yes,
+            ignore_backup_failure=ignore_backup_failure,
+            timeout_s=timeout_s,
+            on_progress=on_progress,
+        )
+
+    def regroup(
+        self,
+        name: str,
+        *,
+        separate: bool = False,
+        yes: bool = False,
+        ignore_backup_failure: bool = False,
+        timeout_s: float | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> Deployment:
+        """Change an app's layout: `plan_regroup`, and then `apply`. Its volumes are backed up first, and kept."""
+        return self.apply(
+            self.plan_regroup(name, separate=separate),
             yes=yes,
             ignore_backup_failure=ignore_backup_failure,
             timeout_s=timeout_s,

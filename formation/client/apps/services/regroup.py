@@ -1,0 +1,162 @@
+"""Plans `app regroup`, and makes the images that the other layout needs."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from formation.client.apps.copied import add_layer, prepare_copied
+from formation.client.apps.data.history import has_run
+from formation.client.apps.data.sharing import sharing_questions
+from formation.client.apps.operations import loss_questions
+from formation.client.apps.placement import plan_with_placement
+from formation.client.apps.planning.observed import service_of
+from formation.client.apps.planning.regrouping import Regrouping
+from formation.client.apps.planning.release import release_service
+from formation.client.apps.planning.steps import Target
+from formation.client.apps.planning.targets import event_of, target_of_release
+from formation.client.apps.progress import Reporter
+from formation.client.apps.proposal import AppPlan
+from formation.client.apps.session import Session
+from formation.client.apps.sources import Sources
+from formation.client.images.operations import describe_image
+from formation.client.images.session import ImageSession
+from formation.compose.definition import AppDefinition, Location, Platforms, ServiceDefinition
+from formation.compose.mapping import file_server
+from formation.compose.mapping.grouping.app_vm import app_vm_service
+from formation.compose.mapping.size import RESERVED_CPU_MILLIS
+from formation.core.app import Outcome, ServiceRelease, is_auxiliary
+from formation.core.errors import ConflictError, NotFoundError
+from formation.core.model.workload.sizing import Sizing
+from formation.core.spec import Desired
+from formation.core.spec.architectures import architecture_of
+from formation.releases import Capability
+
+_SERVER_SIZE = {
+    "vcpus": 1,
+    "memory_mib": file_server.MEMORY_MIB_DEFAULT,
+    "sizing": Sizing(reserved_cpu_millis=RESERVED_CPU_MILLIS, is_cpu_unlimited=True),
+}
+
+
+class Regroup:
+    """One regrouping of an app. Raises `NotFoundError` or `ConflictError` if the app cannot be regrouped."""
+
+    def __init__(self, session: Session, images: ImageSession, *, separates: bool) -> None:
+        self._session, self._images, self._separates = session, images, separates
+        self._observed = observed = session.observe()
+        if not (releases := list(filter(has_run, observed.releases))):
+            raise NotFoundError(f"there is no app named {session.name}", hint="formation app list")
+        if observed.releases[-1].outcome is Outcome.REMOVED:
+            raise ConflictError(f"cannot regroup {session.name}: it is down", hint="deploy it first: formation up")
+        if not separates and (older := observed.nodes_without_app_vms):
+            message = f"an app VM needs version {Capability.APP_VMS.since} on every node, but {older[0]} has an older one"
+            raise ConflictError(message, hint="upgrade it; formation node list shows the versions")
+        self._release, self._location = releases[-1], Location(Path(session.name), 0)
+        self._before = {each.name: each for each in self._release.services}
+        self._nfs = prepare_copied((), needs_nfs=True)
+        self._report: Reporter | None = None
+        """Set once the plan is being applied. Until then, no image is made."""
+
+    def plan(self) -> AppPlan:
+        """Return the plan. Nothing is changed."""
+        shown = self._plan()
+
+        def make_images(report: Reporter) -> AppPlan:
+            self._report = report
+            return self._plan().without_questions(shown.questions)
+
+        return dataclasses.replace(shown, make_images=make_images)
+
+    def _plan(self) -> AppPlan:
+        session, observed, regrouping = self._session, self._observed, Regrouping(self._release.services)
+        if self._separates:
+            services = list(map(self._with_nfs, regrouping.separate(self._new_server)))
+        else:
+            sources = self._sources()
+            inits = [name for name, each in self._before.items() if sources.has_own_init(each.spec.image, each.spec.process)]
+            services = list(map(self._without_nfs, regrouping.gather(self._new_app_vm, with_own_init=inits)))
+        if tuple(services) != self._release.services:
+            regrouping.notes.append("the volumes are backed up first; as in an update, services lose what they wrote elsewhere")
+        target, origin = self._target(services, regrouping.notes), observed.releases[-1].origin
+        # This checks that the release is valid.
+        event_of(target, observed, session.signer.key, origin=origin)
+        plan, placement = plan_with_placement(session, target, observed)
+        risks = sharing_questions(session, AppDefinition(name=session.name, services=()), target, observed, {})
+        return AppPlan(
+            name=session.name,
+            questions=(*loss_questions(plan), *risks),
+            command=f"formation app regroup {session.name}{' --separate' if self._separates else ''}",
+            target=target,
+            observed=observed,
+            plan=plan,
+            placement=placement,
+            origin=origin,
+        )
+
+    def _target(self, services: Sequence[ServiceRelease], notes: Sequence[str]) -> Target:
+        """A stopped service stays stopped, unless an interrupted release may have stopped it."""
+        observed = self._observed
+        networks = tuple(dict.fromkeys((*self._release.networks, file_server.network_of(observed.name))))
+        known = {each.name for each in (*self._release.services, *(observed.applied.services if observed.applied else ()))}
+        orphans = {service_of(vm.spec) for vm in observed.members() if not is_auxiliary(vm.spec)} - known
+        target = target_of_release(
+            replace(self._release, services=tuple(services), networks=networks), observed, untouched=orphans
+        )
+        succeeded = target.succeeded | {each.name for each in services if self._has_succeeded(each)}
+        stopped = {service_of(vm.spec) for vm in observed.members() if vm.spec.desired is Desired.STOPPED}
+        stopped -= {*succeeded, *(each.name for each in services if is_auxiliary(each.spec))}
+        is_settled = self._release.outcome is Outcome.APPLIED
+        return dataclasses.replace(
+            target, succeeded=succeeded, stopped=frozenset(stopped if is_settled else ()), notes=tuple(notes)
+        )
+
+    def _has_succeeded(self, job: ServiceRelease) -> bool:
+        """Whether a job is one of the last applied release. After an interruption, its VM no longer shows its success."""
+        applied = self._observed.applied
+        if job.spec.job is None or job.spec.job.schedule or applied is None or applied.number == self._release.number:
+            return False
+        return any(
+            (each.name, each.spec.secrets, each.spec.process) == (job.name, job.spec.secrets, job.spec.process)
+            and job.bases.items() <= each.bases.items()
+            for each in applied.services
+        )
+
+    def _new_app_vm(self, architecture: str) -> ServiceRelease:
+        return self._built(app_vm_service(self._session.name, self._location, {}, taken=self._before), architecture)
+
+    def _new_server(self, architecture: str) -> ServiceRelease:
+        return self._built(file_server.server_service(self._session.name, self._location, _SERVER_SIZE), architecture)
+
+    def _built(self, service: ServiceDefinition, architecture: str) -> ServiceRelease:
+        service = dataclasses.replace(service, platforms=Platforms(allowed=(architecture,), origin="the app's services"))
+        sources = self._sources(service)
+        if self._report is not None:
+            sources.fetch(self._report)
+        return release_service(service, sources.by_service[service.name].resolved())
+
+    def _sources(self, *services: ServiceDefinition) -> Sources:
+        app = AppDefinition(name=self._session.name, services=services)
+        return Sources(self._session, self._images, app, self._observed, build=False, pull=None)
+
+    def _with_nfs(self, service: ServiceRelease) -> ServiceRelease:
+        spec, before = service.spec, self._before.get(service.name, service)
+        if self._report is None or spec.runs_in == before.spec.runs_in or not (spec.guest and spec.guest.shared):
+            return service
+        images = self._images.only(architecture_of(spec))
+        with self._report.task(service.name, "added NFS to its image", awaited=f"the image of {service.name}") as on_line:
+            image = add_layer(images, describe_image(images, spec.image), self._nfs, on_line=on_line)
+        return replace(
+            service,
+            spec=replace(spec, image=image["digest"]),
+            base_image=service.base_image or spec.image,
+            copied=service.copied or self._nfs.layer_digest,
+        )
+
+    def _without_nfs(self, service: ServiceRelease) -> ServiceRelease:
+        if not service.spec.runs_in or service.copied != self._nfs.layer_digest:
+            return service
+        return replace(service, spec=replace(service.spec, image=service.base_image), base_image="", copied="")
