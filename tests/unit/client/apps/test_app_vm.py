@@ -1,12 +1,27 @@
 """Plans for apps with an app VM, from their Compose files to the model of an account."""
 
+import dataclasses
+import random
+
 import pytest
+from msgspec.structs import replace
 
 from formation.client.apps.planning import steps
 from formation.client.apps.planning.lifecycle import plan_service_removal
+from formation.client.apps.planning.obstacles import why_cannot_join
 from formation.client.apps.planning.planner import plan_release
+from formation.client.apps.planning.regrouping import Regrouping
+from formation.client.apps.planning.release import Resolved, release_service
 from formation.client.apps.planning.targets import needs_release, target_of_release
+from formation.compose.mapping import file_server
+from formation.compose.mapping.grouping.app_vm import app_vm_service
+from formation.core.app import Outcome
+from formation.core.share import ShareSpec
+from formation.core.spec import PortMap
+from tests.runner.tiers import sweep
 from tests.unit.client.apps.data.project import Project
+from tests.unit.client.apps.model import image, service
+from tests.unit.client.apps.test_planner import interleaved
 
 VM = "shop--vm"
 
@@ -125,3 +140,73 @@ def test_removing_containers_frees_their_volumes_and_finally_the_app_vm(tmp_path
     for step in plan_service_removal(world.observed, ["web"]).steps:
         world.apply(step)
     assert not world.vms
+
+
+def regrouped(project, *, separate=False):
+    """Return the target of `app regroup`, and its notes."""
+    observed = project.world.observed
+    release = observed.releases[-1]
+    added = file_server.server_service("shop", None, {}) if separate else app_vm_service("shop", None, {}, taken=())
+    new, regrouping = release_service(added, Resolved(image={"digest": image(1)})), Regrouping(release.services)
+    services = regrouping.separate(lambda _: new) if separate else regrouping.gather(lambda _: new, with_own_init=())
+    release = replace(release, services=tuple(services), networks=("shop", file_server.network_of("shop")))
+    return target_of_release(release, observed), regrouping.notes
+
+
+def test_regrouping_replaces_a_file_server_and_brings_it_back(tmp_path):
+    settings = {"cache": {"x-formation": {"vm": "own"}}, "hooked": {"post_start": [{"command": "true"}]}}
+    project = deployed(tmp_path, settings=settings, db=["v:/data"], web=["w:/a"], worker=["w:/b:ro"], cache=[], hooked=[])
+    for separate, expected in ((True, {"hooked"}), (False, {"db", "web", "worker", "hooked"})):
+        target, notes = regrouped(project, separate=separate)
+        project.world.up(target)
+        assert (containers(project), "shop-shared-files" in project.world.vms, len(notes)) == (expected, separate, 1)
+        assert (project.locate("db", "/data/x"), project.locate("worker", "/b/x")) == (("shop-v", "/x"), ("shop-w", "/x"))
+        assert interrupted(plan_of(project)) <= {"shop-shared-files"}
+        assert not project.questions()
+    project.services["new"] = []
+    project.up()
+    assert "new" in containers(project)
+
+
+def test_a_plan_says_how_to_bring_volumes_together(tmp_path):
+    project = deployed(tmp_path, vm="own", db=["v:/data"], web=["w:/files"])
+    web = project.world.vms["shop-web"]
+    record = replace(web.record, placement=replace(web.record.placement, node_id="n2"))
+    project.world.vms["shop-web"] = dataclasses.replace(web, record=record)
+    (problem,) = plan_release(regrouped(project)[0], project.world.observed).problems
+    assert problem.hint == "move the data first: formation vm migrate shop-web --to n1"
+
+
+@pytest.mark.parametrize(
+    ("fields", "why"),
+    [
+        (lambda name: {"volumes": {f"{name}{number}": f"/{number}" for number in range(13)}}, "24 volumes"),
+        (lambda name: {"shares": tuple(ShareSpec(name=f"{name}{n}", path=f"/{n}") for n in range(5))}, "8 host directories"),
+        (lambda _: {"publish": (PortMap(80, "tcp", 80),)}, "port 80/tcp"),
+        (lambda name: {"require": {"node-id": name}}, "another node"),
+        (lambda name: {"architecture": "arm64"} if name == "b" else {}, "not for linux/amd64"),
+    ],
+)
+def test_a_service_that_does_not_fit_beside_the_others_needs_its_own_vm(fields, why):
+    first, second = (service(name, **fields(name)).spec for name in "ab")
+    assert not why_cannot_join(first, [], "amd64")
+    assert why in why_cannot_join(second, [first], "amd64")
+
+
+@pytest.mark.parametrize("seed", sweep(range(20)))
+def test_edits_and_regroupings_converge_after_any_interruption(tmp_path, seed):
+    rng, project = random.Random(seed), deployed(tmp_path, a=[])
+    world = project.world
+    for _ in range(12):
+        project.services = {name: rng.sample(["v:/v", "w:/w", "/own"], rng.randint(0, 2)) for name in rng.sample("abcd", 3)}
+        project.settings = {name: {"command": rng.choice("xy")} for name in project.services}
+        target = project.target() if rng.random() < 0.6 else regrouped(project, separate=rng.random() < 0.5)[0]
+        plan, is_interrupted = plan_release(target, world.observed), rng.random() < 0.4
+        assert (plan.problems, plan.losses) == ((), ())
+        world.record(target)
+        order = list(interleaved(plan, rng))
+        for step in order[: rng.randint(0, len(order))] if is_interrupted else order:
+            world.apply(step)
+        if not is_interrupted:
+            world.conclude(Outcome.APPLIED)
+            assert plan_release(target, world.observed).steps == ()

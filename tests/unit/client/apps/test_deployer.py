@@ -18,7 +18,9 @@ from formation.core.errors import ConflictError, FormationError, HostError, Usag
 from formation.core.event import ClaimReleased, ImageBuilt, ImageHeld, SnapshotWished, VmDeleted
 from formation.core.share import folder_share_name
 from formation.core.spec import Resources
+from formation.core.spec.containers import enclosing_vm_id
 from formation.node.http.caller import LOCAL, with_caller
+from formation.testing.containers import FakeContainer
 from formation.testing.host import FakeVm
 from formation.vmm.copies.runner.staging import Stager
 from tests.sim.machines import cluster
@@ -28,7 +30,7 @@ from tests.unit.node.nodes import USER, Nodes, eventually, now_ms
 
 pytestmark = pytest.mark.slow
 
-IMAGES = ("db:1", "db:2", "web:1", "web:2", "migrate:1", "migrate:2")
+IMAGES = ("db:1", "db:2", "web:1", "web:2", "migrate:1", "migrate:2", "built")
 PASSWORD = "correct-horse"
 
 
@@ -55,13 +57,16 @@ class User(Bridge):
         super().__init__(nodes, monkeypatch)
         self.nodes, self.directory, self.apps = nodes, directory, self.cloud.apps
         self.pulled, self.boots = [], []
+        self.extension = {}
+        """The top-level `x-formation`."""
         self.sick = set()
         """The names of the VMs whose health checks fail."""
 
     def write(self, services, directory=None, *, data=None):
         directory = directory or self.directory
         directory.mkdir(parents=True, exist_ok=True)
-        (directory / "compose.yaml").write_text(json.dumps({"services": services, "volumes": {"data": data or {}}}))
+        model = {"services": services, "volumes": {"data": data or {}}, "x-formation": self.extension}
+        (directory / "compose.yaml").write_text(json.dumps(model))
         return directory
 
     async def up(self, services, directory=None, /, **options):
@@ -69,7 +74,11 @@ class User(Bridge):
 
     @property
     def vms(self):
-        return {vm.spec.name: vm for vm in self.nodes[0].state.view.vms()}
+        return {vm.spec.name: vm for vm in self.nodes[0].state.view.vms() if not vm.spec.is_app_vm}
+
+    def holder_id(self, name):
+        """Return the id of the VM that has a service's volumes."""
+        return enclosing_vm_id(self.vms[name])
 
     async def outcomes(self):
         return [str(release.outcome) for release in await self.call(self.apps.history, "shop")]
@@ -88,15 +97,29 @@ def user(tmp_path, monkeypatch):
         async with cluster(tmp_path, voters=1) as nodes:
             made = User(nodes, monkeypatch, tmp_path / "shop")
 
-            def boot(vm):
-                spec = nodes.record(vm.vm_id).spec
-                made.boots.append(spec.name)
+            def begin(vm_id, programs):
+                spec = nodes.record(vm_id).spec
+                made.boots.extend([] if spec.is_app_vm else [spec.name])
 
                 async def check(_run):
                     return int(spec.name in made.sick)
 
-                vm.guest.programs["check"] = check
-                behaviour = spec.process.workdir if spec.process else ""
+                programs["check"] = check
+                return spec, spec.process.workdir if spec.process else ""
+
+            def start_container(container):
+                spec, behaviour = begin(container.vm_id, container.programs)
+                container.memory.content = f"log of {spec.image_name}\n"
+                container.say("failed the service ran out of memory" if behaviour == "/oom" else "ready")
+                if behaviour.startswith("/exit-"):
+                    container.say(f"exited {behaviour.removeprefix('/exit-')}")
+
+            def greet(container):
+                container.print(container.memory.content.encode())
+                return container.memory.words
+
+            def boot(vm):
+                spec, behaviour = begin(vm.vm_id, vm.guest.programs)
                 nodes.worlds[0].logs[vm.vm_id].append(f"log of {spec.image_name}\n".encode(), now_ms())
                 if behaviour == "/flaky" and made.boots.count(spec.name) < 3:
                     vm.crash("the kernel panicked")
@@ -113,6 +136,9 @@ def user(tmp_path, monkeypatch):
                 return {"digest": digest_of(reference)}
 
             monkeypatch.setattr(FakeVm, "report_ready", boot)
+            monkeypatch.setattr(FakeContainer, "greeting", greet)
+            monkeypatch.setattr(FakeContainer, "begin", start_container)
+            monkeypatch.setattr(sources, "build_image", lambda *_, **__: {"digest": digest_of("built")})
             monkeypatch.setattr(sources, "pull_image", pull)
             monkeypatch.setattr(sources, "describe_image", lambda _, digest: {"digest": digest})
             resources = Resources(vcpus=1, memory_mib=256, disk_gib=1)
@@ -151,7 +177,7 @@ async def test_an_app_is_deployed_once_repaired_and_finds_its_data_after_down(us
         assert (me.vms, me.nodes[0].state.view.value(me.cloud.account_id, "net/shop")) == ({}, None)
         await me.up(shop())
         again = await me.call(me.cloud.volumes.get, "shop-data")
-        assert (again.id, again.vm_id) == (volume.id, me.vms["shop-db"].vm_id)
+        assert (again.id, again.vm_id) == (volume.id, me.holder_id("shop-db"))
         await me.call(me.apps.down, "shop", volumes=True)
         assert (await me.call(me.cloud.volumes.list), await me.call(me.apps.list)) == ((), ())
 
@@ -191,7 +217,7 @@ async def test_an_up_that_is_killed_after_every_step_still_gets_there(user, auto
             assert (await me.outcomes())[-1] == "applied"
         assert sorted(me.vms) == ["shop-db", "shop-migrate", "shop-web-1", "shop-web-2"]
         assert me.boots.count("shop-migrate") == 1
-        points = me.nodes[0].state.view.backup_set(me.vms["shop-db"].vm_id).points
+        points = me.nodes[0].state.view.backup_set(me.holder_id("shop-db")).points
         assert 0 < sum(bool(point.name) for point in points) <= 4
 
 
@@ -377,7 +403,7 @@ async def test_a_service_that_is_down_is_backed_up_and_updated(trouble, user, au
         with pytest.raises(FormationError):
             await me.up({"db": shop(db=trouble)["db"]}, timeout_s=20)
         await me.up({"db": shop()["db"]})
-        assert "before-release-2" in [each.name for each in me.nodes[0].state.view.backup_set(me.vms["shop-db"].vm_id).points]
+        assert "before-release-2" in [each.name for each in me.nodes[0].state.view.backup_set(me.holder_id("shop-db")).points]
 
 
 async def test_a_release_shows_as_interrupted_only_once_its_client_is_gone(user, autojump_clock):

@@ -1,0 +1,82 @@
+"""App VMs and `cloud.apps.regroup` on complete nodes in virtual time."""
+
+from contextlib import suppress
+
+import pytest
+
+from formation.client.apps import sources
+from formation.core.errors import FormationError, HostError
+from formation.vmm.copies.runner.staging import Stager
+from tests.unit.client.apps.bridge import Killed
+from tests.unit.client.apps.test_deployer import digest_of, shop, user
+
+__all__ = ["user"]
+
+pytestmark = pytest.mark.slow
+
+
+def containers(me):
+    return {vm.spec.app.service for vm in me.vms.values() if vm.spec.runs_in}
+
+
+async def has_changes(me):
+    return (await me.call(me.apps.plan, me.directory)).has_changes
+
+
+async def test_an_app_is_regrouped_both_ways_with_its_volume_and_without_its_job(user, autojump_clock):
+    async with user() as me:
+        me.extension = {"vm": "own"}
+        await me.up(shop())
+        volume, old_id = await me.call(me.cloud.volumes.get, "shop-data"), me.holder_id("shop-db")
+        await me.call(me.apps.regroup, "shop")
+        assert (containers(me), await has_changes(me)) == ({"db", "migrate", "web"}, False)
+        assert "before-release-2" in [each.name for each in me.nodes[0].state.view.backup_set(old_id).points]
+        assert not (await me.call(me.apps.regroup, "shop")).has_changed
+        await me.call(me.apps.regroup, "shop", separate=True)
+        assert (containers(me), await has_changes(me)) == (set(), False)
+        await me.call(me.apps.rollback, "shop")
+        assert (len(containers(me)), me.boots.count("shop-migrate")) == (3, 1)
+        again = await me.call(me.cloud.volumes.get, "shop-data")
+        assert (again.id, again.vm_id) == (volume.id, me.holder_id("shop-db"))
+
+
+@pytest.mark.deep("apps")
+async def test_a_regrouping_that_is_killed_again_and_again_still_gets_there(user, autojump_clock):
+    async with user() as me:
+        me.extension = {"vm": "own"}
+        await me.up(shop())
+        for separate in (False, True):
+            for attempt in range(40):
+                with suppress(Killed):
+                    await me.call(me.apps.regroup, "shop", separate=separate, killed_after=2 + attempt // 2)
+                    break
+            assert (len(containers(me)), await has_changes(me)) == (0 if separate else 3, False)
+        assert me.boots.count("shop-migrate") == 1
+
+
+async def test_nothing_stops_if_the_backup_before_a_regrouping_fails(user, autojump_clock, monkeypatch):
+    async def no_space(*_, **__):
+        raise HostError("no space left")
+
+    async with user() as me:
+        me.extension = {"vm": "own"}
+        await me.up({"db": shop()["db"]})
+        monkeypatch.setattr(Stager, "stage", no_space)
+        with pytest.raises(FormationError, match="the backup of shop-db failed"):
+            await me.call(me.apps.regroup, "shop")
+        assert (me.boots, containers(me), await has_changes(me)) == (["shop-db"], set(), False)
+
+
+async def test_an_image_with_an_init_system_gets_its_own_vm_and_the_app_vm_keeps_its_image(user, autojump_clock, monkeypatch):
+    def describe(_, digest):
+        return {"digest": digest, "config": {"entrypoint": ["/sbin/init" if digest == digest_of("db:1") else "serve"]}}
+
+    async with user() as me:
+        me.extension = {"vm": "shared"}
+        monkeypatch.setattr(sources, "describe_image", describe)
+        await me.up(services := {"db": shop()["db"], "web": {"image": "web:1", "ports": ["8080:80"]}})
+        assert (containers(me), me.pulled, await has_changes(me)) == ({"web"}, ["db:1", "web:1"], False)
+        monkeypatch.setattr(sources, "build_image", lambda *_, **__: {"digest": digest_of("web:2")})
+        before = me.nodes.record(me.holder_id("shop-web")).spec
+        await me.up(services, build=True, force_recreate=True)
+        assert me.nodes.record(me.holder_id("shop-web")).spec == before
