@@ -192,3 +192,17 @@ async def test_what_could_never_start_is_rejected(tmp_path):
         assert b"upgrade the client" in (await shop.release(replace(app_vm, is_app_vm=UNSET), after=1)).body
         assert b"cannot clone" in (await shop.send(shop.request("copy", source=f"{db}/one"))).body
         assert b"is not the app VM" in (await shop.send(shop.container("inner", db))).body
+
+
+async def test_a_move_by_a_services_name_takes_the_app_vm_to_a_node_with_its_port_free(tmp_path):
+    async with cluster(tmp_path, 3) as shop:
+        vm = await shop.submit(shop.request("-vm", is_app_vm=True))
+        web = await shop.submit(shop.container("web", vm, publish=PORTS))
+        await shop.phase(web, "running")
+        source = (await shop.vm(web))["node"]
+        (taken,) = await shop.homes(shop.request("web", "blog", publish=PORTS))
+        client, path = shop.client(int(source[1])), "/v1/vms/shop-web/migrate"
+        assert b"port 19181/tcp" in (await client.post(path, json.dumps({"to": taken}).encode())).body
+        assert (await client.post(path, b"{}")).json()["node"] not in (source, taken)
+        view, views = shop[0].state.view, shop[0].vm_views
+        await eventually(lambda: "migrated from" in views.show_as_vm(view.vm(web))["reason"], timeout_s=10)
