@@ -15,6 +15,7 @@ from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_auxiliary
 from formation.cli.framework.command import Yes
 from formation.client.vms.condition import service_of
+from formation.client.vms.containers import is_app_vm
 from formation.core.errors import FormationError, UsageError
 from formation.core.linux.signals import SIGNAL_NUMBERS
 
@@ -99,6 +100,9 @@ def restart_services(
         stopping_within(project.session, names, stop_timeout_of(timeout), Reporter(on_progress)),
     ):
         restarted = deliver_edits(project, names, prefer=prefer, yes=yes, timeout_s=timeout_s)
+        if not services:
+            # Restarting a whole app is how its owner applies a kernel update.
+            names += [service_of(vm) for vm in project.vms() if is_app_vm(vm) and vm.get("next_kernel")]
         if names := [name for name in names if name not in restarted]:
             project.apps.restart(project.name, names, must_run=False, timeout_s=timeout_s, on_progress=on_progress)
 

@@ -173,7 +173,8 @@ class StrandedRecovery:
         for volume in inherited:
             self._volumes.recover(volume.id, event.node_id)
         sign_and_submit(self._api, self._signer, network_id_of(self._api), event, vm["vm_id"])
-        check_has_image(vm)
+        for each in (vm, *(other for other in self._vms() if other["spec"].get("runs_in_id") == vm["vm_id"])):
+            check_has_image(each)
 
 
 def _attempt(step: Callable[[Stranded], Stranded], item: Stranded) -> Stranded:

@@ -140,6 +140,8 @@ class VmViews:
         shown["warnings"] = [{"text": one.text, "hint": one.hint} for one in self.full_disks(record)]
         if enclosing is not record:
             shown["app_vm"] = describe_app_vm(record, enclosing)
+            # The restart of a container brings no other kernel.
+            shown["next_kernel"] = None
         return shown
 
     def show_as_vm(self, record: VmRecord) -> ShownVm:

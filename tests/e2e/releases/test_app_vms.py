@@ -93,6 +93,7 @@ COMPOSE_VERBS = """
     compose top web => httpd
     compose exec -T web cat /files/page => page
     compose restart web
+    compose kill -s CONT web
     compose kill web
     compose ps -a web => Exited
     compose stop
@@ -103,8 +104,8 @@ COMPOSE_VERBS = """
 def play(session, commands, *scripts):
     for line in filter(None, map(str.strip, "\n".join(scripts).splitlines())):
         session.run(commands, line)
-        if session.faults:
-            pytest.fail(f"{session.faults[0]}\n{session.new('ps').stdout}\n{commands.logs()}", pytrace=False)
+    if session.faults:
+        pytest.fail("\n\n".join((*session.faults, session.new("ps").stdout, commands.logs())), pytrace=False)
 
 
 def start_today(session):
