@@ -57,6 +57,8 @@ class _Router:
     has_mesh: bool = False
     memberships: dict[str, Membership] = field(default_factory=dict)
     containers: dict[str, Container] = field(default_factory=dict)
+    used_numbers: set[int] = field(default_factory=set)
+    """The namespaces in which a container may have run."""
     plan: bytes = b""
     """Empty unless the guest is known to have it."""
 
@@ -75,6 +77,7 @@ class ContainerNetworks:
             await self._update_guest(router)
             if container_id not in router.memberships:
                 raise _no_namespace_error(self._state.view.vm(container_id))
+            await _renew(router, router.memberships[container_id].number)
             await self._forward(router, container_id)
 
     async def configure_ports(self, app_vm: BootedVm, container_id: str) -> str:
@@ -151,6 +154,7 @@ class ContainerNetworks:
     async def _update_guest(self, router: _Router) -> None:
         if not router.is_read:
             router.has_mesh, router.memberships = parse_listing(await _run_router(router.vm, "list"))
+            router.used_numbers = {each.number for each in router.memberships.values()}
             router.is_read = True
         # The containers of a deleted app VM need their network until they have stopped.
         if (record := self._state.view.vm(router.vm.vm_id)) is None:
@@ -162,7 +166,7 @@ class ContainerNetworks:
             raise ConflictError("the app's services have too many names", hint="remove some of their network aliases")
         if plan != router.plan:
             router.plan, router.memberships = b"", {vm_id: each.membership for vm_id, each in router.containers.items()}
-            await _run_router(router.vm, "apply", plan)
+            await _run_router(router.vm, "apply", plan=plan)
             router.plan = plan
 
     def _mesh_routes(self, router: _Router) -> MeshRoutes | None:
@@ -227,11 +231,20 @@ class _ContainerPorts:
             raise
 
 
-async def _run_router(vm: BootedVm, verb: str, plan: bytes = b"") -> bytes:
+async def _renew(router: _Router, number: int) -> None:
+    """Start from a new namespace, as Docker does. A server without SO_REUSEADDR could not bind its port in the last one."""
+    if number in router.used_numbers:
+        plan, router.plan = router.plan, b""
+        await _run_router(router.vm, "renew", str(number))
+        router.plan = plan
+    router.used_numbers.add(number)
+
+
+async def _run_router(vm: BootedVm, *arguments: str, plan: bytes = b"") -> bytes:
     """Run `agent router`, and return its output. Raises `FormationError`."""
     output = b""
     with trio.move_on_after(GUEST_TIMEOUT_S):
-        async with vm.agent.start(Program(arguments=(*_ROUTER, verb)), is_for_containers=True) as program:
+        async with vm.agent.start(Program(arguments=(*_ROUTER, *arguments)), is_for_containers=True) as program:
             await program.send(Frame(Kind.DATA, plan))
             await program.send(Frame(Kind.END))
             while (frame := await program.receive()).kind is not Kind.EXIT:

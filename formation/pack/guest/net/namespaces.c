@@ -4,6 +4,7 @@
  * that one addresses to itself is accepted by the other, and an idle pair has no timers.
  */
 #define _GNU_SOURCE
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <ftw.h>
@@ -99,6 +100,37 @@ bool set_interface_option(const char *family, const char *interface, const char 
     return write_text(path, value);
 }
 
+int lock_namespaces(void) {
+    int fd = open(ROUTER_DIRECTORY "/lock", O_RDWR | O_CREAT | O_CLOEXEC, 0600);
+    if (fd >= 0 && lockf(fd, F_LOCK, 0)) shut(&fd);
+    return fd;
+}
+
+static pid_t resolver_group(void) {
+    char *text = read_file(home, "/resolver", &(size_t){0});
+    pid_t group = text ? atoi(text) : 0;
+    free(text);
+    return group;
+}
+
+bool is_namespace_in_use(unsigned number) {
+    struct stat wanted, found;
+    home = directory_of(number);
+    if (stat(in_home(NAMESPACE_FILE), &wanted)) return false;
+    DIR *processes = opendir("/proc");
+    if (!processes) return true;
+    bool is_used = false;
+    pid_t resolver = resolver_group();
+    for (struct dirent *entry; !is_used && (entry = readdir(processes));) {
+        char path[32];
+        pid_t pid = atoi(entry->d_name);
+        snprintf(path, sizeof path, "/proc/%d/ns/net", pid);
+        is_used = pid && !stat(path, &found) && found.st_ino == wanted.st_ino && getpgid(pid) != resolver;
+    }
+    closedir(processes);
+    return is_used;
+}
+
 /* ---- creating and destroying */
 
 static void describe_end(const char *name, const struct pair *pair, unsigned number) {
@@ -159,9 +191,8 @@ static int remove_entry(const char *path, const struct stat *status, int kind, s
 void destroy_namespace(unsigned number) {
     home = directory_of(number);
     if (access(home, F_OK)) return;
-    char *resolver = read_file(home, "/resolver", &(size_t){0});
-    if (resolver && atoi(resolver) > 1) kill(-atoi(resolver), SIGKILL);
-    free(resolver);
+    pid_t resolver = resolver_group();
+    if (resolver > 1) kill(-resolver, SIGKILL);
     /* The kernel would remove them only some time after the last process has left, and their names may be needed sooner. */
     netlink.is_deleting = true;
     for (size_t i = 0; i < sizeof PAIRS / sizeof *PAIRS; i++) {
@@ -188,7 +219,7 @@ static bool write_settings(unsigned number, char *words) {
            && replace_value("vm/dns", "nameserver " RESOLVER_ADDRESS "\n");
 }
 
-/* The namespace has outlived the owner's last run, but its ports begin on the user-mode path again. */
+/* A shared namespace outlives its owner's run, but the owner's ports begin on the user-mode path again. */
 static void leave_kernel_path(void) {
     open_netlink();
     remove_udp_rules();
@@ -197,6 +228,7 @@ static void leave_kernel_path(void) {
 
 const char *enter_container_network(const char *id) {
     const char *why = "the node has not prepared its network";
+    int lock = lock_namespaces();
     char *plan = read_file(ROUTER_PLAN, "", &(size_t){0}), found[64], role[8];
     for (char *rest = plan, *line; (line = strsep(&rest, "\n"));) {
         unsigned number;
@@ -208,5 +240,6 @@ const char *enter_container_network(const char *id) {
         break;
     }
     free(plan);
+    shut(&lock);
     return why;
 }

@@ -1,6 +1,7 @@
 /* `agent router`: the commands with which the host runs the network of an app VM's containers.
  *
  *   apply                 make the network match the plan on standard input
+ *   renew NUMBER          replace a namespace that no container is in, with its closing connections and its settings
  *   list                  print `mesh` if the VM has that interface, and the first words of the plan's `container` lines
  *   clients               print the address of each client that is connected to a container from outside the VM
  *   ports NUMBER ...      `agent ports` in a namespace
@@ -11,7 +12,6 @@
  */
 #define _GNU_SOURCE
 #include <errno.h>
-#include <fcntl.h>
 #include <net/if.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -73,13 +73,12 @@ static void note_missing(FILE *file, const struct lines *lines, const struct lin
         if (!has_line(others, *line) && !has_line(noted, *line)) fprintf(file, "%s\n", *line);
 }
 
-static struct lines note_uncertain(const struct lines *wanted) {
+static void note_changes(const struct lines *wanted) {
     struct lines applied = read_lines(fopen(ROUTER_PLAN, "re")), noted = read_lines(fopen(UNCERTAIN, "re"));
     FILE *file = begin_file(&noted);
     note_missing(file, &applied, wanted, &noted);
     note_missing(file, wanted, &applied, &noted);
     finish_file(file, UNCERTAIN);
-    return read_lines(fopen(UNCERTAIN, "re"));
 }
 
 static void apply_line(const char *line, bool is_wanted) {
@@ -87,12 +86,8 @@ static void apply_line(const char *line, bool is_wanted) {
     if (error) fail(line, error);
 }
 
-static int apply_plan(void) {
-    struct lines wanted = read_lines(stdin);
-    if (!has_line(&wanted, LAST_LINE)) fail("the plan is incomplete", EINVAL);
-    mkdir(ROUTER_DIRECTORY, 0700);
-    if (lockf(open(ROUTER_DIRECTORY "/lock", O_RDWR | O_CREAT | O_CLOEXEC, 0600), F_LOCK, 0)) fail("cannot lock the plan", errno);
-    struct lines uncertain = note_uncertain(&wanted);
+static int settle(struct lines wanted) {
+    struct lines uncertain = read_lines(fopen(UNCERTAIN, "re"));
     for (size_t i = uncertain.count; i--;)
         if (!has_line(&wanted, uncertain.ordered[i])) apply_line(uncertain.ordered[i], false);
     for (size_t i = 0; i < wanted.count; i++)
@@ -100,6 +95,26 @@ static int apply_plan(void) {
     finish_file(begin_file(&wanted), ROUTER_PLAN);
     if (unlink(UNCERTAIN)) fail(UNCERTAIN, errno);
     return 0;
+}
+
+static int apply_plan(void) {
+    struct lines wanted = read_lines(stdin);
+    if (!has_line(&wanted, LAST_LINE)) fail("the plan is incomplete", EINVAL);
+    mkdir(ROUTER_DIRECTORY, 0700);
+    if (lock_namespaces() < 0) fail("cannot lock the plan", errno);
+    note_changes(&wanted);
+    return settle(wanted);
+}
+
+static int renew(unsigned number) {
+    if (lock_namespaces() < 0) fail("cannot lock the plan", errno);
+    if (is_namespace_in_use(number)) return 0;
+    struct lines plan = read_lines(fopen(ROUTER_PLAN, "re")), noted = read_lines(fopen(UNCERTAIN, "re"));
+    FILE *file = begin_file(&noted);
+    for (size_t i = 0; i < plan.count; i++)
+        if (namespace_of_step(plan.ordered[i]) == number) fprintf(file, "%s\n", plan.ordered[i]);
+    finish_file(file, UNCERTAIN);
+    return settle(plan);
 }
 
 static int list_containers(void) {
@@ -143,6 +158,7 @@ static int resolve(unsigned number, const char *node) {
 int manage_router(int count, char **arguments) {
     const char *verb = count ? arguments[0] : "";
     if (!strcmp(verb, "apply")) return apply_plan();
+    if (!strcmp(verb, "renew") && count > 1) return renew(atoi(arguments[1]));
     if (!strcmp(verb, "list")) return list_containers();
     if (!strcmp(verb, "clients")) return list_clients();
     if (count < 3 || !visit_namespace(atoi(arguments[1]))) return 2;

@@ -24,6 +24,8 @@ int manage_router(int count, char **arguments);
 
 /* Add or remove what one line of a plan describes. Returns 0 or an error number. */
 int apply_router_step(const char *line, bool is_wanted);
+/* The namespace with which a line's object disappears, or 0. */
+unsigned namespace_of_step(const char *line);
 
 /* ---- namespaces.c */
 
@@ -31,6 +33,10 @@ int apply_router_step(const char *line, bool is_wanted);
 const char *enter_container_network(const char *id);
 /* Switch this process, its `home` and its netlink socket to a namespace; 0 is the VM's own. */
 bool visit_namespace(unsigned number);
+/* Keep other processes from changing or entering a namespace. Returns a descriptor to close, or -1. */
+int lock_namespaces(void);
+/* Whether it has a process other than its name server. */
+bool is_namespace_in_use(unsigned number);
 /* These two are called in the VM's namespace. `node` is the node's name server, or empty without the mesh. */
 bool create_namespace(unsigned number, const char *node);
 void destroy_namespace(unsigned number);

@@ -138,11 +138,26 @@ static bool is_tolerated(const struct kind *kind, int error) {
     return (kind->is_in_namespace || kind->set == set_route) && (error == ENODEV || error == ENETDOWN || error == EACCES);
 }
 
-int apply_router_step(const char *line, bool is_wanted) {
-    struct step step = {0};
+static const struct kind *parse_step(const char *line, struct step *step) {
     const struct kind *kind = KINDS;
-    sscanf(line, "%15s %u %63s %63s %63s", step.kind, &step.number, step.words[0], step.words[1], step.words[2]);
-    while (kind->name && strcmp(kind->name, step.kind)) kind++;
+    *step = (struct step){0};
+    sscanf(line, "%15s %u %63s %63s %63s", step->kind, &step->number, step->words[0], step->words[1], step->words[2]);
+    while (kind->name && strcmp(kind->name, step->kind)) kind++;
+    return kind;
+}
+
+unsigned namespace_of_step(const char *line) {
+    struct step step;
+    unsigned number = 0;
+    const struct kind *kind = parse_step(line, &step);
+    if (kind->is_in_namespace || kind->set == set_namespace) return step.number;
+    if (kind->set == set_route && sscanf(step.words[1], "private%u", &number) != 1) sscanf(step.words[1], "mesh%u", &number);
+    return number;
+}
+
+int apply_router_step(const char *line, bool is_wanted) {
+    struct step step;
+    const struct kind *kind = parse_step(line, &step);
     /* Other programs read the other lines. */
     if (!kind->name) return 0;
     netlink.failure = 0;

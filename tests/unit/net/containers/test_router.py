@@ -201,6 +201,16 @@ def test_a_shared_namespace_has_the_names_and_addresses_of_all_members(vm):
     assert vm.seen_as(DB, API, API.ipv4) == exporter.ipv4
 
 
+def test_a_namespace_is_renewed_unless_a_process_is_in_it(vm):
+    vm.apply(API, DB)
+    inside, setting = f"nsenter --net=/run/formation/network/{DB.number}/namespace", "/proc/sys/net/ipv4/ip_default_ttl"
+    renew = f"nsenter --target=1 --net {program()} router renew {DB.number}"
+    assert vm.run("sh", "-ec", f"{inside} sh -ec 'echo 9 >{setting}; {renew}; :'; {inside} cat {setting}") == b"9\n"
+    assert vm.run("sh", "-ec", f"{renew}; {inside} cat {setting}") == b"64\n"
+    assert vm.resolve(DB, "api") == [API.ipv4]
+    assert tuple(vm.seen_as(API, DB, address) for address in addresses_of(DB)) == addresses_of(API)
+
+
 @pytest.mark.parametrize(("last", "status"), [(b"end\n", 0), (b"route 1 invalid\nend\n", 1), (b"", 1)])
 def test_nothing_remains_of_a_removed_failed_or_truncated_plan(vm, last, status):
     vm.apply(API)
