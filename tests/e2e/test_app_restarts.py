@@ -52,7 +52,7 @@ def test_a_slow_import_finishes_and_the_service_returns_after_a_power_cut(tmp_pa
         wait_for(lambda: shown()["phase"] == "running", what="the import has finished", timeout_s=PATIENCE_S)
         assert succeeds("sync")
 
-        (pid,) = hypervisors_of(vm_id := shown()["vm_id"])
+        (pid,) = hypervisors_of(vm_id := formation.json("vm", "show", "shop--vm")["vm_id"])
         network.kill(node)
         os.kill(pid, signal.SIGKILL)
         wait_for(lambda: not hypervisors_of(vm_id), what="the guest is gone")

@@ -119,7 +119,7 @@ def test_a_bad_edit_is_taken_back_and_down_keeps_the_data(shop):
 
 
 @pytest.mark.deep("apps")
-def test_a_parent_mount_sees_the_data_and_a_database_needs_consent(shop):
+def test_a_parent_mount_sees_the_data_and_a_database_needs_consent_only_for_a_file_server(shop):
     shop.write({"data/readme": "outer"})
     web, backup = {"volumes": ["./data/app:/data"]}, {"volumes": ["./data:/source:ro"]}
     shop.define(web=web)
@@ -129,9 +129,9 @@ def test_a_parent_mount_sees_the_data_and_a_database_needs_consent(shop):
     vm = shop.cloud.vms.get("shop-web")
     vm.run("sh", "-c", "cat >/data/notes.db; echo kept >/data/note", data=(shop.directory / "sample").read_bytes())
     shop.define(web=web, backup=backup)
+    shop.up()
     with pytest.raises(UsageError, match=r"database's files .*notes.db"):
-        shop.up()
-    shop.up(yes=True)
+        shop.cloud.apps.regroup("shop", separate=True)
     assert shop.sh("web", "cat /data/note; echo new >/data/later") == ["kept"]
     assert shop.sh("backup", "cat /source/app/note /source/app/later /source/readme") == ["kept", "new", "outer"]
     assert shop.sh("backup", "touch /source/app/x 2>&- || echo refused") == ["refused"]

@@ -41,6 +41,7 @@ PATIENCE_S = 600
 # Leaves the emulated guests enough CPU to boot.
 REQUEST_PAUSE_S = 0.2
 OVERRIDE = f"""\
+x-formation: {{vm: own}}
 services:
   web:
     x-formation: {{hostname: {HOST}, only_on: [n1], failover: "off"}}

@@ -8,6 +8,7 @@ import pytest
 
 from formation.cli.demo.local_network import local_network
 from formation.core.manifest import Draft
+from formation.core.model.guest_exec import BUSYBOX
 from tests.e2e.conftest import PROGRAM, Commands
 
 pytestmark = [pytest.mark.deep("guests"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -37,7 +38,8 @@ volumes: {data: {}}
 """
 FORMATION = shlex.join(PROGRAM)
 PRELUDE = f'formation() {{ {FORMATION} "$@"; }}; compose() {{ formation compose "$@"; }}\n'
-STATES = "formation ps --no-headers | awk '{print $1, $2}'"
+LIST_RUNS = f"{BUSYBOX} ls /run/formation/disk/runs"
+STATES = "formation ps --no-headers | awk '!/^shop--vm/ {print $1, $2}'"
 
 
 @pytest.fixture(scope="module")
@@ -108,7 +110,10 @@ def test_run_beside_the_service_shares_only_its_volumes(play):
         ),
         ("compose run -d --name late app sh -c 'echo 3 >data/row'; sleep 3; compose exec app cat data/row", "late 3"),
         (f"script -qec '{FORMATION} compose run app tty' /dev/null | grep -c pts", "1"),
-        (f"timeout -s INT 6 {FORMATION} compose run app sleep 99; formation exec shop-app ls /run/formation/disk/runs", ""),
+        (
+            f"timeout -s INT 6 {FORMATION} compose run app sleep 99; formation exec shop-app {LIST_RUNS}",
+            "",
+        ),
         (
             "sed -i.old s/canary/new/ compose.yaml; compose run app true 2>&1 | grep -c 'stop it'"
             "; mv compose.yaml.old compose.yaml",

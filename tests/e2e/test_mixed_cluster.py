@@ -33,14 +33,15 @@ WEB = {"image": "web:1", "volumes": ["./site:/site:ro"]}
 class Shop:
     """An app whose web service has enough files to need a layer in its image."""
 
-    def __init__(self, directory, machines):
+    def __init__(self, directory, machines, **extension):
+        self._rest = {"volumes": {"data": {}}, "x-formation": extension}
         self.file, self.formation = directory / "compose.yaml", Commands(machines.cluster)
         (directory / "site").mkdir(parents=True)
         (directory / "site/large").write_bytes(os.urandom(600_000))
 
     def __call__(self, *command, status=0, **services):
         """Run a command with these changes to the services, and return all that it has printed."""
-        self.file.write_text(json.dumps({"services": {"db": DB, "web": WEB} | services, "volumes": {"data": {}}}))
+        self.file.write_text(json.dumps({"services": {"db": DB, "web": WEB} | services, **self._rest}))
         return self.said(command[0], "-f", str(self.file), *command[1:], status=status)
 
     def said(self, *command, status=0):
@@ -75,7 +76,7 @@ def add_pi(machines):
 def test_an_app_gets_a_pi_without_a_restart(tmp_path, mirrors):
     with closing(Machines(node_settings=(mirrors,))) as machines:
         machines.found("home", "nuc")
-        shop = Shop(tmp_path / "shop", machines)
+        shop = Shop(tmp_path / "shop", machines, vm="own")
         assert "nuc runs linux/amd64" in shop("up", web=WEB | {"platform": "linux/arm64"}, status=6)
         shop("up")
         boots = shop.boots()

@@ -1,4 +1,4 @@
-"""Real guests of services without sizes use what they need, give it back, and cannot exhaust their node."""
+"""Real guests of services with their own VMs and no sizes use what they need, give it back, and cannot exhaust their node."""
 
 import json
 import re
@@ -18,7 +18,13 @@ SCRIPT = """
 od -An -tx1 -N16 /dev/urandom >/dev/shm/first; httpd -h /tmp; cd /dev/shm; rm -f take full; mkfifo take full; read -r size <take
 exec 3<>full; exec dd if=/dev/zero of=full bs=$${size}M count=1
 """
-SERVICE = {"image": "hello", "entrypoint": ["sh", "-c", SCRIPT], "restart": "always", "tmpfs": ["/scratch:size=2g"]}
+SERVICE = {
+    "image": "hello",
+    "entrypoint": ["sh", "-c", SCRIPT],
+    "restart": "always",
+    "tmpfs": ["/scratch:size=2g"],
+    "x-formation": {"vm": "own"},
+}
 
 
 class App:

@@ -34,9 +34,9 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
     against = f", against release {plan['release']}" if plan["release"] else ""
     back = f" to go back to release {plan['rollback_of']}" if plan["rollback_of"] else ""
     yield paint(f"Plan for {plan['name']}{back}{against}:", "bold", color=color)
-    for service in plan["services"]:
+    for service in filter(None, (plan["app_vm"], *plan["services"])):
         summary = _summary(service, shows_architectures=plan["has_mixed_nodes"])
-        if service["is_app_vm"]:
+        if service is plan["app_vm"]:
             yield head(service["action"], "app VM", service["vms"][0]["name"], summary)
         else:
             yield head(service["action"], "job" if service["is_job"] else "service", service["name"], summary)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from formation.client.apps.deployer import SupersededError
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders, replaceable_folders
 from formation.client.apps.planning import targets
+from formation.client.apps.planning.obstacles import unbound_services
 from formation.client.apps.planning.reachability import unreachable_services
 from formation.client.apps.planning.steps import Plan
 from formation.client.apps.progress import OnProgress, Reporter
@@ -59,8 +61,8 @@ def plan_files(
     if is_files_only:
         sources.by_service = {name: each for name, each in sources.by_service.items() if not each.work}
 
-    def without_obstacles() -> AppPlan | None:
-        if not (found := sources.obstacles()):
+    def with_own_vms(found: Mapping[str, str]) -> AppPlan | None:
+        if not found:
             return None
         if repeated := found.keys() & request.obstacles.keys():
             message = f"service {min(repeated)} cannot run in the app VM, because {found[min(repeated)]}"
@@ -71,13 +73,17 @@ def plan_files(
 
     def make_images(report: Reporter) -> AppPlan | None:
         sources.fetch(report)
-        return revised.without_questions(questions) if (revised := without_obstacles()) else None
+        return revised.without_questions(questions) if (revised := with_own_vms(sources.obstacles())) else None
 
-    if revised := without_obstacles():
+    if revised := with_own_vms(sources.obstacles()):
         return revised
     wanted = wanted_by(session, app, sources, observed, request)
     target = wanted.target
     plan, placement = plan_with_placement(session, target, observed, pending=folders.pending)
+    if plan.problems and len(observed.node_labels) > 1:
+        with suppress(UsageError):
+            if (spread := with_own_vms(unbound_services(app, observed))) and not spread.plan.problems:
+                return spread
     problems = (*folders.problems, *wanted.transfers.problems, *plan.problems)
     plan = dataclasses.replace(plan, problems=problems, notes=(*plan.notes, *notes))
     # This checks that the release is not too large.

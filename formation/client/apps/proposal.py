@@ -107,13 +107,15 @@ class AppPlan:
         actions = dict.fromkeys(self.observed.own_volumes, "unused") | dict.fromkeys(self.target.external_volumes, "external")
         actions |= {name: "create" if name in created else "keep" for name in self.target.volumes}
         sizes = {name: volume.size_gib for name, volume in self.observed.volumes.items()}
+        outer = {service_of(spec) for spec in (*specs, *(vm.spec for vm in self.observed.members())) if spec.is_app_vm}
         lasting = total_of(amounts_of(spec) for spec in specs if spec.job is None)
         return {
             "name": self.name,
             "release": self.observed.number,
             "rollback_of": self.rollback_of,
             "has_changes": self.has_changes,
-            "services": [self._service(service) for service in self.plan.services],
+            "app_vm": next((self._service(each) for each in self.plan.services if each.name in outer), None),
+            "services": [self._service(each) for each in self.plan.services if each.name not in outer],
             "volumes": [
                 {
                     "name": name,
@@ -173,7 +175,6 @@ class AppPlan:
             "vcpus": first.vcpus,
             "memory_mib": first.memory_mib,
             "size": _limits_text(first) if first.runs_in else describe_size(first),
-            "is_app_vm": bool(first.is_app_vm),
             "runs_in": first.runs_in or "",
             "grouping_reason": self.target.grouping_reasons.get(plan.name, ""),
             "vms": [{"name": each.name, "nodes": list(self.placement.get(each.runs_in or each.name, ()))} for each in specs],

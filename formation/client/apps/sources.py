@@ -159,7 +159,7 @@ class Sources:
         self._staged = StagedImages(session.api, session.signer, app.name).by_source
         self.by_service: dict[str, Source] = {}
         if app.app_vm is not None and (observed.app_vm or any(each.container for each in app.services)):
-            self.by_service[app.app_vm.name] = self._find_app_vm(app.app_vm)
+            self.by_service[app.app_vm.name] = self._find_app_vm(app.app_vm, build=build)
         self.by_service |= {service.name: self._find(service, build=build, pull=pull) for service in app.services}
 
     def obstacles(self) -> dict[str, str]:
@@ -235,8 +235,16 @@ class Sources:
                 source.bases.remove(base)
                 reporter("warning", name, f"it loses its image for linux/{architecture}: {exc.message}")
 
-    def _find_app_vm(self, service: ServiceDefinition) -> Source:
-        """An app VM keeps its image for as long as it exists, because another one would restart all of its services."""
+    def _find_app_vm(self, service: ServiceDefinition, *, build: bool) -> Source:
+        """Another image would restart all services, so even `build` replaces only one that no reachable node has."""
+        try:
+            return self._with_present_image(service)
+        except UnavailableError:
+            if not build:
+                raise
+            return self._find(service, build=True, pull=None)
+
+    def _with_present_image(self, service: ServiceDefinition) -> Source:
         source, vm = self._find(service, build=False, pull=None), self._observed.app_vm
         if vm is not None and architecture_of(vm.spec) == source.choice.architectures[0]:
             same = (each.source for each in self._earlier(service.name) if each.spec.image == vm.spec.image)

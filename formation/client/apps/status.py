@@ -231,6 +231,12 @@ def _works_as_released(release: AppRelease, vms: Sequence[ShownVm]) -> bool:
 
 
 def _changes(before: Mapping[str, ServiceRelease], after: Mapping[str, ServiceRelease]) -> list[str]:
+    """An app VM follows its services, so it is listed only if nothing else has changed."""
+    own = ({name: each for name, each in services.items() if not each.spec.is_app_vm} for services in (before, after))
+    return _differences(*own) or _differences(before, after)
+
+
+def _differences(before: Mapping[str, ServiceRelease], after: Mapping[str, ServiceRelease]) -> list[str]:
     changes = []
     for name, service in after.items():
         if (old := before.get(name)) is None:

@@ -115,6 +115,8 @@ class Waiter:
             if spec.guest and any(mount.volume for mount in spec.guest.copied):
                 for line in unapplied_edits(self._session.api, self._session.signer, vm.record.vm_id):
                     self._report("warning", service, line)
+            if spec.is_app_vm and (rest := vm.record.status.rest):
+                self._report("warning", service, f"{rest}; to restart all services: formation vm restart {spec.name}")
             role = "the stand-in " if spec.stands_in_for else ""
             place = f"in {spec.runs_in} " if spec.runs_in else ""
             self._report("done", service, f"{role}{spec.name} runs {place}on {vm.node}", since_s=started_s)

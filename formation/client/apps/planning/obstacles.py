@@ -63,6 +63,12 @@ def find_obstacles(app: AppDefinition, specs: Mapping[str, VmSpec], observed: Ob
     return found
 
 
+def unbound_services(app: AppDefinition, observed: Observed) -> dict[str, str]:
+    """Return the new containers that could have their own VMs, with the reason to give if only that lets the app fit."""
+    free = (each.name for each in app.services if each.container and not (each.grouping.reason or observed.members(each.name)))
+    return dict.fromkeys(free, "no node can take it together with the other services")
+
+
 def _why_data_is_apart(spec: VmSpec, others: Sequence[VmSpec], observed: Observed) -> str:
     """A new service may find data that another node has, or that `backup restore` has put into a VM outside the app."""
     server = [vm_name(observed.name, file_server.NAME)] if spec.guest and spec.guest.shared else []

@@ -50,6 +50,8 @@ from formation.core.spec.architectures import images_of, running_architecture
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.mounts import seen_at
 
+# The memory that most nodes let a guest without a limit see.
+_USUAL_CEILING_MIB = 4096
 # A service shows the first of these that applies to one of its VMs.
 _PRECEDENCE = (Action.REPLACE, Action.UPDATE, Action.CREATE, Action.START, Action.CHANGE, Action.WAIT, Action.KEEP)
 
@@ -428,6 +430,9 @@ class ServicePlanner:
             return why
         if spec.gpus:
             return "it has a GPU"
+        outer = self._observed.vms.get(spec.runs_in or "")
+        if outer is not None and 2 * spec.memory_mib > max(outer.spec.memory_mib, _USUAL_CEILING_MIB):
+            return "its app VM may lack the memory for two versions"
         if not self._service.may_start_first and spec.guest and spec.guest.writes_to_shared:
             return "it writes to a shared volume, and update_config.order is not start-first"
         if not self._service.may_start_first:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from formation.compose.definition import Grouping
 from formation.compose.history import History
@@ -28,7 +28,7 @@ from formation.compose.mapping.storage.volume_uses import Use
 from formation.core.app import SERVICE_COUNT_MAX
 from formation.releases import Capability
 
-DEFAULT_VM = "own"
+DEFAULT_VM = "shared"
 """The top-level `x-formation.vm` of a new app whose files have none."""
 HOOK_KEYS = ("post_start", "pre_stop")
 _VM_KEYS = ("cpus", "memory", "disk", "apart", "spread", "sleep_after", *PLACEMENT_KEYS, *STRICTEST)
@@ -95,7 +95,7 @@ class Layout:
                 reason = obstacles.get(draft) or f"it shares files with {next(iter(obstacles)).name}, which needs its own"
             else:
                 reason = f"it sets {EXTENSION}.{key}" if is_whole and (key := _own_key(draft)) else ""
-            required_vm = "shared" if is_required else draft.own_setting("vm")
+            required_vm: Literal["shared", "own"] | None = "shared" if is_required else draft.own_setting("vm")
             draft.grouping = Grouping(is_container=is_wanted and not obstacles, reason=reason, required_vm=required_vm)
 
     def _prefers_app_vm(self, group: Sequence[Draft], *, is_whole: bool) -> bool:

@@ -49,7 +49,7 @@ async def test_services_stop_and_start_in_order_also_without_a_usable_file(proje
         assert await compose("ps -q db") == me.vms["shop-db"].vm_id + "\n"
         assert await compose("ps --services") == "db\nweb\n"
         assert await compose("ls --format json") == '[{"Name":"shop","Status":"running(2)"}]\n'
-        me.write(shop(web={"volumes_from": ["db"]}))
+        me.write(shop(web={"pid": "host"}))
         await compose("up -d", 1)
         await compose("--dry-run stop")
         assert me.vms["shop-web"].spec.desired is Desired.RUNNING

@@ -13,6 +13,7 @@ import trio
 from formation.cli.main import run_command_line
 from formation.client.apps import deployer, sources
 from formation.client.backups.folders import choose_folder
+from formation.core.app import volume_paths
 from formation.core.crypto.keys import write_key_file
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
 from formation.core.event import ClaimReleased, ImageBuilt, ImageHeld, SnapshotWished, VmDeleted
@@ -154,7 +155,7 @@ def user(tmp_path, monkeypatch):
 async def test_an_app_is_deployed_once_repaired_and_finds_its_data_after_down(user, autojump_clock):
     async with user() as me:
         plan = await me.call(me.apps.plan, me.write(shop()))
-        assert (me.intent_count, me.pulled, plan.as_dict()["total"]["vm_count"]) == (0, [], 3)
+        assert (me.intent_count, me.pulled, plan.as_dict()["total"]["vm_count"]) == (0, [], 1)
         assert PASSWORD not in json.dumps(plan.as_dict()) + repr(plan)
         done = await me.call(me.apps.apply, plan)
         assert me.boots == ["shop-db", "shop-migrate", "shop-web"]
@@ -274,6 +275,7 @@ async def test_a_later_up_takes_over_and_a_stale_plan_is_rejected(user, autojump
 
 async def test_nothing_changes_for_an_app_that_does_not_fit_or_comes_from_another_directory(user, autojump_clock, tmp_path):
     async with user() as me:
+        me.extension = {"vm": "own"}
         large = {"image": "web:1", "mem_limit": "5g"}
         with pytest.raises(ConflictError, match=r"need 10.*GiB of memory, and 8GiB is free"):
             await me.up({"a": large, "b": large})
@@ -299,14 +301,14 @@ async def test_up_asks_before_a_service_loses_the_volume_that_its_image_declares
         monkeypatch.setattr(sources, "describe_image", describe)
         monkeypatch.setattr(sources, "pull_image", lambda _, reference, **__: describe(None, digest_of(reference)))
         await me.up({"db": {"image": "db:1"}})
-        (volume,), count = me.vms["shop-db"].spec.named_volumes, me.intent_count
+        (volume,), count = volume_paths(me.vms["shop-db"].spec), me.intent_count
         for edited in ({"db": {"image": "db:2"}}, {"pg": {"image": "db:1"}}, {"db": shop()["db"]}):
             with pytest.raises(UsageError, match=f"without the data that db has at /data, which stays in the volume {volume}"):
                 await me.up(edited, remove_orphans=True)
         assert me.intent_count == count
         mounted = {"volumes": ["/data"], "x-formation": {"mounts": {"/data": {"volume": volume}}}}
         await me.up({"pg": {"image": "db:1"} | mounted}, remove_orphans=True)
-        assert me.vms["shop-pg"].spec.named_volumes == (volume,)
+        assert volume_paths(me.vms["shop-pg"].spec) == {volume: "/data"}
 
 
 async def test_down_keeps_a_volume_that_another_app_expects_and_remembers_a_failure(user, autojump_clock, monkeypatch):
@@ -330,6 +332,7 @@ async def test_down_keeps_a_volume_that_another_app_expects_and_remembers_a_fail
 async def test_up_of_one_service_keeps_orphans_links_and_an_image_that_another_one_builds(user, autojump_clock, monkeypatch):
     async with user() as me:
         monkeypatch.setattr(sources, "build_image", lambda *_, **__: {"digest": digest_of("web:2")})
+        me.extension = {"vm": "own"}
         web = {"image": "web:1", "build": {"dockerfile_inline": "FROM scratch"}, "links": ["worker:queue"]}
         services = {"web": web, "worker": {"image": "web:1"}}
         plan = await me.call(me.apps.plan, me.write(services | {"old": {"image": "db:1"}}))
@@ -342,6 +345,7 @@ async def test_up_of_one_service_keeps_orphans_links_and_an_image_that_another_o
 
 async def test_a_revert_does_not_delete_a_snapshot_that_was_added_by_hand(user, autojump_clock):
     async with user() as me:
+        me.extension = {"vm": "own"}
         await me.up(shop())
         larger = shop() | {"cache": {"image": "web:1"}}
         while "shop-cache" not in me.vms:
@@ -359,6 +363,7 @@ async def test_a_revert_does_not_delete_a_snapshot_that_was_added_by_hand(user, 
 
 async def test_a_left_over_stand_in_is_not_deleted_with_a_snapshot_that_was_added_by_hand(user, autojump_clock):
     async with user() as me:
+        me.extension = {"vm": "own"}
         await me.up({"web": {"image": "web:1"}})
         while "shop-web-next" not in me.vms:
             with suppress(Killed):
@@ -387,11 +392,11 @@ async def test_a_failed_backup_stops_an_update_a_job_and_a_rollback(user, autoju
         await me.up(shop())
         monkeypatch.setattr(Stager, "stage", no_space)
         for changed in (shop(db={"image": "db:2"}), shop(migrate={"image": "migrate:2"})):
-            with pytest.raises(FormationError, match="the backup of shop-db failed: no space left") as failed:
+            with pytest.raises(FormationError, match="the backup of shop--vm failed: no space left") as failed:
                 await me.up(changed)
             assert ("--ignore-backup-failure" in failed.value.hint, len(me.boots)) == (True, 3)
         await me.up(shop(db={"image": "db:2"}), ignore_backup_failure=True)
-        with pytest.raises(FormationError, match="the backup of shop-db failed"):
+        with pytest.raises(FormationError, match="the backup of shop--vm failed"):
             await me.call(me.apps.rollback, "shop")
         assert me.images()["shop-db"] == "db:2"
 
@@ -444,7 +449,7 @@ async def test_a_first_up_that_times_out_leaves_an_app_that_comes_up_by_itself(u
                 await me.up(services, timeout_s=20)
             assert me.boots == ["shop-db", "shop-cron"]
         me.sick.clear()
-        await me.nodes.settle(me.vms["shop-web"].vm_id)
+        await eventually(lambda: me.vms["shop-web"].status.phase == "running", 120)
         assert (await me.call(me.apps.status, "shop"))["state"] == "running"
         with pytest.raises(FormationError, match="release 2 runs again"):
             await me.up(services | {"db": services["db"] | {"working_dir": "/oom"}})
@@ -452,6 +457,7 @@ async def test_a_first_up_that_times_out_leaves_an_app_that_comes_up_by_itself(u
 
 async def test_a_first_up_outlasts_a_few_early_exits(user, autojump_clock):
     async with user() as me:
+        me.extension = {"vm": "own"}
         await me.up({"web": {"image": "web:1", "restart": "always", "working_dir": "/flaky"}})
         assert me.boots == ["shop-web"] * 3
 
@@ -496,6 +502,7 @@ async def test_a_killed_rolling_update_leaves_the_minimum_and_its_second_replica
 
 async def test_a_service_that_has_ended_does_not_boot_in_the_middle_of_its_update(user, autojump_clock):
     async with user() as me:
+        me.extension = {"vm": "own"}
         await me.up({"task": {"image": "migrate:1", "working_dir": "/exit-0"}})
         changed = {"task": {"image": "migrate:2", "working_dir": "/exit-0", "volumes": ["data:/data"]}}
         for intent_count in range(1, 10):

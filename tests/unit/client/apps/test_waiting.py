@@ -24,7 +24,7 @@ async def test_a_slow_image_is_awaited_and_a_stalled_one_is_not(user, autojump_c
         resolve = pack.resolve_image
 
         async def slowly(digest, *, holders, progress):
-            for done_mib in range(0 if digest in fetched else 8):
+            for done_mib in range(0 if digest in (*fetched, digest_of("built")) else 8):
                 await trio.sleep(1e6 if digest == digest_of("db:2") and done_mib == 2 else 10)
                 seen.update((str(vm.status.phase), vm.status.reason) for vm in me.vms.values())
                 progress(PullProgress(done_bytes=done_mib * MIB, total_bytes=8 * MIB))

@@ -26,7 +26,7 @@ def test_a_release_hides_its_folders_but_lets_older_clients_find_its_volumes(pro
     assert b"private/photos" not in msgspec.json.encode(project.world.app)
     (release,) = project.world.app.releases
     assert [each.path for each in mounted_folders(release)] == ["./x", "the folder at /photos of db"]
-    found = (each for each in release.services[0].bind_mounts if each.source == f"{tmp_path}/private/srv/db")
+    found = (each for each in release.services[-1].bind_mounts if each.source == f"{tmp_path}/private/srv/db")
     assert [each.kind for each in found] == ["data"]
 
 
@@ -62,7 +62,7 @@ def test_a_path_that_older_clients_know_stays_readable(project, tmp_path, was_vo
     else:
         project.world.app = open_app(project.world.app, KEY)
     project.up()
-    kinds = {each.source: each.kind for each in project.world.app.releases[-1].services[0].bind_mounts}
+    kinds = {each.source: each.kind for each in project.world.app.releases[-1].services[-1].bind_mounts}
     assert kinds.get(f"{tmp_path}/private/srv/db" if was_volume else f"{tmp_path}/private/photos") == "host"
 
 

@@ -123,7 +123,7 @@ def test_misspelt_key_is_named_beside_the_error_that_it_causes(tmp_path: Path) -
 
 def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
     keys = "logging: {driver: local}, labels: [a=b], cap_drop: [ALL], deploy: {resources: {limits: {pids: 9}}}"
-    (warning,) = load(tmp_path, one(keys, f"  db: {{image: x, {keys}}}")).warnings
+    (warning,) = load(tmp_path, one(keys, f"  db: {{image: x, {keys}}}\nx-formation: {{vm: own}}")).warnings
     assert all(f"{key} (line 2 and 1 more)" in warning.message for key in ("logging", "labels", "cap_drop", "limits.pids"))
 
 
@@ -140,7 +140,7 @@ def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
         ("labels: [traefik.enable=true]", "", "hostname"),
         ("devices: [/dev/dri]", "", "without hardware acceleration"),
         ("gpus: all, x-formation: {gpus: A100}", "", "kernel driver"),
-        ("privileged: true", "", "privileged has no effect"),
+        ("privileged: true", "", "privileged applies only within the app VM"),
         ('volumes: ["./run:/var/run"]', "", "in the guest's memory"),
         ("build: ./absent", "", "pulled and not built"),
     ],
@@ -156,7 +156,7 @@ def test_difference_from_docker_is_a_warning(tmp_path: Path, keys: str, rest: st
         ('volumes: ["${SOCKET:-./s}:/var/run/docker.sock"]', "", "no Docker engine"),
         ('volumes: ["/proc:/host/proc"]', "", "cannot see its host"),
         ('volumes: ["./a:/proc/a"]', "", "reserved"),
-        (f"volumes: {[f'/v{n}' for n in range(9)]}", "", "too many"),
+        (f"volumes: {[f'/v{n}' for n in range(9)]}", "x-formation: {vm: own}", "too many"),
         ('volumes: ["v:/v"]', "volumes: {v: {driver_opts: {type: nfs}}}", "remote file system"),
         ("volumes: [/v], deploy: {replicas: 2}", "", "replicas cannot share"),
         ("devices: [/dev/net/tun]", "", "/dev/net/tun"),

@@ -31,7 +31,7 @@ async def test_an_app_is_shown_as_the_client_shows_it_and_only_to_its_owner(user
         assert (found["summary"]["tone"], found["summary"]["text"]) == ("busy", "1 of 1 app running")
         assert [each["url"] for each in app["urls"]] == [each.url for each in done.urls]
         assert "no known node has the ingress role" in app["urls"][0]["remark"]
-        assert sorted(each["text"] for each in app["vms"].values()) == ["completed", "running", "running"]
+        assert sorted(each["text"] for each in app["vms"].values()) == ["completed", *["running"] * 3]
         assert (app["backup"]["text"], app["copy"]["text"]) == ("none", "none: the cluster has no other node")
         assert (await overview(account_id=OTHER.account_id))["apps"] == []
         assert len((await overview(account_id=USER.account_id))["apps"]) == 1

@@ -9,6 +9,7 @@ import pytest
 from formation.client.apps.data import losses
 from formation.compose.load.model import ComposeError
 from formation.compose.mapping.storage.bind_kinds import BindKinds
+from formation.core.app import volume_paths
 from tests.runner.tiers import sweep
 from tests.unit.client.apps.data.project import Project
 
@@ -26,6 +27,7 @@ class Editor:
     def __init__(self, directory, seed, *, sources):
         self.rng, self.sources, self.mounts = random.Random(seed), sources, {"one": {}}
         self.project, self.numbers = Project(directory / "project"), iter(range(1000))
+        self.project.extension = {"vm": "own" if seed % 2 else "shared"}
         self.add_mount()
 
     def service(self):
@@ -177,5 +179,5 @@ def test_a_volume_can_take_the_place_of_a_host_folder(tmp_path):
     project.services, project.settings = {"one": ["v:/kept", "w:/media"]}, {}
     assert len(project.up()) == 1
     assert not project.spec("one").shares
-    assert {volume.path for volume in project.spec("one").volumes} == {"/kept", "/media"}
+    assert set(volume_paths(project.spec("one")).values()) == {"/kept", "/media"}
     assert project.sees("one", "/kept/file")

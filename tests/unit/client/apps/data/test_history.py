@@ -166,6 +166,9 @@ def test_no_service_runs_while_its_data_is_sent(tmp_path, is_shared, replica_cou
 def test_a_service_that_stays_stopped_still_gets_its_data(tmp_path):
     project = Project(tmp_path, web=["./data:/data"])
     plan = plan_release(with_sends(project.target(), stopped=frozenset({"web"})), project.world.observed)
+    assert kinds(plan)[-4:] == ["AwaitVm", "SendData", "CreateVm", "SetAliases"]
+    project.extension = {"vm": "own"}
+    plan = plan_release(with_sends(project.target(), stopped=frozenset({"web"})), project.world.observed)
     assert kinds(plan)[-4:] == ["CreateVm", "SetAliases", "SendData", "StopVm"]
 
 
