@@ -16,6 +16,7 @@ import msgspec
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.spec import PortMap, VmRecord, VmSpec
 from formation.core.spec.architectures import architecture_of, images_of
+from formation.core.spec.containers import mounted_volumes
 
 # Every node keeps them in memory, and each protects its images.
 RELEASE_COUNT_MAX = 10
@@ -181,7 +182,40 @@ def release_in_use(releases: Sequence[AppRelease], running: Sequence[VmSpec] = (
         return kept[-1]
     versions = set(map(_version_of, running))
     actual = {each.name: each for release in kept for each in release.services if _version_of(each.spec) in versions}
-    return msgspec.structs.replace(kept[-1], services=tuple(actual.get(each.name, each) for each in kept[-1].services))
+    services = [_in_layout(actual.get(each.name, each), each) for each in kept[-1].services]
+    served = (_serving(each, services, kept) if each.spec.is_app_vm else each for each in services)
+    return msgspec.structs.replace(kept[-1], services=tuple(served))
+
+
+def _in_layout(running: ServiceRelease, wanted: ServiceRelease) -> ServiceRelease:
+    """A release has one layout. A service that has yet to enter or leave the app VM keeps only its software."""
+    if wanted.spec.is_app_vm:
+        return wanted
+    if running.spec.runs_in == wanted.spec.runs_in:
+        return running
+    if running.digests & wanted.digests:
+        return wanted
+    software = {name: getattr(running.spec, name) for name in ("image", "image_name", "secrets", "process")}
+    spec = msgspec.structs.replace(wanted.spec, **software)
+    return msgspec.structs.replace(wanted, spec=spec, source=running.source, base_image=running.base_image, copied="")
+
+
+def _serving(app_vm: ServiceRelease, services: Sequence[ServiceRelease], releases: Sequence[AppRelease]) -> ServiceRelease:
+    """Return an app VM that still has the volumes and shares of the containers that run an earlier version."""
+    spec, containers = app_vm.spec, [each.spec for each in services if each.spec.runs_in == app_vm.spec.name]
+    versions = [each.spec for release in releases for each in release.services if each.spec.name == spec.name]
+    held = {name for each in services for name in each.spec.named_volumes}
+    volume_names = {name for each in containers for name in mounted_volumes(each)} - held
+    share_names = {share.name for each in containers for share in each.shares} - {share.name for share in spec.shares}
+    volumes = {volume.name: volume for each in versions for volume in each.volumes if volume.name in volume_names}
+    shares = {share.name: share for each in versions for share in each.shares if share.name in share_names}
+    spec = msgspec.structs.replace(
+        spec,
+        volumes=(*spec.volumes, *volumes.values()),
+        named_volumes=(*spec.named_volumes, *volumes),
+        shares=(*spec.shares, *shares.values()),
+    )
+    return msgspec.structs.replace(app_vm, spec=spec)
 
 
 def succeeded_jobs(
@@ -211,4 +245,4 @@ def was_reverted(release: AppRelease) -> bool:
 
 
 def _version_of(spec: VmSpec) -> tuple[object, ...]:
-    return spec.name, spec.image, spec.secrets, spec.process, frozenset(spec.named_volumes)
+    return spec.name, spec.image, spec.secrets, spec.process, mounted_volumes(spec).union(spec.named_volumes)

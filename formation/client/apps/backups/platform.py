@@ -32,6 +32,8 @@ class Conversion:
     """Empty: each service keeps its own."""
     pulled: Mapping[str, str] = field(default_factory=dict)
     """The image to pull, by service."""
+    app_vms: frozenset[str] = frozenset()
+    """The app VMs, whose image is built without the project's files."""
     waiting: frozenset[str] = frozenset()
     """The services that get no VM."""
     has_other_data: bool = False
@@ -62,10 +64,12 @@ def check_nodes(services: Sequence[ServiceRelease], observed: Observed) -> None:
 def plan_conversion(services: Sequence[ServiceRelease], architecture: str, salts: Collection[bytes]) -> Conversion:
     """Plan the services for an architecture. `salts` are those with which their sources may have been digested."""
     lacking = [each for each in services if architecture not in images_of(each.spec)]
-    waiting = with_dependents([each.name for each in lacking if not is_pulled(each, salts)], services)
+    app_vms = frozenset(each.name for each in lacking if each.spec.is_app_vm)
+    waiting = with_dependents({each.name for each in lacking if not is_pulled(each, salts)} - app_vms, services)
     return Conversion(
         architecture=architecture,
-        pulled={each.name: each.spec.image_name for each in lacking if each.name not in waiting},
+        pulled={each.name: each.spec.image_name for each in lacking if each.name not in waiting | app_vms},
+        app_vms=app_vms,
         waiting=frozenset(waiting),
         has_other_data=any(each.spec.named_volumes for each in lacking),
     )
@@ -82,8 +86,8 @@ def with_dependents(names: Collection[str], services: Sequence[ServiceRelease]) 
 
 
 def converted(service: ServiceRelease, conversion: Conversion, digests: Mapping[str, str]) -> ServiceRelease:
-    """Return a service with its new image. `digests` has those that have been pulled, by service."""
-    if service.name not in conversion.pulled:
+    """Return a service with its new image. `digests` has those that have been pulled or built, by service."""
+    if service.name not in (*conversion.pulled, *conversion.app_vms):
         return service
     images = image_fields({conversion.architecture: digests.get(service.name, UNKNOWN_IMAGE)})
     return replace(service, spec=replace(service.spec, **images), other_base_images=UNSET)

@@ -19,8 +19,9 @@ from formation.client.apps.backups.partial import kept_app_vms
 from formation.client.apps.backups.plan import TARGET_FAILURES, RestorePlan
 from formation.client.apps.backups.platform import converted, is_pulled, with_dependents
 from formation.client.apps.deployer import Deployer, SupersededError
+from formation.client.apps.planning.containers import detach_volumes
 from formation.client.apps.planning.planner import plan_release, plan_removal
-from formation.client.apps.planning.steps import ChangeVm, Plan, TakePoint
+from formation.client.apps.planning.steps import Plan
 from formation.client.apps.progress import Reporter
 from formation.client.apps.removal import mark_removed
 from formation.client.apps.rollout import Rollout
@@ -29,14 +30,17 @@ from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import get_set
 from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.api import Backups
+from formation.client.images.dockerfile import build_image
+from formation.client.images.names import unique_name
 from formation.client.images.operations import pull_image
 from formation.client.images.session import ImageSession
 from formation.client.images.source import source_salt
 from formation.client.intents import now_ms
 from formation.client.vms.private import send_secrets
 from formation.client.volumes import Volumes
+from formation.compose.mapping.grouping.app_vm import APP_VM_BUILD
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError
-from formation.core.event.volumes import RestoredVolume, VolumeDetached, VolumesRestored
+from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.model.copies import PointRef
 
 
@@ -68,6 +72,9 @@ class Restore:
         for name, reference in plan.conversion.pulled.items():
             with self._report.task(name, f"pulled {reference}", awaited=f"the pull of {reference}") as on_line:
                 digests[name] = pull_image(images, reference, on_line=on_line)["digest"]
+        for name in plan.conversion.app_vms:
+            with self._report.task(name, "built its image", awaited=f"the image of {name}") as on_line:
+                digests[name] = build_image(images, APP_VM_BUILD, name=unique_name(plan.name, name), on_line=on_line)["digest"]
         services = tuple(converted(service, plan.conversion, digests) for service in plan.target.services)
         self.plan = dataclasses.replace(plan, target=dataclasses.replace(plan.target, services=services))
 
@@ -240,8 +247,7 @@ class Restore:
         session, observed, holders = self._session, self._session.observe(), set()
         for vm in kept_app_vms(observed, self.plan.target):
             if names := [name for name in vm.spec.named_volumes if name in self.plan.homes]:
-                point = [TakePoint(vm.spec.name)] if vm.needs_last_point else []
-                deployer.apply(Plan(first=(*point, *(ChangeVm(vm.spec.name, VolumeDetached(name=name)) for name in names))))
+                deployer.apply(Plan(first=tuple(detach_volumes(vm, names, is_required=False))))
                 holders.add(vm.spec.name)
             # A VM cannot get a volume whose earlier file it still has, also after an interrupted attempt.
             for name in self.plan.homes:

@@ -20,7 +20,7 @@ from formation.core.model.workload.member import AppMember
 from formation.core.spec import MEMORY_MIB_MIN, Restart
 
 NAME = "app-vm"
-_CONTEXT = Path(__file__).parents[2] / "app_vm"
+APP_VM_BUILD = Build(context=Path(__file__).parents[2] / "app_vm", dockerfile="Formfile")
 _DEFAULTS_WITH_DATA = {"failover": 0} | {key: getattr(CopyPolicy(), field) for key, field in machine.COPY_FIELDS.items()}
 _SIZE_FIELDS = {"cpus": "vcpus", "memory": "memory_mib", "disk": "disk_gib"}
 
@@ -73,7 +73,7 @@ def app_vm_service(app: str, location: Location, fields: Mapping[str, Any], *, t
         name=name,
         location=location,
         image="",
-        build=Build(context=_CONTEXT, dockerfile="Formfile"),
+        build=APP_VM_BUILD,
         fields={"vcpus": 1, "memory_mib": MEMORY_MIB_MIN, **fields, **fixed},
         may_start_first=False,
     )

@@ -1,0 +1,255 @@
+"""Backups of services that share an app VM, with the real client on whole nodes in virtual time."""
+
+import itertools
+import json
+import math
+
+import pytest
+import trio
+
+from formation.core.errors import ConflictError
+from formation.core.event import VmRecovered, VmRecoveredFromPoint
+from formation.core.model.copies import PointRef
+from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
+from tests.sim import test_app_backups
+from tests.sim.nodes.app_backups import rows_of
+from tests.sim.nodes.plan import APP
+from tests.sim.nodes.user import TIMEOUT_S
+from tests.unit.node.nodes import eventually
+
+pytestmark = pytest.mark.slow
+deep = pytest.mark.deep("backups")
+DB, WEB, APP_VM = f"{APP}-db", f"{APP}-web", f"{APP}--vm"
+
+
+class Shop:
+    """An app that gets only the rows that a test writes: odd ones for the database, and even ones for the web service."""
+
+    def __init__(self, world, user, do):
+        self.world, self.user, self.do = world, user, do
+        self._numbers = itertools.count(1)
+        world.quiet |= {"db", "web", "worker"}
+
+    async def up(self, vm="shared", *, intent_count_max=math.inf, **mounts):
+        template, mounts = test_app_backups.DB, {"db": ["data"], "web": ["files"]} | mounts
+        services = {
+            service: template
+            | {"environment": template["environment"] | {"SERVICE": service}, "volumes": [f"{name}:/{name}" for name in names]}
+            for service, names in mounts.items()
+        }
+        volumes = {name: {} for names in mounts.values() for name in names}
+        directory = self.world.folder / APP
+        (directory / "compose.yaml").write_text(
+            json.dumps({"services": services, "volumes": volumes, "x-formation": {"vm": vm}})
+        )
+
+        def command(cloud):
+            cloud.apps.apply(cloud.apps.plan(directory, environ={}), yes=True, timeout_s=TIMEOUT_S)
+
+        is_done = await self.user._run("up", command, at=0, intent_count_max=intent_count_max)
+        assert is_done == (intent_count_max == math.inf), self.user.last_error
+
+    def write(self):
+        for service in ("db", "web"):
+            (process,) = self.world.processes(service)
+            process.write(row := next(self._numbers))
+            self.world.worlds[0].volume_of[row] = next(iter(process.plugged))
+
+    @property
+    def rows(self):
+        return rows_of(self.world, "db"), rows_of(self.world, "web")
+
+    async def back_up(self, vm, at=0):
+        return await self.do(lambda cloud: cloud.backups.create(cloud.vms.get(vm).id, name="nightly"), at)
+
+    async def recover(self, vm, at=0, **options):
+        await self.do(lambda cloud: cloud.vms.get(vm).recover(**options).wait_ready(), at)
+
+    async def back_up_app(self, folder=None):
+        if folder is not None:
+            await self.do(lambda cloud: cloud.backups.targets.add("usb", str(folder)))
+        (row,) = await self.do(lambda cloud: cloud.apps.backup(APP))
+        assert not row["warnings"]
+
+    async def restore_app(self, **options):
+        await self.do(lambda cloud: cloud.apps.restore(APP, yes=True, timeout_s=TIMEOUT_S, **options))
+
+
+def play(story, **options):
+    test_app_backups.play(lambda *arguments: story(Shop(*arguments)), is_deployed=False, **options)
+
+
+def test_a_service_returns_to_its_point_with_the_users_of_its_volumes_only(caplog):
+    async def story(shop):
+        await shop.up(worker=["data"])
+        shop.write()
+        for vm in (DB, WEB):
+            assert (await shop.back_up(vm))["name"] == "nightly"
+        shop.write()
+        web = shop.world.processes("web")
+        await shop.recover(DB, point="nightly")
+        assert (shop.rows, shop.world.processes("web"), shop.world.retained_rows()) == (({1}, {2, 4}), web, {1, 3})
+        await eventually(lambda: rows_of(shop.world, "worker") == {1})
+        assert f"also used by {APP}-worker" in caplog.text
+        rows = {each.name: each.record for each in await shop.do(lambda cloud: cloud.volumes.list())}
+        assert (rows[f"{APP}-files"]["vm"], rows[f"{APP}-files"]["path"]) == (WEB, "/files")
+        assert [each["vm"] for each in rows[f"{APP}-data"]["services"]] == [DB, f"{APP}-worker"]
+
+    play(story)
+
+
+def test_a_service_keeps_its_points_after_down_and_can_become_a_vm():
+    async def story(shop):
+        await shop.up()
+        shop.write()
+        first = await shop.back_up(DB)
+        shop.write()
+        await shop.do(lambda cloud: cloud.apps.down(APP))
+        for name in (DB, first["set_id"]):
+            assert (await shop.do(lambda cloud, name=name: cloud.backups.point(name, "nightly")))[1]["root"] == first["root"]
+        alone = await shop.do(lambda cloud: cloud.vms.get(cloud.backups.restore_as(DB, "alone")).wait_ready())
+        assert (shop.rows, shop.world.processes("db")[0].model.env["VERSION"]) == (({1, 3}, set()), "canary")
+        await shop.do(lambda _: alone.delete())
+        await eventually(lambda: not shop.world.processes())
+        await shop.up()
+        await shop.recover(DB, point="nightly")
+        assert shop.rows == ({1}, {2, 4})
+
+    play(story)
+
+
+@deep
+def test_an_older_client_restores_a_service_through_another_node():
+    async def story(shop):
+        await shop.up()
+        shop.write()
+        world, (db,) = shop.world, shop.world.processes("db")
+        home, other = world.node_ids[db.index], 1 - db.index
+        point = PointRef(db.vm_id, (await shop.back_up(DB, other))["number"])
+        shop.write()
+        for event in (VmRecovered(), VmRecoveredFromPoint(node_id=world.node_ids[other], point=point)):
+            with pytest.raises(ConflictError, match="all services"):
+                await shop.do(lambda cloud, event=event: cloud.submit(event, db.vm_id), other)
+        await shop.do(lambda cloud: cloud.backups.export(DB, lambda _: None, has_image=False), db.index)
+        await shop.do(lambda cloud: cloud.submit(VmRecoveredFromPoint(node_id=home, point=point), db.vm_id), other)
+        await eventually(lambda: shop.rows == ({1}, {2, 4}))
+
+    play(story, node_count=2)
+
+
+@deep
+@pytest.mark.parametrize("delay_s", [0, 0.1, 0.3, 0.6, 1.2])
+@pytest.mark.parametrize("fault", ["kill", "cut_power"])
+def test_the_restore_of_a_service_outlives_its_node(fault, delay_s):
+    async def story(shop):
+        await shop.up()
+        shop.write()
+        await shop.back_up(DB)
+        shop.write()
+        await shop.do(lambda cloud: cloud.vms.get(DB).recover(point="nightly"))
+        await trio.sleep(delay_s)
+        await getattr(shop.world, fault)(0)
+        await shop.world.boot_machines(0)
+        await eventually(lambda: shop.rows == ({1}, {2, 4}), 120)
+        assert shop.world.retained_rows() == {1, 3}
+
+    play(story)
+
+
+@deep
+def test_a_lost_app_vm_with_the_most_volumes_is_recovered_by_the_name_of_a_service():
+    async def story(shop):
+        await shop.up(worker=[f"a{number}" for number in range(APP_VM_VOLUME_COUNT_MAX - 2)])
+        if shop.world.processes("db")[0].index == 0:
+            await shop.user.move("db")
+        await eventually(lambda: [each.index for each in shop.world.processes("db")] == [1])
+        shop.write()
+        await shop.back_up(DB)
+        assert all(each.record["copy"] for each in await shop.do(lambda cloud: cloud.volumes.list()))
+        await shop.world.cut_power(1)
+        await trio.sleep(60)
+        with pytest.raises(ConflictError, match="not on a reachable node"):
+            await shop.recover(DB, point="nightly")
+        await shop.recover(DB)
+        await eventually(lambda: shop.rows == ({1}, {2}))
+
+    play(story, node_count=2)
+
+
+@pytest.mark.parametrize("has_target", [True, pytest.param(False, marks=deep)])
+def test_one_volume_and_then_the_app_are_restored(tmp_path, has_target):
+    async def story(shop):
+        await shop.up()
+        shop.write()
+        await shop.back_up_app(tmp_path if has_target else None)
+        shop.write()
+        web = shop.world.processes("web")
+        await shop.restore_app(volumes=["data"])
+        assert (shop.rows, shop.world.processes("web")) == (({1}, {2, 4}), web)
+        await shop.restore_app()
+        assert (shop.rows, {3, 4} <= shop.world.retained_rows()) == (({1}, {2}), True)
+
+    play(story)
+
+
+@deep
+@pytest.mark.parametrize("intent_count", range(2, 9))
+def test_an_interrupted_restore_of_a_volume_can_be_repeated(tmp_path, intent_count):
+    async def story(shop):
+        await shop.up()
+        shop.write()
+        await shop.back_up_app(tmp_path)
+        shop.write()
+        await shop.user._run(
+            "restore", lambda c: c.apps.restore(APP, volumes=["data"], yes=True), intent_count_max=intent_count
+        )
+        await shop.restore_app(volumes=["data"])
+        assert (shop.rows, 3 in shop.world.retained_rows()) == (({1}, {2, 4}), True)
+
+    play(story)
+
+
+@deep
+@pytest.mark.parametrize("unfinished", ["nothing", "update", "regroup", "separation"])
+def test_a_new_cluster_gets_all_services_from_the_target(tmp_path, unfinished):
+    async def old(shop):
+        await shop.up("own" if unfinished == "regroup" else "shared")
+        shop.write()
+        if unfinished == "update":
+            await shop.up(web=["other"], intent_count_max=1)
+        elif unfinished != "nothing":
+            options = {"separate": unfinished == "separation", "yes": True}
+            assert not await shop.user._run("regroup", lambda cloud: cloud.apps.regroup(APP, **options), intent_count_max=1)
+        assert len(await shop.do(lambda cloud: cloud.apps.history(APP))) == 1 + (unfinished != "nothing")
+        await shop.back_up_app(tmp_path)
+
+    async def new(shop):
+        shop.world.worlds[0].volume_of.update({1: f"{APP}-data", 2: f"{APP}-files"})
+        await shop.restore_app(source=str(tmp_path))
+        assert (shop.rows, shop.world.processes("db")[0].model.env["VERSION"]) == (({1}, {2}), "canary")
+
+    play(old)
+    play(new, seed=2)
+
+
+@deep
+@pytest.mark.parametrize("has_target", [True, False])
+@pytest.mark.parametrize("vm", ["own", "shared"])
+def test_backups_from_before_a_regroup_are_restored(tmp_path, vm, has_target):
+    async def story(shop):
+        await shop.up(vm)
+        shop.write()
+        await shop.back_up(DB)
+        await shop.back_up_app(tmp_path if has_target else None)
+        await shop.do(lambda cloud: cloud.apps.regroup(APP, separate=vm == "shared", yes=True))
+        shop.write()
+        shop.world.checks.allow_recovery("db", shop.world.processes("db")[0].vm_id, is_empty=False)
+        await shop.recover(DB, point="nightly")
+        assert shop.rows == ({1}, {2, 4})
+        shop.write()
+        await shop.restore_app(volumes=["files"])
+        assert shop.rows == ({1, 5}, {2})
+        await shop.restore_app()
+        assert (shop.rows, len({each.vm for each in shop.world.processes()})) == (({1}, {2}), 1 if vm == "shared" else 2)
+
+    play(story)
