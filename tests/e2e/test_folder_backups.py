@@ -39,7 +39,7 @@ def copied_without_a_node(source, home, location, words):
 def test_a_folder_returns_in_place_and_on_a_new_machine(tmp_path):
     photos, usb, words = tmp_path / "media/photos", str(tmp_path / "usb"), str(tmp_path / "words.txt")
     files = {"video": os.urandom(20 << 20), "notes": b"first"}
-    limits = {"memory": "256MiB", "disk": "1GiB", "volume_size": "1GiB"}
+    limits = {"vm": "shared", "volume_size": "1GiB"}
     service = {"image": "idle", "volumes": ["data:/data", f"{photos}:/photos"], "x-formation": limits}
     compose = {"name": "album", "services": {"web": service}, "volumes": {"data": {}}}
     write(photos, files)

@@ -27,7 +27,7 @@ DB = {
 }
 
 
-def play(story, *, node_count=1, seed=1, is_deployed=True):
+def play(story, *, node_count=1, seed=1, is_deployed=True, vm="shared"):
     """Run `story(world, user, do)`. `do` calls a function with a `Cloud`."""
 
     async def whole(world, user):
@@ -38,8 +38,9 @@ def play(story, *, node_count=1, seed=1, is_deployed=True):
         await story(world, user, lambda command, at=0: user._terminal.run(command, at))
         world.checks.ended.set()
 
+    services = {"db": DB | {"x-formation": {"vm": vm}}}
     fields = {"stateful": ("db",), "quiet": (), "episodes": (), "sync_slowdown": 5}
-    result = run(Plan(seed=seed, node_count=node_count, voter_count=1, services={"db": DB}, **fields), play=whole)
+    result = run(Plan(seed=seed, node_count=node_count, voter_count=1, services=services, **fields), play=whole)
     assert not result.check, result.describe()
 
 
@@ -201,7 +202,7 @@ def test_an_abandoned_update_is_not_backed_up_in_place_of_what_runs(tmp_path):
 @deep
 def test_down_takes_a_last_point_of_a_volume_without_copies():
     async def story(world, user, do):
-        user._services["db"]["x-formation"] = {"copies": 0}
+        user._services["db"]["x-formation"]["copies"] = 0
         assert await user.up()
         await do(lambda cloud: cloud.apps.backup(APP))
         last = await more_rows(world)
@@ -231,6 +232,7 @@ def test_a_job_that_had_succeeded_does_not_run_on_the_restored_data(tmp_path, ha
             "image": DB["image"],
             "environment": DB["environment"] | {"SERVICE": "migrate"},
             "volumes": ["files:/data"],
+            "x-formation": {"vm": "shared"},
         }
         user._services["db"]["depends_on"] = {"migrate": {"condition": "service_completed_successfully"}}
         assert await user.up()

@@ -37,7 +37,7 @@ def test_one_volume_is_restored_under_the_present_release(tmp_path, targets):
         assert await user.up()
         assert await do(lambda cloud: cloud.apps.history(APP)) == history
 
-    play(story, is_deployed=False)
+    play(story, is_deployed=False, vm="own")
 
 
 @deep

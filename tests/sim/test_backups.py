@@ -5,12 +5,15 @@ import pytest
 from tests.runner.tiers import sweep
 from tests.sim.backups.mutations import MUTATIONS
 from tests.sim.backups.run import run
+from tests.sim.nodes.plan import FIRST_APP_VM_SEED
 
 pytestmark = pytest.mark.slow
 SCHEDULE_COUNT_MAX = 12
 
 
-@pytest.mark.parametrize("seed", sweep(range(60), full=(1, 2)))
+@pytest.mark.parametrize(
+    "seed", sweep([*range(30), *range(FIRST_APP_VM_SEED, FIRST_APP_VM_SEED + 30)], full=(1, FIRST_APP_VM_SEED))
+)
 def test_the_checks_hold(seed):
     result = run(seed)
     if result.check:

@@ -57,11 +57,12 @@ def test_a_service_returns_to_a_point_of_an_earlier_vm():
         assert (set() < saved <= rows_of(world), later & rows_of(world)) == (True, set())
         assert await user.up()
 
-    play(story)
+    play(story, vm="own")
 
 
 @pytest.mark.parametrize("source", sweep(["own", "earlier"], "faults"))
-def test_down_and_up_complete_a_restore_whose_vm_was_never_started(source):
+@pytest.mark.parametrize("layout", ["own", "shared"])
+def test_down_and_up_complete_a_restore_whose_vm_was_never_started(source, layout):
     def restore_without_start(cloud):
         with pytest.MonkeyPatch.context() as patch:
             vm = cloud.vms.get("shop-db")
@@ -84,7 +85,7 @@ def test_down_and_up_complete_a_restore_whose_vm_was_never_started(source):
         await more_rows(world)
         assert (set() < saved <= rows_of(world), later & rows_of(world)) == (True, set())
 
-    play(story)
+    play(story, vm=layout)
 
 
 def test_the_history_is_listed_and_the_hints_lead_back_to_it(formation):

@@ -130,13 +130,13 @@ def restore_service(
     from formation.client.vms.recovery import plan_service_restore, prepare_service_restore
 
     plan = plan_service_restore(cli.account, vm, source, key, to=to)
+    cli.out.remark(f"{label_of(vm)} runs in {vm['spec']['runs_in']}, so this restores only {', '.join(plan.volumes)}.")
     for warning in plan.warnings():
         cli.out.warn(warning)
-    effect = f"{label_of(vm)} would restart with {', '.join(plan.volumes)} {_from_point(*source)}"
+    effect = f"{label_of(vm)} would restart {_from_point(*source)}"
     refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"{effect}. The current data is retained. Continue?", refusal=refusal):
         return 1
-    cli.out.remark(f"{label_of(vm)} runs in {vm['spec']['runs_in']}, so this restores only {', '.join(plan.volumes)}.")
     with Backups(cli.client, cli.signer).keeping(*source):
         status = start_recovered(cli, vm, prepare_service_restore(cli.account, plan, key), no_wait=no_wait, timeout_s=timeout_s)
     cli.out.hint("To undo this, see formation disk list, take the app down, and run: formation volume recover NAME --disk ID")

@@ -12,7 +12,7 @@ FREEZE_S_MAX = 30
 
 
 class CachingProcess(Process):
-    """A write reaches the disk only with a sync, a freeze or an orderly stop."""
+    """A write reaches the disk only with a sync, a freeze, an unmount or an orderly stop."""
 
     def __init__(self, hypervisor, request, history):
         self.cached, self.is_frozen, self._history = [], False, history
@@ -22,6 +22,10 @@ class CachingProcess(Process):
     def connect(self):
         super().connect()
         self._busybox, self.guest.programs[BUSYBOX_PROGRAM] = self.guest.programs[BUSYBOX_PROGRAM], self._run_script
+
+    def rows_of(self, service):
+        """Return what a service in this VM would read. A row that this app never had shows up for every service."""
+        return tuple(row for row in (*self.rows, *self.cached) if self._history.writers.get(row, service) == service)
 
     def _write_back(self):
         self.rows.extend(self.cached)
@@ -46,6 +50,8 @@ class CachingProcess(Process):
             with trio.fail_after(timeout_s):
                 await trio.sleep(self._history.sync_s * self._history.rng.uniform(0.6, 1.4))
             self._write_back()
+        elif "remove" in arguments:
+            self._write_back()
         return await super()._run_program(arguments, timeout_s=timeout_s, user=user)
 
     async def stop(self, *, ask_guest):
@@ -55,8 +61,9 @@ class CachingProcess(Process):
 
     def crash(self, reason):
         if self.cached:
+            services = {self._history.writers[row] for row in self.cached}
             self.cached.clear()
-            self._history.note({self.model.service: tuple(self.rows)})
+            self._history.note({each: self.rows_of(each) for each in services})
         super().crash(reason)
 
 
@@ -66,6 +73,7 @@ class History:
     def __init__(self, world, rng, first_row=1):
         self.rng, self.sync_s, self.is_writing = rng, 0, True
         self.states = [dict.fromkeys(SERVICES, ())]
+        self.writers = {}
         self._world, self._numbers = world, itertools.count(first_row)
 
     def note(self, rows):
@@ -73,7 +81,7 @@ class History:
 
     def mounted(self):
         """Return the rows of the services that run with their volumes."""
-        return {vm.model.service: (*vm.rows, *vm.cached) for vm in self._world.processes() if vm.plugged}
+        return {name: each.vm.rows_of(name) for name in SERVICES for each in self._world.processes(name) if each.plugged}
 
     def has(self, rows, start=0, stop=None):
         return any(rows.items() <= state.items() for state in self.states[start:stop])
@@ -81,7 +89,9 @@ class History:
     async def write(self):
         for service in itertools.cycle(SERVICES):
             await trio.sleep(self.rng.random() / 4)
-            for vm in self._world.processes(service):
-                if self.is_writing and vm.plugged and vm.is_active and not vm.is_frozen:
-                    vm.cached.append(next(self._numbers))
-                    self.note({service: (*vm.rows, *vm.cached)})
+            for process in self._world.processes(service):
+                if self.is_writing and process.plugged and process.is_active and not process.vm.is_frozen:
+                    process.vm.cached.append(row := next(self._numbers))
+                    self.writers[row] = service
+                    self._world.worlds[process.index].volume_of[row] = next(iter(process.plugged))
+                    self.note({service: process.vm.rows_of(service)})

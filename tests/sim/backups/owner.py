@@ -25,7 +25,7 @@ from tests.sim.backups.disks import Disks, damage, files_in, used_bytes
 from tests.sim.backups.guests import SERVICES, CachingProcess, History
 from tests.sim.nodes.guest import PORT
 from tests.sim.nodes.hypervisor import Hypervisor
-from tests.sim.nodes.plan import APP
+from tests.sim.nodes.plan import APP, FIRST_APP_VM_SEED
 from tests.sim.nodes.user import TIMEOUT_S
 from tests.unit.node.nodes import eventually
 
@@ -105,7 +105,7 @@ class Owner:
                 "environment": {"SERVICE": name, "VERSION": str(self.pinned_versions.get(name, self.version)), "START_S": "0"},
                 "expose": [PORT],
                 "volumes": [f"{name}:/data"] if name in self._mounts else [],
-                "x-formation": {"copies": self.copy_count, "require": {"node": f"n{number % len(self.world.node_ids)}"}},
+                "x-formation": {"copies": self.copy_count, **self._placement(number)},
             }
             for number, name in enumerate(SERVICES)
         }
@@ -113,6 +113,11 @@ class Owner:
         (directory / "compose.yaml").write_text(json.dumps({"services": services, "volumes": {name: {} for name in SERVICES}}))
         done = await self.run("up", lambda c: c.apps.apply(c.apps.plan(directory, environ={}), yes=True, timeout_s=TIMEOUT_S))
         await self.require(done, "works", "up fails")
+
+    def _placement(self, number):
+        """With two machines, an app VM runs on the one without the targets."""
+        vm, number = ("shared", 1) if self.world.plan.seed >= FIRST_APP_VM_SEED else ("own", number)
+        return {"vm": vm, "require": {"node": f"n{number % len(self.world.node_ids)}"}}
 
     async def edit(self):
         self.version += 1
@@ -152,7 +157,8 @@ class Owner:
 
     def _is_settled(self):
         world = self.world
-        if len(world.running) < len(world.node_ids) or sum(vm.model.is_ready for vm in world.processes()) < len(SERVICES):
+        is_ready = all(any(each.model.is_ready for each in world.processes(name)) for name in SERVICES)
+        if len(world.running) < len(world.node_ids) or not is_ready:
             return False
         is_connected = all(world[0].vmm.copies.context.is_live(node_id) for node_id in world.node_ids[1:])
         return is_connected and all(node.state.status().has_quorum for node in world.running.values())
