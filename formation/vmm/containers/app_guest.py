@@ -4,12 +4,13 @@ Rules:
 1. The guest's list is the record of what runs. Every handle comes from it, after a start as after a node restart, a wake, a
    migration or the restore of a snapshot.
 2. A container has ended when its tunnel has closed and the list confirms that, or when its app VM has ended.
-3. The list is untrusted. Only the records of this app VM's own containers get its handles and its output.
+3. The list is untrusted. Only the records of this app VM's own containers get its handles and its output. After the first
+   list, a container appears only by a start, so that a guest cannot cause status events at will.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
@@ -79,6 +80,8 @@ class AppGuest:
         """The mount points of the volumes and shares, as last read."""
         self.is_held = False
         """Whether a step of the app VM needs its containers to stay as they are."""
+        self._expected: set[str] | None = None
+        """The containers that may run without having a handle; None until the first list."""
         self._link: _Link | None = None
         self._listing, self._is_stale = trio.Lock(), trio.Event()
 
@@ -156,8 +159,9 @@ class AppGuest:
                 )
             for container in tuple(self.containers.values()):
                 self._compare(container, running.get(container.vm_id))
-            for vm_id, note in running.items():
-                if (container := self.containers.get(vm_id) or self.add(vm_id, note)) not in link.tunnelled:
+            self._add_new(running)
+            for container in self.containers.values():
+                if container not in link.tunnelled:
                     link.tunnelled.add(container)
                     link.nursery.start_soon(supervise, "container tunnel", self._keep_tunnel, link, container)
             link.is_listed = True
@@ -169,6 +173,17 @@ class AppGuest:
             container.is_presumed = False
         elif note != container.note and not container.is_connected:
             self._end(container, "the container ended unexpectedly", is_interrupted=container.is_presumed)
+
+    def _add_new(self, running: Mapping[str, Note]) -> None:
+        expected = set(running) if self._expected is None else self._expected
+        new = expected.intersection(running).difference(self.containers)
+        self._expected = expected.difference(running)
+        for vm_id in sorted(new):
+            self.add(vm_id, running[vm_id])
+
+    def _expect(self, vm_id: str) -> None:
+        if self._expected is not None:
+            self._expected.add(vm_id)
 
     def add(self, vm_id: str, note: Note) -> Container:
         """Create the handle of a running container."""
@@ -211,6 +226,7 @@ class AppGuest:
 
     async def start(self, vm_id: str, archive: bytes, note: Note) -> Container:
         """Start a container whose layers are plugged in. Raises `FormationError`."""
+        self._expect(vm_id)
         with self._request() as guest:
             await guest.start(vm_id, archive, note=msgspec.json.encode(note))
         await self.survey()
@@ -222,6 +238,7 @@ class AppGuest:
         """See `Enclosure`."""
         if self.is_paused:
             # It is found again when the guest resumes.
+            self._expect(container.vm_id)
             self._end(container, "its app VM is paused", is_interrupted=True)
             self._is_stale.set()
             return

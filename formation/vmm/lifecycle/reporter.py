@@ -28,6 +28,7 @@ from formation.core.event import (
 from formation.core.ids import NodeId
 from formation.core.model.workload.reasons import FETCHING, LAPSED_REASON, reports_fetching
 from formation.core.spec import Desired, Resources, VmPhase, VmRecord
+from formation.core.spec.containers import enclosing_vm_id, mounted_volumes
 from formation.net.service import NetService
 from formation.state.change_feed import Level
 from formation.vmm.allocator.scoring import fits
@@ -165,7 +166,7 @@ class StatusReporter:
         address, ports = ("", ()) if lease is None else (lease.address, lease.ports)
         # A failure here means that a requested change, such as a pause, did not work.
         failure = runtime.failure.reason if runtime.failure.generation == generation else ""
-        reason = failure or "; ".join(filter(None, (status.reason, self._observer.retention.notice(record), ports_notice)))
+        reason = failure or "; ".join(filter(None, (status.reason, self._disk_notice(record), ports_notice)))
         shown = (self._state.view.vm(vm_id, Level.OBSERVED) or record).status
         is_shown = (shown.phase, shown.address, shown.reason) == (status.phase, address, reason)
         fields = status_fields(record) | {"address": address, "ports": ports, "reason": reason}
@@ -177,6 +178,11 @@ class StatusReporter:
                 log.info("vm.ready", vm_id=vm_id, fence=self._observer.fence(vm_id), boot_ms=boot_ms, since_created_ms=took_ms)
         runtime.note_reported(ReportedStatus.READY, generation=generation, reason=status.reason)
         runtime.failure = Failure()
+
+    def _disk_notice(self, record: VmRecord) -> str:
+        """Return how old a VM's restored data is, or that it is lost. A container's data is on its app VM's disks."""
+        with_data = self._state.view.vm(enclosing_vm_id(record)) if mounted_volumes(record.spec) else None
+        return self._observer.retention.notice(with_data or record)
 
     async def _configure_ports(self, vm: BootedVm) -> str:
         if not isinstance(vm, Container):

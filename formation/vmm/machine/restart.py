@@ -45,4 +45,9 @@ def decide_restart(policy: Restart, cause: Cause, *, has_worked: bool, attempts:
         return None
     if cause is Cause.POWERED_OFF and policy is not Restart.ALWAYS:
         return None
+    return restart_pause_s(attempts)
+
+
+def restart_pause_s(attempts: int) -> float:
+    """Return the pause before a boot that follows this many restarts."""
     return min(RESTART_PAUSE_S_MIN * 2.0 ** min(attempts, _DOUBLING_COUNT_MAX), RESTART_PAUSE_S_MAX)

@@ -42,7 +42,8 @@ def _modules_with_time():
 class Tree:
     """A bind mount's data in a guest, of which only the digest of the last send is simulated."""
 
-    def __init__(self, digests, api, _signer, vm_id, *place):
+    def __init__(self, world, digests, api, _signer, vm_id, *place):
+        self._world = world
         self._digests, self._api, self._vm_id, self._place = digests, api, vm_id, place
 
     def compare(self, local, **_):
@@ -50,9 +51,15 @@ class Tree:
         return Merge(source=local.source, is_first=sent is None, has_changes=sent != local.digest)
 
     def send(self, local, **_):
-        assert spec_of(self._api.get(f"/v1/vms/{self._vm_id}")).is_in_maintenance, "the service could write meanwhile"
+        assert not self._has_writer(), "the service could write meanwhile"
         merge, self._digests[self._place] = self.compare(local), local.digest
         return merge
+
+    def _has_writer(self):
+        if not (spec := spec_of(self._api.get(f"/v1/vms/{self._vm_id}"))).is_app_vm:
+            return not spec.is_in_maintenance
+        vm, volume = self._world.process(self._world.holder(self._vm_id), self._vm_id), self._place[0].rpartition("/")[2]
+        return vm is not None and any(volume in each.volumes for each in vm.containers.running.values())
 
     def undo(self, _digest):
         self._digests[self._place] = b""
@@ -87,7 +94,7 @@ class Terminal:
         patch.setattr(copied, "run_program", self._run_program)
         patch.setattr(guest_trees, "run_program", self._run_program)
         patch.setattr(ports, "run_program", self._run_program)
-        patch.setattr(guest_trees, "GuestTree", partial(Tree, {}))
+        patch.setattr(guest_trees, "GuestTree", partial(Tree, world, {}))
 
     async def run(self, command, index, *, intent_count_max=math.inf):
         """Call `command` with a `Cloud`."""

@@ -103,7 +103,8 @@ class ContainerSteps:
         if app is not None and app.spec.is_in_maintenance:
             return f"the maintenance of {name} to end"
         if app is not None and (app.status.phase is VmPhase.FAILED or is_retrying(app.status)) and guest is None:
-            return f"{name} to start ({app.status.reason})"
+            # The rest of the reason changes with each attempt.
+            return f"{name} to start ({app.status.reason.partition('; ')[0]})"
         if app is None or not shall_run(app):
             return f"{name} to start (it is not running)"
         if guest is not None and guest.is_asleep:

@@ -12,13 +12,14 @@ from formation.core.model.workload.reasons import WAITING_PREFIX, describe_resta
 from formation.core.model.workload.runs import RunOutcome, describe_result
 from formation.core.spec import Desired, VmRecord
 from formation.core.units import format_duration
+from formation.vmm.containers.handle import Container
 from formation.vmm.devices.boot_request import boot_digest
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.jobs import JobRunner
 from formation.vmm.lifecycle.observer import is_outdated
 from formation.vmm.lifecycle.reporter import ReportError, status_fields
 from formation.vmm.lifecycle.supervisor import wait_end
-from formation.vmm.machine.restart import RESTART_FORGIVEN_AFTER_S, Cause, decide_restart
+from formation.vmm.machine.restart import RESTART_FORGIVEN_AFTER_S, Cause, decide_restart, restart_pause_s
 from formation.vmm.machine.states import End, Ended
 from formation.vmm.machine.transition import Exited, Signal
 from formation.vmm.plan import Goal, ReportedStatus
@@ -51,6 +52,10 @@ class Restarts:
         if is_falling_back and record.spec.desired is Desired.RUNNING:
             return
         if end.cause is Cause.INTERRUPTED:
+            if isinstance(vm, Container) and vm.app.is_reachable:
+                # Only its guest claims to be shutting down, and could otherwise cause restarts at any rate.
+                self._context.back_off(vm_id, Goal.RUNNING, restart_pause_s(runtime.backoff.restart_count))
+                runtime.backoff.restart_count += 1
             await self._report_interruption(record)
         elif vm is None:
             if end.generation == record.spec.generation:
