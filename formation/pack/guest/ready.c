@@ -14,6 +14,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/param.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "agent.h"
@@ -38,7 +39,16 @@ enum {
     LATE_POLL_S_MIN = 2,
     LATE_POLL_S_MAX = 60,
     LATE_POLL_DIVISOR = 60,
+    /* Rereading a table that seems unchanged takes at most a hundredth of a processor. */
+    REREAD_COST_FACTOR = 100,
     TCP_LISTEN_STATE = 0x0A,
+};
+
+struct table {
+    const char *path, *statistics_path;
+    unsigned long long socket_count;
+    int64_t valid_until_ms;
+    uint64_t found;
 };
 
 static unsigned ports[PORT_COUNT_MAX], port_count;
@@ -70,8 +80,21 @@ static uint64_t listening_in(const char *table) {
     return found;
 }
 
+/* Reading a table walks all of the kernel's buckets, which takes an emulated guest 40 ms. Its number of sockets is cheap. */
+static uint64_t listening_now(struct table *table) {
+    unsigned long long socket_count = read_field(table->statistics_path, "inuse ", 10);
+    if (socket_count == table->socket_count && now_ms() < table->valid_until_ms) return table->found;
+    clock_t before = clock();
+    table->socket_count = socket_count;
+    table->found = socket_count ? listening_in(table->path) : 0;
+    /* A listener may take the place of a connection between two polls. */
+    table->valid_until_ms = now_ms() + (clock() - before) * REREAD_COST_FACTOR / (CLOCKS_PER_SEC / 1000);
+    return table->found;
+}
+
 static unsigned listening_count(void) {
-    return port_count ? __builtin_popcountll(listening_in("/proc/net/tcp") | listening_in("/proc/net/tcp6")) : 0;
+    static struct table ipv4 = {"/proc/net/tcp", "/proc/net/sockstat"}, ipv6 = {"/proc/net/tcp6", "/proc/net/sockstat6"};
+    return port_count ? __builtin_popcountll(listening_now(&ipv4) | listening_now(&ipv6)) : 0;
 }
 
 static bool has_booted(void) { return !has_own_init || !access(in_home("booted"), F_OK); }
