@@ -118,8 +118,7 @@ class Waiter:
             if spec.is_app_vm and (rest := vm.record.status.rest):
                 self._report("warning", service, f"{rest}; to restart all services: formation vm restart {spec.name}")
             role = "the stand-in " if spec.stands_in_for else ""
-            place = f"in {spec.runs_in} " if spec.runs_in else ""
-            self._report("done", service, f"{role}{spec.name} runs {place}on {vm.node}", since_s=started_s)
+            self._report("done", service, f"{role}{spec.name} runs on {vm.node}", since_s=started_s)
 
     def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
         """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""

@@ -13,7 +13,9 @@ from formation.client.apps.data.history import has_run
 from formation.client.apps.data.sharing import sharing_questions
 from formation.client.apps.operations import loss_questions
 from formation.client.apps.placement import plan_with_placement
+from formation.client.apps.planning.lifecycle import dependencies_of
 from formation.client.apps.planning.observed import service_of
+from formation.client.apps.planning.planner import reachable
 from formation.client.apps.planning.regrouping import Regrouping
 from formation.client.apps.planning.release import release_service
 from formation.client.apps.planning.steps import Target
@@ -98,7 +100,7 @@ class Regroup:
         )
 
     def _target(self, services: Sequence[ServiceRelease], notes: Sequence[str]) -> Target:
-        """A stopped service stays stopped, unless an interrupted release may have stopped it."""
+        """A stopped service stays stopped, unless a running one depends on it, or an interruption may have stopped it."""
         observed = self._observed
         networks = tuple(dict.fromkeys((*self._release.networks, file_server.network_of(observed.name))))
         known = {each.name for each in (*self._release.services, *(observed.applied.services if observed.applied else ()))}
@@ -109,6 +111,8 @@ class Regroup:
         succeeded = target.succeeded | {each.name for each in services if self._has_succeeded(each)}
         stopped = {service_of(vm.spec) for vm in observed.members() if vm.spec.desired is Desired.STOPPED}
         stopped -= {*succeeded, *(each.name for each in services if is_auxiliary(each.spec))}
+        needs = dependencies_of(observed)
+        stopped -= reachable(needs.keys() - stopped - succeeded, needs)
         is_settled = self._release.outcome is Outcome.APPLIED
         return dataclasses.replace(
             target, succeeded=succeeded, stopped=frozenset(stopped if is_settled else ()), notes=tuple(notes)

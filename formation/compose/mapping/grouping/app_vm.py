@@ -95,10 +95,15 @@ def _protection(key: str, draft: Draft, containers: Sequence[Draft]) -> Setting 
         return None
     deciding = [draft] if draft.own_setting(key) is not None else containers
     values = [each.own_setting(key) for each in deciding]
-    # The image of a service without mounts may declare a volume.
-    owners = [each for each in containers if each.fields.get("volumes") or "shared" not in each.guest]
+    owners = [each for each in containers if each.fields.get("volumes")]
+    if key in machine.COPY_FIELDS:
+        # The image of a service without mounts may declare a volume.
+        owners += [each for each in containers if "shared" not in each.guest]
     values += [each.setting(key, _DEFAULTS_WITH_DATA.get(key)) for each in owners]
     value = merged(key, [each for each in values if each is not None] or [given[0].value])
+    for each in (each for each in containers if each.own_setting(key) not in (None, value)):
+        message = f"its {key} has no effect, because a stricter value applies to other data in the app VM"
+        each.warn(each.settings[key].node, message, f"set {key} in the top-level {EXTENSION}")
     # A copy policy must be recorded although the volumes are not all known yet.
     return replace(given[0], value=value, is_default=key not in machine.COPY_FIELDS)
 

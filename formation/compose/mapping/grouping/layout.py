@@ -122,6 +122,9 @@ class Layout:
 
     def _misplaced(self, draft: Draft, group: Sequence[Draft]) -> str:
         together = [*(each for each in self.drafts if each.grouping.is_container), *group]
+        others = (each.own_setting("apart") for each in together if each is not draft)
+        if len(group) == 1 and (name := draft.own_setting("apart")) and name in others:
+            return f"another service is also in its group {name}"
         for key in (key for key in PLACEMENT_KEYS if key in draft.settings):
             if merged(key, [each.setting(key) for each in together if key in each.settings]) is None:
                 return f"no node meets both its {key} and that of the other services"

@@ -94,8 +94,8 @@ def user(tmp_path, monkeypatch):
     report_ready = FakeVm.report_ready
 
     @asynccontextmanager
-    async def start():
-        async with cluster(tmp_path, voters=1) as nodes:
+    async def start(voters=1):
+        async with cluster(tmp_path, voters=voters) as nodes:
             made = User(nodes, monkeypatch, tmp_path / "shop")
 
             def begin(vm_id, programs):
@@ -121,7 +121,7 @@ def user(tmp_path, monkeypatch):
 
             def boot(vm):
                 spec, behaviour = begin(vm.vm_id, vm.guest.programs)
-                nodes.worlds[0].logs[vm.vm_id].append(f"log of {spec.image_name}\n".encode(), now_ms())
+                nodes.worlds[nodes.holder(vm.vm_id)].logs[vm.vm_id].append(f"log of {spec.image_name}\n".encode(), now_ms())
                 if behaviour == "/flaky" and made.boots.count(spec.name) < 3:
                     vm.crash("the kernel panicked")
                     return

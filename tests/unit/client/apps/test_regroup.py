@@ -80,3 +80,24 @@ async def test_an_image_with_an_init_system_gets_its_own_vm_and_the_app_vm_keeps
         before = me.nodes.record(me.holder_id("shop-web")).spec
         await me.up(services, build=True, force_recreate=True)
         assert me.nodes.record(me.holder_id("shop-web")).spec == before
+
+
+@pytest.mark.deep("apps")
+async def test_an_app_that_fits_on_no_single_node_gets_separate_vms(user, autojump_clock):
+    async with user(voters=2) as me:
+        large = {"image": "web:1", "mem_limit": "5g"}
+        plan = (await me.call(me.apps.plan, me.write({"a": large, "b": large}))).as_dict()
+        assert (plan["problems"], plan["app_vm"]) == ([], None)
+        assert "no node can take it together" in plan["services"][0]["grouping_reason"]
+
+
+@pytest.mark.deep("apps")
+async def test_an_app_vm_avoids_a_node_on_which_a_port_of_its_containers_is_taken(user, autojump_clock):
+    async with user(voters=2) as me:
+        services = {"web": {"image": "web:1", "ports": ["127.0.0.1:8080:80"]}}
+        await me.up(services, me.directory.with_name("blog"))
+        plan = (await me.call(me.apps.plan, me.write(services))).as_dict()
+        assert len(plan["app_vm"]["vms"][0]["nodes"]) == 1
+        await me.up(services)
+        assert len({vm.placement.node_id for vm in me.vms.values()}) == 2
+        assert not await has_changes(me)

@@ -74,6 +74,14 @@ def test_the_app_vm_gets_the_strictest_settings(tmp_path):
     assert "db stays awake" in text_of(load(tmp_path, two(f"{SHARES}, x-formation: {{sleep_after: 1m}}", SHARES)).warnings)
 
 
+def test_a_later_setting_of_a_container_applies_to_its_app_vm_or_gets_a_warning(tmp_path):
+    deployed, db = History(containers=frozenset({"web", "db"})), f"{SHARES}, x-formation: {{failover: 1m}}"
+    app = load(tmp_path, two("", db, "")).with_history(deployed)
+    assert (len(reasons(app)), app.app_vm.fields["failover_s"], app.warnings) == (2, 60, ())
+    app = load(tmp_path, two('volumes: ["w:/own"]', db, "")).with_history(deployed)
+    assert "its failover has no effect" in text_of(app.warnings)
+
+
 def test_a_container_gets_the_options_of_docker(tmp_path):
     keys = (
         "mem_limit: 50m, pids_limit: 9, tty: true, stdin_open: true, cap_add: [CAP_sys_time], cap_drop: [all], "
