@@ -116,6 +116,12 @@ _LIST_COLUMNS: tuple[Column[AppSummary], ...] = (
 )
 
 
+def _mounted(volume: ShownVolume) -> str:
+    if users := volume.get("services"):
+        return ", ".join(f"{each['vm']}:{each['path']}" for each in users)
+    return f"{volume['vm']}:{volume['path']}" if volume["vm"] else ""
+
+
 def _folder_backups(row: AppFolder) -> str:
     if not row["is_included"]:
         return "left out"
@@ -154,7 +160,7 @@ _VOLUME_COLUMNS: tuple[Column[_VolumeRow], ...] = (
     Column("VOLUME", lambda row: row["name"], whole=True),
     SIZE_COLUMN,
     USED_COLUMN,
-    Column("MOUNTED", lambda row: f"{row['vm']}:{row['path']}" if row["vm"] else "", whole=True),
+    Column("MOUNTED", _mounted, whole=True),
     Column("NODE", lambda row: f"{row['node']}{'' if row['is_node_up'] else ' (unreachable)'}" if row["node"] else ""),
     Column(
         "COPY",

@@ -106,6 +106,11 @@ class Program:
     has_socket: bool = False
     """Whether stdin and stdout are one TCP socket, as inetd-style servers expect."""
 
+    @property
+    def is_runtime_tool(self) -> bool:
+        """Whether the guest runs it outside the service's confinement, as it does for copying and SSH."""
+        return self.arguments[0].startswith("/run/formation/")
+
 
 def start_payload(program: Program) -> bytes:
     """Encode a START payload: flags (1), rows, columns and argument count (2 each), then NUL-terminated strings.

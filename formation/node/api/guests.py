@@ -140,7 +140,8 @@ class GuestApi:
     async def _program(self, request: RouteRequest, kind: Literal["exec", "use"]) -> StreamedResponse:
         vm = self._guest(request, kind)
         stack = AsyncExitStack()
-        serve = await stack.enter_async_context(self._attach.open_program(vm, AttachRequest(kind, 0, True, request.permit)))
+        wanted = AttachRequest(kind, 0, True, request.permit)
+        serve = await stack.enter_async_context(self._attach.open_program(vm, wanted, request.account_id))
 
         async def job(send: SendBytes) -> None:
             async with stack:

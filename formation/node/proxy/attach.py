@@ -48,6 +48,7 @@ from formation.node.proxy.relay import holder_of, open_stream, reading_response
 from formation.node.proxy.sleep import WAIT_S_MAX as WAKE_S_MAX
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
+from formation.node.sharing.containers import check_may_operate_app_vm
 from formation.node.sharing.restriction import check_relay
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
@@ -159,12 +160,16 @@ class Attach:
 
     @asynccontextmanager
     async def open_program(
-        self, vm: VmRecord, request: AttachRequest
+        self, vm: VmRecord, request: AttachRequest, account_id: str
     ) -> AsyncIterator[Callable[[ByteStream], Awaitable[None]]]:
-        """Yield a function that serves one exec session in the guest over a given stream. Raises the same errors as `open`."""
+        """Yield a function that serves one exec session in the guest over a given stream. Raises the same errors as `open`.
+
+        Args:
+          account_id: the signer of the HTTP request; empty on this node's own socket.
+        """
         stream = await self._reach(vm, request)
         if stream is None:
-            async with self._program_here(vm, request) as serve:
+            async with self._program_here(vm, request, account_id) as serve:
                 yield serve
             return
         async with aclosing(stream):
@@ -208,16 +213,21 @@ class Attach:
 
     @asynccontextmanager
     async def _program_here(
-        self, vm: VmRecord, request: AttachRequest
+        self, vm: VmRecord, request: AttachRequest, account_id: str
     ) -> AsyncIterator[Callable[[ByteStream], Awaitable[None]]]:
+        def check(program: Program) -> None:
+            # Such a program is root in the whole app VM, and could read the volumes of other services.
+            if account_id and program.is_runtime_tool:
+                check_may_operate_app_vm(self._local, vm, account_id, action="use cp, ssh and the guest's other tools")
+
         if request.kind == "exec":
             async with self._awake(vm):
-                yield partial(serve_session, self._guests.guest_agent(vm.vm_id))
+                yield partial(serve_session, self._guests.guest_agent(vm.vm_id), check=check)
         elif self._guests.is_asleep(vm.vm_id):
             # `vm top` recognises the end of this message.
             raise ConflictError(f"{vm.spec.name} is {SLEEPING}", hint=f"formation vm wake {vm.spec.name}")
         else:
-            yield partial(serve_session, self._guests.guest_agent(vm.vm_id), fixed=USAGE_COMMAND)
+            yield partial(serve_session, self._guests.guest_agent(vm.vm_id), fixed=USAGE_COMMAND, check=check)
 
     @asynccontextmanager
     async def _awake(self, vm: VmRecord) -> AsyncIterator[None]:
@@ -320,7 +330,7 @@ class Attach:
         vm = await self._local.state.checked(lambda: self._permitted(request))
         check_relay(self._local, vm.spec.only_on, caller, name=vm.spec.name)
         if request.kind in ("exec", "use"):
-            async with self._program_here(vm, request) as serve:
+            async with self._program_here(vm, request, parse_permit(request.permit).account_id) as serve:
                 with trio.fail_after(RESPONSE_TIMEOUT_S):
                     await send_frame(stream, b"")
                 await serve(stream)

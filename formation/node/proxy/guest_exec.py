@@ -9,6 +9,8 @@ Rule: the client's stream is always read, even if the command does not read its 
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import structlog
 import trio
 
@@ -37,11 +39,17 @@ START_DEADLINE_S = 10.0
 TEXT_LENGTH_MAX = 400
 
 
-async def serve_session(agent: GuestAgent, client: ByteStream, fixed: Program | None = None) -> None:
-    """Run the client's command, or `fixed`, and relay frames until either side closes. Errors are sent as FAULT frames."""
+async def serve_session(
+    agent: GuestAgent, client: ByteStream, fixed: Program | None = None, *, check: Callable[[Program], None]
+) -> None:
+    """Run the client's command, or `fixed`, and relay frames until either side closes. Errors are sent as FAULT frames.
+
+    Args:
+      check: raises `FormationError` if the client may not run the command that it has sent.
+    """
     session = _Session(client)
     try:
-        await _run(agent, session, fixed)
+        await _run(agent, session, fixed or await _read_start(session, check))
     except (FormationError, BaseExceptionGroup) as exc:
         error = exc if isinstance(exc, FormationError) else only_formation_error(exc)
         if error is None:
@@ -137,8 +145,7 @@ class _Input:
                 await self._changed.wait()
 
 
-async def _run(agent: GuestAgent, session: _Session, fixed: Program | None) -> None:
-    program = fixed or await _read_start(session)
+async def _run(agent: GuestAgent, session: _Session, program: Program | None) -> None:
     if program is None:
         return
     async with agent.start(program) as running, trio.open_nursery() as nursery:
@@ -153,7 +160,7 @@ async def _run(agent: GuestAgent, session: _Session, fixed: Program | None) -> N
         nursery.cancel_scope.cancel()
 
 
-async def _read_start(session: _Session) -> Program | None:
+async def _read_start(session: _Session, check: Callable[[Program], None]) -> Program | None:
     """Read the START frame. Return None if the client disconnects or sends nothing in time."""
     first = None
     with trio.move_on_after(START_DEADLINE_S):
@@ -162,4 +169,6 @@ async def _read_start(session: _Session) -> Program | None:
         return None
     if first.kind is not Kind.START:
         raise DecodeError("the first frame must be START")
-    return parse_start(first.data)
+    program = parse_start(first.data)
+    check(program)
+    return program

@@ -17,11 +17,13 @@ from formation.core.codec import encode
 from formation.core.event import GrantGiven, SnapshotWished, VmSleepSet
 from formation.core.event.apps import release_event
 from formation.core.grants import Role
+from formation.core.model.guest_exec import BUSYBOX, Frame, Kind, Program, start_payload
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions, SharedMount
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import PortMap, VolumeSpec
 from tests.unit.node.nodes import OTHER, USER, eventually
+from tests.unit.node.proxy.test_guest_exec import Session
 from tests.unit.node.vms.test_routed_ports import Upgraded
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
@@ -42,6 +44,8 @@ class Shop(Upgraded):
         return self.request(service, runs_in="shop--vm", runs_in_id=app_vm_id, guest=guest, failover_s=0, **fields)
 
     async def send(self, event, object_id="", key=USER):
+        # As with a real client, each intent is later than the one before.
+        await trio.sleep(0.002)
         return await self.client().post("/v1/intents", self.sign(event, object_id, key=key).signed.raw)
 
     async def submit(self, event, object_id=""):
@@ -167,6 +171,7 @@ async def test_a_role_on_a_container_does_not_reach_its_app_vm(tmp_path):
         (directory / "volume-other.raw").write_text("another service's data")
         permit = shop.permit(db, key=OTHER, verb="disk.export", body=encode({"node": node_id}))
         assert (await shop.client().get(f"/v1/disks/{db}/export", formation_permit=permit)).status == 403
+        (directory / "volume-other.raw").unlink()
         shown = await shop.vm(db)
         assert shown["phase"] == "stopped"
         assert (await shop.send(desire_of(shown, "running"), db, key=OTHER)).status == 403
@@ -206,3 +211,22 @@ async def test_a_move_by_a_services_name_takes_the_app_vm_to_a_node_with_its_por
         assert (await client.post(path, b"{}")).json()["node"] not in (source, taken)
         view, views = shop[0].state.view, shop[0].vm_views
         await eventually(lambda: "migrated from" in views.show_as_vm(view.vm(web))["reason"], timeout_s=10)
+
+
+async def test_the_guests_own_tools_need_a_role_on_the_app_vm(tmp_path):
+    async def first_frame(program):
+        permit, start = shop.permit(db, key=OTHER, verb="vm.exec"), start_payload(Program(arguments=(program,)))
+        headers = {"formation_permit": permit}
+        chunks = [Frame(Kind.START, start).encode(), Frame(Kind.END).encode()]
+        async with shop.client().open("POST", f"/v1/vms/{db}/exec", chunks=chunks, cut=True, headers=headers) as call:
+            return await Session(call).next()
+
+    async with cluster(tmp_path, 2) as shop:
+        vm, db, _ = await shop.deploy(require={"node": "n1"})
+        await shop.phase(db, "running")
+        await shop.submit(GrantGiven(account=OTHER.account_id, level=Role.OPERATOR), db)
+        assert (await first_frame("true")).kind is not Kind.FAULT
+        assert b"only an operator of that VM" in (await first_frame(BUSYBOX)).data
+        await shop.submit(GrantGiven(account=OTHER.account_id, level=Role.OPERATOR), vm)
+        await eventually(lambda: shop[1].state.view.role(vm, OTHER.account_id))
+        assert (await first_frame(BUSYBOX)).kind is not Kind.FAULT
