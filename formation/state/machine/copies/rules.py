@@ -122,8 +122,9 @@ class CopyRules:
         cell = self.objects.find(VM, vm_id)
         if cell is None or cell.is_deleted:
             return None if self.sets.get(vm_id) else find_saved_service(self.sets.all(), vm_id)
-        backups = self.sets.get(app_vm_id_of(cell))
-        return backups and ServiceBackups(vm_id=vm_id, name=cell.fields[""].get("name"), backups=backups)
+        if (backups := self.sets.get(app_vm_id_of(cell))) is None:
+            return None
+        return ServiceBackups(vm_id=vm_id, name=cell.fields[""].get("name"), backups=backups)
 
     def stored_point(self, point: PointRef) -> PointRef:
         """Return a point by the id of its set, if a client before version 0.4.0 has named it by that of a container."""

@@ -139,6 +139,6 @@ def void_for_manager(before: VmSpec, after: VmSpec) -> str:
         return "only the vm's owner can give it other secrets"
     if not set(after.shares) <= {share for one in known for share in one.shares}:
         return "only the vm's owner can give it other shared directories"
-    if after.runs_in and reach_of(after) not in map(reach_of, known):
+    if after.runs_in and reach_of(after) not in [reach_of(one) for one in known]:
         return "only a container's owner can change its mounts, namespaces and privileges"
     return ""
