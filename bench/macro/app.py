@@ -109,7 +109,7 @@ class App:
     def running(self, services: Services) -> Iterator[float]:
         """Yield the result of `up`, and then remove the app."""
         yield self.up(services)
-        self.formation("down", "-p", self.name, "--yes", timeout_s=TIMEOUT_S)
+        self.formation("down", "-p", self.name, "--volumes", "--yes", timeout_s=TIMEOUT_S)
 
     def run(self, service: str, *command: str) -> str:
         """Return the output of a command in a service."""
