@@ -54,13 +54,15 @@ def prepared_lab(logs: Path, *, has_kvm_suite: bool) -> Iterator[Lab]:
     report("preparing the Pi and the images (the first run downloads about 700 MB)")
     software, layout = system.prepare(CACHE), hub.prepare_layout(CACHE)
     for architecture in (AMD64, ARM64):
-        prepare_base(CACHE, report=report, architecture=architecture)
+        prepare_base(CACHE, report=report, architecture=architecture).prepare_crun()
     packages = cache_of(CACHE, ARM64) / "packages"
     files = {f"var/cache/formation/{packages.relative_to(CACHE)}": packages}
     with tempfile.TemporaryDirectory(dir=CACHE, prefix="pi-run-") as disks, tempfile.TemporaryDirectory(prefix="fl-") as homes:
         if has_kvm_suite:
             build_image(image := Path(disks, IMAGE_FILE), "--platform", ARM64.platform)
-            files |= {f"root/kvm/{IMAGE_FILE}": image, "root/tests/kvm": ROOT / "tests/kvm"}
+            files |= {f"root/kvm/{IMAGE_FILE}": image} | {
+                f"root/{name}": ROOT / name for name in ("tests/kvm", "tests/cache.py")
+            }
         pi = Pi(software, Path(disks), logs=logs)
         pi.install(files)
         with open_lab(pi, Path(homes), layout=layout, logs=logs) as lab:
