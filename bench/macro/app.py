@@ -29,7 +29,12 @@ from tests.e2e.app_images import hub_mirror
 from tests.e2e.conftest import Commands, hypervisors_of
 
 SEPARATE = "a VM each"
-PRIVATE = "a private volume"
+WRITERS = (
+    (OURS, "writer", "/data"),
+    ("a private volume", "writer", "/private"),
+    ("a private volume in its own VM", "alone", "/private"),
+)
+"""Who creates small files: the system, the service and the directory."""
 LAYOUTS = {OURS: "shared", SEPARATE: "own"}
 # A request that takes longer is lost. None is repeated.
 REQUEST_TIMEOUT_S = 10.0
@@ -38,7 +43,7 @@ _SERVER_MEMORY = "for dir in /proc/[0-9]*; do grep -qsE '^(nginx|redis)' $dir/co
 _ANONYMOUS = re.compile(r"^Pss_Anon:\s+(\d+) kB", re.MULTILINE)
 _CREATE_FILES = """
 import os, sys, tempfile, time
-folder, started_s = tempfile.mkdtemp(dir="/data"), time.monotonic()
+folder, started_s = tempfile.mkdtemp(dir=sys.argv[2]), time.monotonic()
 for number in range(int(sys.argv[1])):
     with open(f"{folder}/{number}", "wb") as file:
         file.write(bytes(1024))
@@ -159,10 +164,11 @@ def _services(count: int) -> dict[str, dict[str, Any]]:
 
 def _small_files(plan: Plan, sheet: Sheet, app: App) -> None:
     sharer = {"image": IMAGE, "command": SERVERS[0].command, "volumes": ["both:/data"]}
-    alone = sharer | {"volumes": ["private:/data"], "x-formation": {"vm": "own"}}
-    with app.running({"writer": sharer, "reader": sharer, "alone": alone}):
-        for system, service in sheet.turns(plan.file_rounds, ((OURS, "writer"), (PRIVATE, "alone"))):
-            took_s = float(app.run(service, "python3", "-c", _CREATE_FILES, str(plan.file_count)))
+    writer = sharer | {"volumes": ["both:/data", "first:/private"]}
+    alone = sharer | {"volumes": ["second:/private"], "x-formation": {"vm": "own"}}
+    with app.running({"writer": writer, "reader": sharer, "alone": alone}):
+        for system, service, directory in sheet.turns(plan.file_rounds, WRITERS):
+            took_s = float(app.run(service, "python3", "-c", _CREATE_FILES, str(plan.file_count), directory))
             sheet.add("creating a small file on a shared volume", 1000 * took_s / plan.file_count, "ms", system=system)
         if int(app.run("reader", "sh", "-c", "find /data/tmp* -type f | wc -l")) != plan.file_rounds * plan.file_count:
             raise CannotMeasureError("the second service does not see all files of the first")
