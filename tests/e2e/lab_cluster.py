@@ -35,7 +35,7 @@ class LabCluster:
 def lab_cluster(node_count: int, *, settings: Mapping[str, Sequence[str]] | None = None) -> Iterator[LabCluster]:
     """Run the nodes n1 to nN as voters. `settings` has further lines for the `[node]` sections, by node name."""
     # The lab cannot reach Debian's mirrors.
-    prepare_base(CACHE, report=lambda _: None)
+    prepare_base(CACHE, report=lambda _: None).prepare_crun()
     numbers = range(1, node_count + 1)
     draft = Draft("lab", tuple((f"n{number}", (f"/ip4/{public_ip(number)}/tcp/{PORT}",)) for number in numbers))
     with NatLab() as lab:

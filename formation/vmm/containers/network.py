@@ -38,6 +38,8 @@ POLL_S = 0.5
 RETRY_S_MAX = 30.0
 # Creating the namespaces of the largest app, in an emulated guest on a busy host.
 GUEST_TIMEOUT_S = 120.0
+# The report of a migration waits this long for the ports.
+RECEIVE_TIMEOUT_S = 15.0
 # FILE_SIZE_MAX in pack/guest/home.c. Eighty services with a few aliases take a tenth of it.
 PLAN_SIZE_MAX_BYTES = 2 * MIB
 
@@ -84,13 +86,29 @@ class ContainerNetworks:
         """`NetService.configure_ports` for a ready container. Raises `FormationError`."""
         router = self._router(app_vm)
         async with router.lock:
-            if not router.is_read:
-                await self._update_guest(router)
+            await _read(router)
             if (membership := router.memberships.get(container_id)) is None:
                 raise _no_namespace_error(self._state.view.vm(container_id))
             await self._attach_migrated(container_id)
             await self._forward(router, container_id)
             return await self._net.configure_ports(container_id, _ContainerPorts(app_vm, self._net, container_id, membership))
+
+    async def receive(self, app_vm: BootedVm) -> list[str]:
+        """Open the ports of a guest that has just migrated here, and return the ids of the containers that have them.
+
+        The others get theirs, or an error, from `configure_ports`.
+        """
+        router, opened = self._router(app_vm), []
+        with trio.move_on_after(RECEIVE_TIMEOUT_S), suppress(FormationError):
+            async with router.lock:
+                await _read(router)
+                records = containers_of(app_vm.vm_id, self._state.view.vms())
+                for record in sorted(records, key=lambda each: not each.spec.host_ports):
+                    if record.vm_id in router.memberships and record.status.phase in _STARTED:
+                        await self._attach_migrated(record.vm_id)
+                        await self._forward(router, record.vm_id)
+                        opened.append(record.vm_id)
+        return opened
 
     async def follow(self, app_vm: BootedVm) -> None:
         """Keep a ready app VM's names, routes and port forwards current, until its process ends."""
@@ -99,10 +117,12 @@ class ContainerNetworks:
         while not app_vm.has_ended:
             if not app_vm.is_paused and (inputs := self._inputs(router)) != followed:
                 try:
-                    await self._update(router, may_have_migrated=followed is None)
+                    await self._update(router)
                     followed, pause_s = inputs, POLL_S
                 except FormationError as exc:
-                    log.warning("vm.containers_not_connected", vm_id=app_vm.vm_id, error=exc.message)
+                    # A guest that shuts down or falls asleep interrupts one attempt.
+                    if pause_s > POLL_S:
+                        log.warning("vm.containers_not_connected", vm_id=app_vm.vm_id, error=exc.message)
                     pause_s = min(2 * pause_s, RETRY_S_MAX)
             await trio.sleep(pause_s)
 
@@ -124,15 +144,13 @@ class ContainerNetworks:
         shown = self._state.view.vm(vm_id, Level.OBSERVED)
         return None if shown is None else shown.status.phase
 
-    async def _update(self, router: _Router, *, may_have_migrated: bool) -> None:
+    async def _update(self, router: _Router) -> None:
         async with router.lock:
             await self._close_unused_ports(router)
             await self._update_guest(router)
             for vm_id in (each for each in router.memberships if self._phase(each) in _STARTED):
                 # The container's own step meets the same error, and reports it.
                 with suppress(FormationError):
-                    if may_have_migrated:
-                        await self._attach_migrated(vm_id)
                     await self._forward(router, vm_id)
 
     async def _attach_migrated(self, vm_id: str) -> None:
@@ -152,10 +170,7 @@ class ContainerNetworks:
                 await self._net.forward_ports(router.vm, vm_id, ())
 
     async def _update_guest(self, router: _Router) -> None:
-        if not router.is_read:
-            router.has_mesh, router.memberships = parse_listing(await _run_router(router.vm, "list"))
-            router.used_numbers = {each.number for each in router.memberships.values()}
-            router.is_read = True
+        await _read(router)
         # The containers of a deleted app VM need their network until they have stopped.
         if (record := self._state.view.vm(router.vm.vm_id)) is None:
             return
@@ -229,6 +244,13 @@ class _ContainerPorts:
         except FormationError:
             await self.net.forward_ports(self.vm, self.container_id, lease.forwards_to(address))
             raise
+
+
+async def _read(router: _Router) -> None:
+    if not router.is_read:
+        router.has_mesh, router.memberships = parse_listing(await _run_router(router.vm, "list"))
+        router.used_numbers = {each.number for each in router.memberships.values()}
+        router.is_read = True
 
 
 async def _renew(router: _Router, number: int) -> None:

@@ -181,7 +181,7 @@ def lab(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Lab]:
     """What the machines have printed, with their nodes' logs, stays in `tmp_path`."""
     monkeypatch.setattr("tests.e2e.machines.BLOCK_TIMEOUT_S", PATIENCE_S)
     # The lab cannot reach Debian's mirrors.
-    prepare_base(CACHE, report=print)
+    prepare_base(CACHE, report=print).prepare_crun()
     prepare_stand_ins(*IMAGES)
     with tempfile.TemporaryDirectory(prefix="fl-") as folder, ExitStack() as stack:
         yield Lab(stack, Path(folder))

@@ -8,6 +8,7 @@ from formation.core.errors import FormationError, HostError
 from formation.core.event import VmMoved, VmScheduled
 from formation.core.spec import VmPhase, VmRecord
 from formation.core.units import format_duration
+from formation.state.change_feed import Level
 from formation.vmm.dependencies import node_name
 from formation.vmm.disks.growth import grown_size
 from formation.vmm.ledger import LedgerEntry
@@ -18,10 +19,13 @@ from formation.vmm.machine.states import Present, Service
 from formation.vmm.machine.status import Notice, derive_status, new_service
 from formation.vmm.machine.transition import Started
 from formation.vmm.migration.source import ShutDown
+from formation.vmm.migration.target import MigrationResult
 from formation.vmm.plan import Goal, ReportedStatus
 from formation.vmm.runtime_state import RETRY_PAUSE_S_MIN
 
 log = structlog.get_logger(__name__)
+
+_MIGRATED = "live-migrated"
 
 
 class Handover:
@@ -110,24 +114,41 @@ class Handover:
                 VmScheduled(**status_fields(record), node_id=self._node_id, reason=reason), record.vm_id
             )
             return
+        container_ids = await self._context.apps.networks.receive(came.vm) if record.spec.is_app_vm else ()
         self._reporter.report_local_ports(record)
-        lease = self._net.lease(record.vm_id)
         took, stood = format_duration(came.took_ms / 1000), format_duration(came.stood_ms / 1000)
         # The timings are unknown if this node restarted meanwhile.
         how_long = f" in {took}; paused for {stood}" if came.took_ms else ""
-        reason = runtime.notices[Notice.MIGRATION] = f"live-migrated from {whence}{how_long}"
+        reason = runtime.notices[Notice.MIGRATION] = f"{_MIGRATED} from {whence}{how_long}"
+        for container_id in container_ids:
+            self._report_container(container_id, came, reason)
         if isinstance(runtime.guest, Present) and derive_status(runtime.guest, {}).phase is VmPhase.BOOTING:
             await self._reporter.report_starting(record)
             return
-        event = VmMoved(
+        event = self._moved_event(record, came, reason=reason, boot_ms=came.vm.boot_ms or 0)
+        await self._reporter.report(event, record.vm_id)
+        runtime.note_reported(ReportedStatus.READY, generation=record.spec.generation, reason=reason)
+
+    def _report_container(self, vm_id: str, came: MigrationResult, notice: str) -> None:
+        """Replace the source's address and ports in a container's status, before a client learns that the move is over."""
+        shown = self._state.view.vm(vm_id, Level.OBSERVED)
+        if shown is None or shown.status.phase is not VmPhase.RUNNING or shown.status.generation != shown.spec.generation:
+            return
+        self._observer.runtime(vm_id).notices[Notice.MIGRATION] = notice
+        kept = (part for part in shown.status.reason.split("; ") if part and not part.startswith((_MIGRATED, "paused for")))
+        event = self._moved_event(shown, came, reason="; ".join((*kept, notice)), boot_ms=shown.status.boot_ms)
+        self._reporter.report_local_ports(shown)
+        self._reporter.report_nowait(event, vm_id)
+
+    def _moved_event(self, record: VmRecord, came: MigrationResult, *, reason: str, boot_ms: int) -> VmMoved:
+        lease = self._net.lease(record.vm_id)
+        return VmMoved(
             **status_fields(record),
             reason=reason,
             address=lease.address if lease is not None else "",
             ports=lease.ports if lease is not None else (),
-            boot_ms=came.vm.boot_ms or 0,
+            boot_ms=boot_ms,
             from_node=came.holder,
             took_ms=came.took_ms,
             stood_ms=came.stood_ms,
         )
-        await self._reporter.report(event, record.vm_id)
-        runtime.note_reported(ReportedStatus.READY, generation=record.spec.generation, reason=reason)
