@@ -55,8 +55,8 @@ def prepared_lab(logs: Path, *, has_kvm_suite: bool) -> Iterator[Lab]:
     software, layout = system.prepare(CACHE), hub.prepare_layout(CACHE)
     for architecture in (AMD64, ARM64):
         prepare_base(CACHE, report=report, architecture=architecture).prepare_crun()
-    packages = cache_of(CACHE, ARM64) / "packages"
-    files = {f"var/cache/formation/{packages.relative_to(CACHE)}": packages}
+    packages = (cache_of(CACHE, ARM64) / name for name in ("packages", "crun"))
+    files = {f"var/cache/formation/{path.relative_to(CACHE)}": path for path in packages if path.exists()}
     with tempfile.TemporaryDirectory(dir=CACHE, prefix="pi-run-") as disks, tempfile.TemporaryDirectory(prefix="fl-") as homes:
         if has_kvm_suite:
             build_image(image := Path(disks, IMAGE_FILE), "--platform", ARM64.platform)
