@@ -298,10 +298,7 @@ static void shut_down(void) {
     report("stopping");
     if (service) stop_service();
     if (!is_container) return power_off();
-    if (last_status >= 0) {
-        report("note the service stopped with status %d", last_status);
-        report("stopped %d", last_status);
-    }
+    if (last_status >= 0) report("stopped %d", last_status);
     flush_disks_and_log();
 }
 

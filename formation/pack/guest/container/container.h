@@ -86,6 +86,8 @@ void disarm(void);
 
 /* Replace the service's input and output if it has a terminal or an open input. Returns the terminal's master, or -1. */
 int open_streams(int *input, int *output);
+/* If the standard streams are a terminal, open it through the container's own /dev, so that `ttyname` finds it. */
+void reopen_terminal(void);
 /* Pass on what the service has written to its terminal. */
 void drain_terminal(int master, int log);
 

@@ -40,6 +40,7 @@ bool join_container(bool is_privileged) {
     if (setns(cgroups, CLONE_NEWCGROUP) || setns(mounts, CLONE_NEWNS)) return false;
     /* A path through /proc/self/fd must not lead back to the sub-guest. */
     close_from(3);
+    reopen_terminal();
     return !steps || !syscall(SYS_seccomp, SET_FILTER, SPECULATION_ALLOWED, &filter);
 }
 

@@ -48,6 +48,7 @@ int launch_command(void) {
     for (char *rest = list; rest < end; next_string(&rest)) variable_count++;
     command.variables = take_strings(&list, variable_count);
 
+    reopen_terminal();
     personality(PER_LINUX);
     if (launch->has_init && getpid() == 1) fork_below_init();
     if (isatty(0)) ioctl(0, TIOCSCTTY, 0);

@@ -4,6 +4,7 @@
 #include <stdlib.h>
 #include <sys/ioctl.h>
 #include <sys/stat.h>
+#include <sys/sysmacros.h>
 #include <unistd.h>
 
 #include "container.h"
@@ -26,6 +27,14 @@ int open_streams(int *input, int *output) {
     fchmod(slave, 0666);
     *input = *output = slave;
     return master;
+}
+
+void reopen_terminal(void) {
+    struct stat status;
+    if (!isatty(0) || fstat(0, &status)) return;
+    int terminal = open(formatted("/dev/pts/%u", minor(status.st_rdev)), O_RDWR | O_NOCTTY | O_CLOEXEC);
+    for (int fd = 0; terminal >= 0 && fd < 3; fd++) dup2(terminal, fd);
+    shut(&terminal);
 }
 
 void drain_terminal(int master, int log) {

@@ -302,6 +302,8 @@ static void serve(void) {
     sigdelset(&unblocked, SIGCHLD);
     for (;;) {
         reap();
+        /* A container ends as soon as its log is flushed, so its last message goes first. */
+        if (starts_with(word, "stopped ")) write_port();
         int wait_ms = sooner(see_to_the_dying(), log_advance(is_host_here));
         /* Before the host learns that the service is ready. */
         if (is_in_guest || is_for_container) wait_ms = sooner(wait_ms, keep_backlogs());

@@ -44,7 +44,7 @@ async def check_isolation(app):
     disk = (await ask(app.vm, "cat /sys/block/vda/dev")).replace(":", " ")
     for script in ("unshare -U true", f"mknod /dev/disk b {disk} && head -c1 /dev/disk"):
         assert "not permitted" in await ask(two, script)
-    assert await output_of(two, "sh", "-c", "tty", terminal=(24, 80)) == (0, "/dev/pts/0")
+    assert await output_of(two, "readlink", "/proc/self/fd/1", terminal=(24, 80)) == (0, "/dev/pts/0")
     await output_of(two, *console_line_program("from the host"))
     await two.until(lambda: "formation: from the host" in two.log)
     assert (await app.containers.use()).keys() == {one.vm_id, two.vm_id}
@@ -120,7 +120,7 @@ async def check_options(app):
         is_root_read_only=True,
         container=container | {"process_count_max": 50},
     )
-    script = f"echo $(tty) $(id -G) $(ulimit -n) $(cat /run/secrets/a) $({RESTRICTIONS}) >/dev/tty; {IDLE}"
+    script = f"echo $(readlink /proc/1/fd/1) $(id -G) $(ulimit -n) $(cat /run/secrets/a) $({RESTRICTIONS}) >/dev/tty; {IDLE}"
     web = await app.run("options", script, user="33:33", options=settings, secrets={"a": b"b"}, cpu_limit_millis=900)
     await web.until(lambda: "/dev/pts/0 33 44 100 b 0000000000000000 1 2 00000000\r\n" in web.log)
     assert await ask(web, "stat -c '%a %u' /cache; touch /run/x /x") == "700 33\ntouch: /x: Read-only file system"
