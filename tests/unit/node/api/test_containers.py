@@ -166,17 +166,16 @@ async def test_a_role_on_a_container_does_not_reach_its_app_vm(tmp_path):
             assert answer.status == 403, answer.body
         await shop.submit(desire_of(await shop.vm(vm), "stopped"), vm)
         await shop.phase(vm, "stopped")
-        directory = shop[0].vmm.reservations.disks.data_dir / vm
-        directory.mkdir(exist_ok=True)
-        (directory / "volume-other.raw").write_text("another service's data")
-        permit = shop.permit(db, key=OTHER, verb="disk.export", body=encode({"node": node_id}))
-        assert (await shop.client().get(f"/v1/disks/{db}/export", formation_permit=permit)).status == 403
-        (directory / "volume-other.raw").unlink()
         shown = await shop.vm(db)
         assert shown["phase"] == "stopped"
         assert (await shop.send(desire_of(shown, "running"), db, key=OTHER)).status == 403
         await shop.submit(desire_of(shown, "running"), db)
         await shop.phase(vm, "running")
+        directory = shop[0].vmm.reservations.disks.data_dir / vm
+        directory.mkdir(exist_ok=True)
+        (directory / "volume-other.raw").write_text("another service's data")
+        permit = shop.permit(db, key=OTHER, verb="disk.export", body=encode({"node": node_id}))
+        assert (await shop.client().get(f"/v1/disks/{db}/export", formation_permit=permit)).status == 403
 
 
 async def test_a_lost_app_vm_is_one_problem(tmp_path):
@@ -215,7 +214,7 @@ async def test_a_move_by_a_services_name_takes_the_app_vm_to_a_node_with_its_por
 
 async def test_the_guests_own_tools_need_a_role_on_the_app_vm(tmp_path):
     async def first_frame(program):
-        permit, start = shop.permit(db, key=OTHER, verb="vm.exec"), start_payload(Program(arguments=(program,)))
+        permit, start = shop.permit(db, key=OTHER, verb="vm.exec"), start_payload(Program(arguments=(program, "sync")))
         headers = {"formation_permit": permit}
         chunks = [Frame(Kind.START, start).encode(), Frame(Kind.END).encode()]
         async with shop.client().open("POST", f"/v1/vms/{db}/exec", chunks=chunks, cut=True, headers=headers) as call:
