@@ -81,7 +81,7 @@ class Shop:
             client.settimeout(PATIENCE_S)
             client.connect((host, port))
             client.sendall(request.encode())
-            return response.read().rpartition("\n")[2].removeprefix("::ffff:")
+            return response.read().strip().rpartition("\n")[2].removeprefix("::ffff:")
 
     def through_proxy(self, host: str, name: str) -> str:
         return self.fetch(host, PROXY_PORT, f"GET /cgi-bin/ask?{name} HTTP/1.0\r\nHost: shop.example\r\n\r\n")
@@ -200,10 +200,11 @@ def test_the_mesh_treats_each_container_as_a_vm(tmp_path: Path) -> None:
         def through_ingress(name: str = "db") -> str:
             return shop.fetch(FIRST, 80, f"GET /cgi-bin/ask?{name} HTTP/1.0\r\nHost: shop.example\r\n\r\n")
 
-        wait_for(lambda: through_ingress("other") == proxy, what="the ingress reaches a container, and that reaches a VM")
+        assert shop.seen_by("other", source="shop-proxy") == proxy
         assert shop.seen_by("sql", source="other") == other
         assert shop.seen_by(shop.record("shop-db")["mesh_address"], source="other") == shop.record("other")["mesh_address"]
         assert "timed out" in shop.seen_by(web, source="other")
+        assert through_ingress("other") == proxy
         with shop.losing_no_request(through_ingress, proxy):
             shop.services["db"]["environment"] = {"VERSION": "2"}
             shop.up()
