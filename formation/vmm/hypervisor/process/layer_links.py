@@ -47,11 +47,12 @@ class LayerLinks:
 
     def exists(self) -> bool:
         """Whether the VM was started as an app VM."""
-        return self._plugged.is_dir()
+        # Without root and Landlock, the hypervisor of any other VM could create this name as a symbolic link.
+        return not self._root.is_symlink() and self._plugged.is_dir()
 
     def serials(self) -> frozenset[str]:
         """Return the serials of the layers that the hypervisor can open."""
-        return frozenset(glob.glob("*", root_dir=self._plugged))
+        return frozenset(glob.glob("*", root_dir=self._plugged) if self.exists() else ())
 
     def add(self, paths: Mapping[str, Path]) -> None:
         """Let the hypervisor open these files, by serial. Idempotent."""
@@ -97,6 +98,8 @@ class LayerLinks:
 
     def keep_snapshots(self, names: Iterable[str]) -> None:
         """Release the layers of all other snapshots."""
+        if self._root.is_symlink():
+            return
         with disk_errors(self._root):
             for folder in set(self._root.glob(f"{_SNAPSHOT_PREFIX}*")).difference(map(self._of_snapshot, names)):
                 shutil.rmtree(folder)

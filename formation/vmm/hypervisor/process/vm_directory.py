@@ -423,7 +423,9 @@ class VmDirectory:
             self._drop_links()
 
     def _drop_links(self) -> None:
-        self._drop_entries((BASE_FOLDER, PLUGGED_FOLDER))
+        self._drop_entries((BASE_FOLDER,))
+        if self.layers.exists():
+            self._drop_entries((PLUGGED_FOLDER,))
 
     def _names_like(self, pattern: str) -> list[str]:
         # `Path.glob` raises if another task removes the directory meanwhile.

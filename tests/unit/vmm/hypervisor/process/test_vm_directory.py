@@ -113,3 +113,17 @@ def test_deeply_nested_directories_are_removed(tmp_path: Path) -> None:
         os.mkdir(f"{folder.path / RUN_FOLDER}{'/a' * depth}")
     folder.drop_runtime()
     assert not (folder.path / RUN_FOLDER).exists()
+
+
+def test_a_symbolic_link_does_not_lead_to_the_layers_of_another_vm(tmp_path: Path) -> None:
+    plain, app = VmDirectory(tmp_path, VM), VmDirectory(tmp_path, "vm-bbbbbbbbbbbbbbbb")
+    for folder in (plain, app):
+        folder.make()
+    app.layers.make()
+    (tmp_path / "blob").touch()
+    app.layers.add({"serial": tmp_path / "blob"})
+    app.layers.hold_for_snapshot("monday")
+    (plain.path / "layers").symlink_to(app.path / "layers")
+    plain.layers.keep_snapshots(())
+    plain.drop_runtime()
+    assert (tmp_path / "blob").stat().st_nlink == 3
