@@ -215,6 +215,11 @@ static int for_each(void (*action)(const char *device, const char *path)) {
 
 void sync_guest(void) {
     static bool is_server_gone;
+    /* A container need not wait for the volumes of others. */
+    if (is_sub_guest() && access(in_home("vm/shares"), F_OK)) {
+        for_each(sync_disk);
+        return;
+    }
     if (access(in_home("has_shared"), F_OK)) return sync();
     for_each(sync_disk);
     pid_t pid = is_server_gone ? -1 : fork();
