@@ -9,6 +9,7 @@ import trio
 
 from formation.core.errors import ConflictError
 from formation.core.event import VmRecovered, VmRecoveredFromPoint
+from formation.core.model.activity import restore_key
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from tests.sim import test_app_backups
@@ -185,6 +186,9 @@ def test_one_volume_and_then_the_app_are_restored(tmp_path, has_target):
         shop.write()
         web = shop.world.processes("web")
         await shop.restore_app(volumes=["data"])
+        older_attempt = b'{"request":"","until_ms":1,"started_ms":1}'
+        with pytest.raises(ConflictError, match="this client cannot restore"):
+            await shop.do(lambda cloud: cloud.put(restore_key(APP), older_attempt))
         assert (shop.rows, shop.world.processes("web")) == (({1}, {2, 4}), web)
         await shop.restore_app()
         assert (shop.rows, {3, 4} <= shop.world.retained_rows()) == (({1}, {2}), True)

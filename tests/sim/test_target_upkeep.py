@@ -156,10 +156,12 @@ def test_lasting_damage_fails_no_new_backup_and_expires(usb, monkeypatch, withou
 def test_an_old_backup_is_repaired_from_another_target(usb, tmp_path, without_points, donor):
     async def story(world, do):
         await do(lambda cloud: cloud.backups.targets.add("nas", str(tmp_path / "nas")), 0 if donor == "here" else 1)
+        # The first scheduled backup may have come before the requested one.
+        count = len(usb.records())
         await usb.damage_new_backup()
         world.quiet.clear()
         assert "were repaired" in await usb.back_up()
-        assert await usb.check() == (3, 0)
+        assert await usb.check() == (count + 2, 0)
 
     usb.play(story, node_count=1 if donor == "here" else 2)
 
