@@ -69,6 +69,8 @@ class Container:
         self.stop_status: int | None = None
         """The exit status of a service that was stopped."""
         self.keeps_log = True
+        self.resumed = (0, 0)
+        """See the catalog's `Entry.resumed`."""
         self._logs, self._exit_reason, self._exited = logs, "", trio.Event()
         self._is_stopping = False
         self._readiness = Readiness(vm_id, started_ms=note.started_ms, boot_ms=None, clock=clock, keep=lambda _: None)
@@ -76,7 +78,7 @@ class Container:
 
     def set_note(self, note: Note) -> None:
         """Record with what the container was started."""
-        self.note, self.generation, self.recipe = note, note.generation, note.recipe
+        self.note, self.recipe = note, note.recipe
         self.run, self.started_ms = note.run, note.started_ms
         self._run_log = self._logs.run_log(self.vm_id, note.run) if note.run else None
 
@@ -113,6 +115,12 @@ class Container:
     def is_reachable(self) -> bool:
         """Whether its agent should respond."""
         return self.app.is_reachable and not self.is_dormant
+
+    @property
+    def generation(self) -> int:
+        """See `BootedVm`. As for a VM, the restore of a snapshot counts as a boot."""
+        started_ms, generation = self.resumed
+        return max(self.note.generation, generation if started_ms == self.started_ms else 0)
 
     @property
     def boot_ms(self) -> int | None:
@@ -154,6 +162,7 @@ class Container:
                 self._is_stopping = True
                 self.agent.shut_down_nowait()
                 await self._exited.wait()
+            if self._exited.is_set():
                 return StopHow.AGENT
             log.warning("vm.killed", vm_id=self.vm_id, why="the container ignored the shutdown request")
         self.stop_status = KILLED_STATUS

@@ -57,7 +57,9 @@ class Upkeep:
                     await self._set_stop_timeout()
                     await self.tidy(is_stray)
             except FormationError as exc:
-                log.warning("vm.containers_not_pruned", vm_id=self.guest.vm_id, error=exc.message)
+                # A shutdown ends the guest's programs.
+                if self.guest.is_reachable:
+                    log.warning("vm.containers_not_pruned", vm_id=self.guest.vm_id, error=exc.message)
                 await trio.sleep(RETRY_PAUSE_S)
             await trio.sleep(ROUND_PAUSE_S)
 

@@ -21,6 +21,11 @@ _SMALL_HOST_SHARE = 3 / 4
 _MEMORY_STEP_MIB = 256
 
 
+# An app VM gets the usual amount once for each of these in its reservation, which grows with its services. The descriptors
+# then take at most a quarter of the reservation, and a small app pays for no more of them than one VM.
+_APP_VM_STEP_MIB = 256
+
+
 def ceiling_of(spec: VmSpec, owner: str, policy: SharingPolicy, *, offer: Resources | None) -> Size:
     """Return the size of a VM's guest.
 
@@ -30,7 +35,8 @@ def ceiling_of(spec: VmSpec, owner: str, policy: SharingPolicy, *, offer: Resour
     vcpus, memory_mib = VCPU_COUNT_MAX, MEMORY_MIB_MAX
     if offer is not None:
         vcpus = min(vcpus, offer.vcpus, offer.pinned_cpus or offer.vcpus)
-        usual_mib = max(MEMORY_MIB_USUAL, offer.memory_mib * _LARGE_HOST_SHARE)
+        step_count = spec.reserved(is_awake=True).memory_mib // _APP_VM_STEP_MIB if spec.is_app_vm else 1
+        usual_mib = max(MEMORY_MIB_USUAL * max(1, step_count), offer.memory_mib * _LARGE_HOST_SHARE)
         share_mib = int(min(memory_mib, usual_mib, offer.memory_mib * _SMALL_HOST_SHARE))
         memory_mib = share_mib // _MEMORY_STEP_MIB * _MEMORY_STEP_MIB
     for limits in (policy.limits_of(owner), *(() if owner in policy.accounts else (policy.others_total,))):

@@ -86,6 +86,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     receipt: DiskReceipt | None = None
     passed_boot_ms: int = 0
     """The start time of the last guest that has passed its health check."""
+    resumed: tuple[int, int] = (0, 0)
+    """The start time of a container that a snapshot has brought back, and the generation at that restore."""
     kernel: KernelBuild | None = None
     """That of the last guest that was ready. A sleeping one cannot be asked."""
     stopped_generation: int | None = None

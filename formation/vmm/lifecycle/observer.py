@@ -451,7 +451,8 @@ class VmObserver:
 
 def is_restore_pending(held: LedgerEntry | None, spec: VmSpec) -> bool:
     """Whether the owner's request to restore a snapshot has not been carried out on this node yet."""
-    return bool(spec.restore) and held is not None and held.restored < spec.boot_generation
+    # For a container, its app VM does that.
+    return bool(spec.restore) and not spec.runs_in and held is not None and held.restored < spec.boot_generation
 
 
 def is_outdated(vm: BootedVm, spec: VmSpec) -> bool:

@@ -31,13 +31,15 @@ async def maybe_run_away(world):
     used, key = world.worlds[process.index].used_bytes, (process.vm_id, process.plugged[0])
     world.trace(f"{process} writes without end")
     used[key] = 0
-    while (free_bytes := _free_bytes(world, process, key[1])) > 0 and used[key] <= WRITTEN_GIB_MAX * GIB:
+    # A VM that sleeps when idle reserves no margin for its disks.
+    most_gib = WRITTEN_GIB_MAX + bool(world.records[process.vm_id].spec.sleep_after_s)
+    while (free_bytes := _free_bytes(world, process, key[1])) > 0 and used[key] <= most_gib * GIB:
         used[key] += min(free_bytes, STEP_BYTES)
         await trio.sleep(STEP_S)
     await trio.sleep(SETTLE_S)
     if process.has_ended:
         return
-    if not WRITTEN_GIB_MIN * GIB <= used[key] <= WRITTEN_GIB_MAX * GIB:
+    if not WRITTEN_GIB_MIN * GIB <= used[key] <= most_gib * GIB:
         fail("grows", f"{process} could write {used[key] // GIB} GiB")
     for other in world.worlds[process.index].processes.values():
         if other is not process and _free_bytes(world, other, "root") < 256 * MIB:

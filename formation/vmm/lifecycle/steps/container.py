@@ -90,12 +90,21 @@ class ContainerSteps:
         else:
             # The list does not tell whether it is frozen, and a snapshot may be from before a resume.
             await (container.pause if container.is_frozen and record.spec.desired is Desired.PAUSED else container.resume)()
+        await self._note_restore(record, container)
         if status.phase in _UP_PHASES or container.is_presumed:
             container.assume_ready(status.boot_ms)
         runtime.post(Started(container, self._supervisor.adopted_service(record, container)))
         if _is_run_over(record, container):
             runtime.post(Signal.STOP_BEGAN)
         self._supervisor.watch_soon(container)
+
+    async def _note_restore(self, record: VmRecord, container: Container) -> None:
+        """Only a snapshot brings a container that is older than its guest to a worker that has looked for it before."""
+        catalog, runtime = self._observer.retention.catalog, self._observer.runtime(record.vm_id)
+        if runtime.is_surveyed and container.started_ms < container.app.process.started_ms:
+            resumed = container.started_ms, record.spec.generation
+            await catalog.put(record.vm_id, replace(catalog.get(record.vm_id), resumed=resumed))
+        container.resumed = catalog.get(record.vm_id).resumed
 
     def vm_obstacle(self, record: VmRecord) -> str:
         """Return what a container's start waits for in its app VM, which is woken for that; empty if nothing."""

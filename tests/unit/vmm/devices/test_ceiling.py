@@ -24,6 +24,12 @@ def test_it_follows_the_size_of_the_host():
     assert found == [(1, 512), (4, 1024), (2, 4096), (4, 7936), (4, 16_384), (4, 16_384)]
 
 
+def test_that_of_an_app_vm_grows_with_its_reservation():
+    sizings = (replace(SIZING, reserved_memory_mib=mib) for mib in (160, 512, 1024))
+    specs = (replace(SPEC, is_app_vm=True, memory_mib=1024, sizing=sizing) for sizing in sizings)
+    assert [ceiling(spec, memory_mib=16_384)[1] for spec in specs] == [4096, 8192, 12_288]
+
+
 def test_it_is_never_below_the_size_and_a_stated_size_is_exact():
     assert ceiling(replace(SPEC, vcpus=3, memory_mib=6000)) == (3, 6000)
     assert ceiling(replace(SPEC, sizing=SIZING.resized(cpu=True, memory=False))) == (1, 4096)
