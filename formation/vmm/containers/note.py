@@ -18,6 +18,9 @@ UNKNOWN_RECIPE = "unknown"
 # A guest must not be able to delay a stop for longer than any spec can.
 STOP_TIMEOUT_S_MAX = 3600
 
+# The guest allows each level of dependencies this much beyond its timeout; see app_vm.c.
+LEVEL_MARGIN_S = 10
+
 _Number = Annotated[int, msgspec.Meta(ge=0, le=1 << 48)]
 
 
@@ -58,7 +61,9 @@ def total_stop_timeout_s(specs: Iterable[VmSpec]) -> int:
     by_name, total_s = {spec.name: spec for spec in specs}, dict[str, int]()
     for _ in range(LEVEL_COUNT_MAX):
         total_s = {
-            name: stop_timeout_s(spec.process) + max((total_s.get(each.name, 0) for each in spec.depends_on), default=0)
+            name: stop_timeout_s(spec.process)
+            + LEVEL_MARGIN_S
+            + max((total_s.get(each.name, 0) for each in spec.depends_on), default=0)
             for name, spec in by_name.items()
         }
     return min(max(total_s.values(), default=0), STOP_TIMEOUT_S_MAX)
