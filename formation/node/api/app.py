@@ -145,6 +145,7 @@ def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp, latest: int
             permit=_permit(request),
             items=request.query_params.multi_items(),
             is_own_client=is_own_client(request.headers),
+            client_version=request.headers.get(VERSION_HEADER, ""),
             last_event_id=request.headers.get("last-event-id", ""),
             wait_gone=partial(_wait_disconnect, request.receive),
         )
@@ -158,7 +159,7 @@ def _framework_route(route: ApiRoute, catch_up: consistency.CatchUp, latest: int
         )
         if isinstance(answer, StreamedResponse) and route.takes_stream:
             wait_gone = stream.carry_to_end
-        answer = for_client(answer, request.headers.get(VERSION_HEADER, ""))
+        answer = for_client(answer, route_request.client_version)
         response = _response(route, route_request, answer, wait_gone)
         response.headers[consistency.HEADER] = reached
         if latest.header:

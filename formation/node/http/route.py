@@ -54,6 +54,8 @@ class RouteRequest:
     """The query parameters in order, including repeated ones."""
     is_own_client: bool = False
     """Whether the request comes from the client library of some release."""
+    client_version: str = ""
+    """Empty if the client has named none."""
     last_event_id: str = ""
     """The Last-Event-ID header, which browsers send when they reconnect."""
     wait_gone: Callable[[], Awaitable[None]] = trio.sleep_forever

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from formation.core.errors import ConflictError, DeniedError
-from formation.core.event import RecordKind, VmDesired
+from formation.core.event import Event, RecordKind, VmCopiesSet, VmDesired
 from formation.core.event.apps import AppReleased
 from formation.core.grants import Role
+from formation.core.model.copies import CopyPolicy
 from formation.core.spec import Desired, VmRecord, VmSpec
+from formation.core.spec.containers import mounted_volumes
 from formation.node.queries.local import LocalNode
 from formation.releases import Capability
 from formation.state.machine.specs.membership import void_container
@@ -37,6 +39,28 @@ def check_app_vm_follows(local: LocalNode, vm: VmRecord, event: VmDesired, accou
             f"cannot start {vm.spec.name}: its VM {app_vm.spec.name} is down: {app_vm.status.reason or app_vm.status.phase}",
             hint=f"formation vm start {app_vm.spec.name}",
         )
+
+
+def check_keeps_others_data(local: LocalNode, event: Event, vm_id: str) -> None:
+    """Reject an older client's request for a container that would cost other services data. That client cannot warn of it."""
+    if (vm := local.state.view.vm(vm_id)) is None or not vm.spec.runs_in:
+        return
+    app_vm = local.enclosing_vm(vm).spec
+    if isinstance(event, VmDesired) and event.restore:
+        loss = "the newer data"
+    elif isinstance(event, VmCopiesSet) and app_vm.copies and _keeps_less(event.policy, before=app_vm.copies):
+        loss = "copies or backups"
+    else:
+        return
+    if others := {each.name for each in app_vm.volumes} - mounted_volumes(vm.spec):
+        raise ConflictError(
+            f"{vm.spec.name} runs in {app_vm.name}, so this would also discard {loss} of volume {min(others)}",
+            hint=f"if you mean that, run the command for {app_vm.name}",
+        )
+
+
+def _keeps_less(policy: CopyPolicy, *, before: CopyPolicy) -> bool:
+    return policy.count < before.count or policy.hourly < before.hourly or policy.daily < before.daily
 
 
 def check_new_member(local: LocalNode, spec: VmSpec, owner: str) -> None:

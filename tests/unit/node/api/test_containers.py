@@ -14,9 +14,10 @@ from formation.client.vm_request import desire_of, request_event
 from formation.client.vms.updates import spec_of
 from formation.core.app import ServiceRelease
 from formation.core.codec import encode
-from formation.core.event import GrantGiven, SnapshotWished, VmSleepSet
+from formation.core.event import GrantGiven, SnapshotWished, VmCopiesSet, VmSleepSet
 from formation.core.event.apps import release_event
 from formation.core.grants import Role
+from formation.core.model.copies import CopyPolicy
 from formation.core.model.guest_exec import BUSYBOX, Frame, Kind, Program, start_payload
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions, SharedMount
@@ -229,3 +230,15 @@ async def test_the_guests_own_tools_need_a_role_on_the_app_vm(tmp_path):
         await shop.submit(GrantGiven(account=OTHER.account_id, level=Role.OPERATOR), vm)
         await eventually(lambda: shop[1].state.view.role(vm, OTHER.account_id))
         assert (await first_frame(BUSYBOX)).kind is not Kind.FAULT
+
+
+async def test_an_older_client_cannot_discard_another_services_data(tmp_path):
+    async with cluster(tmp_path) as shop:
+        _, db, _ = await shop.deploy(copies=CopyPolicy(count=0))
+
+        async def send(event):
+            return await shop.client().post("/v1/intents", shop.sign(event, db).signed.raw, formation_version="0.3.0")
+
+        assert b"of volume other" in (await send(desire_of(await shop.vm(db), "running", restore="one"))).body
+        assert b"of volume other" in (await send(VmCopiesSet(policy=CopyPolicy(count=0, daily=1)))).body
+        assert (await send(VmCopiesSet(policy=CopyPolicy(count=0, daily=30)))).status == 202
