@@ -22,7 +22,7 @@ async def _do_nothing(*_):
 
 MUTATIONS = {
     "never-pruned": Mutation("leaks", 10_000_016, {"vmm.containers.app_guest.AppGuest.remove": _do_nothing}),
-    "adoption-restarts": Mutation("alone", 10_000_006, {"vmm.lifecycle.steps.container._is_run_over": lambda *_: True}),
+    "adoption-restarts": Mutation("alone", 10_000_015, {"vmm.lifecycle.steps.container._is_run_over": lambda *_: True}),
     "no-restart": Mutation("returns", 767, {f"vmm.machine.restart.RESTART_PAUSE_S_{end}": 86400 for end in ("MIN", "MAX")}),
     "no-retention": Mutation("writes", 623, {"vmm.disks.retention.Retention.must_retain": lambda *_: False}),
     "no-restore": Mutation(
