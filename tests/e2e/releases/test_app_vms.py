@@ -150,8 +150,9 @@ def test_a_release_reaches_the_whole_vm_through_a_service(grouped):
 
 @with_compose
 def test_the_same_scripts_work_with_today(grouped):
+    play(grouped, grouped.new, "compose run --rm -T web cat /files/page => page")
     manage_one_service(grouped, grouped.new)
-    play(grouped, grouped.new, WHOLE_VM, COMPOSE_VERBS, READ, "compose run --rm -T web cat /files/page => page")
+    play(grouped, grouped.new, WHOLE_VM, COMPOSE_VERBS, READ)
     assert [each["name"] for each in grouped.new.json("app", "show")["services"]] == ["db", "web"]
     assert "formation down" in grouped.new("vm", "delete", "shop--vm", "--yes", status=6).stderr
     play(grouped, grouped.new, "vm delete shop--vm shop-db shop-web --yes")
