@@ -16,6 +16,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from formation import __version__
 from formation.api.images import GET_IMAGE, FoundImage
 from formation.client.apps.copied import PreparedCopies, add_layer, prepare_copied
 from formation.client.apps.planning.architectures import needs_of_app_vm, needs_of_service
@@ -237,6 +238,8 @@ class Sources:
 
     def _find_app_vm(self, service: ServiceDefinition, *, build: bool) -> Source:
         """Another image would restart all services, so even `build` replaces only one that no reachable node has."""
+        if self._observed.app_vm is None:
+            return self._find(service, build=build, pull=None)
         try:
             return self._with_present_image(service)
         except UnavailableError:
@@ -277,12 +280,14 @@ class Sources:
         )
         private = replace(service.private, files=(*service.private.files, *copies.private_files))
         salt = source_salt(signer.key)
+        # The content of an app VM's image comes with Formation.
+        version = __version__.encode() if "is_app_vm" in service.fields else b""
         try:
             only_on = resolve_only_on(self._session.api, service.fields.get("only_on", ()))
             source = Source(
                 service=service,
                 build=recipe,
-                digest=source_digest("" if recipe else service.image, recipe, salt=salt),
+                digest=source_digest("" if recipe else service.image, recipe, salt=salt + version),
                 copies=copies,
                 copies_digest=hmac.digest(salt, copies.digest.encode(), "sha256").hex()[:16],
                 secrets=encode_private(private, signer, label=f"{self._app.name}/{service.name}"),

@@ -157,6 +157,8 @@ def _describe(name: str, has: VmSpec, wanted: VmSpec) -> str:
             return both("vCPUs", str)
         case "memory_mib":
             return both("memory", lambda size_mib: format_size(size_mib * MIB))
+        case "sizing" if wanted.runs_in:
+            return "limits or reservations"
         case "sizing":
             return f"size {describe_size(has)} -> {describe_size(wanted)}"
         case "publish":

@@ -77,9 +77,12 @@ async def test_an_image_with_an_init_system_gets_its_own_vm_and_the_app_vm_keeps
         await me.up(services := {"db": shop()["db"], "web": {"image": "web:1", "ports": ["8080:80"]}})
         assert (containers(me), me.pulled, await has_changes(me)) == ({"web"}, ["db:1", "web:1"], False)
         monkeypatch.setattr(sources, "build_image", lambda *_, **__: {"digest": digest_of("web:2")})
+        monkeypatch.setattr(sources, "__version__", "99.0.0")
         before = me.nodes.record(me.holder_id("shop-web")).spec
         await me.up(services, build=True, force_recreate=True)
         assert me.nodes.record(me.holder_id("shop-web")).spec == before
+        await me.call(me.apps.down, "shop")
+        assert (await me.call(me.apps.plan, me.directory)).as_dict()["app_vm"]["image_action"] == "build"
 
 
 @pytest.mark.deep("apps")
