@@ -118,6 +118,10 @@ async def test_one_container_changes_while_the_other_runs(tmp_path):
         await app.reach("stopped", web)
         assert (app.status(web).exit_status, await app.vmm.guests.read_log(web, 5)) == (143, b"first\n")
 
+        changed = replace(definition_of(app.nodes.record(web).spec), env={"VERSION": "3"})
+        await app.nodes.submit(VmRedefined(definition=changed, trial_timeout_s=30), web)
+        await eventually(lambda: app.status(web).revision == app.nodes.record(web).spec.revision)
+
         await app.nodes.delete(web)
         await trio.sleep(10)
         assert (guest.stored, guest.layers, app.process.forwards) == ({app.db}, layers(NO_IMAGE), set())

@@ -187,7 +187,9 @@ class ContainerSteps:
     async def fit(self, record: VmRecord) -> None:
         """Confirm a revision that needs no restart. A container has no hardware to change."""
         spec, shown = record.spec, self._state.view.vm(record.vm_id, Level.OBSERVED) or record
-        event = VmFitted(**status_fields(record), reason=shown.status.reason, revision=spec.revision, has=spec.resources)
+        event = VmFitted(
+            **status_fields(record), reason=shown.status.reason, revision=spec.revision, has=spec.resources, rest=""
+        )
         await self._reporter.report(event, record.vm_id)
         self._observer.runtime(record.vm_id).provisions.fitted_revision = spec.revision
 
