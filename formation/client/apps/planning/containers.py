@@ -75,6 +75,10 @@ class ContainerPlanner:
             if vm.spec.runs_in and service_of(vm.spec) in self.target.untouched and (self._is_deleted or loses_volume):
                 message = f"{name} is not being deployed, but would lose its {'app VM' if self._is_deleted else 'volume'}"
                 yield Problem(message, f"deploy it too, or delete it: formation vm delete {name}")
+            added = mounted_volumes(vm.spec) & {each.name for each in outer.spec.volumes}.difference(outer.spec.named_volumes)
+            if added and service_of(vm.spec) in self.moves and not self._is_deleted:
+                hint = f"run formation volume keep {name} {min(added)}, and mount it in the Compose file as an external volume"
+                yield Problem(f"{name} would leave its app VM without volume {min(added)}, which was added by hand", hint)
             is_needed = service_of(vm.spec) in self.moves or (
                 self._next and set(vm.spec.named_volumes) & self._gained(self._next)
             )

@@ -16,8 +16,9 @@ from formation.client.apps.planning.targets import needs_release, target_of_rele
 from formation.compose.mapping import file_server
 from formation.compose.mapping.grouping.app_vm import app_vm_service
 from formation.core.app import Outcome
+from formation.core.model.workload.guest import SharedMount
 from formation.core.share import ShareSpec
-from formation.core.spec import PortMap
+from formation.core.spec import PortMap, VolumeSpec
 from tests.runner.tiers import sweep
 from tests.unit.client.apps.data.project import Project
 from tests.unit.client.apps.model import image, service
@@ -119,6 +120,16 @@ def test_services_that_start_sharing_are_grouped_and_keep_their_privileges(tmp_p
     assert containers(project) == {"web", "worker"}
     assert [project.spec(name).guest.container.is_privileged for name in ("web", "worker")] == [True, False]
     assert not plan_of(project).steps
+
+
+def test_a_container_does_not_lose_a_volume_that_was_added_by_hand(tmp_path):
+    project = deployed(tmp_path, db=[], web=[])
+    world, spec = project.world, project.spec("db")
+    world.set(VM, replace(world.vms[VM].spec, volumes=(VolumeSpec(name="mine", size_gib=1, path="/mine"),)))
+    world.set(spec.name, replace(spec, guest=replace(spec.guest, shared=(SharedMount(server=VM, volume="mine", path="/m"),))))
+    assert not interrupted(plan_of(project))
+    project.settings["db"] = {"x-formation": {"vm": "own"}}
+    assert "without volume mine" in plan_of(project).problems[0].message
 
 
 def test_a_container_mounts_the_volumes_of_anothers_image(tmp_path):
