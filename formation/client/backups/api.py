@@ -228,7 +228,7 @@ class Backups:
         )
         plan = partial(plan_new_vm, backups=backups, name=name, only_on=only_on, around=around, to=to)
         if (container := find_service(attachment, backups, point, service)) is not None:
-            return plan_lone_service(container, attachment.spec, partial(plan, point={**point, "image": container.spec.image}))
+            return plan_lone_service(container, attachment, partial(plan, point={**point, "image": container.spec.image}))
         return plan(attachment.spec, attachment.secrets, point=point)
 
     def create_vm(self, plan: NewVm, backups: ShownBackups, *, to: str = "", key: KeyPair | None = None) -> str:

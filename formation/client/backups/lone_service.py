@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from formation.api.backups import ShownBackups, ShownPoint
 from formation.backup.attachment import Attachment, StoredContainer
-from formation.client.backups.new_vm import NewVm
+from formation.client.backups.new_vm import TAKEN_OVER, NewVm
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.copied import hidden_path
@@ -40,10 +40,15 @@ def find_service(attachment: Attachment, backups: ShownBackups, point: ShownPoin
     )
 
 
-def plan_lone_service(container: StoredContainer, app_vm: VmSpec, plan: Callable[[VmSpec, bytes], NewVm]) -> NewVm:
+def plan_lone_service(container: StoredContainer, attachment: Attachment, plan: Callable[[VmSpec, bytes], NewVm]) -> NewVm:
     """Plan a VM with a container's definition and volumes. `plan` does that for a VM's definition and secrets."""
-    planned = plan(lone_spec(container.spec, app_vm), container.secrets)
-    return dataclasses.replace(planned, changes=(*_differences(container.spec), *planned.changes))
+    planned = plan(lone_spec(container.spec, attachment.spec), container.secrets)
+    others = {name for each in attachment.containers if each is not container for name in mounted_volumes(each.spec)}
+    changes = planned.changes
+    if shared := others & mounted_volumes(container.spec):
+        obstacle = f"it is in the way of the app's next formation up, because other services also used volume {min(shared)}"
+        changes = tuple(obstacle if each == TAKEN_OVER else each for each in changes)
+    return dataclasses.replace(planned, changes=(*_differences(container.spec), *changes))
 
 
 def lone_spec(container: VmSpec, app_vm: VmSpec) -> VmSpec:
