@@ -60,7 +60,7 @@ OTHER_PURE = """
     p2p/nat/reservations p2p/peers/address_book p2p/peers/table p2p/router/traffic p2p/score p2p/wire/frames
     p2p/wire/multiaddrs p2p/wire/protobuf pack/base/users pack/builder/cache_keys pack/builder/plan pack/builder/sandbox/job
     pack/manifest pack/oci/merge pack/oci/runtime_config pack/oci/schema pack/oci/tar pack/provenance pack/reference
-    vmm/disks/growth node/queries/full_disks vmm/copies/choice vmm/copies/runner/cadence vmm/start_order
+    vmm/disks/growth node/queries/full_disks vmm/copies/choice vmm/copies/runner/cadence vmm/machine/start_order
     vmm/allocator/scoring vmm/guest/exit_reason vmm/hypervisor/cloud_hypervisor/wire vmm/hypervisor/pvh
     node/owner/entries node/owner/notices node/owner/problem node/queries/problems
     node/queries/probes/topology node/observability/network/ports node/observability/network/risks

@@ -24,6 +24,7 @@ import trio
 
 from formation import __version__
 from formation.api.host import ShownFinding
+from formation.core.config import SETTINGS
 from formation.core.crypto.keys import read_key_file
 from formation.core.errors import FormationError, HostError
 from formation.core.files.config_text import versioned_line
@@ -215,7 +216,7 @@ def _suspend(host: Host) -> Finding:
         return ok("this machine does not suspend by itself")
     effect = "the machine may suspend when it is idle or its lid closes, which stops its apps and backups"
     if not host.settings.keeps_awake:
-        line = versioned_line("keep_awake", "on", since="0.4.0")
+        line = versioned_line("keep_awake", "on", since=SETTINGS["node.keep_awake"].since)
         fix = f"set node.keep_awake with the line `{line}` below [node], and restart the node"
         return Finding(Mark.NOTE, effect, fix=fix)
     if awake.is_on_battery():

@@ -11,7 +11,7 @@ from formation.core.model.process import stop_timeout_s
 from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.vmm.devices.boot_request import boot_digest
-from formation.vmm.start_order import LEVEL_COUNT_MAX
+from formation.vmm.machine.start_order import LEVEL_COUNT_MAX
 
 UNKNOWN_RECIPE = "unknown"
 """No spec has this digest, so the container counts as outdated."""

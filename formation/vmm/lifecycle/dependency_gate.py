@@ -21,10 +21,10 @@ from formation.vmm.devices.folders.offers import FolderMissingError
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.reporter import ReportError, status_fields
 from formation.vmm.lifecycle.steps.container import ContainerSteps
+from formation.vmm.machine.start_order import Unmet, dependencies_of, find_unmet
 from formation.vmm.machine.status import Notice
 from formation.vmm.machine.steps import Step
 from formation.vmm.plan import Goal, next_step
-from formation.vmm.start_order import Unmet, dependencies_of, find_unmet
 
 log = structlog.get_logger(__name__)
 

@@ -33,13 +33,13 @@ from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger, LedgerEntry
 from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.machine.restart import Cause, decide_restart
+from formation.vmm.machine.start_order import has_ever_run
 from formation.vmm.machine.states import Absent, Asleep, Booting, Ended, Failing, Present, Running, Stopping
 from formation.vmm.machine.status import derive_status, is_retrying
 from formation.vmm.migration.moves import Moves
 from formation.vmm.migration.source import Migration
 from formation.vmm.plan import AppVmState, Goal, Observed, ReportedStatus
 from formation.vmm.runtime_state import RuntimeState
-from formation.vmm.start_order import has_ever_run
 
 # A state that has been in sync with a quorum for this long has caught up: a VM that it lacks does not exist.
 CAUGHT_UP_AFTER_S = 20.0

@@ -14,7 +14,7 @@ from formation.net.dns.zone import TTL_MESH_S
 from formation.pack.guest import AGENT_PROGRAM
 from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.disks.catalog import DiskCatalog
-from formation.vmm.start_order import BRIEF_WAIT_S_MAX
+from formation.vmm.machine.start_order import BRIEF_WAIT_S_MAX
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, USER, eventually
 from tests.unit.state.machine.test_apps import service

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from formation.core.model.workload.member import Condition, Dependency
 from formation.core.spec import Desired, VmPhase
 from formation.net.dns.index import Presence
-from formation.vmm.start_order import BRIEF_WAIT_S_MAX, LEVEL_COUNT_MAX, LEVEL_WAIT_S, WAIT_S_MAX, find_unmet
+from formation.vmm.machine.start_order import BRIEF_WAIT_S_MAX, LEVEL_COUNT_MAX, LEVEL_WAIT_S, WAIT_S_MAX, find_unmet
 from tests.unit.net.zones import BOB, vm
 
 DB = vm(1, "db")
