@@ -171,7 +171,7 @@ def destroy_and_check(lab, vm_id, rng, *, is_during_copy):
 
 def test_postgresql_comes_back_on_its_standby():
     # The lab cannot reach Debian's mirrors.
-    prepare_base(CACHE, report=print)
+    prepare_base(CACHE, report=print).prepare_crun()
     with ExitStack() as stack:
         lab, rng = Lab(stack), Random()
         formation = lab.formation

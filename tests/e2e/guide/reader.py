@@ -164,7 +164,7 @@ def reading(monkeypatch: pytest.MonkeyPatch, logs: Path) -> Iterator[Reader]:
     """Yield a reader without machines. The logs of the nodes stay in `logs`."""
     monkeypatch.setattr("tests.e2e.machines.BLOCK_TIMEOUT_S", PATIENCE_S)
     # The machines cannot reach Debian's mirrors.
-    prepare_base(CACHE, report=print)
+    prepare_base(CACHE, report=print).prepare_crun()
     prepare_stand_ins(*IMAGES)
     with tempfile.TemporaryDirectory(prefix="fl-") as folder, ExitStack() as stack:
         try:
