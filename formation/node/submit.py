@@ -50,7 +50,7 @@ from formation.node.queries.compatibility import ArchitectureChecks, check_servi
 from formation.node.queries.local import LocalNode
 from formation.node.queries.storage import blocking_disk
 from formation.node.queries.vms import VmViews
-from formation.node.sharing.containers import check_app_vm_follows, check_new_member, check_release
+from formation.node.sharing.containers import check_app_vm_follows, check_keeps_others_data, check_new_member, check_release
 from formation.node.sharing.early_checks import check_start, check_transfer
 from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
@@ -214,6 +214,7 @@ class IntentSubmitter:
         if not self._state.has_acted(signed):
             view.check_volumes(event, signed.intent.object_id, signed.account_id)
             self._architectures.check_recovery(event, view.addressee(event, signed.intent.object_id))
+            check_keeps_others_data(self._local, event, signed.intent.object_id)
             check_service_recovery(self._local, event, signed.intent.object_id)
             if isinstance(event, AppEvent):
                 self._check_app(event, signed.account_id)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from formation.api.node import LIST_ACCOUNTS, LIST_NODES, SUBMIT_INTENT, Accepted, ShownNode
 from formation.api.records import AccountRecordJson
 from formation.api.vms import GET_VM, LIST_VMS, STORE_SECRETS, Kept, ShownVm
 from formation.core.errors import DecodeError, UsageError
-from formation.core.event import parse_event
 from formation.core.intent import parse_intent
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
 from formation.net.dns.zone import Zone
@@ -16,9 +13,7 @@ from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteReques
 from formation.node.queries.local import LocalNode
 from formation.node.queries.members import show_node
 from formation.node.queries.vms import VmViews
-from formation.node.sharing.containers import check_keeps_others_data
 from formation.node.submit import IntentSubmitter
-from formation.releases import Capability
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.secrets import SecretStore
 
@@ -91,11 +86,6 @@ class RecordsApi:
           QuorumError: the intent was stored, but no quorum confirmed it in time.
           UnavailableError: this node cannot write and cannot reach a voter.
         """
-        if request.is_own_client and not Capability.APP_VMS.is_in(request.client_version):
-            # The submitter reports a malformed intent.
-            with suppress(DecodeError):
-                intent = parse_intent(request.body).intent
-                check_keeps_others_data(self._local, parse_event(intent.verb, intent.body), intent.object_id)
         accepted = await self._submitter.submit(request.body)
         if request.is_local:
             await self._local.household.note_use(parse_intent(request.body).account_id)

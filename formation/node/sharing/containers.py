@@ -42,7 +42,7 @@ def check_app_vm_follows(local: LocalNode, vm: VmRecord, event: VmDesired, accou
 
 
 def check_keeps_others_data(local: LocalNode, event: Event, vm_id: str) -> None:
-    """Reject an older client's request for a container that would cost other services data. That client cannot warn of it."""
+    """Reject a request that names one container, but would cost other services data."""
     if (vm := local.state.view.vm(vm_id)) is None or not vm.spec.runs_in:
         return
     app_vm = local.enclosing_vm(vm).spec

@@ -232,12 +232,12 @@ async def test_the_guests_own_tools_need_a_role_on_the_app_vm(tmp_path):
         assert (await first_frame(BUSYBOX)).kind is not Kind.FAULT
 
 
-async def test_an_older_client_cannot_discard_another_services_data(tmp_path):
+async def test_a_request_for_one_service_cannot_discard_another_services_data(tmp_path):
     async with cluster(tmp_path) as shop:
         _, db, _ = await shop.deploy(copies=CopyPolicy(count=0))
 
         async def send(event):
-            return await shop.client().post("/v1/intents", shop.sign(event, db).signed.raw, formation_version="0.3.0")
+            return await shop.client().post("/v1/intents", shop.sign(event, db).signed.raw)
 
         assert b"of volume other" in (await send(desire_of(await shop.vm(db), "running", restore="one"))).body
         assert b"of volume other" in (await send(VmCopiesSet(policy=CopyPolicy(count=0, daily=1)))).body
