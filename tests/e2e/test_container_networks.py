@@ -70,7 +70,9 @@ class Shop:
         self.formation("up", "-f", str(self.file), timeout_s=2 * PATIENCE_S)
 
     def sh(self, vm: str, script: str) -> str:
-        return self.formation("vm", "exec", vm, "--", "sh", "-c", f"{script} 2>&1", status=None).stdout.strip()
+        result = self.formation("vm", "exec", vm, "--", "sh", "-c", f"{script} 2>&1", status=None)
+        assert "error" not in result.stderr.lower(), result.stderr
+        return result.stdout.strip()
 
     def seen_by(self, target: str, *, source: str) -> str:
         return self.sh(source, f"nc -w 3 {target} 80").removeprefix("::ffff:")
@@ -188,7 +190,7 @@ def test_containers_are_reached_after_a_sleep_and_a_migration(tmp_path: Path, me
 def test_the_mesh_treats_each_container_as_a_vm(tmp_path: Path) -> None:
     """That holds for another node's VM, for rules about single ports, for the ingress, and for a stand-in."""
     with built_shop(tmp_path, mesh="auto", node_count=2) as shop:
-        shop.options["only_on"] = ["n2"]
+        shop.options = {"require": {"node": "n2"}}
         shop.services["proxy"] = {"networks": ["back"], "entrypoint": ["sh", "-c", PROXY], "expose": [8000]}
         shop.services["proxy"]["x-formation"] = {"hostname": "shop.example", "port": 8000}
         del shop.services["api"]
