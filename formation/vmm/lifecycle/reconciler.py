@@ -18,11 +18,11 @@ from formation.core.files.reserve import is_out_of_space
 from formation.core.files.space import describe_disk
 from formation.core.model.workload.runs import RunOutcome
 from formation.vmm.lifecycle.admission import LowMemoryError
+from formation.vmm.lifecycle.app_vm import holding_containers
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.observer import GOAL_BY_DESIRED
 from formation.vmm.lifecycle.provisioner import InvalidRequestError
 from formation.vmm.lifecycle.reporter import ReportError
-from formation.vmm.lifecycle.steps.app_vm import holding_containers
 from formation.vmm.lifecycle.steps.runner import StepRunner
 from formation.vmm.lifecycle.trials import Trials
 from formation.vmm.machine.restart import Cause

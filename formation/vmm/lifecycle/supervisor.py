@@ -24,6 +24,7 @@ from formation.vmm.eviction import shall_run
 from formation.vmm.guest.exit_reason import TIMED_OUT, ServiceExit, printable
 from formation.vmm.hypervisor.interface import BootedVm, lacks_service
 from formation.vmm.hypervisor.sleeping import SleepingVm
+from formation.vmm.lifecycle.app_vm import watch_containers
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.health_monitor import watch_health
 from formation.vmm.lifecycle.ipv4_monitor import watch_ipv4
@@ -31,7 +32,6 @@ from formation.vmm.lifecycle.jobs import JobRunner
 from formation.vmm.lifecycle.maintenance import watch_use
 from formation.vmm.lifecycle.observer import is_outdated
 from formation.vmm.lifecycle.problem_monitor import watch_problems
-from formation.vmm.lifecycle.steps.app_vm import watch_containers
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import Booting, End, Running, Service
 from formation.vmm.machine.status import adopted_service

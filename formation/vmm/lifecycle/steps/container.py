@@ -23,10 +23,10 @@ from formation.vmm.containers.handle import Container
 from formation.vmm.containers.note import UNKNOWN_RECIPE, note_of
 from formation.vmm.devices.boot_request import guest_config
 from formation.vmm.eviction import shall_run
+from formation.vmm.lifecycle.app_vm import usable_volumes
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.observer import is_outdated
 from formation.vmm.lifecycle.reporter import status_fields
-from formation.vmm.lifecycle.steps.app_vm import usable_volumes
 from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End

@@ -19,13 +19,13 @@ from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.admission import BAR_LIFTED
 from formation.vmm.lifecycle.context import LifecycleContext
-from formation.vmm.lifecycle.dependency_gate import DependencyGate, is_gated
 from formation.vmm.lifecycle.disk_restore import DiskRestore
 from formation.vmm.lifecycle.jobs import JobRunner
 from formation.vmm.lifecycle.provisioner import Provisioner
 from formation.vmm.lifecycle.reporter import status_fields
 from formation.vmm.lifecycle.sleeper import Sleeper
 from formation.vmm.lifecycle.steps.container import ContainerSteps
+from formation.vmm.lifecycle.steps.dependency_gate import DependencyGate, is_gated
 from formation.vmm.lifecycle.steps.handover import Handover
 from formation.vmm.lifecycle.steps.restarts import Restarts
 from formation.vmm.lifecycle.steps.stopping import Stopper

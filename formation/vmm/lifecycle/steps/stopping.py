@@ -13,11 +13,11 @@ from formation.core.model.workload.reasons import SPARE_REASON
 from formation.core.spec import VmRecord
 from formation.state.change_feed import Level
 from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.lifecycle.app_vm import stop_containers
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.jobs import JobRunner
 from formation.vmm.lifecycle.observer import is_restore_pending
 from formation.vmm.lifecycle.reporter import status_fields
-from formation.vmm.lifecycle.steps.app_vm import stop_containers
 from formation.vmm.lifecycle.traffic import DRAIN_S_MAX, SHORT_DRAIN_S_MAX
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End, Failing
