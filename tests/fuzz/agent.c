@@ -63,6 +63,13 @@ void apply_limits(void) {}
 
 void own_private_files(uid_t user, gid_t group) {}
 
+/* The agent is that of a plain guest. */
+bool is_about_to_join(void) { return false; }
+bool is_forked_for_crun(void) { return false; }
+void fork_temporary_container(void) { abort(); }
+bool join_container(bool is_privileged) { abort(); }
+void execute_with_crun(const struct identity *who, const struct command *command) { abort(); }
+
 /* Copy the payload: inside the agent's large buffer, no sanitizer would detect a read past the frame. */
 static void begin_with_copy(char *data, size_t size) { begin_program(memcpy(malloc(size), data, size), size); }
 
@@ -71,6 +78,8 @@ static void begin_with_copy(char *data, size_t size) { begin_program(memcpy(mall
 #define refresh_guest(...) 0
 #define request_backlog_scan() 0
 #define keep_backlogs() 0
+/* A slot keeps its input buffer from one input to the next. */
+#undef malloc
 #include <host/agent.c>
 #include <host/port.c>
 #include <host/programs.c>
