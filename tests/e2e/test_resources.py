@@ -89,10 +89,11 @@ def test_an_unused_page_cache_returns_to_the_host(app):
 
 
 def test_the_service_that_is_furthest_above_its_reservation_is_killed(app):
-    app.run("other", "dd if=/dev/zero of=/scratch/kept bs=1M count=540")
+    app.run("other", "dd if=/dev/zero of=/scratch/kept bs=1M count=480")
     pids = [app.pid(name) for name in ("hog", "other", "tenth")]
     app.run("tenth", "dd if=/dev/zero of=/scratch/kept bs=1M count=150")
-    app.run("hog", "echo 640 >/dev/shm/take")
+    # Well below the ceiling, or the guest's kernel could kill it before the node does.
+    app.run("hog", "echo 580 >/dev/shm/take")
     wait_for(lambda: "its largest process was killed" in app.shown("hog")["reason"], what="a kill", timeout_s=PATIENCE_S)
     app.await_memory("hog", lambda mib: mib < 250, "its memory has returned")
     assert "ran out of memory" in app.formation("logs", "shop-hog").stdout
