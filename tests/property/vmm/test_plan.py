@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from formation.vmm.machine.steps import Step
-from formation.vmm.plan import Goal, Observed, ReportedStatus, next_step
+from formation.vmm.plan import AppVmState, Goal, Observed, ReportedStatus, next_step
 from tests.unit.vmm.machine.forecast import OPEN_STEPS, apply_step, plan
 
 
@@ -24,7 +24,7 @@ def possible(seen: Observed) -> Observed:
     )
 
 
-_values = {"failure": st.sampled_from(["", "why"]), "said": st.sampled_from(ReportedStatus)}
+_values = {"app_vm": st.none(), "failure": st.sampled_from(["", "why"]), "said": st.sampled_from(ReportedStatus)}
 observations = st.builds(Observed, **{each.name: _values.get(each.name, st.booleans()) for each in fields(Observed)}).map(
     possible
 )
@@ -101,3 +101,11 @@ def test_process_from_before_a_restart_is_adopted_first(goal: Goal, observed: Ob
     steps = plan(goal, observed)
     assert (Step.ADOPT in steps) == observed.must_adopt
     assert Step.ADOPT not in steps[1:]
+
+
+@given(goals, observations)
+def test_a_container_follows_the_plan_of_a_vm_but_is_never_claimed(goal: Goal, observed: Observed) -> None:
+    awake = replace(observed, is_asleep=False, must_sleep=False)
+    step = next_step(goal, awake)
+    assert next_step(goal, replace(awake, app_vm=AppVmState.REACHABLE)) is (None if step is Step.CLAIM else step)
+    assert next_step(goal, replace(awake, app_vm=AppVmState.BUSY)) not in (Step.CLAIM, Step.STOP, Step.KILL, Step.SHUT_DOWN)
