@@ -31,7 +31,7 @@ def apply_step(observed: Observed, step: Step) -> Observed:
         case Step.REAP:
             return replace(observed, must_reap=False)
         case Step.REPORT_STARTING:
-            return replace(observed, is_status_stale=False)
+            return replace(observed, said=ReportedStatus.UNDER_WAY, is_status_stale=False)
         case Step.ADMIT:
             return replace(observed, is_admitted=True)
         case Step.REPORT_BARRED:
