@@ -1,4 +1,4 @@
-"""`GuestContainers` with a guest that misbehaves. `tests/unit/vmm/containers` runs the real programs."""
+"""`GuestContainers` with a guest that misbehaves. `containers/` runs the real programs."""
 
 from contextlib import asynccontextmanager
 

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from formation.core.clock import SystemClock
-from formation.core.linux.syscalls import OwnedFd
+from formation.core.linux.syscalls import OwnedFd, pidfd_open
 from formation.core.spec import PortMap
 from formation.net.lease import Forward
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
@@ -49,7 +49,7 @@ class QemuAtTheTap(QemuHypervisor):
 
 async def check_added_port(helper: int) -> None:
     """The node can still add and remove a port, and either may be repeated."""
-    with OwnedFd(os.pidfd_open(helper)) as pidfd:
+    with OwnedFd(pidfd_open(helper)) as pidfd:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             forward = Forward(address="127.0.0.1", port=PortMap(80, "tcp", taken.getsockname()[1]))
             assert not set_forward([pidfd], forward, True)

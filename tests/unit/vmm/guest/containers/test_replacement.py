@@ -4,7 +4,7 @@ import pytest
 import structlog
 
 from formation.vmm.hypervisor.hardware import layer_serial_of
-from tests.unit.vmm.containers.app_vm import app_vm, mount, options
+from tests.unit.vmm.guest.containers.app_vm import app_vm, mount, options
 from tests.unit.vmm.real_guest.test_changes import ask, pytestmark  # noqa: F401
 
 log = structlog.get_logger(__name__)

@@ -14,7 +14,7 @@ from formation.core.model.workload.private import PrivateFile
 from formation.pack.guest import console_line_program
 from formation.vmm.guest import health
 from formation.vmm.guest.freeze import Freezer
-from tests.unit.vmm.containers.app_vm import IDLE, app_vm, mount, options
+from tests.unit.vmm.guest.containers.app_vm import IDLE, app_vm, mount, options
 from tests.unit.vmm.real_guest.test_changes import ask, pytestmark, until  # noqa: F401
 
 RESTRICTIONS = "echo $(awk '/^(CapEff|NoNewPrivs|Seccomp):/ { print $2 }' /proc/self/status) $(cat /proc/self/personality)"

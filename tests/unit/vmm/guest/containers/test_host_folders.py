@@ -8,7 +8,7 @@ import trio
 
 from formation.core.share import folder_share_name
 from formation.vmm.hypervisor.hardware import Share
-from tests.unit.vmm.containers.app_vm import app_vm
+from tests.unit.vmm.guest.containers.app_vm import app_vm
 from tests.unit.vmm.real_guest.test_changes import ask
 from tests.unit.vmm.real_guest.test_folders import ROOT, check_events, public_path, pytestmark  # noqa: F401
 
@@ -18,7 +18,7 @@ async def test_a_container_watches_host_folders(tmp_path, public_path):  # noqa:
     data, photos = public_path / "data", public_path / "photos"
     data.mkdir()
     photos.mkdir()
-    source = Path(__file__).parents[1] / "real_guest" / "folder_probe.c"
+    source = Path(__file__).parents[2] / "real_guest" / "folder_probe.c"
     await trio.run_process(["musl-gcc", "-static", "-o", photos / "probe", source], stderr=subprocess.DEVNULL)
     shares = tuple(Share(name=folder_share_name(path), path=path, is_read_only=False, owners=ROOT) for path in (data, photos))
     async with app_vm(tmp_path, shares=shares) as app:
