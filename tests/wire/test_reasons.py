@@ -20,6 +20,7 @@ GOLDEN = {
     "the service could not be started: no memory or too many processes": Reason.SERVICE_ENDED,
     "crash loop: the service ended with status 3": Reason.CRASH_LOOP,
     "out of memory: the kernel killed the process worker": Reason.WORKER_KILLED,
+    "a post_start hook ended with status 1": Reason.HOOK_FAILED,
     "the service does not listen on its exposed port 80": Reason.NOT_LISTENING,
     "the service is not healthy yet: status 1": Reason.STARTING,
     "the health check failed 3 times: status 1": Reason.UNHEALTHY,

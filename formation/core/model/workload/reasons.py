@@ -41,6 +41,7 @@ class Reason(Enum):
     CRASH_LOOP = auto()
     WORKER_KILLED = auto()
     """The guest ran out of memory, and killed a process other than the service's main one."""
+    HOOK_FAILED = auto()
     NOT_LISTENING = auto()
     STARTING = auto()
     """The health check has not passed yet, and has retries left."""
@@ -62,19 +63,20 @@ class Reason(Enum):
 
     @property
     def is_failing(self) -> bool:
-        """Whether a guest runs, but its service keeps ending or is unhealthy."""
-        return self in (Reason.SERVICE_ENDED, Reason.CRASH_LOOP, Reason.UNHEALTHY)
+        """Whether a guest runs, but its service keeps ending, has a failed hook or is unhealthy."""
+        return self in (Reason.SERVICE_ENDED, Reason.CRASH_LOOP, Reason.HOOK_FAILED, Reason.UNHEALTHY)
 
     @property
     def is_guest_report(self) -> bool:
         """Whether the guest has reported this, and will withdraw it."""
-        return self in (Reason.SERVICE_ENDED, Reason.CRASH_LOOP, Reason.WORKER_KILLED, Reason.NOT_LISTENING)
+        return self in (Reason.SERVICE_ENDED, Reason.CRASH_LOOP, Reason.WORKER_KILLED, Reason.HOOK_FAILED, Reason.NOT_LISTENING)
 
 
 _PREFIXES: dict[Reason, str | tuple[str, ...]] = {
     Reason.SERVICE_ENDED: ("the service ended", "the service ran out of memory", "the service could not be started"),
     Reason.CRASH_LOOP: "crash loop: ",
     Reason.WORKER_KILLED: "out of memory: ",
+    Reason.HOOK_FAILED: "a post_start hook ended",
     Reason.NOT_LISTENING: "the service does not listen ",
     Reason.STARTING: NOT_HEALTHY_YET,
     Reason.UNHEALTHY: CHECK_FAILED,
