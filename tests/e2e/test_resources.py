@@ -88,12 +88,13 @@ def test_an_unused_page_cache_returns_to_the_host(app):
     assert app.run("other", "wc -c </file").strip() == str(150 << 20)
 
 
-def test_the_service_that_is_furthest_above_its_reservation_is_killed(app):
-    app.run("other", "dd if=/dev/zero of=/scratch/kept bs=1M count=480")
+@pytest.mark.parametrize(("other_mib", "hog_mib"), [(480, 580), pytest.param(540, 640, marks=pytest.mark.deep("guests"))])
+def test_the_service_that_is_furthest_above_its_reservation_is_killed(app, other_mib, hog_mib):
+    """The larger hog is at its ceiling, where the guest's own out-of-memory killer competes with the node."""
+    app.run("other", f"dd if=/dev/zero of=/scratch/kept bs=1M count={other_mib}")
     pids = [app.pid(name) for name in ("hog", "other", "tenth")]
     app.run("tenth", "dd if=/dev/zero of=/scratch/kept bs=1M count=150")
-    # Well below the ceiling, or the guest's kernel could kill it before the node does.
-    app.run("hog", "echo 580 >/dev/shm/take")
+    app.run("hog", f"echo {hog_mib} >/dev/shm/take")
     wait_for(lambda: "its largest process was killed" in app.shown("hog")["reason"], what="a kill", timeout_s=PATIENCE_S)
     app.await_memory("hog", lambda mib: mib < 250, "its memory has returned")
     assert "ran out of memory" in app.formation("logs", "shop-hog").stdout
