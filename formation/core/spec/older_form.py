@@ -1,0 +1,84 @@
+"""The form in which clients before version 0.4.0 hold an app VM or a container. Pure.
+
+Those clients reject unknown fields, but they repeat earlier releases. So the new fields travel in two that they copy unchanged.
+
+| field | older form |
+|---|---|
+| `is_app_vm`, `runs_in` | the required label `APP_VM_LABEL`, whose value is the app VM's name |
+| `guest.container` | JSON in the variable `OPTIONS_VARIABLE`, unless it has the defaults |
+
+No node has that label. An older planner therefore replaces a VM that is to become a container, and a cluster that does not
+know this form never starts such a service without its data.
+"""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from formation.core.app import ServiceRelease
+from formation.core.errors import UsageError
+from formation.core.model.workload.container import ContainerOptions
+from formation.core.model.workload.guest import GuestOptions
+from formation.core.spec.records import Definition, VmSpec
+
+APP_VM_LABEL = "formation-app-vm"
+OPTIONS_VARIABLE = "FORMATION_CONTAINER_OPTIONS"
+
+_Defined = TypeVar("_Defined", VmSpec, Definition)
+
+
+def to_older_form(spec: VmSpec) -> VmSpec:
+    """Return a spec in the older form. That of a plain VM stays as it is."""
+    if not (spec.is_app_vm or spec.runs_in):
+        return spec
+    app_vm_name = spec.runs_in or spec.name
+    previous = spec.previous and _marked(spec.previous, app_vm_name)
+    return replace(_marked(spec, app_vm_name), previous=previous, is_app_vm=UNSET, runs_in=UNSET, runs_in_id=UNSET)
+
+
+def from_older_form(spec: VmSpec) -> VmSpec:
+    """Undo `to_older_form` for a release or a request, except for `runs_in_id`. Raises `UsageError`."""
+    if not (app_vm_name := spec.require.get(APP_VM_LABEL)):
+        return spec
+    spec = unmarked(spec, is_container=app_vm_name != spec.name)
+    # An older client gives a stand-in the default failover.
+    return replace(spec, is_app_vm=True) if app_vm_name == spec.name else replace(spec, runs_in=app_vm_name, failover_s=0)
+
+
+def to_older_service(service: ServiceRelease) -> ServiceRelease:
+    """Return a service of a release in the older form."""
+    spec, guest = service.spec, service.spec.guest or GuestOptions()
+    # An older planner takes every mount for a file server's, and would start a second database on the same files.
+    is_exclusive = guest.container and (guest.writes_to_shared or guest.container.network_of)
+    may_start_first = service.may_start_first and not is_exclusive
+    return replace(service, spec=to_older_form(spec), may_start_first=may_start_first, required_vm=UNSET)
+
+
+def from_older_service(service: ServiceRelease) -> ServiceRelease:
+    """Return a service of a release with its spec in the present form. Raises `UsageError`."""
+    return replace(service, spec=from_older_form(service.spec))
+
+
+def unmarked(defined: _Defined, *, is_container: bool) -> _Defined:
+    """Return a definition without the label and the variable, and with a container's options. Raises `UsageError`."""
+    env, require, guest = dict(defined.env), dict(defined.require), defined.guest
+    del require[APP_VM_LABEL]
+    if is_container:
+        try:
+            options = msgspec.json.decode(env.pop(OPTIONS_VARIABLE, "{}"), type=ContainerOptions)
+        except msgspec.DecodeError as exc:
+            raise UsageError(f"env: {OPTIONS_VARIABLE} is invalid", hint="leave that variable as the node has set it") from exc
+        guest = replace(guest or GuestOptions(), container=options)
+    return replace(defined, env=env, require=require, guest=guest)
+
+
+def _marked(defined: _Defined, app_vm_name: str) -> _Defined:
+    env, guest = defined.env, defined.guest
+    if guest and guest.container not in (UNSET, ContainerOptions()):
+        env = env | {OPTIONS_VARIABLE: msgspec.json.encode(guest.container, order="deterministic").decode()}
+    require = defined.require | {APP_VM_LABEL: app_vm_name}
+    return replace(defined, env=env, require=require, guest=guest and replace(guest, container=UNSET))
