@@ -47,7 +47,7 @@ class ShownVolume(TypedDict):
     created_ms: int
     vm_id: str
     vm: str
-    """The name of the VM to which it is attached, or of the only container that mounts it. `vm_id` is then its app VM."""
+    """The name of the VM to which it is attached, or of the only container that mounts it. `vm_id` is the same one."""
     path: str
     is_read_only: bool
     node_id: str
@@ -70,6 +70,13 @@ class ShownVolume(TypedDict):
     """The architecture to which a named volume's data binds its VMs. Absent: it has no data."""
     services: NotRequired[list[VolumeUser]]
     """Present if it is attached to an app VM."""
+    app_vm_id: NotRequired[str]
+    """That VM."""
+
+
+def holder_id(volume: ShownVolume) -> str:
+    """Return the id of the VM that has a volume as one of its disks; empty if it is detached."""
+    return volume.get("app_vm_id", volume["vm_id"])
 
 
 LIST_VOLUMES = Operation("GET", "/v1/volumes", list[ShownVolume])

@@ -33,7 +33,7 @@ from formation.core.ids import NetworkId, NodeId
 from formation.core.spec import LOCAL_MESH_LABELS, MeshEnd, NodeRecord, VmRecord
 from formation.net.config.acl import Networks
 from formation.net.config.deleted_vms import DeletedVms
-from formation.net.config.external_peers import Devices, as_vm
+from formation.net.config.external_peers import Devices, record_of_device
 from formation.net.config.fabric import Fabric
 from formation.net.config.firewall import Grant, local_taps, tap_of
 from formation.net.config.ipam import name_server_address, node_address, vm_address_text, vm_prefix
@@ -402,7 +402,7 @@ class MeshService:
         published, grants = self.published(local_taps(self._attached, self.vms() if self._attached else ())), self.grants()
         # A node without VMs, devices or ingress backends does not need to read the cluster's VMs.
         if self._attached or devices or published or grants or self._deleted.has_ingress_ports:
-            vms = (*self.vms(), *map(as_vm, self.networks.devices()))
+            vms = (*self.vms(), *map(record_of_device, self.networks.devices()))
         else:
             vms, self._deleted = (), DeletedVms()
         node_ids = (self.node_id, *(node.node_id for node in nodes))

@@ -50,7 +50,7 @@ from formation.node.queries.compatibility import ArchitectureChecks, check_servi
 from formation.node.queries.local import LocalNode
 from formation.node.queries.storage import blocking_disk
 from formation.node.queries.vms import VmViews
-from formation.node.sharing.containers import check_app_vm_follows, check_keeps_others_data, check_new_member, check_release
+from formation.node.sharing.containers import check_app_vm_follows, check_keeps_others_data, check_new_member
 from formation.node.sharing.early_checks import check_start, check_transfer
 from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
@@ -211,9 +211,10 @@ class IntentSubmitter:
                 hint="set maintenance_generation = generation and desired = running",
             )
         view = self._state.view
+        event = view.translated(event, signed.intent.object_id, signed.account_id)
         if not self._state.has_acted(signed):
-            view.check_volumes(event, signed.intent.object_id, signed.account_id)
-            self._architectures.check_recovery(event, view.addressee(event, signed.intent.object_id))
+            for object_id, part in view.parts_of(event, signed.intent.object_id).items():
+                self._check_part(part, object_id, signed.account_id)
             check_keeps_others_data(self._local, event, signed.intent.object_id)
             check_service_recovery(self._local, event, signed.intent.object_id)
             if isinstance(event, AppEvent):
@@ -224,8 +225,6 @@ class IntentSubmitter:
                 check_app_vm_follows(self._local, vm, event, signed.account_id)
             if vm is not None and isinstance(event, VmDesired) and vm.owner == signed.account_id:
                 self._check_verb(vm, event)
-            if vm is not None and isinstance(event, VmChange) and not self._state.has_acted(signed):
-                self._check_parts(vm, event)
             if vm is not None and isinstance(event, OwnershipTransferred) and event.to == signed.account_id:
                 # If two of an account's VMs had the same name, the name would resolve to the older one.
                 hint = f"rename your own VM first: formation vm rename {vm.spec.name} NAME"
@@ -263,7 +262,6 @@ class IntentSubmitter:
                 check_content(event.content)
             except DecodeError as exc:
                 raise UsageError(exc.message, hint=CLIENT_VERSION_HINT) from exc
-            check_release(self._local, event, owner)
 
     def _check_verb(self, vm: VmRecord, event: VmDesired) -> None:
         """Reject a start, stop or pause that is invalid in the VM's phase. A resubmitted intent passes, since it
@@ -302,14 +300,13 @@ class IntentSubmitter:
                 hint=f"formation vm wait {vm.spec.name}",
             )
 
-    def _check_parts(self, vm: VmRecord, event: VmChange) -> None:
-        """Check a change for each record that it reaches. That of a container may be meant for its app VM, or for both."""
-        forwarding = self._state.replica.state.forwarding
-        outer, inner = forwarding.divide(event, vm.vm_id) if forwarding.app_vm_id(vm.vm_id) else (None, event)
-        if isinstance(inner, VmChange):
-            self._check_change(vm, inner)
-        if isinstance(outer, VmChange):
-            self._check_change(self._local.enclosing_vm(vm), outer)
+    def _check_part(self, event: Event, object_id: str, account: str) -> None:
+        """Check what an intent asks of one object."""
+        view = self._state.view
+        view.check_volumes(event, object_id, account)
+        self._architectures.check_recovery(event, object_id)
+        if isinstance(event, VmChange) and (vm := view.vm(object_id)) is not None:
+            self._check_change(vm, event)
 
     def _check_change(self, vm: VmRecord, event: VmChange) -> None:
         """Reject a change that consensus would void, or that exceeds the capacity of the VM's node."""

@@ -48,7 +48,6 @@ from formation.state.crdt import Fields, follows
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.apply import State
 from formation.state.machine.claims import Lease
-from formation.state.machine.containers.requests import WHOLE_VM_EVENTS
 from formation.state.machine.jobs import read_job
 from formation.state.machine.members.features import UNRECORDED_LEVEL, UPGRADE_HINT, needs_version
 from formation.state.machine.members.invitations import Invitation
@@ -136,9 +135,20 @@ class View:
         """Return these ids and those of their containers, whose records change with their app VM's."""
         return {each for vm_id in vm_ids for each in (vm_id, *container_ids_of(self._state.final_cell(RecordKind.VM, vm_id)))}
 
-    def addressee(self, event: Event, vm_id: str) -> str:
-        """Return the id of the record that an event changes. For a container, that may be its app VM."""
-        return (isinstance(event, WHOLE_VM_EVENTS) and self._state.forwarding.app_vm_id(vm_id)) or vm_id
+    def translated(self, event: Event, object_id: str, account: str) -> Event:
+        """Return an account's event as the state machine would read it now. Raises `FormationError`."""
+        return self._state.translation.of_event(event, object_id, account)
+
+    def parts_of(self, event: Event, object_id: str) -> dict[str, Event]:
+        """Return what an account's event asks of each object, by id. Raises `FormationError` if it would be void.
+
+        An event for a container may be meant for its app VM, or for both.
+        """
+        forwarding = self._state.forwarding
+        if not (app_vm_id := forwarding.app_vm_id(object_id)):
+            return {object_id: event}
+        outer, inner = forwarding.divide(event, object_id)
+        return {vm_id: part for vm_id, part in ((object_id, inner), (app_vm_id, outer)) if part is not None}
 
     def vm_is_deleted(self, vm_id: str, level: Level = Level.CERTIFIED) -> bool:
         """Whether the VM is deleted. Stays true until its lease holder reports it gone."""
@@ -305,12 +315,9 @@ class View:
         return self._state.volume_rules.point_of(volume)
 
     def check_volumes(self, event: Event, object_id: str, account: str) -> None:
-        """Raise `FormationError` if the rules of named volumes would void an account's event now."""
-        forwarding = self._state.forwarding
-        if not (app_vm_id := forwarding.app_vm_id(object_id)):
+        """Raise `FormationError` if the rules of named volumes would void an account's event now. A container has none."""
+        if not self._state.forwarding.app_vm_id(object_id):
             self._state.volume_rules.check(event, object_id, account)
-        elif (part := forwarding.divide(event, object_id).for_app_vm) is not None:
-            self._state.volume_rules.check(part, app_vm_id, account)
 
     def apps(self) -> tuple[AppRecord, ...]:
         """Return all apps from the final state, sorted by owner and name."""

@@ -9,7 +9,7 @@ from typing import Any, TypedDict
 
 from formation.api.vms import ShownVm
 from formation.client.vms.condition import app_of, health_of, is_failing, service_of, shown_state
-from formation.client.vms.containers import as_vm, is_app_vm
+from formation.client.vms.containers import is_app_vm, with_inherited
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.units import format_duration, format_endpoint
@@ -106,7 +106,7 @@ def summary_of(vm: ShownVm, *, now_ms: int) -> dict[str, Any]:
             for each in publishers
         ),
         "Publishers": publishers,
-        "Mounts": ",".join(volume["name"] for volume in as_vm(vm)["spec"].get("volumes") or ()),
+        "Mounts": ",".join(volume["name"] for volume in with_inherited(vm)["spec"].get("volumes") or ()),
         "Networks": ",".join(spec.get("networks") or ()),
         "Node": vm["node"],
         "Reason": vm["reason"],

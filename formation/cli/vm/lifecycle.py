@@ -27,7 +27,7 @@ from formation.cli.vm.group import group
 from formation.cli.vm.placement import print_placement
 from formation.cli.vm.service import SERVICE_FIELDS, find_service, roll
 from formation.client.vms.condition import STARTING_PHASES, app_of, is_standby, label_of, schedule_of, shown_phase
-from formation.client.vms.containers import app_vm_name, as_vm, check_has_no_containers, is_app_vm
+from formation.client.vms.containers import app_vm_name, check_has_no_containers, is_app_vm, with_inherited
 from formation.core.errors import EXIT_PENDING, ConflictError
 from formation.core.model.workload.sleep import SLEEPING
 from formation.core.units import parse_duration_s
@@ -63,7 +63,7 @@ def list_vms(
     app: Annotated[str | None, typer.Option("--app", metavar="APP", help="List only the VMs of this app of yours.")] = None,
 ) -> None:
     """List the cluster's VMs."""
-    rows = sorted(map(as_vm, cli.client.fetch(LIST_VMS)), key=lambda vm: (label_of(vm), vm["vm_id"]))
+    rows = sorted(map(with_inherited, cli.client.fetch(LIST_VMS)), key=lambda vm: (label_of(vm), vm["vm_id"]))
     if app is not None:
         owner = own_id(cli)
         rows = [vm for vm in rows if app and app_of(vm) == app and vm["owner"] == owner]
@@ -228,7 +228,7 @@ def delete_vm(
             )
     status = 0
     for vm in found:
-        if not (no_wait or app_vm_name(vm)):
+        if not no_wait:
             take_last_point(
                 cli, vm, stop=partial(change_vm, cli, vm, "stopped", no_wait=False, timeout_s=timeout_s, is_silent=True)
             )
@@ -244,14 +244,13 @@ def delete_vm(
 
 def _say_what_is_kept(cli: Cli, vm: ShownVm, event: VmDeleted) -> None:
     if app_vm_name(vm):
-        if volumes := ", ".join(each["name"] for each in vm["spec"]["volumes"]):
-            cli.out.remark(f"Its volumes stay in {app_vm_name(vm)}: {volumes}")
-        return
-    if event.retains_disks and may_have_disks(vm):
+        if added := sorted({each["name"] for each in vm["spec"]["volumes"]}.difference(vm["spec"]["named_volumes"])):
+            cli.out.remark(f"These volumes stay in {app_vm_name(vm)}: {', '.join(added)}")
+    elif event.retains_disks and may_have_disks(vm):
         cli.out.remark(RETAINED_TEXT)
     if named_volumes := ", ".join(vm["spec"].get("named_volumes") or ()):
         cli.out.remark(f"Named volumes are kept: {named_volumes}")
-    if backups := outliving_text(vm):
+    if not app_vm_name(vm) and (backups := outliving_text(vm)):
         cli.out.remark(backups)
 
 

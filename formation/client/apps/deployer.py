@@ -333,7 +333,7 @@ class Deployer:
         for network in self.session.networks():
             if any(each["target"] == vm.record.vm_id for each in network.get("aliases", ())):
                 self.session.put(Aliases(Network(self.session.owner, network["name"]), vm.record.vm_id).key, None)
-        self.session.submit(VmDeleted(), vm.record.vm_id)
+        self.session.submit(VmDeleted(keeps_volumes=bool(vm.spec.runs_in) or UNSET), vm.record.vm_id)
         self.report("done", service_of(vm.spec), f"deleted {name}", since_s=started_s)
 
     def _remove_network(self, name: str) -> None:

@@ -14,7 +14,7 @@ from formation.api.backups import GET_BACKUPS
 from formation.api.network import LIST_NETWORKS, ShownNetwork
 from formation.api.node import LIST_NODES, ShownNode
 from formation.api.vms import LIST_VMS, ShownVm
-from formation.api.volumes import LIST_VOLUMES, ShownVolume
+from formation.api.volumes import LIST_VOLUMES, ShownVolume, holder_id
 from formation.client.apps.planning.observed import Observed, ObservedRoute, ObservedVm, ObservedVolume
 from formation.client.apps.records import get_app
 from formation.client.apps.urls import node_ports
@@ -71,8 +71,9 @@ class Session(Account):
         return {row["spec"]["name"]: _vm_of(row) for row in self.api.fetch(LIST_VMS) if row["owner"] == self.owner}
 
     def volumes(self) -> list[ShownVolume]:
-        """Return the API's records of the account's named volumes."""
-        return [row for row in self.api.fetch(LIST_VOLUMES) if row["owner"] == self.owner and row["is_named"]]
+        """Return the API's records of the account's named volumes. Their `vm_id` is never that of a container."""
+        own = (row for row in self.api.fetch(LIST_VOLUMES) if row["owner"] == self.owner and row["is_named"])
+        return [row | {"vm_id": holder_id(row)} for row in own]
 
     def _is_imported(self, volume: ShownVolume) -> bool:
         """An import's temporary VM leaves the newest point of a detached volume."""

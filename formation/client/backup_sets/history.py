@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from formation.api.backups import ShownBackups, ShownPoint
 from formation.api.vms import ShownVm
-from formation.api.volumes import ShownVolume
+from formation.api.volumes import ShownVolume, holder_id
 from formation.client.backup_sets.lookup import pick_point, pick_set, stored_id
 from formation.core.errors import NotFoundError
 
@@ -106,7 +106,7 @@ class Catalog:
         # The names also find a volume that was removed and created again, and sets from below feature level 0.4.0.
         if backups["name"] == vm["spec"]["name"] and _disks(backups) & named_volumes_of(vm):
             return True
-        own = (each for each in self.volumes if each["vm_id"] == vm["vm_id"] or each["vm"] == vm["spec"]["name"])
+        own = (each for each in self.volumes if vm["vm_id"] in (each["vm_id"], holder_id(each)))
         return "app_vm" not in backups and _had(backups, {each["volume_id"] for each in own})
 
     def _named_disks(self, backups: ShownBackups) -> set[str]:

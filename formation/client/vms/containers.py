@@ -20,7 +20,7 @@ def app_vm_name(vm: ShownVm) -> str:
     return vm["app_vm"]["name"] if "app_vm" in vm else ""
 
 
-def as_vm(vm: ShownVm) -> ShownVm:
+def with_inherited(vm: ShownVm) -> ShownVm:
     """Return a container's record with the volumes, snapshots and policies that it has through its app VM."""
     if (app_vm := vm.get("app_vm")) is None:
         return vm

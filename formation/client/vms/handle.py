@@ -20,7 +20,7 @@ from formation.client.intents import Account
 from formation.client.session import run_program
 from formation.client.vm_request import desire_of
 from formation.client.vms import updates
-from formation.client.vms.containers import as_vm, check_has_no_containers, is_app_vm
+from formation.client.vms.containers import check_has_no_containers, is_app_vm, with_inherited
 from formation.client.vms.copy_policy import changed_copy_policy
 from formation.client.vms.jobs import RunOutput, await_job, await_start, job_status, run_request
 from formation.client.vms.private import change_secrets, named_secrets
@@ -341,7 +341,7 @@ class Vm(VmFacts):
 
 def vm_of(account: Account, record: ShownVm) -> Vm:
     """Wrap a VM's API record."""
-    return Vm(**vm_fields(as_vm(record)), _cloud=account)
+    return Vm(**vm_fields(with_inherited(record)), _cloud=account)
 
 
 def image_for(session: ImageSession, reference: str) -> ImageToRun:

@@ -13,6 +13,7 @@ from typing import Literal
 
 from formation.api.node import GET_STATUS, LIST_NODES
 from formation.api.vms import GET_VM, LIST_VMS, ShownVm
+from formation.api.volumes import holder_id
 from formation.client.backup_sets.resolver import Resolver, Source
 from formation.client.intents import network_id_of, sign_and_submit
 from formation.client.keystore import Signer
@@ -117,7 +118,7 @@ class StrandedRecovery:
         return [volume for volume in self._volumes.list() if volume.owner == self._signer.account_id]
 
     def _disks_of(self, vm_id: str) -> list[Volume]:
-        return [volume for volume in self._own_volumes() if volume.vm_id == vm_id and volume.state == "attached"]
+        return [volume for volume in self._own_volumes() if holder_id(volume.record) == vm_id and volume.state == "attached"]
 
     def _point_of(self, vm: ShownVm) -> Source | None:
         """A move leaves a point even of a VM without data, which must not then depend on that point."""

@@ -19,6 +19,7 @@ from formation.core.ids import check_digest, check_label
 from formation.core.model.ingress import why_not_published
 from formation.core.model.vm_networks import check_aliases
 from formation.core.spec import VOLUME_COUNT_MAX, VOLUME_NAME_LENGTH_MAX, check_vm_spec
+from formation.core.spec.older_form import from_older_service
 
 # With the names of its volumes, a release stays below the 64 KiB of an intent. A typical service takes about 250 bytes.
 PACKED_SIZE_MAX_BYTES = 48 * 1024
@@ -141,8 +142,9 @@ def unpack_content(packed: bytes, size_bytes: int) -> ReleaseContent:
         text = inflater.decompress(packed, size_bytes + 1)
         if len(text) != size_bytes or not inflater.eof or inflater.unused_data:
             raise DecodeError("the content of the release does not have the declared size")
-        return msgspec.json.decode(text, type=ReleaseContent)
-    except (zlib.error, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
+        content = msgspec.json.decode(text, type=ReleaseContent)
+        return msgspec.structs.replace(content, services=tuple(map(from_older_service, content.services)))
+    except (UsageError, zlib.error, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
         raise DecodeError(f"cannot decode the content of the release: {str(exc)[:120]}") from exc
 
 

@@ -161,6 +161,13 @@ class VmDeleted(Event, frozen=True, kw_only=True):
 
     retains_disks: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether the VM's node retains the disks and snapshots instead of deleting them."""
+    keeps_volumes: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the named volumes that only this container mounts stay in its app VM, as for a successor."""
+
+    @property
+    def container_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.keeps_volumes,)
 
     @property
     def later_fields(self) -> tuple[object, ...]:

@@ -106,10 +106,10 @@ class Program:
     has_socket: bool = False
     """Whether stdin and stdout are one TCP socket, as inetd-style servers expect."""
 
-    @property
-    def is_runtime_tool(self) -> bool:
-        """Whether the guest runs it outside the service's confinement, as it does for copying and SSH."""
-        return self.arguments[0].startswith("/run/formation/")
+
+def confined(arguments: tuple[str, ...]) -> tuple[str, ...]:
+    """Return a command that runs inside its container. The agent runs one outside if its path begins with `/run/formation/`."""
+    return (f"/{arguments[0]}", *arguments[1:]) if arguments[0].startswith("/run/formation/") else arguments
 
 
 def start_payload(program: Program) -> bytes:

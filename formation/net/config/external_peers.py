@@ -57,7 +57,7 @@ def device_id(device: Device) -> VmId:
 
 
 @lru_cache(maxsize=_KNOWN_COUNT)
-def as_vm(device: Device) -> VmRecord:
+def record_of_device(device: Device) -> VmRecord:
     """Represent a device as a VM that is placed on its gateway."""
     return VmRecord(
         vm_id=device_id(device),

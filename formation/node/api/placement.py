@@ -11,6 +11,7 @@ from formation.core.event import VmRequested, parse_event
 from formation.core.ids import vm_id_of
 from formation.core.intent import parse_intent
 from formation.core.spec import Cordon, Recovery, VmSpec, check_vm_spec
+from formation.core.spec.containers import as_own_vm
 from formation.node.cluster.advertise import Advertiser
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
 from formation.node.queries.local import LocalNode
@@ -72,12 +73,14 @@ class PlacementApi:
             event = parse_event(signed.intent.verb, signed.intent.body)
         except DecodeError as exc:
             raise UsageError(f"invalid intent: {exc.message}", hint="schemas/core.cddl defines the intent format") from exc
+        view = self._local.state.view
+        event = view.translated(event, "", signed.account_id)
         if not isinstance(event, VmRequested):
             raise UsageError(f"cannot preview a placement for a {event.verb} intent", hint="send a vm.requested intent")
-        spec = check_vm_spec(event.spec)
-        if spec.runs_in:
-            raise UsageError(f"{spec.name} has the placement of {spec.runs_in}", hint=f"formation vm why {spec.runs_in}")
-        return self._explained(vm_id_of(signed.digest), signed.account_id, spec)
+        vm_id, spec = vm_id_of(signed.digest), check_vm_spec(event.spec)
+        if (app_vm := view.vm(spec.runs_in_id or "")) is not None:
+            return self._explained(app_vm.vm_id, app_vm.owner, app_vm.spec) | {"vm_id": vm_id, "name": spec.name}
+        return self._explained(vm_id, signed.account_id, as_own_vm(spec) if spec.runs_in else spec)
 
     async def post_cordon(self, request: RouteRequest) -> CordonState:
         """Cordon, drain or reopen this node, and publish the change.

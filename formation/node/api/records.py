@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from formation.api.node import LIST_ACCOUNTS, LIST_NODES, SUBMIT_INTENT, Accepted, ShownNode
 from formation.api.records import AccountRecordJson
 from formation.api.vms import GET_VM, LIST_VMS, STORE_SECRETS, Kept, ShownVm
 from formation.core.errors import DecodeError, UsageError
 from formation.core.intent import parse_intent
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
+from formation.core.spec.older_form import to_older_form
 from formation.net.dns.zone import Zone
 from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
@@ -64,9 +67,11 @@ class RecordsApi:
 
     async def get_vms(self, request: RouteRequest) -> list[ShownVm]:
         """List the VMs of all accounts."""
+        records, views = self._local.state.view.vms(), self._vm_views
+        if request.needs_older_form:
+            return [views.show(each) | {"spec": msgspec.to_builtins(to_older_form(each.spec))} for each in records]
         # The planners of all releases compare this list with their files. They must not find a volume in two VMs.
-        show = self._vm_views.show if request.is_own_client else self._vm_views.show_as_vm
-        return [show(record) for record in self._local.state.view.vms()]
+        return list(map(views.show if request.is_own_client else views.show_as_vm, records))
 
     async def get_vm(self, request: RouteRequest) -> ShownVm:
         """Get a VM, with the names that other VMs can use for it.

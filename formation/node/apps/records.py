@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from formation.api.apps import GET_APP, LIST_APPS, ShownApp
 from formation.api.records import AppRecordJson
 from formation.core.app import AppRecord
 from formation.core.errors import ConflictError, NotFoundError
+from formation.core.spec.older_form import to_older_service
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
 
@@ -27,7 +29,7 @@ class AppRecords:
 
     async def get_apps(self, request: RouteRequest) -> list[ShownApp]:
         """List the apps of one account or of all, with their releases."""
-        return [_shown(app) for app in self._of_owner(request)]
+        return [_shown(app, request) for app in self._of_owner(request)]
 
     async def get_app(self, request: RouteRequest) -> ShownApp:
         """Get an app with its releases.
@@ -42,12 +44,15 @@ class AppRecords:
             raise NotFoundError(f"there is no app named {name[:64]!r}", hint="formation app list")
         if len(found) > 1:
             raise ConflictError(f"{len(found)} accounts have an app named {name!r}", hint="add ?owner=ACCOUNT_ID")
-        return _shown(found[0])
+        return _shown(found[0], request)
 
     def _of_owner(self, request: RouteRequest) -> list[AppRecord]:
         return [app for app in self._local.state.view.apps() if request.query.get("owner", "") in ("", app.owner)]
 
 
-def _shown(app: AppRecord) -> ShownApp:
+def _shown(app: AppRecord, request: RouteRequest) -> ShownApp:
+    if request.needs_older_form:
+        releases = (replace(each, services=tuple(map(to_older_service, each.services))) for each in app.releases)
+        app = replace(app, releases=tuple(releases))
     record: AppRecordJson = msgspec.to_builtins(app)
     return {**record, "app_id": f"{app.owner}/{app.name}"}

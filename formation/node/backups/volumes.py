@@ -89,7 +89,9 @@ class VolumeRecords:
             shown |= {"path": seen_at(vm.spec, mount), "is_read_only": mount.is_read_only}
         if mount and vm.spec.is_app_vm:
             shown["services"] = users = list(_users_of(mount, containers_of(vm.vm_id, self._local.state.view.vms())))
+            shown["app_vm_id"] = vm.vm_id
             if len(users) == 1:
+                shown["vm_id"] = users[0]["vm_id"]
                 shown |= {"vm": users[0]["vm"], "path": users[0]["path"], "is_read_only": users[0]["is_read_only"]}
         if is_taken:
             placement, use = self._local.state.view.claim(vm.vm_id), self._uses.of(vm)

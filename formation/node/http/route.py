@@ -14,6 +14,7 @@ from formation.api import Operation, Response
 from formation.core.errors import DeniedError, FormationError, UsageError
 from formation.node.http.caller import Caller
 from formation.node.http.problem import error_json, only_formation_error
+from formation.releases import Capability
 
 REQUEST_SIZE_MAX_BYTES = 64 * 1024
 
@@ -65,6 +66,11 @@ class RouteRequest:
     def viewer(self) -> str:
         """The account to which a report is limited. It is empty for an admin and for the API token."""
         return "" if self.is_admin else self.account_id
+
+    @property
+    def needs_older_form(self) -> bool:
+        """Whether the client may repeat the specs that it gets, but knows no app VMs. See `core.spec.older_form`."""
+        return self.is_own_client and not Capability.APP_VMS.is_in(self.client_version)
 
     def has_flag(self, name: str) -> bool:
         """Return whether a boolean query parameter is true."""

@@ -48,7 +48,7 @@ from formation.node.proxy.relay import holder_of, open_stream, reading_response
 from formation.node.proxy.sleep import WAIT_S_MAX as WAKE_S_MAX
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
-from formation.node.sharing.containers import check_may_operate_app_vm
+from formation.node.sharing.containers import may_operate_app_vm
 from formation.node.sharing.restriction import check_relay
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
@@ -215,19 +215,16 @@ class Attach:
     async def _program_here(
         self, vm: VmRecord, request: AttachRequest, account_id: str
     ) -> AsyncIterator[Callable[[ByteStream], Awaitable[None]]]:
-        def check(program: Program) -> None:
-            # Such a program is root in the whole app VM, and could read the volumes of other services.
-            if account_id and program.is_runtime_tool:
-                check_may_operate_app_vm(self._local, vm, account_id, action="use cp, ssh and the guest's other tools")
-
         if request.kind == "exec":
+            # Outside its container, a program is root in the whole app VM, and could read the volumes of other services.
+            is_confined = bool(account_id) and not may_operate_app_vm(self._local, vm, account_id)
             async with self._awake(vm):
-                yield partial(serve_session, self._guests.guest_agent(vm.vm_id), check=check)
+                yield partial(serve_session, self._guests.guest_agent(vm.vm_id), is_confined=is_confined)
         elif self._guests.is_asleep(vm.vm_id):
             # `vm top` recognises the end of this message.
             raise ConflictError(f"{vm.spec.name} is {SLEEPING}", hint=f"formation vm wake {vm.spec.name}")
         else:
-            yield partial(serve_session, self._guests.guest_agent(vm.vm_id), fixed=USAGE_COMMAND, check=check)
+            yield partial(serve_session, self._guests.guest_agent(vm.vm_id), fixed=USAGE_COMMAND)
 
     @asynccontextmanager
     async def _awake(self, vm: VmRecord) -> AsyncIterator[None]:

@@ -9,7 +9,7 @@ Rule: the client's stream is always read, even if the command does not read its 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from dataclasses import replace
 
 import structlog
 import trio
@@ -23,6 +23,7 @@ from formation.core.model.guest_exec import (
     FrameDecoder,
     Kind,
     Program,
+    confined,
     parse_start,
 )
 from formation.node.http.problem import only_formation_error
@@ -40,16 +41,16 @@ TEXT_LENGTH_MAX = 400
 
 
 async def serve_session(
-    agent: GuestAgent, client: ByteStream, fixed: Program | None = None, *, check: Callable[[Program], None]
+    agent: GuestAgent, client: ByteStream, fixed: Program | None = None, *, is_confined: bool = False
 ) -> None:
     """Run the client's command, or `fixed`, and relay frames until either side closes. Errors are sent as FAULT frames.
 
     Args:
-      check: raises `FormationError` if the client may not run the command that it has sent.
+      is_confined: the client's command runs inside the container, even if it is one of the guest's own tools.
     """
     session = _Session(client)
     try:
-        await _run(agent, session, fixed or await _read_start(session, check))
+        await _run(agent, session, fixed or await _read_start(session, is_confined=is_confined))
     except (FormationError, BaseExceptionGroup) as exc:
         error = exc if isinstance(exc, FormationError) else only_formation_error(exc)
         if error is None:
@@ -160,7 +161,7 @@ async def _run(agent: GuestAgent, session: _Session, program: Program | None) ->
         nursery.cancel_scope.cancel()
 
 
-async def _read_start(session: _Session, check: Callable[[Program], None]) -> Program | None:
+async def _read_start(session: _Session, *, is_confined: bool) -> Program | None:
     """Read the START frame. Return None if the client disconnects or sends nothing in time."""
     first = None
     with trio.move_on_after(START_DEADLINE_S):
@@ -170,5 +171,4 @@ async def _read_start(session: _Session, check: Callable[[Program], None]) -> Pr
     if first.kind is not Kind.START:
         raise DecodeError("the first frame must be START")
     program = parse_start(first.data)
-    check(program)
-    return program
+    return replace(program, arguments=confined(program.arguments)) if is_confined else program

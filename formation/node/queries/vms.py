@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import msgspec
 
 from formation.api.vms import Service, ShownVm
-from formation.client.vms.containers import as_vm
+from formation.client.vms.containers import with_inherited
 from formation.core.event.pins import Pin
 from formation.core.ids import NodeId
 from formation.core.linux.architecture import AMD64
@@ -146,7 +146,7 @@ class VmViews:
 
     def show_as_vm(self, record: VmRecord) -> ShownVm:
         """Like `show`, but a container also has what a client awaits after a request that concerns the whole VM."""
-        shown, outcome = as_vm(self.show(record)), self.local.enclosing_vm(record).status.reason
+        shown, outcome = with_inherited(self.show(record)), self.local.enclosing_vm(record).status.reason
         has_no_problem = shown["phase"] == VmPhase.STOPPED or (shown.get("serving") and not shown["reason"])
         if record.spec.runs_in and has_no_problem and reports_arrival(outcome) and not reports_arrival(shown["reason"]):
             shown["reason"] = "; ".join(filter(None, (shown["reason"], outcome)))

@@ -4,23 +4,26 @@ from __future__ import annotations
 
 from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import Event, RecordKind, VmCopiesSet, VmDesired
-from formation.core.event.apps import AppReleased
 from formation.core.grants import Role
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import Desired, VmRecord, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.node.queries.local import LocalNode
-from formation.releases import Capability
 from formation.state.machine.specs.membership import void_container
 from formation.vmm.eviction import shall_run
 
 
+def may_operate_app_vm(local: LocalNode, vm: VmRecord, account_id: str) -> bool:
+    """Whether an account is an operator of a container's app VM. True for any other record."""
+    if not vm.spec.runs_in_id:
+        return True
+    role = local.state.view.role(vm.spec.runs_in_id, account_id)
+    return role is not None and role >= Role.OPERATOR
+
+
 def check_may_operate_app_vm(local: LocalNode, vm: VmRecord, account_id: str, *, action: str) -> None:
     """Raise `DeniedError` if a role on a container is all that an account has for an action on the whole VM."""
-    if not vm.spec.runs_in_id:
-        return
-    role = local.state.view.role(vm.spec.runs_in_id, account_id)
-    if role is None or role < Role.OPERATOR:
+    if not may_operate_app_vm(local, vm, account_id):
         raise DeniedError(
             f"{vm.spec.name} runs in {vm.spec.runs_in}, and only an operator of that VM may {action}",
             hint=f"ask its owner to do that, or to grant you the operator role on {vm.spec.runs_in}",
@@ -64,26 +67,8 @@ def _keeps_less(policy: CopyPolicy, *, before: CopyPolicy) -> bool:
 
 
 def check_new_member(local: LocalNode, spec: VmSpec, owner: str) -> None:
-    """Raise `ConflictError` if a new container cannot join its app VM, or if an older client requests an app VM."""
-    _check_layout_is_known(local, spec, owner)
+    """Raise `ConflictError` if a new container cannot join its app VM."""
     if spec.runs_in:
         app_vm = local.state.replica.state.cell(RecordKind.VM, spec.runs_in_id or "")
         if void := void_container(spec, owner, app_vm):
             raise ConflictError(f"cannot create {spec.name}: {void}", hint="formation up")
-
-
-def check_release(local: LocalNode, event: AppReleased, owner: str) -> None:
-    """Raise `ConflictError` if an older client repeats a release with an app VM."""
-    for service in event.content.services:
-        _check_layout_is_known(local, service.spec, owner)
-
-
-def _check_layout_is_known(local: LocalNode, spec: VmSpec, owner: str) -> None:
-    """An older client gets releases without the fields of containers. The services of such a release would not start."""
-    app = local.state.view.app(owner, spec.app.app) if spec.app and not spec.is_app_vm else None
-    recorded = (service.spec for release in (app.releases if app else ()) for service in release.services)
-    if any(each.is_app_vm and (each.app, each.image) == (spec.app, spec.image) for each in recorded):
-        raise ConflictError(
-            f"this client cannot repeat a release whose services share the VM {spec.name}",
-            hint=f"upgrade the client to version {Capability.APP_VMS.since}, or deploy the Compose file: formation up",
-        )

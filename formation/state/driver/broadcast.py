@@ -17,7 +17,7 @@ from formation.core.event import Topic
 from formation.core.ids import NodeId, node_id_of
 from formation.core.manifest import without_placeholders
 from formation.p2p.service import P2pService
-from formation.p2p.transport import Verdict
+from formation.p2p.transport import Deliver, Validate, Verdict
 from formation.state.log.block import LaneId, parse_block
 from formation.state.log.frames import FRAME_BLOCK
 from formation.state.replica import gossip
@@ -44,7 +44,7 @@ class Broadcaster:
         self._outbox = Outbox()
         self._gossiped: dict[tuple[bytes, int], None] = {}
         self._gossip_wanted = trio.Event()
-        self._takes_part = self._seeks_relay = False
+        self._subscribed: set[str] = set()
 
     def publish(self, kind: str, frame: bytes) -> None:
         """Queue a frame for the next gossip message of its topic."""
@@ -106,21 +106,20 @@ class Broadcaster:
         connected = [peer.node_id for peer in self._p2p.peers() if peer.connected]
         committee = self._replica().state.committee.committee
         seeks = gossip.needs_relay(connected, committee=committee, own=self._node_id)
-        if seeks != self._seeks_relay:
-            self._seeks_relay = seeks
-            if seeks:
-                self._p2p.subscribe_topic(self.topic(gossip.TOPIC_RELAY), _reject, _drop)
-            else:
-                self._p2p.unsubscribe_topic(self.topic(gossip.TOPIC_RELAY))
+        self._set_subscribed(gossip.TOPIC_RELAY, _reject, _drop, is_wanted=seeks)
         has_seekers = bool(self._p2p.subscribers(self.topic(gossip.TOPIC_RELAY)))
         takes_part = gossip.takes_part(own=self._node_id, voters=self.voters, has_relay_seekers=has_seekers)
-        if takes_part != self._takes_part:
-            self._takes_part = takes_part
-            for topic in TOPICS:
-                if takes_part:
-                    self._p2p.subscribe_topic(self.topic(topic), self._validate_gossip, partial(self._deliver_gossip, topic))
-                else:
-                    self._p2p.unsubscribe_topic(self.topic(topic))
+        for topic in TOPICS:
+            self._set_subscribed(topic, self._validate_gossip, partial(self._deliver_gossip, topic), is_wanted=takes_part)
+
+    def _set_subscribed(self, topic: str, validate: Validate, deliver: Deliver, *, is_wanted: bool) -> None:
+        """Record a change only once it has succeeded, so that the next update repeats one that has failed."""
+        if is_wanted and topic not in self._subscribed:
+            self._p2p.subscribe_topic(self.topic(topic), validate, deliver)
+            self._subscribed.add(topic)
+        elif not is_wanted and topic in self._subscribed:
+            self._p2p.unsubscribe_topic(self.topic(topic))
+            self._subscribed.remove(topic)
 
     def topic(self, topic: str) -> str:
         """Return a topic's full name in this cluster."""

@@ -28,6 +28,7 @@ from formation.state.log.op import PlainOp, delegated_op, event_op, intent_op
 from formation.state.log.validate import account_of, check_event, object_id_of, validate_intent
 from formation.state.machine.accounts import Actor
 from formation.state.machine.apply import NO_SUCH_OBJECT
+from formation.state.machine.objects import ObjectState
 from formation.state.replica.pending_writes import WriteRequest
 from formation.state.replica.replica import Replica
 
@@ -62,9 +63,7 @@ class WriteChecks:
         ahead_ms = hlc_ms(replica.lanes.next_hlc(now_ms * NS_PER_MS))
         if is_timely(signed.intent, at_ms=ahead_ms):
             cell = replica.state.final_cell(event.record, object_id) if isinstance(event, ValuePut | VmDesired) else None
-            own = None if cell is None else cell.fields.get("")
-            held = own.stamp("generation") if own is not None else cell.value.stamp() if cell and cell.value else None
-            if held is None or held <= signed.stamp or (ahead_ms := hlc_ms(held[0])) <= now_ms + STEP_MS_MIN:
+            if (ahead_ms := _later_write_ms(cell, signed)) <= now_ms + STEP_MS_MIN:
                 return
         raise QuorumError(
             f"nothing was written: an earlier write is dated {format_duration((ahead_ms - now_ms) / 1000)} ahead of this "
@@ -130,18 +129,25 @@ class WriteChecks:
         return event.topic, event_op(event, request.object_id)
 
 
+def _later_write_ms(cell: ObjectState | None, signed: SignedIntent) -> int:
+    """Return the time of the write to a value or a VM's generation to which an intent would lose; 0: there is none."""
+    if cell is None:
+        return 0
+    own = cell.fields.get("")
+    held = own.stamp("generation") if own is not None else cell.value.stamp() if cell.value else None
+    return hlc_ms(held[0]) if held is not None and held > signed.stamp else 0
+
+
 def _check_order(replica: Replica, signed: SignedIntent, event: VmDesired, vm_id: str) -> None:
     """Reject a start or stop that follows the VM's last one, but is dated before it.
 
     It would lose without an error, except in `maintenance_generation`, which would then keep a later start from its service.
     """
     vm, cell = replica.view.vm(vm_id, Level.CERTIFIED), replica.state.cell(event.record, vm_id)
-    if vm is None or cell is None or event.generation <= vm.spec.generation:
+    if vm is None or event.generation <= vm.spec.generation:
         return
-    own = cell.fields.get("")
-    held = own.stamp("generation") if own is not None else None
-    if held is not None and held > signed.stamp:
-        ahead = format_duration((hlc_ms(held[0]) - signed.intent.created_ms) / 1000)
+    if later_ms := _later_write_ms(cell, signed):
+        ahead = format_duration((later_ms - signed.intent.created_ms) / 1000)
         raise QuorumError(
             f"nothing was written: the last request for {vm.spec.name} is dated {ahead} after this one",
             hint="try again after that time, and compare the clocks of the machines that sent them: timedatectl",

@@ -92,6 +92,7 @@ from formation.state.machine.cells.root_link import OBJECT_ID as ROOT_ID
 from formation.state.machine.cells.root_link import RootLink
 from formation.state.machine.claims import Claims
 from formation.state.machine.containers.forwarding import Forwarding
+from formation.state.machine.containers.translation import Translation
 from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.copies.sets import BackupSets
 from formation.state.machine.copies.sets import charge_of as backups_charge_of
@@ -245,6 +246,7 @@ class State:
             self.features.has,
         )
         self.forwarding = Forwarding(self.objects, self.membership, self._vms, self.void_reason)
+        self.translation = Translation(self.objects, self.features.has)
         self.volume_rules = VolumeRules(
             self.volumes,
             self.objects,
@@ -332,6 +334,7 @@ class State:
         self._overlay.add(block_hash, ops)
 
     def _preview(self, cell: ObjectState, op: ValidatedOp) -> None:
+        op = self.translation.of_op(op)
         if not self.void_reason(op, owner=cell.owner) and not _void_image(cell, op.event):
             cell.join(op, mark=self.time_ms, wins=self._wins)
 
@@ -434,6 +437,7 @@ class State:
     def apply(self, op: ValidatedOp, *, index: int) -> str:
         """Apply one operation at this height; return its void reason, or ""."""
         self.op_count += 1
+        op = self.translation.of_op(op)
         void = self.void_reason(op)
         if not void and op.digest:
             void = self.intents.check(op.digest, op.expires_ms, self._intent_ms)

@@ -22,6 +22,8 @@ from formation.core.event import (
     VmRecoveredFromPoint,
     VmRestricted,
     VmTrialEnded,
+    VolumeAdded,
+    VolumeRemoved,
 )
 from formation.core.event.pins import PIN_WRITER, Pin, VmPinned
 from formation.core.event.sharing import SHARING_WRITER
@@ -286,7 +288,8 @@ class VmRules:
             Capability.NESTED_VOLUMES.since
         ):
             return "a volume inside a host folder needs version 0.3.0 on all nodes"
-        if (op.account != cell.owner or not op.digest) and (void := void_for_manager(before, after)):
+        is_own_disk = isinstance(event, VolumeAdded | VolumeRemoved)
+        if (op.account != cell.owner or not op.digest) and (void := void_for_manager(before, after, is_own_disk=is_own_disk)):
             return void
         is_restricted = isinstance(event, VmRestricted)
         if is_restricted and (void := void_restriction(cell, after, op.stamp, lease=self.placement(op.object_id))):

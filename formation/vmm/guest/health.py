@@ -10,6 +10,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 from formation.core.health import HealthCheck
+from formation.core.model.guest_exec import confined
 from formation.pack.guest import AGENT_PROGRAM
 
 # A check costs an emulated guest tens of milliseconds.
@@ -65,9 +66,6 @@ class HealthTracker:
 
 def check_program(check: HealthCheck) -> tuple[str, ...]:
     """Return the command that runs the check in the guest; status 0 means healthy."""
-    if check.command and check.command[0].startswith("/run/formation/"):
-        # The agent runs programs with this prefix outside the container, which an image must not be able to ask for.
-        return (f"/{check.command[0]}", *check.command[1:])
     if check.command:
-        return check.command
+        return confined(check.command)
     return (AGENT_PROGRAM, "connect", str(check.port), *((check.path,) if check.path else ()))

@@ -7,6 +7,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
+from formation.core.app import ServiceRelease
 from formation.core.errors import UsageError
 from formation.core.event import (
     ClaimReleased,
@@ -30,8 +31,10 @@ from formation.core.event import (
     VmSubmitted,
     VmTrialEnded,
     VolumeAdded,
+    VolumeGrown,
     VolumeRemoved,
 )
+from formation.core.event.apps import release_event
 from formation.core.event.jobs import VmExited
 from formation.core.event.pins import Pin, VmPinned
 from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeDetached
@@ -41,6 +44,7 @@ from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions, SharedMount
 from formation.core.spec import Desired, VmPhase, VolumeSpec, check_vm_spec, definition_of
 from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.older_form import OPTIONS_VARIABLE, to_older_form, to_older_service
 from formation.state.log.op import event_op, intent_op
 from formation.state.log.validate import account_of
 from formation.state.view import View
@@ -188,7 +192,7 @@ def test_invalid_containers(fields):
 
 def test_requests_for_the_whole_vm_need_a_role_on_it(shop):
     assert not shop.submit(GrantGiven(account=FRIEND, level=Role.MANAGER), shop.web)
-    for event in (SnapshotWished(name="one"), VmSleepSet(sleep_after_s=60), VolumeAdded(volume=DATA)):
+    for event in (SnapshotWished(name="one"), VmSleepSet(sleep_after_s=60)):
         before = shop[shop.vm].spec
         assert shop.submit(event, shop.web, user=1).startswith("this changes all of shop--vm")
         assert shop[shop.vm].spec == before
@@ -241,6 +245,73 @@ def test_a_new_size_restarts_a_container_but_not_an_app_vm(shop):
 def test_an_older_client_s_update_keeps_the_options(shop):
     assert not shop.redefine(shop.web, guest=None, env={"A": "b"})
     assert shop[shop.web].spec.guest == OPTIONS
+
+
+def older(event, **changes):
+    spec = replace(to_older_form(event.spec), **changes)
+    return VmSubmitted(**{name: getattr(spec, name) for name in VmSubmitted.__struct_fields__})
+
+
+def test_an_older_client_creates_and_redefines_both_kinds(shop):
+    outer = request("blog--vm", is_app_vm=True)
+    outer_id = shop.create(older(outer))
+    inner = container("blog-web", outer_id, runs_in="blog--vm")
+    op = shop.signed(older(inner, failover_s=60))
+    shop.state.certify(block_hash(op), (op,))
+    assert shop[op.object_id].spec == inner.spec, "a node could claim it as a VM"
+    assert shop.chain.height(op) == [""]
+    for vm_id, event, guest in ((outer_id, outer, None), (op.object_id, inner, GuestOptions(container=ContainerOptions()))):
+        assert shop[vm_id].spec == event.spec
+        wanted = replace(event.spec, env={"A": "b"}, guest=guest)
+        assert not shop.submit(VmRedefined(definition=definition_of(to_older_form(wanted))), vm_id)
+        assert definition_of(shop[vm_id].spec) == definition_of(wanted)
+
+
+def test_the_older_form_gives_no_further_rights(shop):
+    event = container("shop-new", shop.vm)
+    assert shop.submit(older(event), user=1) == "the account has no app VM shop--vm"
+    assert "cannot have this" in shop.submit(older(event, volumes=(DATA,)))
+    for text in ("", "[" * 9000, '{"pid_of": 1}', '{"unknown": 1}'):
+        assert "is invalid" in shop.submit(older(event, env={OPTIONS_VARIABLE: text}))
+    assert not shop.submit(GrantGiven(account=FRIEND, level=Role.MANAGER), shop.web)
+    privileged = older(event, env={OPTIONS_VARIABLE: '{"is_privileged": true}'}).spec
+    assert "only a container's owner" in shop.submit(VmRedefined(definition=definition_of(privileged)), shop.web, user=1)
+
+
+def test_the_older_form_is_a_plain_vm_while_a_member_may_be_older(shop):
+    shop.state.features.recorded = "0.3.0"
+    event = older(request("blog--vm", is_app_vm=True))
+    assert shop[shop.create(event)].spec == event.spec
+
+
+def test_a_repeated_release_has_its_containers_and_no_stand_in_for_a_writer():
+    guest = replace(OPTIONS, shared=(SharedMount(server="shop--vm", volume="data", path="/data"),))
+    service = ServiceRelease(name="db", spec=container("shop-db", UNSET, guest=guest).spec, may_start_first=True)
+    event = release_event(name="shop", after=0, services=[to_older_service(service)])
+    assert event.content.services == (replace(service, may_start_first=False),)
+
+
+@pytest.mark.parametrize("keeps_volumes", [UNSET, True])
+def test_a_named_volume_is_detached_with_its_last_container(shop, keeps_volumes):
+    assert not shop.submit(VolumeCreated(name="data", size_gib=1), OWNER)
+    assert not shop.submit(VolumeAttached(volume=DATA), shop.web) + shop.submit(VolumeAttached(volume=DATA), shop.db)
+    assert not shop.submit(VmDeleted(), shop.web)
+    assert shop.view.volume(OWNER, "data").vm_id == shop.vm
+    assert not shop.submit(VmDeleted(keeps_volumes=keeps_volumes), shop.db)
+    assert shop.view.volume(OWNER, "data").vm_id == (shop.vm if keeps_volumes else "")
+
+
+def test_a_manager_changes_the_disks_of_its_service_only(shop):
+    assert not shop.submit(GrantGiven(account=FRIEND, level=Role.MANAGER), shop.web)
+    events = (VolumeAdded(volume=DATA), VolumeGrown(name="data", size_gib=2), VolumeRemoved(name="data"))
+    for event in (*events, VmResized(disk_gib=99)):
+        assert not shop.submit(event, shop.web, user=1)
+    for holder in (shop.db, shop.vm):
+        assert not shop.submit(events[0], holder)
+        before = shop.view.vms()
+        assert all(shop.submit(event, shop.web, user=1) for event in (*events, VolumeDetached(name="data")))
+        assert shop.view.vms() == before
+        assert not shop.submit(events[-1], holder)
 
 
 def test_an_app_vm_keeps_its_name_and_owner(shop):

@@ -12,6 +12,7 @@ import msgspec
 from formation.api.backups import GET_BACKUPS
 from formation.api.node import GET_STATUS, LIST_NODES, ShownNode
 from formation.api.vms import GET_VM, LIST_VMS, ShownVm
+from formation.api.volumes import holder_id
 from formation.client.backups.api import Backups
 from formation.client.images.lookup import needs_of_new_vm
 from formation.client.images.operations import build_formfile
@@ -46,7 +47,7 @@ class Access:
         self._api, self._signer, self._volume, self._meter, self._warn = api, signer, volume, meter, on_warning
         self._volumes = Volumes(api, lambda: signer)
         self._temporary_name = f"{TRANSFER_NAME}-{volume.name}"
-        self.vm = self._read(volume.vm_id) if volume.vm_id else None
+        self.vm = self._read(holder_id(volume.record)) if volume.vm_id else None
         """The VM that has the volume. A killed command may have left its temporary one."""
 
     @property
@@ -69,7 +70,7 @@ class Access:
 
     def connect_live(self) -> Connect:
         """Connect to the volume's VM as it is."""
-        return connector(self._api, self._signer, self._volume.vm_id, self._mount_path())
+        return connector(self._api, self._signer, holder_id(self._volume.record), self._mount_path())
 
     @contextmanager
     def opened(self, *, may_write: bool, node: str = "") -> Iterator[Connect]:
@@ -79,7 +80,7 @@ class Access:
           node: the name of the node for a volume that is on none yet.
         """
         with ExitStack() as stack:
-            vm_id, path = self._volume.vm_id, self._mount_path()
+            vm_id, path = holder_id(self._volume.record), self._mount_path()
             if self.is_temporary:
                 vm_id, path = stack.enter_context(self._temporary(may_write=may_write, node=node)), _MOUNT_PATH
             self._meter.begin("booting a guest without its service")

@@ -8,11 +8,22 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from formation.core.errors import FormationError
-from formation.core.event import Event, VmChange, VmClaimed, VmDesired, VmFailoverConfirmed, VmRecoveredFromPoint, event_fields
+from formation.core.event import (
+    Event,
+    VmChange,
+    VmClaimed,
+    VmDeleted,
+    VmDesired,
+    VmFailoverConfirmed,
+    VmRecoveredFromPoint,
+    event_fields,
+)
 from formation.core.event.pins import VmPinned
+from formation.core.event.volumes import VolumeDetached
 from formation.core.spec import VmSpec
+from formation.core.spec.containers import mounted_volumes
 from formation.state.log.block import ValidatedOp
-from formation.state.machine.containers.requests import Parts, divide, start_of_app_vm
+from formation.state.machine.containers.requests import OWN_DISK_EVENTS, Parts, divide, start_of_app_vm
 from formation.state.machine.containers.restores import restore_of_app_vm
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.specs.membership import Membership, app_vm_id_of
@@ -59,6 +70,8 @@ class Forwarding:
             return "a container has the placement of its app VM"
         if not op.account:
             return apply_part(op)
+        if isinstance(op.event, VmDeleted) and not op.event.keeps_volumes:
+            return self._delete(op, apply_part)
         try:
             outer, inner = self.divide(op.event, op.object_id)
         except FormationError as exc:
@@ -66,7 +79,7 @@ class Forwarding:
         if outer is None and inner is op.event:
             return apply_part(op)
         forwarded = replace(op, object_id=self.app_vm_id(op.object_id), event=outer or op.event)
-        if void := self.void_reason(forwarded):
+        if not isinstance(op.event, OWN_DISK_EVENTS) and (void := self.void_reason(forwarded)):
             return f"this changes all of {self._spec(forwarded.object_id).name}: {void}"
         if isinstance(outer, VmRecoveredFromPoint) and outer.only_volumes:
             if not (void := apply_part(forwarded)):
@@ -75,6 +88,16 @@ class Forwarding:
         if not isinstance(inner, VmChange):
             return apply_part(forwarded)
         return self.vms.change(op, inner, together_with=lambda: "" if outer is None else apply_part(forwarded))
+
+    def _delete(self, op: ValidatedOp, apply_part: Callable[[ValidatedOp], str]) -> str:
+        """Delete a container. As with a VM, that detaches its named volumes, unless another container mounts them."""
+        app_vm_id, mounted = self.app_vm_id(op.object_id), mounted_volumes(self._spec(op.object_id))
+        if void := apply_part(op):
+            return void
+        others = (mounted_volumes(self._spec(vm_id)) for vm_id, _ in self.membership.containers(app_vm_id))
+        for name in sorted(mounted.difference(*others).intersection(self._spec(app_vm_id).named_volumes)):
+            apply_part(replace(op, object_id=app_vm_id, event=VolumeDetached(name=name)))
+        return ""
 
     def _restart(self, op: ValidatedOp) -> None:
         """Give a restored container a new generation, so that nobody takes its earlier status for the result."""

@@ -1,7 +1,7 @@
 """Divides an account's request for a container between the container and its app VM. Pure.
 
 Scripts and older clients know a service as a VM, and sign their requests with its id. No node can change a signed request, so
-the state machine passes on what only a whole VM can do. The signer needs its role on both records.
+the state machine passes on what only a whole VM can do. If that reaches other services, the signer needs its role on both.
 """
 
 from __future__ import annotations
@@ -38,6 +38,8 @@ WHOLE_VM_EVENTS = (
     *(SnapshotWished, SnapshotRemoved, VmCopiesSet, VmFailoverSet, VmSleepSet, VmRestricted),
     *(VmRecovered, VmRecoveredFromPoint, VolumeGrown, VolumeKept),
 )
+OWN_DISK_EVENTS = (VolumeAdded, VolumeGrown, VolumeRemoved, VolumeDetached, VmResized)
+"""These take nothing from the other services, so a role on the container suffices."""
 
 
 class Parts(NamedTuple):

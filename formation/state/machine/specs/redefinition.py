@@ -129,16 +129,19 @@ def check_may_snapshot(spec: VmSpec) -> None:
         )
 
 
-def void_for_manager(before: VmSpec, after: VmSpec) -> str:
+def void_for_manager(before: VmSpec, after: VmSpec, *, is_own_disk: bool = False) -> str:
     """Return why only the owner's own signature may make this change, or "".
 
     Any account can read the digests of secrets, so a manager could otherwise give this VM those of the owner's other VMs.
+
+    Args:
+      is_own_disk: the change only mounts a new volume, or unmounts one.
     """
     known = (before,) if before.previous is None else (before, before.previous)
     if after.secrets not in ("", *(one.secrets for one in known)):
         return "only the vm's owner can give it other secrets"
     if not set(after.shares) <= {share for one in known for share in one.shares}:
         return "only the vm's owner can give it other shared directories"
-    if after.runs_in and reach_of(after) not in [reach_of(one) for one in known]:
+    if after.runs_in and not is_own_disk and reach_of(after) not in [reach_of(one) for one in known]:
         return "only a container's owner can change its mounts, namespaces and privileges"
     return ""

@@ -22,7 +22,7 @@ from formation.core.crypto.wireguard_key import public_of
 from formation.core.errors import ConflictError, DeniedError, HostError, UsageError
 from formation.core.model.vm_networks import Device, Network, Rule, invite_device, read_statement
 from formation.net.config.acl import DEVICE_COUNT_MAX, Networks
-from formation.net.config.external_peers import Devices, as_vm, device_id
+from formation.net.config.external_peers import Devices, device_id, record_of_device
 from formation.net.config.firewall import DNS_PORT, tap_of
 from formation.net.config.ipam import node_address, vm_address, vm_prefix
 from formation.net.dns.server import DnsService, DnsSettings
@@ -231,7 +231,7 @@ async def test_a_laptop_reaches_only_its_own_network(tmp_path: Path) -> None:
         tunnel = Tunnel(secrets.token_bytes(32), Invitation(f"https://127.0.0.1:1#{gateway.node_id}", INVITATION))
         devices: dict[str, bytes] = {device_id(device): b64decode(tunnel.public_key)}
         vms = [vm("a", ANN, one.who.node_id), vm("b", ANN, other.who.node_id), vm("c", BOB, other.who.node_id)]
-        vms.append(as_vm(device))
+        vms.append(record_of_device(device))
 
         async def follow() -> None:
             await one.follow(members, vms, devices=devices)

@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 from msgspec import UNSET
-from msgspec.structs import replace
 
 from formation import __version__
 from formation.api.host import EVICT_VM
@@ -192,9 +191,6 @@ async def test_a_lost_app_vm_is_one_problem(tmp_path):
 async def test_what_could_never_start_is_rejected(tmp_path):
     async with cluster(tmp_path) as shop:
         _, db, _ = await shop.deploy()
-        app_vm = shop.request("-vm", is_app_vm=True)
-        await shop.release(app_vm)
-        assert b"upgrade the client" in (await shop.release(replace(app_vm, is_app_vm=UNSET), after=1)).body
         assert b"cannot clone" in (await shop.send(shop.request("copy", source=f"{db}/one"))).body
         assert b"is not the app VM" in (await shop.send(shop.container("inner", db))).body
 
@@ -213,7 +209,7 @@ async def test_a_move_by_a_services_name_takes_the_app_vm_to_a_node_with_its_por
         await eventually(lambda: "migrated from" in views.show_as_vm(view.vm(web))["reason"], timeout_s=10)
 
 
-async def test_the_guests_own_tools_need_a_role_on_the_app_vm(tmp_path):
+async def test_the_guests_own_tools_leave_the_container_only_for_an_operator_of_the_app_vm(tmp_path):
     async def first_frame(program):
         permit, start = shop.permit(db, key=OTHER, verb="vm.exec"), start_payload(Program(arguments=(program, "sync")))
         headers = {"formation_permit": permit}
@@ -225,11 +221,11 @@ async def test_the_guests_own_tools_need_a_role_on_the_app_vm(tmp_path):
         vm, db, _ = await shop.deploy(require={"node": "n1"})
         await shop.phase(db, "running")
         await shop.submit(GrantGiven(account=OTHER.account_id, level=Role.OPERATOR), db)
-        assert (await first_frame("true")).kind is not Kind.FAULT
-        assert b"only an operator of that VM" in (await first_frame(BUSYBOX)).data
+        # The fake agent has no tools inside a container.
+        assert (await first_frame(BUSYBOX)).data == bytes([127])
         await shop.submit(GrantGiven(account=OTHER.account_id, level=Role.OPERATOR), vm)
         await eventually(lambda: shop[1].state.view.role(vm, OTHER.account_id))
-        assert (await first_frame(BUSYBOX)).kind is not Kind.FAULT
+        assert (await first_frame(BUSYBOX)).data == bytes([0])
 
 
 async def test_a_request_for_one_service_cannot_discard_another_services_data(tmp_path):

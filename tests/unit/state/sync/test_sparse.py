@@ -64,7 +64,7 @@ async def test_neighbours_of_one_voter_get_certificates_by_gossip(autojump_clock
     async with trio.open_nursery() as nursery:
         await network.start(nursery)
         await trio.sleep(sparse.SETTLE_S)
-        takes_part = [service._broadcaster._takes_part for service in network.services]
+        takes_part = ["vm" in service._broadcaster._subscribed for service in network.services]
         # Only the two voters at the ends of the ring's arc of followers join gossip.
         assert takes_part == [True, False, False, True, True, True, True, True]
         for service in network.services:
