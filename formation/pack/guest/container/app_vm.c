@@ -32,6 +32,9 @@ void prepare_app_vm(void) {
         mount("tmpfs", *path, "tmpfs", 0, "mode=755,size=4k");
     }
 
+    /* Otherwise each heap and thread stack can take 2 MiB, which more than doubles the memory of small services. */
+    write_text("/sys/kernel/mm/transparent_hugepage/enabled", "madvise");
+
     /* Without this option, each health check would wait for an RCU grace period to enter its cgroup. */
     mkdir(in_home("cgroup"), 0700);
     mount("cgroup2", in_home("cgroup"), "cgroup2", MS_NOSUID | MS_NODEV | MS_NOEXEC, "favordynmods");
