@@ -45,11 +45,11 @@ def take_down(
     """Stop and remove services."""
     from formation.cli.image.session import image_session
     from formation.client.apps.planning.lifecycle import dependencies_of, reversed_edges
-    from formation.client.apps.planning.planner import reachable
     from formation.client.apps.progress import Reporter
     from formation.client.apps.removal import prepare_removal, remove
     from formation.client.apps.services.lifecycle import stopping_within
     from formation.client.apps.services.removal import narrowed, remove_images, remove_services
+    from formation.compose.graph import reachable
 
     cli, session, names = project.messages, project.session, set[str]()
     named = named_volumes(project.name, project.source) if volumes else ()

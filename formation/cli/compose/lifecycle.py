@@ -61,7 +61,7 @@ def start_services(
     Also starts their dependencies. Edits of mounted files arrive; other changes of the Compose file need up.
     """
     from formation.client.apps.planning.lifecycle import dependencies_of
-    from formation.client.apps.planning.planner import reachable
+    from formation.compose.graph import reachable
 
     _chosen(project, services, "start")
     if project.is_dry_run:
@@ -158,7 +158,7 @@ def _chosen(project: Project, services: Sequence[str] | None, action: str) -> li
 def _with_dependents(project: Project, services: Sequence[str]) -> list[str]:
     """Add the running services that ask to restart with these. Only the Compose file says so."""
     from formation.client.apps.planning.lifecycle import reversed_edges
-    from formation.client.apps.planning.planner import reachable
+    from formation.compose.graph import reachable
 
     try:
         nodes = project.model(services=()).section("services")

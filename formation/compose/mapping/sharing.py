@@ -12,6 +12,7 @@ from itertools import combinations
 from msgspec.structs import replace
 
 from formation.compose.definition import CopiedPath
+from formation.compose.graph import connected
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.known_images import is_database
 from formation.compose.mapping.storage.volume_uses import Use, add_bound
@@ -28,18 +29,14 @@ _SOCKETS = re.compile(r"(/var)?/run/(?!secrets).+|.*[/_.-]sock(et)?s?")
 
 def find_shared(uses: Sequence[Use]) -> list[list[Use]]:
     """Return the uses of each volume that several services mount. Report what cannot be shared."""
-    groups = {use: [use] for use in uses}
-    for first, second in combinations(uses, 2):
-        if groups[first] is not groups[second] and _have_common_files(first, second):
-            merged = groups[first] + groups[second]
-            groups |= dict.fromkeys(merged, merged)
+    found = connected(uses, (pair for pair in combinations(uses, 2) if _have_common_files(*pair)))
+    groups = {use: group for group in found for use in group}
     reported = set()
     for first, second in combinations(uses, 2):
         if groups[first] is not groups[second] and second not in reported and _is_stored_separately(first, second):
             reported.add(second)
     shared = []
-    for group in {id(group): group for group in groups.values() if len(group) > 1}.values():
-        members = sorted(group, key=uses.index)
+    for members in (group for group in found if len(group) > 1):
         if all(use.mount.draft is members[0].mount.draft for use in members):
             _mount_again(members)
         elif _can_share(members):

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from formation.client.apps.planning.architectures import offers
 from formation.client.apps.planning.observed import Observed, target_of
-from formation.client.apps.planning.planner import reachable
 from formation.client.apps.planning.release import UNKNOWN_IMAGE
 from formation.client.images.platforms import node_hint, nodes_text, platforms_text
 from formation.client.images.source import source_digest
+from formation.compose.graph import reachable
 from formation.core.app import ServiceRelease
 from formation.core.errors import ConflictError, UsageError
 from formation.core.spec.architectures import image_fields, images_of

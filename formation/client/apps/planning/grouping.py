@@ -63,7 +63,7 @@ def as_container(service: ServiceRelease, app_vm: VmSpec, options: ContainerOpti
     return replace(service, spec=container, base_image=base_image, other_base_images=UNSET)
 
 
-def as_vm(service: ServiceRelease, app_vm: VmSpec, *, server: VmSpec | None = None) -> ServiceRelease:
+def as_separate_vm(service: ServiceRelease, app_vm: VmSpec, *, server: VmSpec | None = None) -> ServiceRelease:
     """Return a container as a VM with its volumes, except those of a file server, and with its app VM's policies."""
     spec, guest, sizing = service.spec, service.spec.guest or GuestOptions(), service.spec.effective_sizing
     disks, served = {each.name: each for each in app_vm.volumes}, server.named_volumes if server else ()

@@ -8,8 +8,9 @@ from collections.abc import Collection, Iterator, Mapping
 from formation.client.apps.planning.conditions import with_conditions
 from formation.client.apps.planning.containers import detach_volumes
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of, target_of
-from formation.client.apps.planning.planner import plan_removal, reachable, removal_order
+from formation.client.apps.planning.planner import plan_removal, removal_order
 from formation.client.apps.planning.steps import Action, AwaitReplicas, AwaitVm, Plan, ServicePlan, StartVm, Step, StopVm
+from formation.compose.graph import reachable
 from formation.core.app import ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.member import Condition

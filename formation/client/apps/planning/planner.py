@@ -7,7 +7,7 @@ deployment resumes, drift is repaired, and a failed release is reverted.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -36,6 +36,7 @@ from formation.client.apps.planning.steps import (
     TakePoint,
     Target,
 )
+from formation.compose.graph import reachable
 from formation.core.app import ServiceRelease
 from formation.core.event.volumes import VolumeDetached
 from formation.core.model.vm_networks import DEFAULT_NETWORK
@@ -314,15 +315,6 @@ def _in_order(
 
 def _is_up(vms: Sequence[ObservedVm]) -> bool:
     return any(vm.is_finished or vm.is_up for vm in vms if not vm.spec.stands_in_for)
-
-
-def reachable(names: Iterable[str], edges: Mapping[str, Collection[str]]) -> set[str]:
-    """Return these services, and all that the edges lead to from them."""
-    found, todo = set(names), list(names)
-    while todo:
-        todo += (new := set(edges.get(todo.pop(), ())) - found)
-        found |= new
-    return found
 
 
 def _removed_routes(target: Target, observed: Observed) -> Iterator[Step]:

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from formation.client.apps.planning.grouping import as_container, as_vm, exported, named_disks, with_containers
+from formation.client.apps.planning.grouping import as_container, as_separate_vm, exported, named_disks, with_containers
 from formation.client.apps.planning.obstacles import OWN_INIT, why_cannot_join
+from formation.compose.graph import connected
 from formation.compose.mapping.grouping.container import unconfined
-from formation.compose.mapping.grouping.layout import connected
 from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, merged
 from formation.compose.mapping.machine import COPY_FIELDS
 from formation.core.app import ServiceRelease, is_auxiliary, is_file_server, volume_paths
@@ -78,7 +78,8 @@ class Regrouping:
             server = self._server or new_server(architecture_of(outer))
             spec = _with_policies(server.spec, [outer, *([server.spec] if self._server else [])])
             self._server = replace(server, spec=replace(spec, named_volumes=tuple(served)))
-        self._own |= {each.name: as_vm(each, outer, server=self._server.spec if self._server else None) for each in moving}
+        server_spec = self._server.spec if self._server else None
+        self._own |= {each.name: as_separate_vm(each, outer, server=server_spec) for each in moving}
         return self._result()
 
     def _groups(self, *, are_containers: bool) -> list[list[ServiceRelease]]:

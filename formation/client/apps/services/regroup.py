@@ -15,7 +15,6 @@ from formation.client.apps.operations import loss_questions
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.lifecycle import dependencies_of
 from formation.client.apps.planning.observed import service_of
-from formation.client.apps.planning.planner import reachable
 from formation.client.apps.planning.regrouping import Regrouping
 from formation.client.apps.planning.release import release_service
 from formation.client.apps.planning.steps import Target
@@ -27,6 +26,7 @@ from formation.client.apps.sources import Sources
 from formation.client.images.operations import describe_image
 from formation.client.images.session import ImageSession
 from formation.compose.definition import AppDefinition, Location, Platforms, ServiceDefinition
+from formation.compose.graph import reachable
 from formation.compose.mapping import file_server
 from formation.compose.mapping.grouping.app_vm import app_vm_service
 from formation.compose.mapping.size import RESERVED_CPU_MILLIS

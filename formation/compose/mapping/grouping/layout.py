@@ -13,11 +13,12 @@ that applies decides for the whole group:
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Literal, TypeVar
+from typing import Literal
 
 from formation.compose.definition import Grouping
+from formation.compose.graph import connected
 from formation.compose.history import History
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import Setting
@@ -32,16 +33,6 @@ DEFAULT_VM = "shared"
 """The top-level `x-formation.vm` of a new app whose files have none."""
 HOOK_KEYS = ("post_start", "pre_stop")
 _VM_KEYS = ("cpus", "memory", "disk", "apart", "spread", "sleep_after", *PLACEMENT_KEYS, *STRICTEST)
-_Item = TypeVar("_Item", bound=Hashable)
-
-
-def connected(items: Sequence[_Item], links: Iterable[Iterable[_Item]]) -> list[list[_Item]]:
-    """Divide items into the groups that the links join, keeping their order."""
-    groups = {item: frozenset([item]) for item in items}
-    for link in links:
-        joined = frozenset(other for item in link for other in groups[item])
-        groups |= dict.fromkeys(joined, joined)
-    return [[item for item in items if item in group] for group in dict.fromkeys(groups.values())]
 
 
 @dataclass(eq=False)
