@@ -135,7 +135,7 @@ def test_a_vm_moves_between_kernels_and_survives_a_bad_update(formation, tmp_pat
     kernel, nfs = ((store.directory / good.name / name).read_bytes() for name in (KERNEL_FILE, NFS_FILE))
     kernel = kernel.replace(f"Debian {good.kernel.version}".encode(), f"Debian 7{good.kernel.version[1:]}".encode())
     busybox = unpacked([store.directory / good.name / PROGRAM_FILES[BUSYBOX_PATH]])[BUSYBOX_PATH]
-    add_update(store, 0, contents=(kernel, nfs, nfs, nfs, busybox, b""))
+    add_update(store, 0, contents=(kernel, nfs, nfs, nfs, nfs, busybox, b""))
     formation.network.start(second)
     formation.network.wait_until_meshed()
     assert inside("ls", "/dev/shm") == "moved"

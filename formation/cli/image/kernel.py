@@ -37,8 +37,8 @@ _COLUMNS: tuple[Column[_Result], ...] = (
 def update_kernel(cli: Cli, nodes: Nodes = None) -> None:
     """Download the newest kernel for VMs.
 
-    Each of your nodes gets Debian's newest kernel, busybox and SSH server. A VM takes them at its next start, and its image
-    stays the same. Nothing is restarted. Exits with status 1 if a node has failed or is offline.
+    Each of your nodes gets Debian's newest kernel, busybox, crun and SSH server. A VM takes them at its next start, and its
+    image stays the same. Nothing is restarted. Exits with status 1 if a node has failed or is offline.
     """
     _change(cli, "update", nodes or ())
 

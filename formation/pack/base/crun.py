@@ -23,6 +23,7 @@ _FILE_OF_PACKAGE = {
     "libzstd1": "libzstd.so.1",
 }
 PACKAGES = tuple(_FILE_OF_PACKAGE)
+PATHS = tuple(f"crun/{name}" for name in ("loader", *_FILE_OF_PACKAGE.values()))
 
 
 def crun_entries(tree: Path, architecture: Architecture) -> Iterator[CpioEntry]:

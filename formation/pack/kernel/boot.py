@@ -69,7 +69,7 @@ def with_update(own: BootFiles, update: Update, directory: Path) -> BootFiles:
         directory / PROGRAM_FILES[name]
         for path, archive in archives.items()
         for name, digest in archive.program_digests.items()
-        if digest != update.program_digests[name] and (is_newer or path.stat().st_mtime < update.checked_s)
+        if digest != update.program_digests.get(name, digest) and (is_newer or path.stat().st_mtime < update.checked_s)
     )
     if not is_newer:
         paths = (*own.initrd_paths, *programs)

@@ -13,17 +13,18 @@ from formation.core.errors import HostError
 from formation.core.ids import digest_of
 from formation.core.linux.architecture import Architecture
 from formation.core.model.images.kernel import BANNER_SIZE_MAX_BYTES, BANNER_START, KernelBuild, Word, parse_banner
-from formation.pack.base import modules, ssh_server
+from formation.pack.base import crun, modules, ssh_server
 from formation.pack.base.apt import DebianSuite
 from formation.pack.base.guest_runtime import guest_file
 from formation.pack.base.initramfs import busybox_in
 from formation.pack.base.packages import BUSYBOX_PACKAGE, download_packages, kernel_package, unpack_packages
 from formation.pack.base.vmlinux import read_kernel
-from formation.pack.fs.cpio import regular_file, with_parents, write_cpio
+from formation.pack.fs.cpio import read_cpio, regular_file, with_parents, write_cpio
 
 KERNEL_FILE, MODULES_FILE, NFS_FILE, CONTAINERS_FILE = "vmlinux", "modules.cpio", "nfs.cpio", "containers.cpio"
 BUSYBOX_PATH, SSH_PATH = "base/bin/busybox", "ssh/server.tar.gz"
-PROGRAM_FILES = {BUSYBOX_PATH: "busybox.cpio", SSH_PATH: "ssh.cpio"}
+CRUN_FILE = "crun.cpio"
+PROGRAM_FILES = {BUSYBOX_PATH: "busybox.cpio", SSH_PATH: "ssh.cpio", **dict.fromkeys(crun.PATHS, CRUN_FILE)}
 """For a program's path in an initramfs, the archive that replaces it."""
 KERNEL_PACKAGE = "linux"
 """Stands for the kernel's package, whose name changes with each release."""
@@ -52,7 +53,7 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
     digests: dict[Word, str]
     """The digests of the update's files."""
     program_digests: dict[str, str]
-    """Maps each path in `PROGRAM_FILES` to the digest of that program."""
+    """Maps each path in `PROGRAM_FILES` to the digest of that program. The updates of version 0.3.0 lack crun."""
     checked_s: float
     """The last Unix time at which the mirror had nothing newer."""
 
@@ -74,7 +75,8 @@ def kernel_in(path: Path) -> KernelBuild | None:
 
 def newest_packages(suite: DebianSuite) -> dict[str, str]:
     """Return the versions in the suite's lists. Raises HostError if one is missing."""
-    names = {KERNEL_PACKAGE: kernel_package(suite)} | {name: name for name in (BUSYBOX_PACKAGE, *ssh_server.PACKAGES)}
+    programs = (BUSYBOX_PACKAGE, *ssh_server.PACKAGES, *crun.PACKAGES)
+    names = {KERNEL_PACKAGE: kernel_package(suite)} | {name: name for name in programs}
     shown = suite.describe(*names.values())
     versions = dict(re.findall(r"^Package: (\S+)\n(?:.+\n)*?Version: (\S+)$", shown, re.MULTILINE))
     if missing := sorted(set(names.values()) - versions.keys()):
@@ -92,15 +94,20 @@ def make_update(suite: DebianSuite, packages: dict[str, str], *, work: Path, res
 
 def _contents(tree: Path, architecture: Architecture) -> tuple[bytes, ...]:
     ssh = next(entry.data for entry in ssh_server.ssh_entries(tree, guest_file, architecture) if entry.name == SSH_PATH)
-    parts = (modules.module_entries(tree), modules.nfs_entries(tree), modules.container_module_entries(tree))
+    parts = (
+        modules.module_entries(tree),
+        modules.nfs_entries(tree),
+        modules.container_module_entries(tree),
+        crun.crun_entries(tree, architecture),
+    )
     archives = (write_cpio(with_parents(entries)) for entries in parts)
     return read_kernel(tree, architecture), *archives, busybox_in(tree).read_bytes(), ssh
 
 
 def write_update(directory: Path, contents: Sequence[bytes], *, packages: dict[str, str], checked_s: float) -> Update:
-    """Create a directory from the kernel, the archives of its base, NFS and app VM modules, busybox and the SSH server."""
-    kernel, base, nfs, containers, busybox, ssh = contents
-    files = {KERNEL_FILE: kernel, MODULES_FILE: base, NFS_FILE: nfs, CONTAINERS_FILE: containers}
+    """Create a directory from the kernel, the archives of three sets of modules and of crun, busybox and the SSH server."""
+    kernel, base, nfs, containers, runtime, busybox, ssh = contents
+    files = {KERNEL_FILE: kernel, MODULES_FILE: base, NFS_FILE: nfs, CONTAINERS_FILE: containers, CRUN_FILE: runtime}
     programs = {BUSYBOX_PATH: (busybox, 0o755), SSH_PATH: (ssh, 0o644)}
     files |= {PROGRAM_FILES[path]: write_cpio([regular_file(path, data, mode)]) for path, (data, mode) in programs.items()}
     directory.mkdir()
@@ -111,12 +118,13 @@ def write_update(directory: Path, contents: Sequence[bytes], *, packages: dict[s
     if (build := kernel_in(directory / KERNEL_FILE)) is None:
         raise HostError("the downloaded kernel does not state its Debian version", hint="upgrade Formation, then try again")
     digests: dict[str, str] = {name: digest_of(data) for name, data in files.items()}
+    entries = (entry for name in set(PROGRAM_FILES.values()) for entry in read_cpio(files[name]))
     return Update(
         name=digest_of(msgspec.json.encode(digests))[-16:],
         kernel=build,
         packages=packages,
         modules=MODULES,
         digests=digests,
-        program_digests={path: digest_of(data) for path, (data, _) in programs.items()},
+        program_digests={entry.name: digest_of(entry.data) for entry in entries if entry.name in PROGRAM_FILES},
         checked_s=checked_s,
     )

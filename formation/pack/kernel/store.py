@@ -125,7 +125,7 @@ class KernelStore:
                 raise HostError(text, hint="try again later, or set node.debian_mirror to another mirror")
         if current is not None and (current.packages, current.modules) == (packages, MODULES) and self.is_intact(current):
             return replace(current, checked_s=now_s)
-        report(f"downloading the kernel, busybox and the SSH server for {architecture} (33 MB)")
+        report(f"downloading the kernel, busybox, crun and the SSH server for {architecture} (35 MB)")
         update = make_update(suite, packages, work=work, result=work / "result", checked_s=now_s)
         report(f"storing kernel {update.kernel.version}")
         if not ((self.directory / update.name).exists() and self.is_intact(update)):

@@ -54,6 +54,14 @@ def test_an_app_vm_gets_the_container_modules_of_a_newer_kernel(tmp_path, store)
     assert unpacked(files.initrd_paths).items() >= (modules(100) | containers(100)).items()
 
 
+@pytest.mark.parametrize("number", [99, 100])
+def test_an_app_vm_gets_the_fixes_of_crun_and_of_its_libraries(tmp_path, store, number):
+    kernel, archives = image_files(tmp_path / "image", number)
+    (tmp_path / "crun").write_bytes(archive({"crun/crun": b"same", "crun/libc.so.6": b"own"}))
+    add_update(store, 100)
+    assert unpacked(store.boot_files(kernel, (*archives, tmp_path / "crun")).initrd_paths)["crun/libc.so.6"] == b"new"
+
+
 def test_a_damaged_or_skipped_update_gives_way_to_the_one_before(tmp_path, store):
     image, first, second = image_files(tmp_path / "image", 99), add_update(store, 100), add_update(store, 101)
     assert store.boot_files(*image, skipped=[second.name]).update == first

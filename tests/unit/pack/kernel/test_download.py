@@ -9,7 +9,7 @@ import pytest
 
 from formation.core.errors import HostError
 from formation.core.linux.architecture import ARM64
-from formation.pack.base import ssh_server
+from formation.pack.base import crun, ssh_server
 from formation.pack.kernel.files import KERNEL_FILE, MODULES
 from formation.pack.kernel.store import KernelStore
 from tests.unit.pack.base.test_retired_suites import MAIN, SECURITY, UPDATES, debian  # noqa: F401
@@ -39,8 +39,9 @@ class Node:
         name, shown = f"linux-image-{release(number, ARM64)}", f"lib/modules/{release(number, ARM64)}"
         kernel = {"boot/vmlinuz-6.1": bytes(0x38) + b"ARM\x64" + banner(number, ARM64), f"{shown}/modules.builtin": b""}
         kernel |= {f"{shown}/{module}.ko": b"%d" % number for module in (*MODULES, "gpio_keys", "nfsv4", "nfsd")}
-        server = {f"usr/lib/{file}": dropbear.encode() for file in (*ssh_server._FILES, ARM64.loader)}
-        packages = {package: ("1", {}) for package in ssh_server.PACKAGES}
+        names = (*ssh_server._FILES, *crun._FILE_OF_PACKAGE.values(), ARM64.loader)
+        server = {f"usr/lib/{file}": dropbear.encode() for file in names}
+        packages = {package: ("1", {}) for package in (*ssh_server.PACKAGES, *crun.PACKAGES)}
         packages |= {
             name: (f"6.1.{number}-1", kernel),
             "dropbear-bin": (dropbear, server),

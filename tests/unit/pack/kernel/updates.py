@@ -49,6 +49,7 @@ def add_update(store, number, *, checked_s=None, contents=None):
         archive(modules(number)),
         archive(nfs(number)),
         archive(containers(number)),
+        archive({"crun/crun": b"same", "crun/libc.so.6": b"new"}),
         b"new",
         b"new",
     )
