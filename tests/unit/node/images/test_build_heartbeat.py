@@ -22,3 +22,5 @@ async def test_a_silent_build_sends_heartbeats(autojump_clock: MockClock) -> Non
 
     assert await with_heartbeat(lines.append, work) == "built"
     assert [line["step"] for line in lines] == ["step", "log", "log"]
+    # A pull sends the same lines.
+    assert all(line["text"].startswith("(still working after ") for line in lines[1:])

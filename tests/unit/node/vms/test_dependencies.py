@@ -97,6 +97,26 @@ async def test_after_a_power_cut_vms_start_in_order_although_their_status_says_r
         assert nodes.runs_on(api)
 
 
+async def test_a_slow_boot_does_not_say_that_it_waits_for_a_healthy_dependency(tmp_path, autojump_clock, sick, monkeypatch):
+    boot_vm = FakeHypervisor.boot_vm
+
+    async def boot_slowly(self, boot_request):
+        await trio.sleep(60)
+        return await boot_vm(self, boot_request)
+
+    async with cluster(tmp_path, voters=1) as nodes:
+        sick.add("all")
+        db = await request(nodes, "db", health=CHECK)
+        web = await request(nodes, "web", healthy("db"))
+        await trio.sleep(SOON_S)
+        assert reason(nodes, web) == "waiting for db to become healthy"
+        monkeypatch.setattr(FakeHypervisor, "boot_vm", boot_slowly)
+        sick.clear()
+        await nodes.settle(db)
+        await trio.sleep(SOON_S)
+        assert (nodes.runs_on(web), nodes[0].vm_views.show(nodes.record(web))["reason"]) == ([], "")
+
+
 async def test_a_first_boot_waits_and_a_later_one_gives_up_also_on_another_node(tmp_path, autojump_clock):
     async with cluster(tmp_path) as nodes:
         web = await request(nodes, "web", healthy("db"), failover_s=15, when_cut_off=WhenCutOff.STOP)
