@@ -29,7 +29,7 @@ class History:
     """The services that keep VMs of their own."""
     served: frozenset[str] = frozenset()
     """The services that mount volumes of the file server."""
-    unconfined: frozenset[str] = frozenset()
+    former_vms: frozenset[str] = frozenset()
     """The services that have been root in VMs of their own, and may rely on that."""
     is_down: bool = False
     nodes_without_app_vms: tuple[str, ...] = ()

@@ -24,6 +24,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import PHASE_STYLES, Column
 from formation.client.apps.urls import Endpoint
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 
 if TYPE_CHECKING:
     from formation.api.records import CopySummaryJson
@@ -119,7 +120,10 @@ _LIST_COLUMNS: tuple[Column[AppSummary], ...] = (
 def _mounted(volume: ShownVolume) -> str:
     if users := volume.get("services"):
         return ", ".join(f"{each['vm']}:{each['path']}" for each in users)
-    return f"{volume['vm']}:{volume['path']}" if volume["vm"] else ""
+    if not volume["vm"] or volume["path"].startswith(f"{EXPORTS_DIRECTORY}/"):
+        # No service sees the path in an app VM or a file server.
+        return volume["vm"]
+    return f"{volume['vm']}:{volume['path']}"
 
 
 def _folder_backups(row: AppFolder) -> str:

@@ -56,14 +56,14 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
 def _summary(service: Mapping[str, Any], *, shows_architectures: bool) -> str:
     if service["action"] == "remove":
         return str(service["why"])
-    if service["runs_in"]:
-        return f"{service['size']}, in {service['runs_in']}"
     vms = service["vms"]
+    count = f"{len(vms)} replicas of " if len(vms) > 1 else ""
+    if service["runs_in"]:
+        return f"{count}{service['size']}, in {service['runs_in']}"
     nodes = sorted({node for vm in vms for node in vm["nodes"]})
     names = ", ".join(nodes) if len(nodes) <= _NODE_COUNT_MAX else f"{len(nodes)} nodes"
     any_of = "any of " if nodes and any(len(vm["nodes"]) > 1 for vm in vms) else ""
     where = f", on {any_of}{names}" if nodes else ""
-    count = f"{len(vms)} replicas of " if len(vms) > 1 else ""
     architectures = f", {' or '.join(service['architectures'])}" if shows_architectures else ""
     return f"{count}{service['size']}{architectures}{where}"
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -28,9 +29,9 @@ LIFETIME_MS = 30_000
 class Heartbeat:
     """Keeps the activity of a release alive. `command` resumes the release."""
 
-    def __init__(self, session: Session, command: str) -> None:
+    def __init__(self, session: Session, command: str, *, stopped: Collection[str]) -> None:
         self._session, self._key = session, release_key(session.name)
-        self._command = seal_command(command, session.signer.key)
+        self._activity = Activity(command=seal_command(command, session.signer.key), stopped=tuple(sorted(stopped)))
         self._renewed_ms = 0
 
     def beat(self) -> None:
@@ -51,16 +52,17 @@ class Heartbeat:
             self._session.put(self._key, None)
 
     def _write(self, until_ms: int) -> None:
-        self._session.put(self._key, msgspec.json.encode(Activity(until_ms=until_ms, command=self._command)))
+        self._session.put(self._key, msgspec.json.encode(msgspec.structs.replace(self._activity, until_ms=until_ms)))
+
+
+def left_stopped(session: Session) -> tuple[str, ...]:
+    """Return the services that an app's unfinished release was to leave stopped."""
+    return _activity_of(session.name, partial(_read_value, session.api, session.owner)).stopped
 
 
 def resume_command(api: Client, app: AppRecord) -> str:
     """Return the command that resumes an app's newest release; empty unless that was interrupted."""
-
-    def read_value(key: str) -> ShownValue:
-        return api.fetch(GET_VALUE, query={"account": app.owner, "key": key})
-
-    return resume_command_from(read_value, app, now_ms(), find_key=lambda: api.signer().key)
+    return resume_command_from(partial(_read_value, api, app.owner), app, now_ms(), find_key=lambda: api.signer().key)
 
 
 def resume_command_from(
@@ -69,9 +71,7 @@ def resume_command_from(
     """Like `resume_command`, with a function that reads a value of the app's owner."""
     if not app.releases or (newest := app.releases[-1]).outcome != "applying":
         return ""
-    activity = Activity()
-    with suppress(NotFoundError):
-        activity = parse_activity((read_value(release_key(app.name))["text"] or "").encode())
+    activity = _activity_of(app.name, read_value)
     if activity.is_live(time_ms):
         return ""
     if not newest.rollback_of:
@@ -79,3 +79,13 @@ def resume_command_from(
     # The rollback's own record may have displaced the release that it repeats.
     is_kept = any(release.number == newest.rollback_of for release in app.releases)
     return f"formation app rollback {app.name} --to {newest.rollback_of if is_kept else newest.number}"
+
+
+def _read_value(api: Client, owner: str, key: str) -> ShownValue:
+    return api.fetch(GET_VALUE, query={"account": owner, "key": key})
+
+
+def _activity_of(app: str, read_value: Callable[[str], ShownValue]) -> Activity:
+    with suppress(NotFoundError):
+        return parse_activity((read_value(release_key(app))["text"] or "").encode())
+    return Activity()

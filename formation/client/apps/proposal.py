@@ -184,7 +184,7 @@ class AppPlan:
                 {"source": each.source, "kind": str(each.kind), "volume": each.volume}
                 for each in (source.service.bind_mounts if source else ())
             ],
-            "receives": [step.text for step in plan.steps if isinstance(step, SendData)],
+            "receives": list(dict.fromkeys(step.text for step in plan.steps if isinstance(step, SendData))),
         }
 
     def _notes(self) -> list[str]:

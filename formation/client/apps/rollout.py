@@ -44,7 +44,7 @@ class Rollout:
     """The project's directory, which the recorded reason of a failure must not name."""
 
     def __post_init__(self) -> None:
-        self._heartbeat = Heartbeat(self.session, self.command)
+        self._heartbeat = Heartbeat(self.session, self.command, stopped=self.target.stopped)
 
     def repair(self, plan: Plan, observed: Observed) -> None:
         """Apply a plan that only restores the current release."""
@@ -93,7 +93,8 @@ class Rollout:
             message = f"release {number} of {session.name} is unfinished: {exc.message}"
             raise type(exc)(message, hint=f"run the command again to resume; {exc.hint}".removesuffix("; ")) from exc
         except FormationError as exc:
-            raise self._fail(deployer, number, exc, applied) from exc
+            running = {service_of(vm.spec) for vm in observed.members() if not vm.needs_start}
+            raise self._fail(deployer, number, exc, applied, stopped=self.target.stopped - running) from exc
         self._conclude(number, Outcome.APPLIED)
         return number
 
@@ -115,7 +116,9 @@ class Rollout:
             raise ConflictError(f"the plan would now also delete {min(unseen)}", hint="run the command again")
         return plan
 
-    def _fail(self, deployer: Deployer, number: int, error: FormationError, applied: AppRelease | None) -> FormationError:
+    def _fail(
+        self, deployer: Deployer, number: int, error: FormationError, applied: AppRelease | None, *, stopped: frozenset[str]
+    ) -> FormationError:
         """Go back to the last release that worked, if there is one, and return the error to raise."""
         session, outcome = self.session, Outcome.FAILED
         observed = session.observe()
@@ -139,7 +142,7 @@ class Rollout:
                 lost = {name for name, vm in holders.items() if vm.phase is VmPhase.UNKNOWN and vm.spec.volumes}
                 target = target_of_release(applied, observed, untouched=self.target.untouched | lost)
                 target = replace(target, sends=tuple(replace(each, is_undo=True) for each in deployer.data.edited))
-                target = replace(target, succeeded=target.succeeded | self.target.succeeded)
+                target = replace(target, succeeded=target.succeeded | self.target.succeeded, stopped=stopped)
                 reverter.apply(self._plan_again(target, is_revert=True))
                 outcome, lines = Outcome.REVERTED, [f"Release {number} was reverted, and release {applied.number} runs again."]
                 lines += [f"Service {name} was left as it is, because its node is unreachable." for name in sorted(lost)]

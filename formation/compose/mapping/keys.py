@@ -118,7 +118,7 @@ ROWS = (
     ),
     *_rows(
         f"{SERVICE}.deploy",
-        ("replicas", FULL, "more than one makes a [service](services.md), which cannot have volumes"),
+        ("replicas", FULL, "more than one makes a [service](services.md), which cannot have anonymous volumes"),
         ("resources restart_policy update_config", FULL, ""),
         ("mode", PARTIAL, "`replicated-job` is a job; the global modes are refused"),
         ("placement", FULL, ""),

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.key_check import EXTENSION
+from formation.compose.mapping.known_images import is_database
+from formation.compose.names import anonymous_volume_name
 from formation.core.model.workload.guest import ServiceRestart
 from formation.core.model.workload.job import JobSpec, check_job
 from formation.core.model.workload.member import DEPENDENCY_COUNT_MAX, Condition, Dependency
@@ -95,6 +97,11 @@ def replica_range(draft: Draft) -> tuple[int, int]:
     return low, high
 
 
+def has_replicas(draft: Draft) -> bool:
+    """Whether the service may run more than once."""
+    return replica_range(draft)[1] > 1
+
+
 def map_replicas(draft: Draft) -> None:
     """Set the scaling policy. Mounts, ports and jobs must have been mapped."""
     node = draft.node.get(EXTENSION, "replicas") or draft.node.get("deploy", "replicas") or draft.at("scale")
@@ -105,9 +112,8 @@ def map_replicas(draft: Draft) -> None:
         )
     if high != 1 and "job" in draft.fields:
         draft.error(node, "a job cannot have replicas", "remove them")
-    elif high != 1 and draft.fields.get("volumes"):
-        message = f"replicas cannot share the volume at {draft.fields['volumes'][0].path}"
-        draft.error(node, message, "run one replica, add :ro to a copied directory, or map the mount to a share")
+    elif high != 1 and (conflict := _volume_conflict(draft)):
+        draft.error(node, *conflict)
     elif high != 1:
         target = draft.setting("target_cpu", TARGET_CPU_PERCENT_DEFAULT)
         with draft.checking(node):
@@ -115,6 +121,17 @@ def map_replicas(draft: Draft) -> None:
             draft.fields["scaling"] = check_scaling(scaling)
         if any(port.host_port for name in ("publish", "local_ports") for port in draft.fields.get(name, ())):
             draft.warn(node, "each replica needs its own node, because it publishes a fixed port", "use a hostname instead")
+
+
+def _volume_conflict(draft: Draft) -> tuple[str, str] | None:
+    """Return a message and a hint if replicas must not have one of the service's volumes in common."""
+    for volume in draft.fields.get("volumes", ()):
+        if volume.name == anonymous_volume_name(draft.app, draft.name, volume.path):
+            # In Docker, each would have its own.
+            return f"replicas cannot share the anonymous volume at {volume.path}", "give it a name, or use a tmpfs"
+        if is_database(draft.image_name) and not volume.is_read_only:
+            return "replicas cannot share the volume of a database, which they would corrupt", "run one replica"
+    return None
 
 
 def map_dependencies(draft: Draft, drafts: Mapping[str, Draft]) -> None:

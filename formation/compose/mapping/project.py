@@ -194,7 +194,7 @@ def _drafts(project: Project, nodes: Mapping[str, Node], defaults: dict[str, Set
 
 
 def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Draft], history: History) -> ServiceDefinition:
-    container = map_container(draft, was_unconfined=draft.name in history.unconfined)
+    container = map_container(draft, was_vm=draft.name in history.former_vms)
     lifecycle.map_dependencies(draft, drafts)
     lifecycle.map_sleep(draft)
     guest, private = GuestOptions(**draft.guest), PrivateConfig(**draft.private, files=tuple(draft.files))

@@ -63,8 +63,9 @@ def share_on_server(uses: Sequence[Use], server: Draft) -> None:
     services = ", ".join(client.name for client in clients)
     server.findings.warn(
         root.mount.node.location,
-        f"{root.origin} is mounted by {services}, so it is a network file system, served by the VM {server.vm_name}",
-        "inotify and Unix sockets do not work between services, only one may open an SQLite database in WAL mode, and an "
+        f"{root.origin} is mounted by {services}, so it is a network file system, served by the VM {server.vm_name}; "
+        "an SQLite database there is corrupted if two services open it in WAL mode",
+        "inotify and Unix sockets do not work between services, their appends can overwrite each other, and an "
         "exclusive flock fails on a file that is open only for reading",
     )
 

@@ -19,6 +19,8 @@ class Activity(msgspec.Struct, frozen=True, kw_only=True):
     """When it expires, by its client's clock."""
     command: str = ""
     """The command that resumes it."""
+    stopped: tuple[str, ...] = ()
+    """The services that a release leaves stopped. Once it has stopped or deleted others, their records no longer tell."""
 
     def is_live(self, now_ms: int) -> bool:
         """Whether its client may still be at work."""

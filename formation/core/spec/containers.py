@@ -14,7 +14,7 @@ from formation.core.spec.records import VmRecord, VmSpec
 
 _NOT_IN_CONTAINER = (
     *("is_app_vm", "volumes", "copies", "snapshots", "source", "from_point", "failover_s", "sleep_after_s"),
-    *("gpus", "cpu_pin", "scaling", "other_images"),
+    *("gpus", "cpu_pin", "other_images"),
 )
 _NOT_IN_APP_VM = ("job", "scaling", "other_images", "publish", "local_ports")
 
@@ -32,6 +32,17 @@ def containers_of(vm_id: str, records: Iterable[VmRecord]) -> list[VmRecord]:
 def without_containers(records: Iterable[VmRecord]) -> list[VmRecord]:
     """Return the records that are placed, leased, copied and moved by themselves."""
     return [record for record in records if not record.spec.runs_in]
+
+
+def why_needs_vm(spec: VmSpec) -> str:
+    """Return why a service cannot be a container in any app VM, as far as its spec shows; empty if it can."""
+    obstacles = (
+        (spec.gpus, "it has a GPU"),
+        (spec.cpu_pin, "it has pinned CPUs"),
+        (spec.scaling and spec.scaling.replicas_min != spec.scaling.replicas_max, "it scales automatically"),
+        (spec.scaling and spec.apart, "each of its replicas needs its own node"),
+    )
+    return next((text for applies, text in obstacles if applies), "")
 
 
 def mounted_volumes(spec: VmSpec) -> frozenset[str]:

@@ -30,6 +30,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address
+from itertools import product
 
 from formation.core.model.vm_networks import Network
 from formation.core.spec import VmRecord
@@ -184,13 +185,14 @@ class _Plan:
         record = each.record
         names = {record.spec.name}
         if original := record.spec.stands_in_for:
-            originals = [other.record for other in self._containers if other.record.spec.name == original]
+            originals = [other.record for other in self._containers if original in _own_names(other.record)]
             if not originals or not each.is_live:
                 return names
             record = originals[0]
-        names |= {record.spec.name, record.spec.app.service.lower() if record.spec.app else ""}
-        for network in networks:
-            names.update(self._networks.aliases_of(Network(record.owner, network), record.vm_id))
+        names |= {*_own_names(record), record.spec.app.service.lower() if record.spec.app else ""}
+        targets = (record.vm_id, record.spec.scaling.service) if record.spec.scaling else (record.vm_id,)
+        for network, target in product(networks, targets):
+            names.update(self._networks.aliases_of(Network(record.owner, network), target))
         return set(filter(_NAME.fullmatch, names))
 
     def _address(self, each: Container) -> str:
@@ -199,6 +201,11 @@ class _Plan:
 
     def _group(self, each: Container) -> Group:
         return self._groups[each.record.vm_id]
+
+
+def _own_names(record: VmRecord) -> tuple[str, ...]:
+    spec = record.spec
+    return (spec.name, spec.scaling.service) if spec.scaling else (spec.name,)
 
 
 def _preferred(found: list[Container]) -> list[Container]:

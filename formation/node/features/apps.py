@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from formation.core.spec.containers import without_containers
+from formation.core.spec.containers import why_needs_vm, without_containers
 from formation.net.dns.zone import Zone
 from formation.net.ingress.service import IngressService
 from formation.net.routed.service import RoutedPorts
@@ -66,7 +66,7 @@ def _file_servers(local: LocalNode) -> Findings:
     specs = (vm.spec for vm in without_containers(local.household_vms()))
     clients = [(spec.app.app, spec) for spec in specs if spec.app and spec.guest and spec.guest.shared]
     # Such a service cannot be a container, so its app would keep the file server.
-    unable = {name for name, spec in clients if spec.scaling or spec.gpus or spec.cpu_pin}
+    unable = {name for name, spec in clients if why_needs_vm(spec)}
     names = sorted({name for name, _ in clients} - unable)
     if not names:
         return {}

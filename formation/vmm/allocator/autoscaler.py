@@ -85,6 +85,7 @@ class Scaler:
                     and vm.boot_ms is not None
                     and record is not None
                     and record.spec.scaling
+                    and not record.spec.runs_in
                 ):
                     await self._measure(record, vm)
             self._meters = {vm_id: known for vm_id, known in self._meters.items() if not known[0].has_ended}
@@ -128,6 +129,9 @@ class Scaler:
 
     def _count(self, vms: list[VmRecord], now_ms: int) -> ScalingDecision:
         policy = policy_of(vms)
+        if vms[0].spec.runs_in:
+            # A container is placed with its app VM, so it is never on standby.
+            policy = msgspec.structs.replace(policy, replicas_min=policy.replicas_max)
         rollout = self._state.view.value(vms[0].owner, rollout_key(policy.service))
         if rollout is not None and parse_activity(rollout.value).is_live(now_ms) and policy.replicas_max > 1:
             policy = msgspec.structs.replace(policy, replicas_min=max(2, policy.replicas_min))

@@ -14,7 +14,7 @@ from formation.client.apps.planning.observed import Observed, service_of
 from formation.compose import names
 from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.history import History
-from formation.compose.mapping.grouping.container import unconfined
+from formation.compose.mapping.grouping.container import with_former_rights
 from formation.core.app import AppRelease, Outcome, is_auxiliary, was_reverted
 from formation.core.spec import VmSpec
 
@@ -59,15 +59,15 @@ def _layout_of(observed: Observed) -> History:
         containers=containers,
         own_vms=frozenset(specs.keys() - containers - held_apart),
         served=frozenset(name for name, spec in specs.items() if spec.guest and spec.guest.shared) - containers,
-        unconfined=frozenset(name for name, spec in specs.items() if _is_unconfined(spec)),
+        former_vms=frozenset(name for name, spec in specs.items() if _was_vm(spec)),
         is_down=bool(releases) and observed.releases[-1].outcome is Outcome.REMOVED,
         nodes_without_app_vms=observed.nodes_without_app_vms or observed.nodes_without_sizing,
     )
 
 
-def _is_unconfined(spec: VmSpec) -> bool:
+def _was_vm(spec: VmSpec) -> bool:
     options = spec.guest.container if spec.guest else UNSET
-    return options is UNSET or options == unconfined(options)
+    return options is UNSET or options == with_former_rights(options)
 
 
 def as_deployed(

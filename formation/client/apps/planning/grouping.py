@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from formation.client.apps.planning.release import replicas_of
 from formation.compose.mapping.size import GUEST_OVERHEAD_MIB, RESERVED_CPU_MILLIS
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import ServiceRelease, volume_paths
@@ -57,7 +58,7 @@ def as_container(service: ServiceRelease, app_vm: VmSpec, options: ContainerOpti
         when_cut_off=None,
         sleep_after_s=0,
         apart="",
-        spread="",
+        spread=spec.scaling.service if spec.scaling else "",
     )
     base_image = service.base_image and service.bases[architecture]
     return replace(service, spec=container, base_image=base_image, other_base_images=UNSET)
@@ -120,7 +121,7 @@ def with_containers(app_vm: VmSpec, containers: Sequence[VmSpec], disks: Mapping
     # Two runs of a job must not overlap.
     must_stop = app_vm.failover_s and any(spec.job and spec.job.schedule for spec in containers)
     return replace(
-        _sized(app_vm, containers),
+        _sized(app_vm, [replica for spec in containers for replica in replicas_of(spec)]),
         volumes=volumes,
         named_volumes=tuple(each.name for each in volumes),
         copies=(app_vm.copies or CopyPolicy()) if volumes else None,
@@ -148,13 +149,13 @@ def namespace_owners(spec: VmSpec) -> set[str]:
 
 
 def _sized(app_vm: VmSpec, containers: Sequence[VmSpec]) -> VmSpec:
-    """Reserve what separate VMs would, with one kernel and without the jobs. The stated size is a minimum.
+    """Reserve the memory that separate VMs would, with one kernel and without the jobs. The stated size is a minimum.
 
     The VM has no limit of its own, so that a further container or a stand-in needs no restart.
     """
-    reserved = [replace(spec, runs_in=UNSET).reserved() for spec in containers if spec.job is None]
-    cpu_millis = max(sum(map(cpu_millis_of, reserved)), RESERVED_CPU_MILLIS)
-    reserved_mib = max(app_vm.memory_mib, _with_one_kernel(each.memory_mib for each in reserved))
+    lasting = [replace(spec, runs_in=UNSET) for spec in containers if spec.job is None]
+    cpu_millis = _reserved_cpu_millis(lasting)
+    reserved_mib = max(app_vm.memory_mib, _with_one_kernel(spec.reserved().memory_mib for spec in lasting))
     limits_mib = [spec.memory_mib for spec in containers if not spec.has_memory_ceiling]
     others_mib = max((spec.memory_mib for spec in containers if spec.has_memory_ceiling), default=0)
     vcpus = max(app_vm.vcpus, math.ceil(cpu_millis / MILLIS_PER_CPU), *(spec.vcpus for spec in containers))
@@ -171,6 +172,13 @@ def _sized(app_vm: VmSpec, containers: Sequence[VmSpec]) -> VmSpec:
         disk_gib=max(app_vm.disk_gib, sum(spec.disk_gib for spec in containers if not spec.is_root_growing)),
         is_root_growing=any(spec.is_root_growing for spec in containers) or UNSET,
     )
+
+
+def _reserved_cpu_millis(specs: Sequence[VmSpec]) -> int:
+    """Reservations add up. Limits do not, because services that are busy at once only slow each other down."""
+    amounts = [(cpu_millis_of(spec.reserved()), spec.effective_sizing.cpu_limit_millis) for spec in specs]
+    total = sum(RESERVED_CPU_MILLIS if reserved == limit else reserved for reserved, limit in amounts)
+    return max(total, RESERVED_CPU_MILLIS, *(reserved for reserved, _ in amounts))
 
 
 def _with_one_kernel(sizes_mib: Iterable[int]) -> int:

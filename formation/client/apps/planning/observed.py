@@ -87,7 +87,7 @@ class ObservedVm:
     @property
     def is_standby(self) -> bool:
         """Whether it is a replica without a node."""
-        return self.spec.scaling is not None and self.record.placement is None
+        return self.spec.scaling is not None and self.record.placement is None and not self.spec.runs_in
 
     @property
     def is_idle(self) -> bool:

@@ -6,16 +6,18 @@ from collections.abc import Mapping, Sequence
 
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.observed import Observed, service_of
+from formation.client.apps.planning.release import replicas_of
 from formation.compose.definition import AppDefinition
 from formation.compose.mapping import file_server
 from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, merged
 from formation.compose.names import vm_name
-from formation.core.app import volume_paths
+from formation.core.app import SERVICE_COUNT_MAX, volume_paths
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.model.workload.member import DEPENDENCY_COUNT_MAX
 from formation.core.share import SHARE_COUNT_MAX
 from formation.core.spec import VmSpec
 from formation.core.spec.architectures import architecture_of, images_of
+from formation.core.spec.containers import why_needs_vm
 
 OWN_INIT = "its image has its own init system"
 
@@ -26,9 +28,9 @@ def why_cannot_join(spec: VmSpec, others: Sequence[VmSpec], architecture: str) -
     volumes, shares = {name for each in specs for name in volume_paths(each)}, {s.name for each in specs for s in each.shares}
     ports = fixed_ports(spec) & {port for each in others for port in fixed_ports(each)}
     is_misplaced = any(merged(key, [getattr(each, key) for each in specs]) is None for key in PLACEMENT_KEYS)
+    count = sum(len(replicas_of(each)) for each in specs)
     obstacles = (
-        (spec.scaling, "it has replicas"),
-        (spec.gpus, "it has a GPU"),
+        (count > SERVICE_COUNT_MAX, f"an app VM has at most {SERVICE_COUNT_MAX} services and replicas"),
         (architecture not in images_of(spec), f"its image is not for linux/{architecture}"),
         (len(volumes) > APP_VM_VOLUME_COUNT_MAX, f"an app VM has at most {APP_VM_VOLUME_COUNT_MAX} volumes"),
         (len(shares) > SHARE_COUNT_MAX, f"an app VM has at most {SHARE_COUNT_MAX} host directories"),
@@ -36,7 +38,7 @@ def why_cannot_join(spec: VmSpec, others: Sequence[VmSpec], architecture: str) -
         (is_misplaced, "it needs another node than the other services"),
         (len(spec.depends_on) >= DEPENDENCY_COUNT_MAX, f"it has {DEPENDENCY_COUNT_MAX} dependencies"),
     )
-    return next((text for applies, text in obstacles if applies), "")
+    return why_needs_vm(spec) or next((text for applies, text in obstacles if applies), "")
 
 
 def find_obstacles(app: AppDefinition, specs: Mapping[str, VmSpec], observed: Observed) -> dict[str, str]:
@@ -64,9 +66,15 @@ def find_obstacles(app: AppDefinition, specs: Mapping[str, VmSpec], observed: Ob
 
 
 def unbound_services(app: AppDefinition, observed: Observed) -> dict[str, str]:
-    """Return the new containers that could have their own VMs, with the reason to give if only that lets the app fit."""
-    free = (each.name for each in app.services if each.container and not (each.grouping.reason or observed.members(each.name)))
-    return dict.fromkeys(free, "no node can take it together with the other services")
+    """Return the new containers that could have their own VMs, with the reason to give if only that lets the app fit.
+
+    Those that share a volume would need a file server, so they come last, and only in an app that has no data yet.
+    """
+    new = {each.name: each.grouping for each in app.services if each.container and not observed.members(each.name)}
+    names = [name for name, grouping in new.items() if not grouping.reason]
+    if not (names or observed.releases):
+        names = [name for name, grouping in new.items() if grouping.required_vm is None]
+    return dict.fromkeys(names, "no node can take it together with the other services")
 
 
 def _why_data_is_apart(spec: VmSpec, others: Sequence[VmSpec], observed: Observed) -> str:

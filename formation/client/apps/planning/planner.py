@@ -95,7 +95,8 @@ def plan_release(
         elif service.name in containers.moves:
             plan = dataclasses.replace(plan, action=Action.REPLACE, why=containers.moves[service.name])
         elif service.spec.runs_in and plan.action in (Action.START, Action.UPDATE):
-            plan = dataclasses.replace(plan, why=containers.why_stopped(observed.vms[service.spec.name]) or plan.why)
+            reasons = map(containers.why_stopped, observed.members(service.name))
+            plan = dataclasses.replace(plan, why=next(filter(None, reasons), plan.why))
         plans.append(dataclasses.replace(plan, after=after))
         problems += planner.problems
         losses += planner.losses

@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from formation.client.apps.planning.grouping import as_container, as_separate_vm, exported, named_disks, with_containers
 from formation.client.apps.planning.obstacles import OWN_INIT, why_cannot_join
 from formation.compose.graph import connected
-from formation.compose.mapping.grouping.container import unconfined
+from formation.compose.mapping.grouping.container import with_former_rights
 from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, merged
 from formation.compose.mapping.machine import COPY_FIELDS
 from formation.core.app import ServiceRelease, is_auxiliary, is_file_server, volume_paths
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.workload.container import ContainerOptions
-from formation.core.share import NODE_ID_LABEL
+from formation.core.share import NODE_ID_LABEL, is_folder
 from formation.core.spec import MEMORY_MIB_MIN, VOLUME_COUNT_MAX, VmSpec
 from formation.core.spec.architectures import architecture_of, images_of
 
@@ -99,6 +99,8 @@ class Regrouping:
             return "it sets x-formation.vm to own"
         if not is_single:
             return ""
+        if service.spec.scaling and not any(is_folder(each) and not each.is_read_only for each in service.spec.shares):
+            return "it has replicas"
         others = [self._app_vm.spec] if self._app_vm else [each.spec for each in self._own.values()]
         placements = [_placement_of(spec) for spec in others]
         if service.spec.apart or _placement_of(service.spec) != max(sorted(placements), key=placements.count):
@@ -128,7 +130,7 @@ class Regrouping:
         for service in moving:
             spec, unused = service.spec, self._server.spec.networks if self._server else ()
             spec = replace(spec, networks=tuple(name for name in spec.networks if name not in unused))
-            options = unconfined(ContainerOptions(memory_limit_mib=0 if spec.has_memory_ceiling else spec.memory_mib))
+            options = with_former_rights(ContainerOptions(memory_limit_mib=0 if spec.has_memory_ceiling else spec.memory_mib))
             self._own[service.name] = as_container(replace(service, spec=spec), outer, options)
 
     def _result(self) -> list[ServiceRelease]:

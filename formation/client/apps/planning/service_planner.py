@@ -74,8 +74,8 @@ class ServicePlanner:
         self._vms = {vm.spec.name: vm for vm in members if not vm.spec.stands_in_for}
         self._stand_ins = [vm for vm in members if vm.spec.stands_in_for]
         self._specs = [
-            self._with_default_policy(self._with_real_sizes(spec))
-            for spec in replicas_of(self._with_added_mounts(service.spec))
+            self._with_default_policy(self._with_real_sizes(self._with_added_mounts(spec)))
+            for spec in replicas_of(service.spec)
         ]
         self._early: list[Step] = []
         """What needs no restart, and the new version may depend on."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from formation.client.apps.copied import add_layer, prepare_copied
 from formation.client.apps.data.history import has_run
 from formation.client.apps.data.sharing import sharing_questions
+from formation.client.apps.heartbeat import left_stopped
 from formation.client.apps.operations import loss_questions
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.lifecycle import dependencies_of
@@ -30,13 +31,17 @@ from formation.compose.graph import reachable
 from formation.compose.mapping import file_server
 from formation.compose.mapping.grouping.app_vm import app_vm_service
 from formation.compose.mapping.size import RESERVED_CPU_MILLIS
-from formation.core.app import Outcome, ServiceRelease, is_auxiliary
+from formation.core.app import Outcome, ServiceRelease, is_auxiliary, volume_paths
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.model.workload.sizing import Sizing
 from formation.core.spec import Desired
 from formation.core.spec.architectures import architecture_of
 from formation.releases import Capability
 
+_PRIVILEGES_NOTE = (
+    "privileged and cap_add apply from the next formation up; if a service cannot start without them, "
+    "first deploy it with `x-formation: {vm: shared}`"
+)
 _SERVER_SIZE = {
     "vcpus": 1,
     "memory_mib": file_server.MEMORY_MIB_DEFAULT,
@@ -83,6 +88,7 @@ class Regroup:
             services = list(map(self._without_nfs, regrouping.gather(self._new_app_vm, with_own_init=inits)))
         if tuple(services) != self._release.services:
             regrouping.notes.append("the volumes are backed up first; as in an update, services lose what they wrote elsewhere")
+            regrouping.notes += [] if self._separates else [_PRIVILEGES_NOTE]
         target, origin = self._target(services, regrouping.notes), observed.releases[-1].origin
         # This checks that the release is valid.
         event_of(target, observed, session.signer.key, origin=origin)
@@ -90,7 +96,7 @@ class Regroup:
         risks = sharing_questions(session, AppDefinition(name=session.name, services=()), target, observed, {})
         return AppPlan(
             name=session.name,
-            questions=(*loss_questions(plan), *risks),
+            questions=(*loss_questions(plan), *self._volume_questions(), *risks),
             command=f"formation app regroup {session.name}{' --separate' if self._separates else ''}",
             target=target,
             observed=observed,
@@ -100,7 +106,6 @@ class Regroup:
         )
 
     def _target(self, services: Sequence[ServiceRelease], notes: Sequence[str]) -> Target:
-        """A stopped service stays stopped, unless a running one depends on it, or an interruption may have stopped it."""
         observed = self._observed
         networks = tuple(dict.fromkeys((*self._release.networks, file_server.network_of(observed.name))))
         known = {each.name for each in (*self._release.services, *(observed.applied.services if observed.applied else ()))}
@@ -109,14 +114,32 @@ class Regroup:
             replace(self._release, services=tuple(services), networks=networks), observed, untouched=orphans
         )
         succeeded = target.succeeded | {each.name for each in services if self._has_succeeded(each)}
-        stopped = {service_of(vm.spec) for vm in observed.members() if vm.spec.desired is Desired.STOPPED}
-        stopped -= {*succeeded, *(each.name for each in services if is_auxiliary(each.spec))}
-        needs = dependencies_of(observed)
-        stopped -= reachable(needs.keys() - stopped - succeeded, needs)
-        is_settled = self._release.outcome is Outcome.APPLIED
-        return dataclasses.replace(
-            target, succeeded=succeeded, stopped=frozenset(stopped if is_settled else ()), notes=tuple(notes)
-        )
+        if self._release.outcome is not Outcome.APPLIED:
+            stopped, needed = frozenset(left_stopped(self._session)), set[str]()
+        else:
+            stopped, needs = self._stopped() - succeeded, dependencies_of(observed)
+            # A new VM or container waits for its dependencies without a limit.
+            needed = reachable(needs.keys() - stopped - succeeded, needs) & stopped
+        started = (f"{name} is stopped, but starts because a running service depends on it" for name in sorted(needed))
+        return dataclasses.replace(target, succeeded=succeeded, stopped=stopped - needed, notes=(*notes, *started))
+
+    def _stopped(self) -> frozenset[str]:
+        """Return the services that their owner has stopped, with all replicas or by their app VM."""
+        vms = [vm for vm in self._observed.members() if not is_auxiliary(vm.spec)]
+        running = (vm for vm in vms if Desired.STOPPED not in (vm.spec.desired, self._observed.enclosing(vm).spec.desired))
+        return frozenset(service_of(vm.spec) for vm in vms) - {service_of(vm.spec) for vm in running}
+
+    def _volume_questions(self) -> Iterator[str]:
+        """Yield a question for each named volume that a service has although no release gives it that."""
+        services = (each for release in self._observed.releases for each in release.services)
+        released = {(each.name, name) for each in services for name in volume_paths(each.spec)}
+        for spec in (vm.spec for vm in self._observed.members() if not is_auxiliary(vm.spec)):
+            for name in sorted(volume_paths(spec).keys() & self._observed.volumes.keys()):
+                if service_of(spec) in self._before and (service_of(spec), name) not in released:
+                    yield (
+                        f"{spec.name} would start without volume {name}, which was attached by hand "
+                        "(to keep it, mount it in the Compose file as an external volume, and run formation up first)"
+                    )
 
     def _has_succeeded(self, job: ServiceRelease) -> bool:
         """Whether a job is one of the last applied release. After an interruption, its VM no longer shows its success."""

@@ -30,15 +30,17 @@ _IGNORED_IN_VM = {
     "stdin_open": _NO_TERMINAL,
 }
 _HINT = f"it applies in the app VM: `{EXTENSION}: {{vm: shared}}`"
+# None of these opens another container's files or memory. A Compose file gives a sorted list, and therefore never this one.
+_FORMER_CAPABILITIES = ("NET_ADMIN", "IPC_LOCK", "SYS_NICE", "SYS_RESOURCE")
 
 
-def unconfined(options: ContainerOptions) -> ContainerOptions:
-    """Return the options with all that root may do in a VM of its own. No Compose file gives this very combination."""
-    return replace(options, is_privileged=True, added_capabilities=("ALL",), has_seccomp=False)
+def with_former_rights(options: ContainerOptions) -> ContainerOptions:
+    """Add the capabilities on which a service may have relied as root in a VM of its own."""
+    return replace(options, added_capabilities=_FORMER_CAPABILITIES)
 
 
-def map_container(draft: Draft, *, was_unconfined: bool) -> ContainerOptions | None:
-    """Return a container's options, and set its hooks. It keeps the privileges of a former VM until its file states any."""
+def map_container(draft: Draft, *, was_vm: bool) -> ContainerOptions | None:
+    """Return a container's options, and set its hooks. It keeps some rights of a former VM until its file states any."""
     if {"NET_ADMIN", "SYS_MODULE", "ALL"} & set(_capabilities(draft, "cap_add")):
         draft.warn(draft.at("cap_add"), "cap_add applies only within the VM, whose kernel has no TUN, WireGuard or netfilter")
     elif (node := draft.node.get("cap_add")) and not draft.grouping.is_container:
@@ -57,8 +59,8 @@ def map_container(draft: Draft, *, was_unconfined: bool) -> ContainerOptions | N
         unfilled_paths=tuple(draft.unfilled_paths)[:MOUNT_COUNT_MAX],
     )
     options = replace(options, **{NAMESPACE_FIELDS[key]: other.vm_name for key, other in draft.namespaces.items()})
-    if was_unconfined and not any(draft.node.get(key) for key in _PRIVILEGE_KEYS):
-        return unconfined(options)
+    if was_vm and not any(draft.node.get(key) for key in _PRIVILEGE_KEYS):
+        return with_former_rights(options)
     return _with_privileges(draft, options)
 
 

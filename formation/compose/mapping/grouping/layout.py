@@ -6,9 +6,10 @@ that applies decides for the whole group:
 1. If a service cannot be a container, each has its own VM, and a file server has their shared volumes.
 2. If a service can only be a container, all are. It is an error if rule 1 applies too.
 3. Services that have a file server keep it. Any others that share are containers.
-4. A deployed service stays where it is.
-5. A service with VM settings of its own gets its own VM.
-6. Any other service follows its app.
+4. Replicas get their own VMs, unless they write to a host directory in common.
+5. A deployed service stays where it is.
+6. A service with VM settings of its own gets its own VM.
+7. Any other service follows its app.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import Setting
 from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, STRICTEST, merged
 from formation.compose.mapping.key_check import EXTENSION
-from formation.compose.mapping.lifecycle import replica_range
+from formation.compose.mapping.lifecycle import has_replicas, replica_range
 from formation.compose.mapping.storage.volume_uses import Use
 from formation.core.app import SERVICE_COUNT_MAX
 from formation.releases import Capability
@@ -58,7 +59,7 @@ class Layout:
 
     def _is_whole(self, single: Sequence[Draft]) -> bool:
         """Whether new services join the app VM. The deployed ones that could run in either place show the app's layout."""
-        free = [draft for draft in single if not (self._obstacle(draft) or _requirement(draft) or _own_key(draft))]
+        free = [draft for draft in single if not (self._obstacle(draft) or self._requirement(draft) or _why_own_vm(draft))]
         names = {draft.name for draft in free if not self._common_folder(draft)}
         wanted = DEFAULT_VM if self.stated is None else self.stated.value
         if names & self.history.containers:
@@ -73,7 +74,7 @@ class Layout:
 
     def _decide_group(self, group: Sequence[Draft], *, is_whole: bool) -> None:
         obstacles = {draft: why for draft in group if (why := self._obstacle(draft) or self._misplaced(draft, group))}
-        is_required = any(map(_requirement, group))
+        is_required = any(map(self._requirement, group))
         is_wanted = is_required or self._prefers_app_vm(group, is_whole=is_whole)
         for draft, why in obstacles.items():
             if is_required or (len(group) > 1 and draft.own_setting("vm") == "own"):
@@ -85,27 +86,30 @@ class Layout:
             elif is_wanted:
                 reason = obstacles.get(draft) or f"it shares files with {next(iter(obstacles)).name}, which needs its own"
             else:
-                reason = f"it sets {EXTENSION}.{key}" if is_whole and (key := _own_key(draft)) else ""
+                reason = _why_own_vm(draft) if is_whole else ""
             required_vm: Literal["shared", "own"] | None = "shared" if is_required else draft.own_setting("vm")
             draft.grouping = Grouping(is_container=is_wanted and not obstacles, reason=reason, required_vm=required_vm)
 
     def _prefers_app_vm(self, group: Sequence[Draft], *, is_whole: bool) -> bool:
         history, names = self.history, {draft.name for draft in group}
-        if names & history.containers:
-            return True
         if len(group) > 1:
-            return not names & history.served
+            return bool(names & history.containers) or not names & history.served
+        if names & history.containers and not has_replicas(group[0]):
+            return True
         if names & history.own_vms:
             return False
-        return bool(self._common_folder(group[0])) or (is_whole and not _own_key(group[0]))
+        return bool(self._common_folder(group[0])) or (is_whole and not _why_own_vm(group[0]))
 
     def _obstacle(self, draft: Draft) -> str:
         """Return why a service cannot be a container."""
         if older := self.history.nodes_without_app_vms:
             return f"{older[0]} runs a version before {Capability.APP_VMS.since}"
+        low, high = replica_range(draft)
         obstacles = (
             (draft.own_setting("vm") == "own", f"it sets {EXTENSION}.vm to own"),
-            (replica_range(draft)[1] != 1, "it has replicas"),
+            (low != high, "it scales automatically"),
+            (high > 1 and any(draft.name in other.implied_dependencies for other in self.drafts), "it has replicas"),
+            (high > 1 and any(each.volume for each in draft.copied), "each of its replicas would copy files into one volume"),
             (draft.setting("gpus"), "it has a GPU"),
             (len(self.drafts) >= SERVICE_COUNT_MAX - 1, f"the app has {len(self.drafts)} services"),
         )
@@ -123,7 +127,7 @@ class Layout:
 
     def _reason(self, draft: Draft, group: Sequence[Draft]) -> str:
         """Return why a service belongs in the app VM, whatever the layout of its app."""
-        if why := _requirement(draft):
+        if why := self._requirement(draft):
             return why
         if user := next((each for each in group if draft.name in each.implied_dependencies), None):
             return f"{user.name} uses its {'namespace' if draft in user.namespaces.values() else 'volumes'}"
@@ -134,7 +138,9 @@ class Layout:
         return self._common_folder(draft)
 
     def _common_folder(self, draft: Draft) -> str:
-        """Name a host directory that it and another service write to, because locks there hold only within one VM."""
+        """Name a host directory that it and another service or replica write to, because locks hold only within one VM."""
+        if has_replicas(draft) and (folder := next((each for each in draft.folders if not each.is_read_only), None)):
+            return f"its replicas share {folder.path}"
         written = {share.name: share.path for share in draft.fields.get("shares", ()) if not share.is_read_only}
         for other in self.drafts if written else ():
             if other is draft or other.name in self.history.own_vms or self._obstacle(other):
@@ -144,16 +150,21 @@ class Layout:
                     return f"it shares {written[share.name]} with {other.name}"
         return ""
 
+    def _requirement(self, draft: Draft) -> str:
+        """Return why a service can only be a container."""
+        reasons = [f"its {key} is that of {other.name}" for key, other in draft.namespaces.items()]
+        reasons += [f"it mounts the volumes of {other.name}" for other, _ in draft.volumes_from]
+        reasons += [f"it has {key} hooks" for key in HOOK_KEYS if draft.node.value_at(key)]
+        reasons += [f"it sets {EXTENSION}.vm to shared"] if draft.own_setting("vm") == "shared" else []
+        # A file server has only the volumes of several services.
+        servable = {use.volume for uses in self.shared for use in uses}
+        if has_replicas(draft) and any(each.name not in servable for each in draft.fields.get("volumes", ())):
+            reasons.append("its replicas share a volume")
+        return next(iter(reasons), "")
 
-def _requirement(draft: Draft) -> str:
-    """Return why a service can only be a container."""
-    reasons = [f"its {key} is that of {other.name}" for key, other in draft.namespaces.items()]
-    reasons += [f"it mounts the volumes of {other.name}" for other, _ in draft.volumes_from]
-    reasons += [f"it has {key} hooks" for key in HOOK_KEYS if draft.node.value_at(key)]
-    reasons += [f"it sets {EXTENSION}.vm to shared"] if draft.own_setting("vm") == "shared" else []
-    return next(iter(reasons), "")
 
-
-def _own_key(draft: Draft) -> str:
-    """Return a key of the service's own `x-formation` that describes a whole VM."""
-    return next((key for key in _VM_KEYS if draft.own_setting(key) is not None), "")
+def _why_own_vm(draft: Draft) -> str:
+    """Return why a service that shares nothing gets its own VM."""
+    if has_replicas(draft):
+        return "it has replicas"
+    return next((f"it sets {EXTENSION}.{key}" for key in _VM_KEYS if draft.own_setting(key) is not None), "")

@@ -19,7 +19,7 @@ from formation.compose import names
 from formation.compose.history import History
 from formation.compose.mapping.host_paths import Content, HostPath, is_data_file, resolved
 from formation.compose.mapping.known_images import is_database
-from formation.compose.mapping.lifecycle import replica_range
+from formation.compose.mapping.lifecycle import has_replicas
 from formation.compose.mapping.storage.mount import Mount
 from formation.core.app import BindMount, MountKind
 from formation.core.model.workload.copied import DATA_DIRECTORY, SINGLE_FILE
@@ -166,7 +166,7 @@ class BindKinds:
         file_count = sum(each.is_file for each in self._binds if each.mount.draft is draft)
         is_shared = any(each.path == file.path and each.mount.draft is not draft for each in self._binds)
         is_full = len(draft.at("volumes").elements) - file_count >= VOLUME_COUNT_MAX - 1
-        return not (is_shared or is_full or replica_range(draft)[1] != 1)
+        return not (is_shared or is_full or has_replicas(draft))
 
     def _contains_data(self, outer: Bind) -> bool:
         """Whether a directory has data that its service does not mount at the same place anyway."""

@@ -49,17 +49,31 @@ static size_t add_record(uint8_t *answer, size_t size, unsigned type, const char
     return size + sizeof head + data_size;
 }
 
+/* Most clients use only the first address of a service's replicas. The query's random id chooses it. */
+static void choose_first_address(uint8_t *answer, size_t size) {
+    enum { A_RECORD_SIZE = 16 };
+    size_t count = answer[7];
+    if (count < 2) return;
+    uint8_t saved[A_RECORD_SIZE], *first = answer + size - count * A_RECORD_SIZE;
+    uint8_t *chosen = first + (answer[0] << 8 | answer[1]) % count * A_RECORD_SIZE;
+    memcpy(saved, first, sizeof saved);
+    memmove(first, chosen, sizeof saved);
+    memcpy(chosen, saved, sizeof saved);
+}
+
 size_t local_answer(unsigned number, const uint8_t *query, size_t end, uint8_t *answer) {
     char key[LINE_SIZE_MAX], line[LINE_SIZE_MAX], value[LABEL_SIZE_MAX + 1], viewer[16];
     FILE *plan = write_key(query, key) ? fopen(ROUTER_PLAN, "re") : NULL;
     if (!plan) return 0;
     size_t size = 0, key_size = strlen(key);
+    unsigned type = query[end - 4] << 8 | query[end - 3];
     snprintf(viewer, sizeof viewer, ",%u,", number);
     while (fgets(line, sizeof line, plan) && !strncmp(line, "name ", strlen("name "))) {
         if (strncmp(line, key, key_size) || !strstr(line, viewer) || sscanf(line + key_size, "%63s", value) != 1) continue;
         if (!size) size = empty_answer(query, end, CODE_OK, answer);
-        size = add_record(answer, size, query[end - 4] << 8 | query[end - 3], value);
+        size = add_record(answer, size, type, value);
     }
     fclose(plan);
+    if (size && type == TYPE_A) choose_first_address(answer, size);
     return size;
 }

@@ -172,3 +172,8 @@ def test_an_app_is_never_running_beside_a_failed_release(run: Run, node: FakeNod
     shown = run("app", "show").out
     assert rows(run("app", "list").out)["shop"][0] == state
     assert ("failed" in shown) == (state == "degraded")
+
+
+def test_the_internal_path_of_a_volume_is_not_shown(run: Run, node: FakeNode) -> None:
+    node.answers["volumes"][0] |= {"vm": "shop--vm", "path": "/.formation-exports/shop-data", "services": []}
+    assert rows(run("app", "show").out)["shop-data"][2] == "shop--vm"

@@ -86,6 +86,25 @@ def test_a_change_of_one_service_and_its_revert_leave_the_others_running(tmp_pat
     assert project.world.vms[VM].spec.named_volumes == ("shop-v",)
 
 
+def test_a_service_that_shares_a_volume_is_scaled_without_touching_the_others(tmp_path):
+    project = deployed(tmp_path, web=["w:/files"], worker=["w:/files"])
+    for count in (3, 2, 1):
+        project.settings["worker"] = {"scale": count}
+        assert all(name.startswith("shop-worker") for name in interrupted(plan_of(project)))
+        assert not project.up()
+        assert [vm.spec.runs_in for vm in project.world.observed.members("worker")] == [VM] * count
+        assert project.world.vms[VM].spec.reserved().memory_mib == 128 + 32 * count
+        assert not plan_of(project).steps
+
+
+def test_an_app_vm_reserves_the_sum_of_cpu_reservations_but_only_the_largest_limit(tmp_path):
+    project = Project(tmp_path, a=[], b=[], c=[])
+    project.extension = {"cpus": 1}
+    assert project.target().services[0].spec.sizing.reserved_cpu_millis == 1000
+    project.settings = {name: {"deploy": {"resources": {"reservations": {"cpus": "0.5"}}}} for name in "abc"}
+    assert project.target().services[0].spec.sizing.reserved_cpu_millis == 1500
+
+
 def test_only_a_container_without_data_gets_a_stand_in(tmp_path):
     project = deployed(tmp_path, db=["v:/data"], web=[])
     project.settings = {"db": {"command": "new"}, "web": {"command": "new"}}
@@ -110,7 +129,7 @@ def test_a_new_host_directory_restarts_the_app_vm_and_the_plan_says_so(tmp_path)
     assert not plan_of(project).steps
 
 
-def test_services_that_start_sharing_are_grouped_and_keep_their_privileges(tmp_path):
+def test_services_that_start_sharing_are_grouped_and_keep_harmless_capabilities(tmp_path):
     project = deployed(tmp_path, vm="own", db=["v:/data"], web=["w:/files"])
     project.extension = {"vm": "shared"}
     assert not plan_of(project).steps
@@ -118,7 +137,9 @@ def test_services_that_start_sharing_are_grouped_and_keep_their_privileges(tmp_p
     assert plan_of(project).first[0] == steps.TakePoint("shop-web")
     assert not project.up()
     assert containers(project) == {"web", "worker"}
-    assert [project.spec(name).guest.container.is_privileged for name in ("web", "worker")] == [True, False]
+    web, worker = (project.spec(name).guest.container for name in ("web", "worker"))
+    assert ("IPC_LOCK" in web.added_capabilities, web.is_privileged, web.has_seccomp) == (True, False, True)
+    assert not worker.added_capabilities
     assert not plan_of(project).steps
 
 
@@ -211,6 +232,8 @@ def test_edits_and_regroupings_converge_after_any_interruption(tmp_path, seed):
     for _ in range(12):
         project.services = {name: rng.sample(["v:/v", "w:/w", "/own"], rng.randint(0, 2)) for name in rng.sample("abcd", 3)}
         project.settings = {name: {"command": rng.choice("xy")} for name in project.services}
+        for name in (name for name, mounts in project.services.items() if "/own" not in mounts):
+            project.settings[name]["scale"] = rng.choice((1, 1, 2, 3))
         target = project.target() if rng.random() < 0.6 else regrouped(project, separate=rng.random() < 0.5)[0]
         plan, is_interrupted = plan_release(target, world.observed), rng.random() < 0.4
         assert (plan.problems, plan.losses) == ((), ())

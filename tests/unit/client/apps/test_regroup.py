@@ -6,9 +6,12 @@ import pytest
 
 from formation.client.apps import sources
 from formation.core.errors import FormationError, HostError
+from formation.core.event.volumes import VolumeAttached, VolumeCreated
+from formation.core.spec import VolumeSpec
 from formation.vmm.copies.runner.staging import Stager
 from tests.unit.client.apps.bridge import Killed
 from tests.unit.client.apps.test_deployer import digest_of, shop, user
+from tests.unit.node.nodes import USER
 
 __all__ = ["user"]
 
@@ -54,6 +57,54 @@ async def test_a_regrouping_that_is_killed_again_and_again_still_gets_there(user
         assert me.boots.count("shop-migrate") == 1
 
 
+@pytest.mark.deep("apps")
+async def test_a_stopped_service_stays_stopped_through_interrupted_and_reverted_regroupings(user, autojump_clock):
+    async with user() as me:
+        me.extension = {"vm": "own"}
+        await me.up({"db": {"image": "db:1", "healthcheck": {"test": ["CMD", "check"]}}, "web": {"image": "web:1"}})
+        await me.call(me.apps.stop, "shop", ["web"])
+        for attempt in range(20):
+            with suppress(Killed):
+                await me.call(me.apps.regroup, "shop", killed_after=3 + attempt)
+                break
+        assert (containers(me), me.boots.count("shop-web"), me.vms["shop-db"].status.phase) == ({"db", "web"}, 1, "running")
+
+        def recover(report):
+            if report.kind == "failed":
+                me.sick.clear()
+
+        me.sick.add("shop-db")
+        with pytest.raises(FormationError, match="was reverted"):
+            await me.call(me.apps.regroup, "shop", separate=True, timeout_s=10, on_progress=recover)
+        assert (containers(me), me.boots.count("shop-web")) == ({"db", "web"}, 1)
+
+
+@pytest.mark.deep("apps")
+async def test_regrouping_asks_before_it_drops_a_volume_that_was_attached_by_hand(user, autojump_clock):
+    async with user() as me:
+        me.extension = {"vm": "own"}
+        await me.up({"db": {"image": "db:1"}})
+        await me.nodes.submit(VolumeCreated(name="mine", size_gib=1), USER.account_id)
+        await me.nodes.submit(VolumeAttached(volume=VolumeSpec(name="mine", size_gib=1, path="/m")), me.holder_id("shop-db"))
+        with pytest.raises(FormationError, match="shop-db would start without volume mine"):
+            await me.call(me.apps.regroup, "shop")
+
+
+@pytest.mark.deep("apps")
+async def test_replicas_that_share_a_volume_are_containers_unless_they_need_several_nodes(user, autojump_clock):
+    async with user() as me:
+        web = {"image": "web:1", "volumes": ["data:/data"]}
+        apart = {"web": web, "worker": web | {"scale": 2, "ports": ["8080:80"]}}
+        plan = (await me.call(me.apps.plan, me.write(apart))).as_dict()
+        assert plan["services"][-1]["grouping_reason"] == "each of its replicas needs its own node"
+        assert any("SQLite" in note for note in plan["notes"])
+        for image, count in (("web:1", 3), ("web:2", 2)):
+            await me.up({"web": web, "worker": web | {"image": image, "scale": count}})
+            assert me.images() == {"shop-web": "web:1"} | {f"shop-worker-{n + 1}": image for n in range(count)}
+            assert all(vm.spec.runs_in and vm.status.phase == "running" for vm in me.vms.values())
+        assert (me.boots.count("shop-web"), await has_changes(me)) == (1, False)
+
+
 async def test_nothing_stops_if_the_backup_before_a_regrouping_fails(user, autojump_clock, monkeypatch):
     async def no_space(*_, **__):
         raise HostError("no space left")
@@ -92,6 +143,9 @@ async def test_an_app_that_fits_on_no_single_node_gets_separate_vms(user, autoju
         plan = (await me.call(me.apps.plan, me.write({"a": large, "b": large}))).as_dict()
         assert (plan["problems"], plan["app_vm"]) == ([], None)
         assert "no node can take it together" in plan["services"][0]["grouping_reason"]
+        sharing = large | {"volumes": ["data:/data"]}
+        plan = (await me.call(me.apps.plan, me.write({"a": sharing, "b": sharing}))).as_dict()
+        assert (plan["problems"], plan["services"][0]["name"]) == ([], "shared-files")
 
 
 @pytest.mark.deep("apps")

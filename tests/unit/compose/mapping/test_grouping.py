@@ -23,6 +23,7 @@ def reasons(app):
     [
         (SHARES, SHARES, "it shares v with db"),
         (f"{SHARES}, x-formation: {{memory: 1GiB}}", SHARES, "it shares v with db"),
+        (f"{SHARES}, scale: 2", SHARES, "it shares v with db"),
         ("network_mode: 'service:db'", "", "its network_mode is that of db"),
         ("pid: 'container:pg'", "container_name: pg", "its pid is that of db"),
         ("ipc: 'container:shop-db-1'", "ipc: shareable", "its ipc is that of db"),
@@ -45,7 +46,7 @@ def test_a_service_with_its_own_settings_gets_its_own_vm(tmp_path, setting):
 
 def test_services_that_cannot_share_a_vm_get_a_file_server(tmp_path):
     beside_older = load(tmp_path, two(SHARES, SHARES)).with_history(History(nodes_without_app_vms=("old",)))
-    for app in (beside_older, load(tmp_path, two(f"{SHARES}, scale: 2", SHARES))):
+    for app in (beside_older, load(tmp_path, two(f"{SHARES}, x-formation: {{replicas: 1..2}}", SHARES))):
         assert (app.app_vm, app.services[0].name) == (None, "shared-files")
 
 
@@ -53,13 +54,24 @@ def test_services_that_cannot_share_a_vm_get_a_file_server(tmp_path):
     ("first", "second", "why"),
     [
         (f"{SHARES}, x-formation: {{vm: own}}", SHARES, "because it shares v with db, but cannot because it sets"),
-        ("pre_stop: [{command: x}], scale: 2", "", "because it has pre_stop hooks, but cannot because it has replicas"),
+        (
+            "pre_stop: [{command: x}], x-formation: {gpus: A100}",
+            "",
+            "because it has pre_stop hooks, but cannot because it has a GPU",
+        ),
+        (f"{SHARES}, x-formation: {{replicas: 1..2}}", "", "its replicas share a volume, but cannot because it scales"),
         ("pid: 'container:shop-db-1'", "depends_on: [web]", "db must start first"),
         ("network_mode: 'service:db', ports: [80]", "", "move them to db"),
     ],
 )
 def test_a_conflict_names_both_causes(tmp_path, first, second, why):
     assert why in text_of(errors(tmp_path, two(first, second)))
+
+
+def test_replicas_share_a_named_volume_unless_they_are_a_database(tmp_path):
+    text = two(f"{SHARES}, scale: 2")
+    assert reasons(load(tmp_path, text)) == {"web": "its replicas share a volume"}
+    assert "they would corrupt" in text_of(errors(tmp_path, text.replace("image: app", "image: postgres")))
 
 
 def test_the_app_vm_gets_the_strictest_settings(tmp_path):

@@ -11,6 +11,7 @@ import dns.message
 import pytest
 
 from formation.core.model.vm_networks import Aliases, Network, Port, Rule
+from formation.core.scaling import Scaling
 from formation.net.config.acl import Networks
 from formation.net.containers.namespaces import Membership, private_address
 from formation.net.containers.router_plan import Container, MeshRoutes, parse_listing, write_plan
@@ -187,6 +188,17 @@ def test_a_name_leads_to_a_stand_in_only_while_its_service_is_down(vm):
     for is_live, is_stand_in_live, expected in ((True, True, DB), (False, True, stand_in), (False, False, DB)):
         vm.apply(API, replace(DB, is_live=is_live), replace(stand_in, is_live=is_stand_in_live))
         assert vm.resolve(API, "db") == [expected.ipv4]
+
+
+def test_the_names_of_a_service_lead_to_each_of_its_replicas_first(vm):
+    scaling = Scaling(service="shop-db", replicas_min=2, replicas_max=2)
+    replicas = [service(letter, f"db-{n}", 131 + n, "back", scaling=scaling, replica=n) for n, letter in enumerate("cd", 1)]
+    aliases = Aliases(Network(ANN, "back"), "shop-db", ("sql",))
+    vm.networks.put(f"{ANN}/{aliases.key}", aliases.value)
+    vm.apply(API, *replicas)
+    first, second = (each.ipv4 for each in replicas)
+    for name in ("shop-db", "sql"):
+        assert {tuple(vm.resolve(API, name)) for _ in range(40)} == {(first, second), (second, first)}
 
 
 def test_a_shared_namespace_has_the_names_and_addresses_of_all_members(vm):

@@ -151,10 +151,10 @@ def with_sends(target, **more):
     return dataclasses.replace(target, sends=tuple(steps.SendData(mount=each, local=None, text="") for each in records), **more)
 
 
-@pytest.mark.parametrize(("is_shared", "replica_count"), [(False, 1), (True, 1), (True, 2)])
-def test_no_service_runs_while_its_data_is_sent(tmp_path, is_shared, replica_count):
+@pytest.mark.parametrize(("is_shared", "replicas"), [(False, 1), (True, 1), (True, 2), (True, "2..3")])
+def test_no_service_runs_while_its_data_is_sent(tmp_path, is_shared, replicas):
     project = Project(tmp_path, web=["./data:/data"], worker=["./data:/data"] * is_shared)
-    project.settings["worker"] = {"scale": replica_count}
+    project.settings["worker"] = {"x-formation": {"replicas": replicas}}
     for _ in range(2):
         target = with_sends(project.target())
         plan = plan_release(target, project.world.observed)
