@@ -111,6 +111,10 @@ class Provisions:
     """Whether the last booted guest runs its own init system, which takes longer to become ready."""
     fitted_revision: int | None = None
     """The last spec revision that was applied and reported."""
+    peak_memory_mib: int = 0
+    """The most that an app VM was seen to use, which decides its ceiling."""
+    must_grow: bool = False
+    """Whether that ceiling has risen since it was applied."""
 
 
 @dataclass(slots=True, kw_only=True)

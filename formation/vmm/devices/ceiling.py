@@ -12,6 +12,7 @@ from formation.vmm.hypervisor.hardware import Size
 
 # Each vCPU is a thread on the host and a timer in the guest, and few services at home use more.
 VCPU_COUNT_MAX = 4
+APP_VM_VCPU_COUNT_MAX = 8
 # Enough for the largest popular images. A host with more than 32 GiB gives an eighth of its offer, up to the maximum.
 MEMORY_MIB_USUAL = 4096
 MEMORY_MIB_MAX = 16_384
@@ -19,24 +20,26 @@ _LARGE_HOST_SHARE = 1 / 8
 # The rest stays for the other VMs, whatever one of them does.
 _SMALL_HOST_SHARE = 3 / 4
 _MEMORY_STEP_MIB = 256
+# An app VM's guest grows once it uses half of its memory, so the rest lasts until more is plugged in.
+_APP_VM_HEADROOM = 2
 
 
-# An app VM gets the usual amount once for each of these in its reservation, which grows with its services. The descriptors
-# then take at most a quarter of the reservation, and a small app pays for no more of them than one VM.
-_APP_VM_STEP_MIB = 256
+def app_vm_memory_mib(used_mib: int) -> int:
+    """Return the memory for an app VM that uses this much. An idle app pays for no more page descriptors than one service."""
+    return (used_mib * _APP_VM_HEADROOM // MEMORY_MIB_USUAL + 1) * MEMORY_MIB_USUAL
 
 
-def ceiling_of(spec: VmSpec, owner: str, policy: SharingPolicy, *, offer: Resources | None) -> Size:
+def ceiling_of(spec: VmSpec, owner: str, policy: SharingPolicy, *, offer: Resources | None, peak_mib: int = 0) -> Size:
     """Return the size of a VM's guest.
 
     Args:
       offer: the node's capacity. None: the guest was booted on another node, so return the most that it may have.
+      peak_mib: the most memory that an app VM has used.
     """
-    vcpus, memory_mib = VCPU_COUNT_MAX, MEMORY_MIB_MAX
+    vcpus, memory_mib = APP_VM_VCPU_COUNT_MAX if spec.is_app_vm else VCPU_COUNT_MAX, MEMORY_MIB_MAX
     if offer is not None:
         vcpus = min(vcpus, offer.vcpus, offer.pinned_cpus or offer.vcpus)
-        step_count = spec.reserved(is_awake=True).memory_mib // _APP_VM_STEP_MIB if spec.is_app_vm else 1
-        usual_mib = max(MEMORY_MIB_USUAL * max(1, step_count), offer.memory_mib * _LARGE_HOST_SHARE)
+        usual_mib = max(_usual_memory_mib(spec, peak_mib), offer.memory_mib * _LARGE_HOST_SHARE)
         share_mib = int(min(memory_mib, usual_mib, offer.memory_mib * _SMALL_HOST_SHARE))
         memory_mib = share_mib // _MEMORY_STEP_MIB * _MEMORY_STEP_MIB
     for limits in (policy.limits_of(owner), *(() if owner in policy.accounts else (policy.others_total,))):
@@ -48,3 +51,10 @@ def ceiling_of(spec: VmSpec, owner: str, policy: SharingPolicy, *, offer: Resour
         vcpus=max(spec.vcpus, vcpus) if spec.has_cpu_ceiling else spec.vcpus,
         memory_mib=max(spec.memory_mib, memory_mib) if spec.has_memory_ceiling else spec.memory_mib,
     )
+
+
+def _usual_memory_mib(spec: VmSpec, peak_mib: int) -> int:
+    if not spec.is_app_vm:
+        return MEMORY_MIB_USUAL
+    # A guest with shared directories cannot get more memory while it runs.
+    return max(app_vm_memory_mib(peak_mib), 2 * MEMORY_MIB_USUAL if spec.shares else 0)

@@ -154,7 +154,8 @@ class Admission:
     def ceiling(self, record: VmRecord) -> Size:
         """Return the vCPUs and memory that a VM's guest sees on this node."""
         node, policy = self.reservations.node(self.node_id), self.reservations.sharing(self.node_id).policy
-        return ceiling_of(record.spec, record.owner, policy, offer=NOTHING if node is None else node.capacity)
+        offer, peak_mib = NOTHING if node is None else node.capacity, self._runtime(record).provisions.peak_memory_mib
+        return ceiling_of(record.spec, record.owner, policy, offer=offer, peak_mib=peak_mib)
 
     def release_surplus(self, record: VmRecord, has: Resources) -> None:
         """Release what a VM has neither now nor in its spec, after it has shrunk or stopped."""

@@ -280,12 +280,15 @@ class Provisioner:
         had = record.status.has or spec.resources
         entry = await self._observer.retention.track(record)
         deferred = await self._volumes.release(record.vm_id, runtime.vm)
+        used_mib, provisions = await _used_memory_mib(runtime.vm, spec), runtime.provisions
+        # A guest that has just arrived or was adopted must not lose the memory that it has grown to.
+        provisions.peak_memory_mib, provisions.must_grow = max(provisions.peak_memory_mib, used_mib), False
         unkept = await apply_snapshots(
             self._hypervisor,
             record.vm_id,
             spec,
             runtime.vm,
-            memory_mib=await _saved_memory_mib(runtime.vm, spec, had),
+            memory_mib=0 if runtime.vm is None else max(had.memory_mib, used_mib),
             fitted_revision=max(self._observer.fitted_revision(record.vm_id), entry.began_at_revision),
             removed=entry.snapshots.removed,
             reserve=partial(self._admission.grant_snapshot, record),
@@ -422,12 +425,12 @@ def _has_older_host(state: State) -> bool:
     return any(map(Capability.SIZING.is_absent_from, versions)) and not state.view.has_level(Capability.SIZING.since)
 
 
-async def _saved_memory_mib(vm: BootedVm | None, spec: VmSpec, had: Resources) -> int:
-    """Return the most memory that a snapshot has to save now."""
+async def _used_memory_mib(vm: BootedVm | None, spec: VmSpec) -> int:
+    """Return the memory in use by a guest that may exceed its size; otherwise 0."""
     if vm is not None and spec.has_memory_ceiling:
         with suppress(FormationError):
-            return max(had.memory_mib, (await vm.use()).memory_bytes // MIB)
-    return 0 if vm is None else had.memory_mib
+            return (await vm.use()).memory_bytes // MIB
+    return 0
 
 
 class _StepTimeoutError(FormationError):

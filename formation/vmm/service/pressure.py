@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 import structlog
@@ -15,6 +15,7 @@ from formation.core.units import MIB, format_size
 from formation.pack.guest.memory import KILL_LARGEST_PROGRAM, RECLAIM_PROGRAM
 from formation.vmm.allocator.local_sharing import LocalSharing
 from formation.vmm.allocator.pressure import Action, Relief, Remedy, VmMemory, is_low, pools_of
+from formation.vmm.devices.ceiling import app_vm_memory_mib
 from formation.vmm.host.memory import HostMemory, MemoryState
 from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.context import LifecycleContext
@@ -75,6 +76,7 @@ class PressureMonitor:
                 self._memory.borrowed_mib = sum(vm.borrowed_mib for vm in vms) // BORROWED_STEP_MIB * BORROWED_STEP_MIB
                 for action in self._relief.step(pools, now_s=trio.current_time()):
                     nursery.start_soon(self._act, guests[action.vm.vm_id], action)
+                self._grow_app_vms(vms)
                 self._expire_notices()
                 await trio.sleep(TIGHT_POLL_S if any(pool.is_tight and pool.victim for pool in pools) else POLL_S)
 
@@ -125,6 +127,17 @@ class PressureMonitor:
         self._notices_until_s[vm.vm_id] = trio.current_time() + NOTICE_S
         self._context.workers.schedule(vm.vm_id)
         await _request(vm, KILL_LARGEST_PROGRAM)
+
+    def _grow_app_vms(self, vms: Iterable[VmMemory]) -> None:
+        """Have their workers raise the ceilings that their services are about to fill together."""
+        for vm in vms:
+            record, runtime = self._context.state.view.vm(vm.vm_id), self._observer.runtimes.get(vm.vm_id)
+            if record is None or runtime is None or not record.spec.is_app_vm:
+                continue
+            provisions = runtime.provisions
+            if app_vm_memory_mib(vm.used_mib) > app_vm_memory_mib(provisions.peak_memory_mib):
+                provisions.peak_memory_mib, provisions.must_grow = vm.used_mib, True
+                self._context.workers.schedule(vm.vm_id)
 
     def _expire_notices(self) -> None:
         for vm_id in [vm_id for vm_id, until_s in self._notices_until_s.items() if trio.current_time() >= until_s]:

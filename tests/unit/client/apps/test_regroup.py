@@ -8,10 +8,11 @@ from formation.client.apps import sources
 from formation.core.errors import FormationError, HostError
 from formation.core.event.volumes import VolumeAttached, VolumeCreated
 from formation.core.spec import VolumeSpec
+from formation.core.units import MIB
 from formation.vmm.copies.runner.staging import Stager
 from tests.unit.client.apps.bridge import Killed
 from tests.unit.client.apps.test_deployer import digest_of, shop, user
-from tests.unit.node.nodes import USER
+from tests.unit.node.nodes import USER, eventually
 
 __all__ = ["user"]
 
@@ -158,3 +159,14 @@ async def test_an_app_vm_avoids_a_node_on_which_a_port_of_its_containers_is_take
         await me.up(services)
         assert len({vm.placement.node_id for vm in me.vms.values()}) == 2
         assert not await has_changes(me)
+
+
+@pytest.mark.deep("apps")
+async def test_an_app_vm_gets_more_memory_before_its_services_fill_it(user, autojump_clock):
+    async with user() as me:
+        await me.up({"web": {"image": "web:1"}})
+        process = me.nodes.worlds[0].processes[me.holder_id("shop-web")]
+        assert process.size.memory_mib == 4096
+        process.memory_bytes = 2100 * MIB
+        await eventually(lambda: process.size.memory_mib > 4096, 5)
+        assert (me.boots, await has_changes(me)) == (["shop-web"], False)

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from formation.core.model.sharing import OPEN_POLICY, Limits, SharingPolicy
 from formation.core.model.workload.sizing import Sizing
+from formation.core.share import ShareSpec
 from formation.core.spec import Resources, VmSpec
 from formation.vmm.devices.ceiling import ceiling_of
 
@@ -24,10 +25,11 @@ def test_it_follows_the_size_of_the_host():
     assert found == [(1, 512), (4, 1024), (2, 4096), (4, 7936), (4, 16_384), (4, 16_384)]
 
 
-def test_that_of_an_app_vm_grows_with_its_reservation():
-    sizings = (replace(SIZING, reserved_memory_mib=mib) for mib in (160, 512, 1024))
-    specs = (replace(SPEC, is_app_vm=True, memory_mib=1024, sizing=sizing) for sizing in sizings)
-    assert [ceiling(spec, memory_mib=16_384)[1] for spec in specs] == [4096, 8192, 12_288]
+def test_that_of_an_app_vm_grows_with_its_use():
+    spec, offer = replace(SPEC, is_app_vm=True), Resources(vcpus=16, memory_mib=16_384, disk_gib=1)
+    sizes = [ceiling_of(spec, "me", SharingPolicy(), offer=offer, peak_mib=mib) for mib in (0, 2000, 2100, 9000)]
+    assert [(size.vcpus, size.memory_mib) for size in sizes] == [(8, 4096), (8, 4096), (8, 8192), (8, 12_288)]
+    assert ceiling(replace(spec, shares=(ShareSpec(name="media", path="/m"),)), memory_mib=16_384)[1] == 8192
 
 
 def test_it_is_never_below_the_size_and_a_stated_size_is_exact():
