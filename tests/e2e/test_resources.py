@@ -137,3 +137,17 @@ def test_among_thirty_services_one_takes_much_memory_and_another_much_disk(tmp_p
         assert sum(map(resident_mib, pids)) < 7168
         assert [app.pid(name) for name in services] == pids
         assert {(vm["phase"], vm["reason"]) for vm in app.formation.json("ps")} == {("running", "")}
+
+
+@pytest.mark.deep("apps")
+def test_the_containers_of_an_app_vm_take_more_than_one_ceiling_together(tmp_path):
+    file, container = tmp_path / "compose.yaml", SERVICE | {"tmpfs": ["/scratch:size=3g"], "x-formation": {}}
+    file.write_text(json.dumps({"name": "shop", "services": {"a": container, "b": container}}))
+    with local_network(Draft("one", (("n1", ("/ip4/127.0.0.1/tcp/0",)),)), node_settings=("memory_mib = 8192",)) as network:
+        app = App(Commands(network))
+        app.formation("image", "build", str(ROOT / "examples" / "hello"))
+        app.formation("up", "-f", str(file))
+        for name in "ab":
+            app.run(name, "dd if=/dev/zero of=/scratch/kept bs=1M count=2100")
+        assert [int(app.run(name, "stat -c %s /scratch/kept")) for name in "ab"] == [2100 << 20] * 2
+        assert {(vm["phase"], vm["reason"]) for vm in app.formation.json("ps")} == {("running", "")}

@@ -160,6 +160,23 @@ def test_separate_vms_share_a_volume_survive_its_server_and_are_regrouped(remote
         cli("compose", "-p", "shop", "start", timeout_s=PATIENCE_S)
         cli("app", "regroup", "shop", timeout_s=PATIENCE_S)
         assert {vm.name for vm in cloud.vms.list()} == {"shop--vm", "shop-web", "shop-worker"}
-        # Only root in a VM could mount a file system, and it still can.
-        script = "mount -t tmpfs none /tmp; cat /data/acknowledged /part/inner /config/app.conf"
+        # A former VM can still raise its priority, but cannot mount the other services' disks.
+        script = "renice -n -1 -p $$; ! mount -t tmpfs none /tmp 2>&- && cat /data/acknowledged /part/inner /config/app.conf"
         assert sh(cloud.vms.get("shop-worker"), script) == "last\ntwo\ncopied changed"
+
+
+def test_replicas_share_a_volume_and_a_name(remote: Remote, tmp_path: Path) -> None:
+    cli, compose = remote.formation, ("compose", "-f", str(tmp_path / "shop/compose.yaml"))
+    deploy(cli, tmp_path / "shop")
+    cli(*compose, "up", "-d", "--scale", "worker=2", timeout_s=PATIENCE_S)
+    cli("vm", "scale", "shop-worker", "--replicas", "3")
+    cli("vm", "wait", "shop-worker-3")
+    with formation.client.connect(remote.address, account_key=remote.key_file) as cloud, ThreadPoolExecutor() as pool:
+        web, workers = cloud.vms.get("shop-web"), [cloud.vms.get(f"shop-worker-{number}") for number in (1, 2, 3)]
+        assert "shop-shared-files" not in {vm.name for vm in cloud.vms.list()}
+        waiting = pool.submit(sh, workers[0], "probe wait")
+        sh(workers[2], "probe")
+        assert waiting.result().split() == ["socket", "inotify", "mmap"]
+        assert sh(web, "nslookup -type=a worker | grep -c ^Name") == "3"
+        cli(*compose, "up", "-d", timeout_s=PATIENCE_S)
+        assert sh(cloud.vms.get("shop-worker"), "ls /data/moved") == "/data/moved"
