@@ -178,7 +178,7 @@ async def test_an_app_is_deployed_once_repaired_and_finds_its_data_after_down(us
         assert (me.vms, me.nodes[0].state.view.value(me.cloud.account_id, "net/shop")) == ({}, None)
         await me.up(shop())
         again = await me.call(me.cloud.volumes.get, "shop-data")
-        assert (again.id, again.vm_id) == (volume.id, me.holder_id("shop-db"))
+        assert (again.id, again.vm_id) == (volume.id, me.vms["shop-db"].vm_id)
         await me.call(me.apps.down, "shop", volumes=True)
         assert (await me.call(me.cloud.volumes.list), await me.call(me.apps.list)) == ((), ())
 

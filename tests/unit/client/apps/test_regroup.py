@@ -41,7 +41,7 @@ async def test_an_app_is_regrouped_both_ways_with_its_volume_and_without_its_job
         await me.call(me.apps.rollback, "shop")
         assert (len(containers(me)), me.boots.count("shop-migrate")) == (3, 1)
         again = await me.call(me.cloud.volumes.get, "shop-data")
-        assert (again.id, again.vm_id) == (volume.id, me.holder_id("shop-db"))
+        assert (again.id, again.vm_id) == (volume.id, me.vms["shop-db"].vm_id)
 
 
 @pytest.mark.deep("apps")
