@@ -129,7 +129,7 @@ ROWS = (
         f"{SERVICE}.deploy.placement",
         ("max_replicas_per_node", PARTIAL, "only 1"),
         ("constraints", PARTIAL, "only `node.platform`; otherwise use `require` or `only_on` in `x-formation`"),
-        ("preferences", HARMLESS, "replicas are spread over the nodes"),
+        ("preferences", HARMLESS, "`x-formation.spread` spreads replicas over the nodes"),
     ),
     *_rows(f"{SERVICE}.deploy.resources", ("limits reservations", FULL, "")),
     *_rows(f"{SERVICE}.deploy.resources.limits", ("cpus memory", FULL, ""), ("pids", PARTIAL, _IN_APP_VM)),

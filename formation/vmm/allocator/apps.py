@@ -27,6 +27,18 @@ def planned_ports(view: StateView, owner: str, app_vm: VmSpec, containers: Itera
     return [port for spec in planned if spec.runs_in == app_vm.name and spec.name not in existing for port in spec.host_ports]
 
 
+def spread_group(view: StateView, owner: str, spec: VmSpec) -> str:
+    """Return the group whose members a VM prefers to avoid; empty if there is none.
+
+    A fixed number of replicas stays with its app VM, unless it names a group: their app fails with that node anyway, and each
+    further node only adds failures. Replicas that scale with their load need the CPUs of other nodes.
+    """
+    scaling = spec.scaling
+    if scaling is None or spec.spread != scaling.service or scaling.replicas_min != scaling.replicas_max:
+        return spec.spread
+    return "" if any(each.is_app_vm for each in _planned_specs(view, owner, spec)) else spec.spread
+
+
 def app_ranks(
     view: StateView, owner: str, spec: VmSpec, *, others: Iterable[VmRecord], nodes: Sequence[NodeRecord]
 ) -> dict[str, tuple[int, ...]]:

@@ -31,7 +31,7 @@ from formation.core.spec.kept_data import is_disposable, keeps_data
 from formation.core.units import MIB
 from formation.net.config.ports import routed_conflict
 from formation.vmm.allocator.absence import Absence
-from formation.vmm.allocator.apps import app_key, app_ranks, planned_ports
+from formation.vmm.allocator.apps import app_key, app_ranks, planned_ports, spread_group
 from formation.vmm.allocator.cordon import LocalCordon
 from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
@@ -441,11 +441,12 @@ class Placer:
         )
         apart: set[str] = set()
         spread: Counter[str] = Counter()
+        group = spread_group(self.state.view, owner, spec)
         taken_ports: dict[str, str] = {}
         own_app, containers = app_key(owner, spec), self._totals().containers.get(vm_id, [])
         present = {port for each in (spec, *(vm.spec for vm in containers)) for port in each.host_ports if port.host_port}
         ports = present | {port for port in planned_ports(self.state.view, owner, spec, containers) if port.host_port}
-        for vm in self._placed_or_pending() if spec.apart or spec.spread or ports else ():
+        for vm in self._placed_or_pending() if spec.apart or group or ports else ():
             if vm.vm_id == vm_id:
                 continue
             runtime = self.runtimes.get(vm.vm_id)
@@ -461,7 +462,7 @@ class Placer:
                 continue
             if spec.apart and vm.spec.apart == spec.apart:
                 apart.add(node_id)
-            if spec.spread and vm.spec.spread == spec.spread:
+            if group and vm.spec.spread == group:
                 spread[node_id] += 1
         others = (vm for vm in self._totals().placed if vm.vm_id != vm_id)
         return Constraints(

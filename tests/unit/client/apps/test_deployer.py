@@ -121,7 +121,9 @@ def user(tmp_path, monkeypatch):
 
             def boot(vm):
                 spec, behaviour = begin(vm.vm_id, vm.guest.programs)
-                nodes.worlds[nodes.holder(vm.vm_id)].logs[vm.vm_id].append(f"log of {spec.image_name}\n".encode(), now_ms())
+                # The first node may not have seen another's claim yet.
+                world = next(each for each in nodes.worlds if each.processes.get(vm.vm_id) is vm)
+                world.logs[vm.vm_id].append(f"log of {spec.image_name}\n".encode(), now_ms())
                 if behaviour == "/flaky" and made.boots.count(spec.name) < 3:
                     vm.crash("the kernel panicked")
                     return

@@ -170,3 +170,11 @@ async def test_an_app_vm_gets_more_memory_before_its_services_fill_it(user, auto
         process.memory_bytes = 2100 * MIB
         await eventually(lambda: process.size.memory_mib > 4096, 5)
         assert (me.boots, await has_changes(me)) == (["shop-web"], False)
+
+
+@pytest.mark.deep("apps")
+@pytest.mark.parametrize(("settings", "node_count"), [({}, 1), ({"spread": "pool"}, 2)])
+async def test_replicas_prefer_the_node_of_their_app_vm(user, autojump_clock, settings, node_count):
+    async with user(voters=2) as me:
+        await me.up({"db": shop()["db"], "web": {"image": "web:1", "scale": 2, "x-formation": settings}})
+        assert len({vm.placement.node_id for vm in me.vms.values()}) == node_count
