@@ -16,7 +16,7 @@ from formation import __version__
 from formation.api.node import SET_CORDON
 from formation.client.vm_request import request_like
 from formation.core.codec import encode
-from formation.core.errors import ConflictError, FormationError, HostError
+from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError
 from formation.core.event import ClaimMade, Event, VmDeleted, VmDesired, VmScaled, VmUpdated
 from formation.core.health import HealthCheck
 from formation.core.ids import vm_id_of
@@ -33,6 +33,7 @@ from formation.state.change_feed import Level
 from formation.testing.guest_agent import FakeProgram
 from formation.testing.host import FakeVm
 from formation.vmm.lifecycle.traffic import DRAIN_S_MAX, SHORT_DRAIN_S_MAX
+from formation.vmm.migration.attempts import SHUTDOWN_COUNT_MAX
 from formation.vmm.migration.wire import MOVING_TO
 from tests.runner.tiers import sweep
 from tests.sim.machines import cluster
@@ -621,6 +622,21 @@ async def test_a_drain_passes_over_a_target_on_which_another_program_has_the_por
         await on.vmm.set_cordon(Cordon.DRAINING)
         assert (await on.runs_elsewhere()).memory == ("warm" if way == "live" else "")
         assert on.nodes.record(on.vm_id).placement.node_id != best.node_id
+
+
+async def test_a_failing_drain_restarts_a_guest_only_twice(tmp_path, autojump_clock):
+    shutdowns = []
+
+    async def fail_while_down(record):
+        shutdowns.append(record)
+        raise UnavailableError("the disks are busy")
+
+    async with unlike_machines(tmp_path) as on:
+        on.vmm.copies.context.check_disks = fail_while_down
+        await on.vmm.set_cordon(Cordon.DRAINING)
+        await eventually(lambda: "the disks are busy" in on.vmm.why.stay_reason(on.vm_id), 300)
+        await on.runs_with_its_data()
+        assert len(shutdowns) == SHUTDOWN_COUNT_MAX
 
 
 async def test_a_drain_says_why_no_node_has_room_and_continues_once_one_has(tmp_path, autojump_clock):

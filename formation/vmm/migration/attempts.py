@@ -12,6 +12,8 @@ from formation.vmm.migration.choice import Pick
 TRY_COUNT_MAX = 3
 # If this many targets fail, the cause is probably on the source.
 TARGET_COUNT_MAX = 3
+# Each attempt that fails after the guest's shutdown is an outage, so few of those are made, whatever their targets.
+SHUTDOWN_COUNT_MAX = 2
 
 
 class Attempts:
@@ -24,6 +26,7 @@ class Attempts:
         """Why no node can take the guest while it runs. This does not prevent a move of its disks."""
         self.failure = ""
         """The last cause, once there are no more automatic retries."""
+        self.shutdown_count = 0
         self._pick = pick
         self._target = ""
         self._try_count = 0
@@ -40,9 +43,10 @@ class Attempts:
         """Count a failed attempt against its target, which may have an obstacle that the allocator cannot see."""
         target, self._target = self._target, ""
         self._try_count += 1
-        if error.retryable and self._try_count < TRY_COUNT_MAX:
+        may_retry = self.shutdown_count < SHUTDOWN_COUNT_MAX
+        if may_retry and error.retryable and self._try_count < TRY_COUNT_MAX:
             return
-        if target and self._has_other_target(record, {*self._failed_targets, target}):
+        if may_retry and target and self._has_other_target(record, {*self._failed_targets, target}):
             self._failed_targets.add(target)
             self._try_count = 0
         else:

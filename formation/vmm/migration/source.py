@@ -273,7 +273,7 @@ class Migration:
             if any(each.status.job.open_run or each.spec.is_in_maintenance for each in containers):
                 # A restart would cut that short, so the drain tries again later.
                 raise
-            await self._send_with_restart(record, attempts.pick(record, "", restarts=True), shut_down, why=exc.message)
+            await self._send_with_restart(record, attempts, shut_down, why=exc.message)
             return
         try:
             await self._send_live(record, vm, to)
@@ -282,9 +282,14 @@ class Migration:
                 rejections[to.node_id] = f"the live migration to {to.name} failed: {exc.message}"
             raise
 
-    async def _send_with_restart(self, record: VmRecord, to: NodeRecord, shut_down: ShutDown, *, why: str) -> None:
+    async def _send_with_restart(self, record: VmRecord, attempts: Attempts, shut_down: ShutDown, *, why: str) -> None:
+        async def count_and_shut_down() -> None:
+            attempts.shutdown_count += 1
+            await shut_down(reason)
+
+        to = attempts.pick(record, "", restarts=True)
         reason = f"{MOVING_TO}{to.name}{WITH_RESTART}{why}"
-        send = partial(send_with_restart, self.copies, self.streams, record, to, shut_down=partial(shut_down, reason))
+        send = partial(send_with_restart, self.copies, self.streams, record, to, shut_down=count_and_shut_down)
         log.info("vm.moves_with_restart", vm_id=record.vm_id, to=to.node_id, reason=why)
         self._restarting.add(record.vm_id)
         try:
