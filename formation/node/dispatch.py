@@ -18,6 +18,7 @@ Ordered operations take effect only when final, so their certification is ignore
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import islice
 
 import structlog
@@ -30,6 +31,7 @@ from formation.core.ids import NodeId, VmId, is_vm_id
 from formation.net.mesh import MeshService
 from formation.node.queries.liveness import GRACE_S
 from formation.pack.service import PackService
+from formation.state.replica.pending_writes import Token
 from formation.state.service import Change, ChangeFilter, Gap, Level, StateService
 from formation.supervision import supervise
 from formation.vmm.service import VmmService
@@ -66,6 +68,8 @@ _WANTED = ChangeFilter(topics=frozenset({Topic.NODE, Topic.IMAGE, Topic.VM, Topi
 
 # Unplaced VMs reconciled per node change, which any peer can trigger at will. The VM manager's sweep handles the rest.
 RECONCILE_COUNT_MAX = 256
+# The sweep takes over after about this long.
+FINAL_WAIT_S_MAX = 4.0
 
 # Retry interval for publishing the image list. Images rarely change, and pulls can use other providers meanwhile.
 RETRY_S = 10.0
@@ -84,12 +88,14 @@ class Dispatch:
         self._mesh = mesh
         self._peer_changed = trio.Event()
         self._images_changed = trio.Event()
+        self._container_requests, self._requests_to_follow = trio.open_memory_channel[Change](RECONCILE_COUNT_MAX)
         pack.on_change(lambda: self._images_changed.set())
 
     async def run(self) -> None:
         """Run until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_peers)
+            nursery.start_soon(self._follow_container_requests)
             nursery.start_soon(supervise, "image list", self._publish_images)
             async for item in self._state.changes(wanted=_WANTED):
                 if isinstance(item, Gap):
@@ -104,7 +110,7 @@ class Dispatch:
         self._peer_changed.set()
 
     async def _on_change(self, change: Change) -> None:
-        vm_id = vm_to_reconcile(change) or self._container_to_reconcile(change)
+        vm_id = vm_to_reconcile(change)
         is_attached = change.verb in _MESH_VERBS and change.level is Level.FINAL
         is_published = change.object_id.startswith(_INGRESS_PREFIXES)
         is_moved = vm_id is not None and change.verb not in _BACKUP_VERBS
@@ -113,6 +119,7 @@ class Dispatch:
         if change.verb in _DEFINING_VERBS:
             self._vmm.secrets.note_definition()
         if vm_id is not None:
+            self._note_container_request(change)
             await self._vmm.reconcile_vm(vm_id)
         elif change.void:
             # A void operation has no effect, and its content is untrusted.
@@ -124,12 +131,20 @@ class Dispatch:
         elif change.verb == "image.ready" and change.node_id == self._node_id:
             self._images_changed.set()
 
-    def _container_to_reconcile(self, change: Change) -> VmId | None:
-        """A container is placed, and its app VM is started, only when the request is final."""
-        if change.level is not Level.FINAL or change.verb not in _CERTIFIED_VERBS:
-            return None
+    def _note_container_request(self, change: Change) -> None:
         record = self._state.view.vm(change.object_id)
-        return VmId(record.vm_id) if record is not None and record.spec.runs_in else None
+        if change.level is Level.CERTIFIED and record is not None and record.spec.runs_in:
+            # If the queue is full, the sweep finds the container.
+            with suppress(trio.WouldBlock):
+                self._container_requests.send_nowait(change)
+
+    async def _follow_container_requests(self) -> None:
+        """A container is placed, and its app VM is started, only when the request is final. The feed does not report that."""
+        async for change in self._requests_to_follow:
+            with trio.move_on_after(FINAL_WAIT_S_MAX):
+                await self._state.wait_final(Token(lane=change.lane.hex(), seq=change.seq))
+            self._mesh.reconcile_nowait()
+            await self._vmm.reconcile_vm(VmId(change.object_id))
 
     async def _reconcile_all(self, *, only_unplaced: bool) -> None:
         vms = (vm for vm in self._state.view.vms() if vm.placement is None or not only_unplaced)

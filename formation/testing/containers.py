@@ -128,6 +128,11 @@ class FakeContainers:
         self.unmounted: set[str] = set()
         """The volumes that are plugged in, but fail to mount."""
         self.is_ready_at_once = True
+        self.start_s = 0.0
+        """For this long, a start has its container listed as running, but without a note."""
+        self.start_failure = ""
+        """Why each container ends right after its start."""
+        self._starting: set[str] = set()
         self.make: Callable[[ContainerMemory, FakeContainers], FakeContainer] = FakeContainer
         self._vm = vm
 
@@ -170,6 +175,7 @@ class FakeContainers:
             case "list":
                 lines = [f"{one.vm_id} running {one.memory.note.hex()}\n" for one in self.running.values()]
                 lines += [f"{each} stopped \n" for each in sorted(self.stored - self.running.keys())]
+                lines += [f"{each} running \n" for each in sorted(self._starting)]
                 await run.write("".join(lines).encode())
             case "use":
                 lines = [f"{one.vm_id} {round(one.cpu_s * 1e6)} {one.memory_bytes}\n" for one in self.running.values()]
@@ -178,6 +184,8 @@ class FakeContainers:
                 return await self._start(run, vm_id, bytes.fromhex(note))
             case "connect" if container:
                 await container.serve(run)
+            case "connect" if self.start_failure:
+                await run.write(f"failed {self.start_failure}\n".encode())
             case "freeze" | "thaw" if container:
                 container.memory.is_frozen = verb == "freeze"
             case "kill" | "remove" if container:
@@ -192,6 +200,14 @@ class FakeContainers:
             archive += data
         if vm_id in self.running:
             return int(self.running[vm_id].memory.note != note)
+        if self.start_failure:
+            return 0
+        if self.start_s:
+            self._starting.add(vm_id)
+            try:
+                await trio.sleep(self.start_s)
+            finally:
+                self._starting.discard(vm_id)
         files = {entry.name.removeprefix("formation/"): entry.data for entry in read_cpio(archive)}
         container = self.running[vm_id] = self.make(ContainerMemory(vm_id=vm_id, note=note, files=files), self)
         self.stored.add(vm_id)

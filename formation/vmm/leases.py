@@ -386,7 +386,8 @@ class Leases:
                     next_s = min(next_s, at_s)
                 elif vm_id not in self._lapsed:
                     self._lapsed.add(vm_id)
-                    log.warning("vm.lease_lapsed", vm_id=vm_id, fence=fence)
+                    if self.state.view.vm(vm_id) is not None:
+                        log.warning("vm.lease_lapsed", vm_id=vm_id, fence=fence)
                     self.schedule(vm_id)
             with trio.move_on_at(next_s):
                 await self._deadlines_changed.wait()

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from formation.client.vm_request import request_like
 from formation.client.vms.maintenance import close_event, is_open, open_event
-from formation.core.errors import ConflictError
+from formation.core.errors import ConflictError, HostError
 from formation.core.event import SnapshotWished, VmRedefined, VolumeAdded, VolumeRemoved
 from formation.core.health import HealthCheck
 from formation.core.model.workload.container import ContainerOptions
@@ -160,6 +160,45 @@ async def test_containers_follow_their_vm_in_order_and_a_finished_job_stays_so(t
         await app.restart_node()
         await app.reach("running")
         assert app.guest.history == in_order
+
+
+async def test_a_new_container_does_not_wait_for_a_sweep(tmp_path):
+    async with running_app(tmp_path) as app:
+        for name in ("first", "second"):
+            added = await app.add(name)
+            await trio.sleep(0.2)
+            assert added in app.guest.running
+
+
+async def test_overlapping_starts_restart_nothing(tmp_path):
+    async with running_app(tmp_path) as app:
+        app.guest.start_s = 4
+        first = await app.add("first")
+        await trio.sleep(2)
+        second = await app.add("second")
+        await app.reach("running", first, second)
+        assert app.guest.history == [("start", first), ("start", second)]
+
+
+async def test_a_container_that_ends_before_it_is_listed_shows_why(tmp_path):
+    async with running_app(tmp_path) as app:
+        app.guest.start_failure = "cannot mount /data: Not a directory"
+        broken = await app.add("broken")
+        await app.reach("failed", broken)
+        assert app.status(broken).reason == app.guest.start_failure
+
+
+async def test_a_move_that_cannot_begin_returns_its_error(tmp_path):
+    async def fail(_):
+        raise HostError("cannot unplug a layer")
+
+    async with running_app(tmp_path, voters=2) as app:
+        app.process.keep_layers = fail
+        await app.update(app.web, image=OTHER_IMAGE)
+        await app.nodes.delete(app.web)
+        await trio.sleep(5)
+        with trio.fail_after(30), pytest.raises(HostError, match="cannot unplug"):
+            await app.vmm.move_vm(app.db)
 
 
 async def test_a_container_runs_only_while_its_volume_is_mounted(tmp_path):

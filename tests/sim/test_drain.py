@@ -624,15 +624,16 @@ async def test_a_drain_passes_over_a_target_on_which_another_program_has_the_por
         assert on.nodes.record(on.vm_id).placement.node_id != best.node_id
 
 
-async def test_a_failing_drain_restarts_a_guest_only_twice(tmp_path, autojump_clock):
+async def test_a_failing_drain_restarts_a_guest_only_twice(tmp_path, autojump_clock, monkeypatch):
     shutdowns = []
 
-    async def fail_while_down(record):
-        shutdowns.append(record)
-        raise UnavailableError("the disks are busy")
+    async def fail_while_down(_copies, vm_id, target):
+        if not on.nodes.runs_on(vm_id):
+            shutdowns.append(target)
+            raise UnavailableError("the disks are busy")
 
     async with unlike_machines(tmp_path) as on:
-        on.vmm.copies.context.check_disks = fail_while_down
+        monkeypatch.setattr("formation.vmm.migration.restart.send_point", fail_while_down)
         await on.vmm.set_cordon(Cordon.DRAINING)
         await eventually(lambda: "the disks are busy" in on.vmm.why.stay_reason(on.vm_id), 300)
         await on.runs_with_its_data()

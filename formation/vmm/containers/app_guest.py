@@ -6,6 +6,7 @@ Rules:
 2. A container has ended when its tunnel has closed and the list confirms that, or when its app VM has ended.
 3. The list is untrusted. Only the records of this app VM's own containers get its handles and its output. After the first
    list, a container appears only by a start, so that a guest cannot cause status events at will.
+4. A list that overlaps a start may show that container with its previous note, or with none, so it gives it no handle.
 """
 
 from __future__ import annotations
@@ -146,7 +147,7 @@ class AppGuest:
     async def survey(self) -> None:
         """Make the handles match the guest's list. Raises `FormationError`."""
         async with self._listing:
-            link = self._link
+            link, expected = self._link, None if self._expected is None else set(self._expected)
             with self._request() as guest:
                 listed = await guest.list()
             if link is None or link is not self._link:
@@ -159,7 +160,7 @@ class AppGuest:
                 )
             for container in tuple(self.containers.values()):
                 self._compare(container, running.get(container.vm_id))
-            self._add_new(running)
+            self._add_new({vm_id: note for vm_id, note in running.items() if expected is None or vm_id in expected})
             for container in self.containers.values():
                 if container not in link.tunnelled:
                     link.tunnelled.add(container)
@@ -226,12 +227,19 @@ class AppGuest:
 
     async def start(self, vm_id: str, archive: bytes, note: Note) -> Container:
         """Start a container whose layers are plugged in. Raises `FormationError`."""
-        self._expect(vm_id)
-        with self._request() as guest:
-            await guest.start(vm_id, archive, note=msgspec.json.encode(note))
+        if self._expected is not None:
+            self._expected.discard(vm_id)
+        try:
+            with self._request() as guest:
+                await guest.start(vm_id, archive, note=msgspec.json.encode(note))
+        finally:
+            self._expect(vm_id)
         await self.survey()
         if (container := self.containers.get(vm_id)) is None:
-            raise UnavailableError("the container ended before its service started", hint=f"formation vm logs {self.vm_id}")
+            hint = f"formation vm logs {self.vm_id}"
+            if failure := await guest.read_failure(vm_id):
+                raise HostError(failure, hint=hint)
+            raise UnavailableError("the container ended before its service started", hint=hint)
         return container
 
     async def kill(self, container: Container) -> None:

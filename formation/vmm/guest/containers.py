@@ -79,6 +79,11 @@ class GuestContainers:
         async with self._agent.start(_program("connect", container_id), is_for_containers=True) as program:
             yield _Tunnel(program)
 
+    async def read_failure(self, container_id: str) -> str:
+        """Return why a container that has ended could not start its service; empty if it has left no reason."""
+        _, _, reason = (await self._run("connect", container_id)).partition("failed ")
+        return printable(reason.encode())
+
     async def kill(self, container_id: str) -> None:
         """Kill a container, and wait until it has ended."""
         await self._run("kill", container_id)

@@ -161,6 +161,9 @@ class Reconciler:
         self._context.back_off(vm_id, goal, runtime.backoff.note_failure(step, goal, reason))
         count = runtime.backoff.failed_count
         log.warning("vm.step_failed", vm_id=vm_id, step=step, error=reason, attempt=count)
+        if step is Step.MOVE:
+            # An app VM's step can fail before its migration has begun.
+            self._migration.refuse(vm_id, exc)
         if record is None:
             return
         if step is Step.BOOT and (run := record.status.job.open_run) and not (runtime.job.permitted_run or runtime.vm):
