@@ -569,5 +569,6 @@ async def _extra_archives(base: BaseFiles, config: ImageConfig) -> list[Path]:
     if NFS_VARIABLE in variables:
         paths.append(base.nfs_path)
     if CONTAINERS_VARIABLE in variables:
-        paths += [base.container_modules_path, await trio.to_thread.run_sync(base.prepare_crun)]
+        crun_path = await trio.to_thread.run_sync(base.prepare_crun, abandon_on_cancel=True)  # type: ignore[call-arg]
+        paths += [base.container_modules_path, crun_path]
     return paths

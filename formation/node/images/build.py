@@ -255,19 +255,21 @@ async def announce_image(local: LocalNode, submitter: IntentSubmitter, digest: s
 async def with_heartbeat(on_progress: Callable[[BuildLine], None], work: Callable[[OnStep], Awaitable[T]]) -> T:
     """Run a build and report its steps, adding a heartbeat line after each HEARTBEAT_S without output."""
     last_report_s = started_s = trio.current_time()
+    stage = ""
 
     def report(step: BuildProgress) -> None:
-        nonlocal last_report_s
+        nonlocal last_report_s, stage
         last_report_s = trio.current_time()
+        if step.step not in ("log", "warning"):
+            stage = f"; the last step: {step.text}"
         on_progress({"step": step.step, "text": step.text})
 
     async def beat() -> None:
         while True:
             await trio.sleep_until(last_report_s + HEARTBEAT_S)
             if trio.current_time() >= last_report_s + HEARTBEAT_S:
-                report(
-                    BuildProgress(step="log", text=f"(still working after {format_duration(trio.current_time() - started_s)})")
-                )
+                elapsed = format_duration(trio.current_time() - started_s)
+                report(BuildProgress(step="log", text=f"(still working after {elapsed}{stage})"))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(beat)

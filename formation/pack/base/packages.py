@@ -44,9 +44,15 @@ def crun_packages(folder: Path, suite: DebianSuite, report: Callable[[str], None
     """Return crun's package files. They are downloaded only if a version before 0.4.0 has filled `folder`."""
     if found := packages_in(folder, crun.PACKAGES) or packages_in(folder.with_name("crun"), crun.PACKAGES):
         return found
-    suite.refresh(report)
-    report("downloading crun (5 MB, once)")
-    return download_packages(folder.with_name("crun"), suite, crun.PACKAGES)
+    try:
+        suite.refresh(report)
+        report("downloading crun (5 MB, once)")
+        # apt tries each package in turn, so an unreachable mirror shows much sooner with a single one.
+        download_packages(folder.with_name("crun"), suite, crun.PACKAGES[:1])
+        return download_packages(folder.with_name("crun"), suite, crun.PACKAGES)
+    except HostError as exc:
+        hint = f"{exc.hint}; an app that shares no volume can do without it: `x-formation: {{vm: own}}`"
+        raise HostError(f"cannot download crun, which an app VM needs: {exc.message}", hint=hint) from exc
 
 
 def download_packages(folder: Path, suite: DebianSuite, names: Sequence[str]) -> tuple[Path, ...]:

@@ -24,3 +24,4 @@ async def test_a_silent_build_sends_heartbeats(autojump_clock: MockClock) -> Non
     assert [line["step"] for line in lines] == ["step", "log", "log"]
     # A pull sends the same lines.
     assert all(line["text"].startswith("(still working after ") for line in lines[1:])
+    assert lines[-1]["text"].endswith("; the last step: COPY)")

@@ -182,7 +182,17 @@ def test_the_cache_of_an_older_version_gets_crun_only_when_it_is_needed(tmp_path
     base = prepare_base(tmp_path / "cache", report=print)
     assert (base.cached, (tmp_path / "downloads").read_text()) == (True, "run\n")
     assert base.prepare_crun().read_bytes() == content
-    assert (tmp_path / "downloads").read_text() == "run\nrun\n"
+    assert (tmp_path / "downloads").read_text() == "run\n" * 3
+
+
+def test_a_mirror_that_lacks_crun_is_asked_for_one_package_only(tmp_path: Path, tools: Path) -> None:
+    base = prepare_base(tmp_path / "cache", report=print)
+    next(tmp_path.glob("cache/packages/crun_*")).unlink()
+    (tools / "apt-get").write_text('#!/bin/sh\n[ $1 = download ] || exit 0\necho "$*" >"$HOME/downloads"; exit 100')
+    with pytest.raises(HostError, match="cannot download crun") as caught:
+        base.prepare_crun()
+    assert (tmp_path / "downloads").read_text() == "download -q crun\n"
+    assert "node.debian_mirror" in caught.value.hint
 
 
 def test_the_base_does_not_depend_on_the_cache_directory(tmp_path: Path, tools: Path) -> None:
