@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from formation.client.apps.planning.grouping import as_container, as_separate_vm, exported, named_disks, with_containers
 from formation.client.apps.planning.obstacles import OWN_INIT, why_cannot_join
+from formation.client.apps.planning.release import replicas_of
 from formation.compose.graph import connected
 from formation.compose.mapping.grouping.container import with_former_rights
 from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, merged
@@ -169,7 +170,8 @@ def _with_policies(holder: VmSpec, specs: Sequence[VmSpec]) -> VmSpec:
 
 def _shared_volumes(containers: Sequence[ServiceRelease]) -> set[str]:
     """Return the volumes that cannot simply be a disk of one VM."""
-    mounts = [mount for each in containers if each.spec.guest for mount in each.spec.guest.shared]
+    specs = (spec for each in containers for spec in replicas_of(each.spec))
+    mounts = [mount for spec in specs if spec.guest for mount in spec.guest.shared]
     counts = Counter(mount.volume for mount in mounts)
     return {mount.volume for mount in mounts if mount.subpath or counts[mount.volume] > 1}
 

@@ -200,6 +200,14 @@ def test_regrouping_replaces_a_file_server_and_brings_it_back(tmp_path):
     assert "new" in containers(project)
 
 
+def test_separated_replicas_get_a_file_server_although_no_other_user_of_their_volume_is_deployed(tmp_path):
+    project = Project(tmp_path, web=["w:/files"], worker=["w:/files"])
+    project.settings["worker"] = {"scale": 2}
+    project.world.up(project.target("worker"))
+    project.world.up(regrouped(project, separate=True)[0])
+    assert project.world.vms["shop-shared-files"].spec.named_volumes == ("shop-w",)
+
+
 def test_a_plan_says_how_to_bring_volumes_together(tmp_path):
     project = deployed(tmp_path, vm="own", db=["v:/data"], web=["w:/files"])
     web = project.world.vms["shop-web"]
