@@ -1,0 +1,258 @@
+"""Released commands, routes and methods treat a container as the VM `APP-SERVICE`.
+
+Each script also runs with a VM for each service, which shows that it expects what was released. A line is a command, or after
+`py` an expression. It must succeed, and print what follows `=>`. With `friend`, another account runs it.
+"""
+
+import json
+import re
+
+import pytest
+import trio
+
+from formation.cli.app import make_command
+from formation.client.vms.handle import Vm
+from formation.core.errors import FormationError
+from tests.sim import test_app_backups
+from tests.sim.command_line import CommandLine
+from tests.sim.nodes.plan import APP
+from tests.unit.node.nodes import OTHER, USER
+
+pytestmark = [pytest.mark.slow, pytest.mark.deep("releases")]
+
+SCRIPTS = {
+    "reads": """
+        vm list --app shop => shop-db
+        vm show shop-db => at /data
+        vm why shop-db => n0
+        vm wait shop-db
+        vm port shop-web => :
+        vm logs shop-db
+        vm volume list shop-db => /data
+        volume show shop-data => shop-db at /data
+        api GET /v1/vms/shop-db/why => n0
+        api GET /v1/vms/shop-db/grants
+        api GET /v1/vms/shop-db/routing
+        py cloud.volumes.get("shop-data").vm_id == db.id => True
+        py db.refresh().look().phase => running
+        py list(db.logs())
+    """,
+    "lifecycle": """
+        vm pause shop-db => paused
+        vm resume shop-db => running
+        vm stop shop-db => stopped
+        vm wait shop-db --for stopped
+        py web.phase => running
+        vm start shop-db => running
+        vm restart shop-db => running
+        vm sleep shop-db => sleeping
+        vm wake shop-db => running
+        vm sleep shop-db
+        vm stop shop-db => stopped
+        py db.start().wait_ready().sleep().wake().stop().wait("stopped").start().wait_ready()
+        node evict shop-db --stop
+        vm wait shop-db --for stopped
+        node permit shop-db
+        vm start shop-db => running
+    """,
+    "updates": """
+        vm update shop-db --env A=b
+        vm rollback shop-db
+        py db.record["spec"]["env"] => {}
+        vm update shop-db --publish 19200:80 --workdir /tmp --fresh-root --no-revert
+        vm port shop-db 80 => 19200
+        vm update shop-db --no-publish --no-revert
+        vm update shop-db --failover 90s --keep-daily 30 --sleep-after 2h --only-on n0
+        py [db.record["spec"][name] for name in ("failover_s", "sleep_after_s")] => [90, 7200]
+        vm update shop-db --anywhere --failover off --sleep-after off
+        vm resize shop-db --memory 300MiB --cpus 2 --disk 20GiB
+        vm wait shop-db
+        py db.update(env={"A": "c"}).set_secrets({"key": b"x"}).rollback()
+        py db.restrict(["n0"]).restrict([]).set_sleep_after(600).set_copies(2)
+        vm rename shop-db store
+        vm restart store => running
+        vm rename store shop-db
+        up --yes
+    """,
+    "volumes": """
+        vm volume add shop-web extra 1GiB
+        vm volume grow shop-web extra 2GiB
+        vm volume list shop-web => 2GiB
+        vm volume remove shop-web extra --yes
+        vm volume add shop-web kept 1GiB
+        volume keep shop-web kept
+        volume grow kept 2GiB
+        volume detach kept
+        py cloud.volumes.get("kept").state => detached
+        volume attach kept shop-db --path /kept --read-only
+        py db.phase => running
+        py cloud.volumes.detach("kept") and cloud.volumes.wait_released("kept").state => detached
+        py cloud.volumes.attach("kept", web.id).vm_id == web.id => True
+        vm stop shop-db
+        disk export shop-db exported
+    """,
+    "deletion": """
+        vm delete shop-db --yes
+        py cloud.volumes.wait_released("shop-data").state => detached
+        up
+        volume show shop-data => shop-db at /data
+        py db.delete()
+        volume remove shop-data --yes
+        vm delete shop-web shop-cron --yes
+        py [vm.name for vm in cloud.vms.list()] => []
+        up --yes
+    """,
+    "jobs": """
+        job list => shop-cron
+        job run shop-cron
+        job runs shop-cron => succeeded
+        job logs shop-cron
+        vm update shop-cron --schedule "0 4 * * *" --job-timeout 5m
+        py cron.run_now() and cron.wait_completed() => 0
+        py len(cron.runs()), list(cron.run_output()) => 2
+        vm stop shop-cron
+        vm start shop-cron
+    """,
+    "networks": """
+        net create back
+        net attach shop-db back
+        net show back => shop-db
+        net allow shop-db 80
+        net deny shop-db 22
+        net reset shop-db
+        net detach shop-db back
+        net publish shop-web --tcp 15432
+        dns set sign shop-web
+    """,
+    "grants": f"""
+        grant give shop-db {OTHER.account_id} manager
+        grant list shop-db => manager
+        friend vm stop shop-db
+        friend vm start shop-db
+        friend vm update shop-db --env A=b --no-revert
+        friend vm resize shop-db --memory 300MiB --disk 20GiB
+        friend vm volume add shop-db extra 1GiB
+        friend vm volume grow shop-db extra 2GiB
+        friend vm volume remove shop-db extra --yes
+        compose stop
+        friend vm start shop-db => running
+        py web.phase => stopped
+        grant revoke shop-db {OTHER.account_id}
+    """,
+    "moves": """
+        vm migrate shop-db => running
+        py db.phase => running
+        vm stop shop-db
+        vm migrate shop-db => stopped
+        vm start shop-db => running
+    """,
+    "data": """
+        vm snapshot create shop-db one
+        vm snapshot create shop-web one
+        vm snapshot list shop-db => one
+        vm restore shop-db one --yes
+        vm clone shop-web twin
+        vm snapshot remove shop-db one
+        backup create shop-db --name first
+        backup list shop-db => first
+        backup export shop-db first db.backup --no-image
+        backup restore shop-db first --yes
+        vm recover shop-db --point first --yes
+        py db.recover(point="first").wait_ready()
+        backup remove shop-db first --yes
+    """,
+}
+# These need a stream, and run in tests/e2e/releases.
+STREAMING = {"vm exec", "vm cp", "vm ssh", "vm console", "vm top", "vm events"}
+# A service must leave its app VM first, because two accounts never share one.
+REFUSED = {"vm transfer", "vm accept"}
+
+
+def compose_file(layout):
+    def service(name, **fields):
+        return {"image": "example.org/service", "environment": {"SERVICE": name, "VERSION": "0", "START_S": "0"}, **fields}
+
+    (port,) = test_app_backups.DB["expose"]
+    services = {
+        "db": service("db", expose=[port], volumes=["data:/data"]),
+        "web": service("web", ports=[str(port)]),
+        "cron": service("cron") | {"x-formation": {"schedule": "0 3 1 1 *"}},
+    }
+    return json.dumps({"name": APP, "services": services, "volumes": {"data": {}}, "x-formation": {"vm": layout}})
+
+
+def evaluate(expression, cloud):
+    vms = {vm.name.removeprefix(f"{APP}-"): vm for vm in cloud.vms.list()}
+    try:
+        return 0, str(eval(expression, {"cloud": cloud, **vms})), ""  # noqa: S307 - from the table above
+    except FormationError as exc:
+        return exc.exit_status, "", exc.message
+
+
+def play(script, layout, monkeypatch, *, node_count=1):
+    """Run a script on a new app, and return what each line has printed."""
+    faults, outputs = [], []
+
+    async def story(world, user, do):
+        world.quiet |= {"db", "web"}
+        commands = CommandLine(user._terminal, patch)
+        patch.chdir(world.folder / APP)
+        await trio.Path("compose.yaml").write_text(compose_file(layout))
+        for line in ("up", *map(str.strip, script.strip().splitlines())):
+            command, _, expected = line.partition(" => ")
+            if command.startswith("py "):
+                status, out, err = await do(lambda cloud, command=command: evaluate(command.removeprefix("py "), cloud))
+            else:
+                key = OTHER if command.startswith("friend ") else USER
+                status, out, err = await commands.run(command.removeprefix("friend "), key=key)
+            if status or expected not in out:
+                faults.append(f"{line}: exit {status}\n{out[-400:]}{err[-600:]}")
+            outputs.append(out)
+
+    with monkeypatch.context() as patch:
+        test_app_backups.play(story, is_deployed=False, node_count=node_count)
+    if faults:
+        pytest.fail("\n".join(faults), pytrace=False)
+    return outputs
+
+
+@pytest.mark.parametrize("layout", ["shared", "own"])
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_a_script_works_with_either_layout(monkeypatch, name, layout):
+    play(SCRIPTS[name], layout, monkeypatch, node_count=2 if name == "moves" else 1)
+
+
+def filled_paths(value, path=""):
+    if isinstance(value, dict):
+        return {found for key, each in value.items() for found in filled_paths(each, f"{path}.{key}")}
+    if isinstance(value, list):
+        return {found for each in value for found in filled_paths(each, path)}
+    return {path} if value else set()
+
+
+def test_a_container_shows_whatever_its_vm_would(monkeypatch):
+    reads = ("vm show shop-db", "volume show shop-data", "app show shop", "backup list shop-db", "vm why shop-db")
+    script = "\n".join(("backup create shop-db", "vm update shop-web --env A=b", *(f"{each} -o json" for each in reads)))
+    own, shared = (
+        filled_paths(dict(zip(reads, map(json.loads, play(script, layout, monkeypatch)[-len(reads) :]), strict=True)))
+        for layout in ("own", "shared")
+    )
+    assert not sorted(own - shared), sorted(own - shared)
+
+
+def commands_with_a_vm(command, path=()):
+    for name, each in getattr(command, "commands", {}).items():
+        if not each.hidden:
+            yield from commands_with_a_vm(each, (*path, name))
+    # Those at the top level are short forms.
+    if len(path) > 1 and any(each.name in ("vm", "vms") for each in command.params):
+        yield " ".join(path)
+
+
+def test_the_scripts_have_every_command_and_method_that_takes_a_vm():
+    text = "".join(SCRIPTS.values())
+    names = set(commands_with_a_vm(make_command()))
+    assert "vm volume add" in names
+    assert {name for name in names if f" {name} " not in text} <= STREAMING | REFUSED
+    methods = {name for name, each in vars(Vm).items() if callable(each) and not name.startswith("_")}
+    assert methods - set(re.findall(r"\.(\w+)\(", text)) == {"run"}
