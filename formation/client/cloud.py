@@ -27,6 +27,7 @@ from formation.client.node import Client
 from formation.client.polling import POLL_INTERVAL_S as POLL_INTERVAL_S
 from formation.client.vm_request import request_of
 from formation.client.vms.condition import has_reached
+from formation.client.vms.containers import is_app_vm
 from formation.client.vms.copy_policy import changed_copy_policy, with_default_copies
 from formation.client.vms.growing_disks import with_growing_root
 from formation.client.vms.handle import READY_TIMEOUT_S as READY_TIMEOUT_S
@@ -110,8 +111,8 @@ class Vms:
     _cloud: Cloud
 
     def list(self) -> tuple[Vm, ...]:
-        """List the VMs of all accounts."""
-        return tuple(vm_of(self._cloud, record) for record in self._cloud.api.fetch(LIST_VMS))
+        """List the VMs of all accounts. App VMs come last, so that a loop can stop or delete all."""
+        return tuple(vm_of(self._cloud, record) for record in sorted(self._cloud.api.fetch(LIST_VMS), key=is_app_vm))
 
     def get(self, name: str) -> Vm:
         """Find a VM by name, id or id prefix. Names are unique per account, so a name matches only this account's VMs.

@@ -1,4 +1,4 @@
-"""Runs the real command line on whole nodes in virtual time. It has no event stream there, so it polls."""
+"""Runs the real command line on whole nodes in virtual time."""
 
 import importlib
 import io
@@ -26,14 +26,35 @@ def _inline_thread(target, args=(), **_):
     return SimpleNamespace(start=partial(target, *args), is_alive=lambda: False)
 
 
+class Messages(queue.Queue):
+    """Polls for a VM's events, because the simulator has no endless responses."""
+
+    def __init__(self, terminal):
+        super().__init__()
+        self._terminal, self._cursor = terminal, "0"
+
+    def open(self, client, query):
+        self._client, self._query = client, query
+        self._read()
+        self.put(None)
+
+    def get(self, timeout):
+        if self.empty():
+            self._terminal.sleep(timeout)
+            for event in self._read():
+                self.put(event)
+        return super().get(block=False)
+
+    def _read(self):
+        events = [
+            each for each in self._client.events(self._query | {"since": self._cursor, "follow": "0"}) if each and each.kind
+        ]
+        self._cursor = events[-1].cursor if events else self._cursor
+        return events
+
+
 class CommandLine:
     def __init__(self, terminal, patch):
-        class Messages(queue.Queue):
-            def get(self, timeout):
-                if self.empty():
-                    terminal.sleep(timeout)
-                return super().get(block=False)
-
         self._terminal, self._key = terminal, USER
         for package in PACKAGES:
             for each in pkgutil.iter_modules([f"{formation.cli.__path__[0]}/{package}"], f"formation.cli.{package}."):
@@ -41,8 +62,8 @@ class CommandLine:
                     patch.setattr(sys.modules[each.name], "time", terminal)
         for module in (follow, migrate):
             patch.setattr(module, "threading", SimpleNamespace(Thread=_inline_thread, Event=Event))
-        patch.setattr(follow, "queue", SimpleNamespace(Queue=Messages, Empty=queue.Empty, Full=queue.Full))
-        patch.setattr(follow, "read_events", lambda *_, **__: ())
+        patch.setattr(follow, "queue", SimpleNamespace(Queue=lambda _: Messages(terminal), Empty=queue.Empty, Full=queue.Full))
+        patch.setattr(follow, "_read_events", lambda client, query, messages, _: messages.open(client, query))
         patch.setattr(Keystore, "signer", lambda _: Signer(self._key.account_id, self._key))
         patch.setattr(Keystore, "account_id", lambda _: self._key.account_id)
 

@@ -28,6 +28,7 @@ SCRIPTS = {
         vm wait shop-db
         vm port shop-web => :
         vm logs shop-db
+        vm events shop-db => vm.ready
         vm volume list shop-db => /data
         volume show shop-data => shop-db at /data
         api GET /v1/vms/shop-db/why => n0
@@ -50,7 +51,7 @@ SCRIPTS = {
         vm sleep shop-db
         vm stop shop-db => stopped
         py db.start().wait_ready().sleep().wake().stop().wait("stopped").start().wait_ready()
-        node evict shop-db --stop
+        node evict shop-db --yes
         vm wait shop-db --for stopped
         node permit shop-db
         vm start shop-db => running
@@ -66,7 +67,7 @@ SCRIPTS = {
         py [db.record["spec"][name] for name in ("failover_s", "sleep_after_s")] => [90, 7200]
         vm update shop-db --anywhere --failover off --sleep-after off
         vm resize shop-db --memory 300MiB --cpus 2 --disk 20GiB
-        vm wait shop-db
+        py db.phase, min(vm.record["spec"]["vcpus"] for vm in cloud.vms.list() if vm.record["spec"]["volumes"]) => running', 2
         py db.update(env={"A": "c"}).set_secrets({"key": b"x"}).rollback()
         py db.restrict(["n0"]).restrict([]).set_sleep_after(600).set_copies(2)
         vm rename shop-db store
@@ -88,8 +89,6 @@ SCRIPTS = {
         py db.phase => running
         py cloud.volumes.detach("kept") and cloud.volumes.wait_released("kept").state => detached
         py cloud.volumes.attach("kept", web.id).vm_id == web.id => True
-        vm stop shop-db
-        disk export shop-db exported
     """,
     "deletion": """
         vm delete shop-db --yes
@@ -98,14 +97,16 @@ SCRIPTS = {
         volume show shop-data => shop-db at /data
         py db.delete()
         volume remove shop-data --yes
-        vm delete shop-web shop-cron --yes
+        py [vm.stop().wait("stopped") for vm in cloud.vms.list()]
+        py [vm.start() for vm in cloud.vms.list()]
+        py [vm.delete() for vm in cloud.vms.list()]
         py [vm.name for vm in cloud.vms.list()] => []
         up --yes
     """,
     "jobs": """
         job list => shop-cron
         job run shop-cron
-        job runs shop-cron => succeeded
+        job runs shop-cron => exited (0)
         job logs shop-cron
         vm update shop-cron --schedule "0 4 * * *" --job-timeout 5m
         py cron.run_now() and cron.wait_completed() => 0
@@ -143,7 +144,7 @@ SCRIPTS = {
         vm migrate shop-db => running
         py db.phase => running
         vm stop shop-db
-        vm migrate shop-db => stopped
+        vm migrate shop-db => shop-db is stopped
         vm start shop-db => running
     """,
     "data": """
@@ -162,8 +163,8 @@ SCRIPTS = {
         backup remove shop-db first --yes
     """,
 }
-# These need a stream, and run in tests/e2e/releases.
-STREAMING = {"vm exec", "vm cp", "vm ssh", "vm console", "vm top", "vm events"}
+# These need a stream or a real disk, and run in tests/e2e/releases.
+END_TO_END = {"vm exec", "vm cp", "vm ssh", "vm console", "vm top", "backup ls"}
 # A service must leave its app VM first, because two accounts never share one.
 REFUSED = {"vm transfer", "vm accept"}
 
@@ -184,7 +185,7 @@ def compose_file(layout):
 def evaluate(expression, cloud):
     vms = {vm.name.removeprefix(f"{APP}-"): vm for vm in cloud.vms.list()}
     try:
-        return 0, str(eval(expression, {"cloud": cloud, **vms})), ""  # noqa: S307 - from the table above
+        return 0, str(eval(expression, {"cloud": cloud, **vms})), ""
     except FormationError as exc:
         return exc.exit_status, "", exc.message
 
@@ -237,7 +238,7 @@ def test_a_container_shows_whatever_its_vm_would(monkeypatch):
         filled_paths(dict(zip(reads, map(json.loads, play(script, layout, monkeypatch)[-len(reads) :]), strict=True)))
         for layout in ("own", "shared")
     )
-    assert not sorted(own - shared), sorted(own - shared)
+    assert not own - shared, "\n".join(sorted(own - shared))
 
 
 def commands_with_a_vm(command, path=()):
@@ -253,6 +254,6 @@ def test_the_scripts_have_every_command_and_method_that_takes_a_vm():
     text = "".join(SCRIPTS.values())
     names = set(commands_with_a_vm(make_command()))
     assert "vm volume add" in names
-    assert {name for name in names if f" {name} " not in text} <= STREAMING | REFUSED
+    assert {name for name in names if f" {name} " not in text} <= END_TO_END | REFUSED
     methods = {name for name, each in vars(Vm).items() if callable(each) and not name.startswith("_")}
     assert methods - set(re.findall(r"\.(\w+)\(", text)) == {"run"}

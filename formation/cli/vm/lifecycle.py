@@ -63,7 +63,8 @@ def list_vms(
     app: Annotated[str | None, typer.Option("--app", metavar="APP", help="List only the VMs of this app of yours.")] = None,
 ) -> None:
     """List the cluster's VMs."""
-    rows = sorted(map(with_inherited, cli.client.fetch(LIST_VMS)), key=lambda vm: (label_of(vm), vm["vm_id"]))
+    # A script that stops or deletes one after another must reach an app VM after its containers.
+    rows = sorted(map(with_inherited, cli.client.fetch(LIST_VMS)), key=lambda vm: (is_app_vm(vm), label_of(vm), vm["vm_id"]))
     if app is not None:
         owner = own_id(cli)
         rows = [vm for vm in rows if app and app_of(vm) == app and vm["owner"] == owner]

@@ -68,8 +68,10 @@ def migrate_vm(
     for moved in watch_vm(cli.client, vm_id, timeout_s=max(left_s, _REPORT_TIMEOUT_S), interval_s=SHORT_INTERVAL_S):
         if node_id_of(moved) == target["node_id"] and reports_arrival(moved["reason"]):
             break
-    state = "stopped" if is_stopped else "starting" if moved["phase"] == "booting" else "running"
-    print_vm(cli, moved if named_id == vm_id else find_vm(cli, named_id), f"{label} is {state} on {target['node']}")
+    named = moved if named_id == vm_id else find_vm(cli, named_id)
+    is_stopped = is_stopped or named["spec"]["desired"] == "stopped"
+    state = "stopped" if is_stopped else "starting" if named["phase"] == "booting" else "running"
+    print_vm(cli, named, f"{label_of(named)} is {state} on {target['node']}")
     if cli.out.is_for_people and (reason := moved["reason"]):
         cli.out.remark(f"{reason[:1].upper()}{reason[1:]}.")
 

@@ -19,6 +19,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.vm.group import group
 from formation.client.vms.condition import is_change_applied, label_of
+from formation.client.vms.containers import app_vm_name
 from formation.core.errors import EXIT_PENDING, ConflictError, UsageError
 from formation.core.units import MIB, parse_duration_s
 
@@ -211,15 +212,21 @@ def _change(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout: str)
 
 def apply_change(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout: str) -> ShownVm:
     """Submit a change, and return the VM once its node has processed it, or at once if no node can."""
-    from formation.client.vms.waiting import await_change
+    from formation.client.vms.waiting import await_change, await_restart
 
     timeout_s = parse_duration_s(timeout, what="--timeout")
     cli.account.submit(event, vm["vm_id"])
-    return find_vm(cli, vm["vm_id"]) if no_wait else await_change(cli.client, vm["vm_id"], timeout_s=timeout_s)
+    if no_wait:
+        return find_vm(cli, vm["vm_id"])
+    changed = await_change(cli.client, vm["vm_id"], timeout_s=timeout_s)
+    # A container restarts for changes that a VM takes while it runs, and the next command expects a running service.
+    is_restarted = app_vm_name(vm) and vm["phase"] == "running" != changed["phase"]
+    return await_restart(cli.client, vm["vm_id"], timeout_s=timeout_s) if is_restarted else changed
 
 
 def _deferred_text(vm: ShownVm) -> str:
-    rest, name = vm["status"]["rest"], label_of(vm)
+    is_inherited = "app_vm" in vm and "rest" in vm["app_vm"]["status"]
+    rest, name = vm["status"]["rest"], app_vm_name(vm) if is_inherited else label_of(vm)
     if not is_change_applied(vm):
         when = "when the VM resumes" if vm["phase"] == "paused" else "when the VM starts"
         return f"The change takes effect {when}."

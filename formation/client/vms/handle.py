@@ -20,6 +20,7 @@ from formation.client.intents import Account
 from formation.client.session import run_program
 from formation.client.vm_request import desire_of
 from formation.client.vms import updates
+from formation.client.vms.condition import STARTING_PHASES
 from formation.client.vms.containers import check_has_no_containers, is_app_vm, with_inherited
 from formation.client.vms.copy_policy import changed_copy_policy
 from formation.client.vms.jobs import RunOutput, await_job, await_start, job_status, run_request
@@ -107,7 +108,12 @@ class Vm(VmFacts):
 
     def start(self) -> Vm:
         """Request that the VM starts."""
-        return self._change(desire_of(self.refresh().record, "running"))
+        vm = self.refresh()
+        # The start of one of its containers may have started it.
+        is_started = (
+            is_app_vm(vm.record) and vm.phase in (*STARTING_PHASES, "running") and vm.record["spec"]["desired"] == "running"
+        )
+        return vm if is_started else self._change(desire_of(vm.record, "running"))
 
     def stop(self) -> Vm:
         """Request that the VM shuts down. Its disks are kept."""

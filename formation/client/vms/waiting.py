@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from formation.api.vms import GET_VM, ShownVm
 from formation.client.polling import POLL_INTERVAL_S, SHORT_INTERVAL_S, poll
-from formation.client.vms.condition import has_reached, is_change_applied, label_of, shown_phase
+from formation.client.vms.condition import STARTING_PHASES, has_reached, is_change_applied, is_failing, label_of, shown_phase
 from formation.core.errors import QuorumError
 from formation.core.units import format_duration
 
@@ -76,6 +76,14 @@ def await_change(api: Client, vm_id: str, *, timeout_s: float) -> ShownVm:
         return is_change_applied(vm) or vm["phase"] in _UNATTENDED_PHASES
 
     return await_vm(api, vm_id, is_done, what="has not applied the change", timeout_s=timeout_s, interval_s=SHORT_INTERVAL_S)
+
+
+def await_restart(api: Client, vm_id: str, *, timeout_s: float) -> ShownVm:
+    """Return a VM once it is no longer starting or its service is failing, or else as it is at the timeout."""
+    for vm in watch_vm(api, vm_id, timeout_s=timeout_s):
+        if vm["phase"] not in STARTING_PHASES or is_failing(vm["phase"], vm["reason"]):
+            break
+    return vm
 
 
 def read_log_tail(api: Client, vm_id: str, *, permit: bytes, timeout_s: float) -> str:

@@ -40,6 +40,8 @@ def describe_app_vm(container: VmRecord, app_vm: VmRecord) -> AppVm:
     spec = {name: getattr(app_vm.spec, name) for name in (_JOB_FIELDS if container.spec.job else _SERVICE_FIELDS)}
     spec |= {"volumes": volumes, "named_volumes": [each.name for each in volumes if each.name in app_vm.spec.named_volumes]}
     status = {name: getattr(app_vm.status, name) for name in ("snapshots", "unkept", "copy")}
+    if app_vm.status.rest and not container.status.rest:
+        status["rest"] = f"{app_vm.status.rest} (in {app_vm.spec.name})"
     if app_vm.status.revision < app_vm.spec.revision:
         # A client waits for equal revisions, also after a request that was passed on to the app VM.
         status["revision"] = min(container.status.revision, container.spec.revision - 1)

@@ -20,7 +20,8 @@ from formation.core.model.copies import CopySummary
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_arrival
 from formation.core.model.workload.runs import upcoming_tick
 from formation.core.model.workload.sleep import is_sleeping
-from formation.core.spec import Desired, VmPhase, VmRecord
+from formation.core.model.workload.use import VmUse
+from formation.core.spec import ROOT_DISK, Desired, VmPhase, VmRecord
 from formation.core.spec.architectures import images_of, running_architecture
 from formation.core.spec.containers import enclosing_vm_id, mounted_volumes
 from formation.core.units import format_duration
@@ -135,7 +136,7 @@ class VmViews:
             shown["next_tick_ms"] = upcoming_tick(record.spec.active_job, record.status.job, now_ms=self.local.now_ms()) or 0
         shown["service"] = self._service(record)
         shown["copies"] = msgspec.to_builtins(self.copies(enclosing if mounted_volumes(record.spec) else record))
-        shown["use"] = msgspec.to_builtins(self.uses.of(record))
+        shown["use"] = msgspec.to_builtins(self._use(record, enclosing))
         shown["kernel"], shown["next_kernel"] = msgspec.to_builtins(self.uses.kernels_of(enclosing))
         shown["warnings"] = [{"text": one.text, "hint": one.hint} for one in self.full_disks(record)]
         if enclosing is not record:
@@ -144,9 +145,21 @@ class VmViews:
             shown["next_kernel"] = None
         return shown
 
+    def _use(self, record: VmRecord, enclosing: VmRecord) -> VmUse | None:
+        """A container's disks are the volumes that it mounts."""
+        use, names = self.uses.of(record), mounted_volumes(record.spec)
+        if not names or (whole := self.uses.of(enclosing)) is None:
+            return use
+        return msgspec.structs.replace(use or VmUse(), disks=tuple(disk for disk in whole.disks if disk.name in names))
+
     def show_as_vm(self, record: VmRecord) -> ShownVm:
-        """Like `show`, but a container also has what a client awaits after a request that concerns the whole VM."""
-        shown, outcome = with_inherited(self.show(record)), self.local.enclosing_vm(record).status.reason
+        """Like `show`, but a container also has the settings, warnings and last move of its app VM."""
+        shown, enclosing = with_inherited(self.show(record)), self.local.enclosing_vm(record)
+        outcome = enclosing.status.reason
+        if enclosing is not record:
+            subjects = {f"{enclosing.vm_id}/{name}" for name in (ROOT_DISK, *mounted_volumes(record.spec))}
+            problems = (each for each in self.full_disks(enclosing) if each.subject in subjects)
+            shown["warnings"] = [{"text": each.text, "hint": each.hint} for each in problems]
         has_no_problem = shown["phase"] == VmPhase.STOPPED or (shown.get("serving") and not shown["reason"])
         if record.spec.runs_in and has_no_problem and reports_arrival(outcome) and not reports_arrival(shown["reason"]):
             shown["reason"] = "; ".join(filter(None, (shown["reason"], outcome)))

@@ -10,7 +10,6 @@ from formation.core.spec import Desired, VmRecord, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.node.queries.local import LocalNode
 from formation.state.machine.specs.membership import void_container
-from formation.vmm.eviction import shall_run
 
 
 def may_operate_app_vm(local: LocalNode, vm: VmRecord, account_id: str) -> bool:
@@ -34,14 +33,8 @@ def check_app_vm_follows(local: LocalNode, vm: VmRecord, event: VmDesired, accou
     """Reject the start of a container that would wait for its app VM in vain."""
     if not vm.spec.runs_in or event.desired is not Desired.RUNNING or event.generation <= vm.spec.generation:
         return
-    app_vm = local.enclosing_vm(vm)
-    if event.restore or app_vm.spec.desired is not Desired.RUNNING:
+    if event.restore or local.state.replica.state.forwarding.starts_others(vm.vm_id):
         check_may_operate_app_vm(local, vm, account_id, action="restore it" if event.restore else "start it")
-    elif not shall_run(app_vm):
-        raise ConflictError(
-            f"cannot start {vm.spec.name}: its VM {app_vm.spec.name} is down: {app_vm.status.reason or app_vm.status.phase}",
-            hint=f"formation vm start {app_vm.spec.name}",
-        )
 
 
 def check_keeps_others_data(local: LocalNode, event: Event, vm_id: str) -> None:

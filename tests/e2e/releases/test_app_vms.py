@@ -87,6 +87,25 @@ with formation.client.connect() as cloud:
     assert web.run("sh", "-c", "echo $EDITION").output == b"three\\n"
     assert web.ports and b"".join(web.logs())
 """
+VOLUME_FILES = """
+    volume export shop-data saved.tar
+    vm exec shop-db -- rm /data/rows
+    volume import shop-data saved.tar --replace --yes
+    vm wait shop-db
+    backup create shop-db --name first
+    backup ls shop-db:/data => rows
+"""
+VOLUME = """
+    volume detach shop-data
+    vm wait shop-db
+    volume attach shop-data shop-db --path /moved
+    vm wait shop-db
+    vm exec shop-db -- cat /moved/rows => rows
+    vm delete shop-db --yes
+    volume attach shop-data shop-web --path /data
+    vm wait shop-web
+    vm exec shop-web -- cat /data/rows => rows
+"""
 COMPOSE_VERBS = """
     compose ps => shop-web
     compose logs web
@@ -166,9 +185,28 @@ def test_the_compose_verbs_of_a_release_keep_the_data(grouped):
 
 
 @with_apps
-def test_up_of_a_release_separates_the_services_with_their_data(grouped):
+def test_up_of_a_release_separates_the_services_and_its_rollback_gathers_them(grouped):
+    before = app_vms(grouped)
     play(grouped, grouped.old, "up", READ)
     assert not any(app_vms(grouped).values())
+    play(grouped, grouped.old, "app rollback shop", READ)
+    assert app_vms(grouped) == before
+
+
+@with_apps
+def test_a_release_rolls_back_within_the_app_vm_and_handles_a_services_volume(grouped):
+    def containers():
+        return {vm["spec"]["name"]: (vm["spec"].get("runs_in_id"), vm["spec"]["guest"]) for vm in grouped.new.json("ps")}
+
+    before = containers()
+    # The next release changes an option that only a container has, and lacks `web`.
+    Path("compose.yaml").write_text(COMPOSE.partition("  web:")[0] + "    pids_limit: 99\nvolumes: {data: {}, files: {}}")
+    play(grouped, grouped.new, "up --yes")
+    assert containers()["shop-db"] != before["shop-db"]
+    play(grouped, grouped.old, "app rollback shop", READ)
+    assert containers() == before
+    assert "shop-db-next" not in grouped.new("events", "--since", "1h", "-o", "json").stdout
+    play(grouped, grouped.old, VOLUME_FILES if grouped.release >= "0.3.0" else "", VOLUME)
 
 
 @with_compose

@@ -20,12 +20,13 @@ from formation.core.event import (
 )
 from formation.core.event.pins import VmPinned
 from formation.core.event.volumes import VolumeDetached
-from formation.core.spec import VmSpec
+from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.containers.requests import OWN_DISK_EVENTS, Parts, divide, start_of_app_vm
 from formation.state.machine.containers.restores import restore_of_app_vm
 from formation.state.machine.object_table import VM, ObjectTable
+from formation.state.machine.objects import ObjectState
 from formation.state.machine.specs.membership import Membership, app_vm_id_of
 from formation.state.machine.specs.redefinition import started_again
 from formation.state.machine.specs.vm_changes import read_spec, write_spec
@@ -115,14 +116,30 @@ class Forwarding:
             return
         own = app_vm.fields[""]
         is_outdated = not event.restore and (own.stamp("desired") or op.stamp) > op.stamp
-        start = start_of_app_vm(event, read_spec(own))
-        if start is None or is_outdated or self.void_reason(replace(op, object_id=app_vm_id)):
+        start = start_of_app_vm(event, read_spec(own), has_ended=_has_ended(app_vm))
+        needs_role = event.restore or self.starts_others(op.object_id)
+        if start is None or is_outdated or (needs_role and self.void_reason(replace(op, object_id=app_vm_id))):
             return
         for name, value in event_fields(start).items():
             own.replace(name, value, op.stamp)
         self.objects.touch(VM, app_vm_id, app_vm)
 
+    def starts_others(self, container_id: str) -> bool:
+        """Whether a container's start would also start services that were stopped or paused through their app VM."""
+        if not (app_vm_id := self.app_vm_id(container_id)) or self._spec(app_vm_id).desired is Desired.RUNNING:
+            return False
+        others = (vm_id for vm_id, _ in self.membership.containers(app_vm_id) if vm_id != container_id)
+        return any(self._spec(vm_id).desired is not Desired.STOPPED for vm_id in others)
+
     def _spec(self, vm_id: str) -> VmSpec:
         cell = self.objects.find(VM, vm_id)
         assert cell is not None
         return read_spec(cell.fields[""])
+
+
+def _has_ended(cell: ObjectState) -> bool:
+    """Whether a VM has stopped or failed since its last start, as after an eviction."""
+    status = cell.fields.get(cell.placed[0]) if cell.placed else None
+    if status is None or status.get("generation") != cell.fields[""].get("generation"):
+        return False
+    return status.get("phase") in (VmPhase.STOPPED, VmPhase.FAILED)

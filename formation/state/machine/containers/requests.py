@@ -63,14 +63,22 @@ def divide(event: Event, container: VmSpec, app_vm: VmSpec, siblings: Sequence[V
             return Parts(None if users else event, VolumeRemoved(name=name))
         case VolumeGrown(name=name) | VolumeKept(name=name) if name not in mounted_volumes(container):
             raise NotFoundError(f"{container.name} has no volume {name!r}", hint=f"formation vm volume list {container.name}")
-        case VmResized() if event.disk_gib > app_vm.disk_gib or event.is_root_growing:
-            return Parts(VmResized(disk_gib=max(event.disk_gib, app_vm.disk_gib), is_root_growing=event.is_root_growing), event)
+        case VmResized() if (growth := _growth(event, app_vm)) != VmResized():
+            return Parts(growth, event)
     return Parts(event, None) if isinstance(event, WHOLE_VM_EVENTS) else Parts(None, event)
 
 
-def start_of_app_vm(event: VmDesired, app_vm: VmSpec) -> VmDesired | None:
+def _growth(event: VmResized, app_vm: VmSpec) -> VmResized:
+    """Return what an app VM needs so that a container can use its new size."""
+    sizes = {
+        name: size for name in ("vcpus", "memory_mib", "disk_gib") if (size := getattr(event, name)) > getattr(app_vm, name)
+    }
+    return VmResized(**sizes, is_root_growing=event.is_root_growing)
+
+
+def start_of_app_vm(event: VmDesired, app_vm: VmSpec, *, has_ended: bool) -> VmDesired | None:
     """Return what a container's start asks of its app VM: to run at all, or to restore a snapshot."""
-    if event.desired is not Desired.RUNNING or (app_vm.desired is Desired.RUNNING and not event.restore):
+    if event.desired is not Desired.RUNNING or (app_vm.desired is Desired.RUNNING and not has_ended and not event.restore):
         return None
     generation = started_again(replace(app_vm, desired=Desired.RUNNING)).generation
     boot_generation = generation if event.restore else app_vm.boot_generation

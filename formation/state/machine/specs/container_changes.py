@@ -65,6 +65,14 @@ def _limited(defined: _Defined, event: VmResized) -> _Defined:
     return defined
 
 
+def with_kept_ceiling(app_vm: VmSpec, *, before: VmSpec) -> VmSpec:
+    """Return a resized app VM. It reserves the stated size, but that is no limit, which would bind all of its services."""
+    if not app_vm.sizing or not before.sizing:
+        return app_vm
+    kept = {"is_cpu_unlimited": before.sizing.is_cpu_unlimited, "is_memory_unlimited": before.sizing.is_memory_unlimited}
+    return replace(app_vm, sizing=replace(app_vm.sizing, **kept))
+
+
 def with_kept_options(spec: VmSpec, definition: Definition) -> Definition:
     """Return a container's next definition. One from a client before version 0.4.0 keeps the options that it cannot name."""
     guest = _guest_of(definition)

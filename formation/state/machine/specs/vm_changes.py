@@ -49,7 +49,7 @@ from formation.core.spec import (
 )
 from formation.core.spec.architectures import images_of, running_architecture, settled, spec_on
 from formation.state.crdt import Fields, Stamp
-from formation.state.machine.specs.container_changes import with_limits, with_mount, without_mounts
+from formation.state.machine.specs.container_changes import with_kept_ceiling, with_limits, with_mount, without_mounts
 from formation.state.machine.specs.redefinition import check_may_snapshot, check_no_snapshots, redefined, started_again
 
 # Bytes that a volume adds to a VM's record, with a path of typical length.
@@ -152,6 +152,8 @@ def _changed(spec: VmSpec, event: VmChange) -> VmSpec:
                 "is_root_growing": event.is_root_growing or spec.is_root_growing,
             }
             resized = msgspec.structs.replace(_resized(spec, event), **root, previous=previous)
+            if spec.is_app_vm:
+                return with_kept_ceiling(resized, before=spec)
             return with_limits(resized, event) if spec.runs_in else resized
         case VolumeAdded(volume=volume) if spec.runs_in:
             return with_mount(spec, volume)
