@@ -50,7 +50,7 @@ from formation.node.queries.compatibility import ArchitectureChecks, check_servi
 from formation.node.queries.local import LocalNode
 from formation.node.queries.storage import blocking_disk
 from formation.node.queries.vms import VmViews
-from formation.node.sharing.containers import check_app_vm_follows, check_keeps_others_data, check_new_member
+from formation.node.sharing.containers import check_app_vm_follows, check_keeps_others_data, check_layout, check_new_member
 from formation.node.sharing.early_checks import check_start, check_transfer
 from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
@@ -259,9 +259,11 @@ class IntentSubmitter:
         self._state.view.check_app(event, owner)
         if isinstance(event, AppReleased):
             try:
-                check_content(event.content)
+                content = event.content
             except DecodeError as exc:
                 raise UsageError(exc.message, hint=CLIENT_VERSION_HINT) from exc
+            check_content(content)
+            check_layout(content)
 
     def _check_verb(self, vm: VmRecord, event: VmDesired) -> None:
         """Reject a start, stop or pause that is invalid in the VM's phase. A resubmitted intent passes, since it

@@ -143,6 +143,7 @@ SCRIPTS = {
     "moves": """
         vm migrate shop-db => running
         py db.phase => running
+        vm update shop-db --env A=b
         vm stop shop-db
         vm migrate shop-db => shop-db is stopped
         vm start shop-db => running
@@ -169,14 +170,14 @@ END_TO_END = {"vm exec", "vm cp", "vm ssh", "vm console", "vm top", "backup ls"}
 REFUSED = {"vm transfer", "vm accept"}
 
 
-def compose_file(layout):
+def compose_file(layout, web):
     def service(name, **fields):
         return {"image": "example.org/service", "environment": {"SERVICE": name, "VERSION": "0", "START_S": "0"}, **fields}
 
     (port,) = test_app_backups.DB["expose"]
     services = {
         "db": service("db", expose=[port], volumes=["data:/data"]),
-        "web": service("web", ports=[str(port)]),
+        "web": service("web", ports=[str(port)]) | web,
         "cron": service("cron") | {"x-formation": {"schedule": "0 3 1 1 *"}},
     }
     return json.dumps({"name": APP, "services": services, "volumes": {"data": {}}, "x-formation": {"vm": layout}})
@@ -190,7 +191,7 @@ def evaluate(expression, cloud):
         return exc.exit_status, "", exc.message
 
 
-def play(script, layout, monkeypatch, *, node_count=1):
+def play(script, layout, monkeypatch, *, node_count=1, **web):
     """Run a script on a new app, and return what each line has printed."""
     faults, outputs = [], []
 
@@ -198,7 +199,7 @@ def play(script, layout, monkeypatch, *, node_count=1):
         world.quiet |= {"db", "web"}
         commands = CommandLine(user._terminal, patch)
         patch.chdir(world.folder / APP)
-        await trio.Path("compose.yaml").write_text(compose_file(layout))
+        await trio.Path("compose.yaml").write_text(compose_file(layout, web))
         for line in ("up", *map(str.strip, script.strip().splitlines())):
             command, _, expected = line.partition(" => ")
             if command.startswith("py "):
@@ -221,6 +222,20 @@ def play(script, layout, monkeypatch, *, node_count=1):
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_script_works_with_either_layout(monkeypatch, name, layout):
     play(SCRIPTS[name], layout, monkeypatch, node_count=2 if name == "moves" else 1)
+
+
+def test_replicas_in_an_app_vm_are_scaled(monkeypatch):
+    script = """
+        vm scale shop-web --replicas 3
+        vm wait shop-web-3
+        vm show shop-web-3 => shop--vm
+        vm restart shop-web
+        vm update shop-web --env A=b --no-revert
+        vm update shop-web --failover 90s
+        vm scale shop-web --replicas 1
+        volume show shop-data => shop-web-1 at /data
+    """
+    play(script, "shared", monkeypatch, volumes=["data:/data"], deploy={"replicas": 2})
 
 
 def filled_paths(value, path=""):

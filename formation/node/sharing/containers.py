@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import Event, RecordKind, VmCopiesSet, VmDesired
+from formation.core.event.apps import ReleaseContent
 from formation.core.grants import Role
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import Desired, VmRecord, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.node.queries.local import LocalNode
+from formation.releases import Capability
 from formation.state.machine.specs.membership import void_container
 
 
@@ -65,3 +67,14 @@ def check_new_member(local: LocalNode, spec: VmSpec, owner: str) -> None:
         app_vm = local.state.replica.state.cell(RecordKind.VM, spec.runs_in_id or "")
         if void := void_container(spec, owner, app_vm):
             raise ConflictError(f"cannot create {spec.name}: {void}", hint="formation up")
+
+
+def check_layout(release: ReleaseContent) -> None:
+    """Raise `ConflictError` if an older client deploys some containers as VMs, while their app VM keeps their volumes."""
+    held = {name for each in release.services if each.spec.is_app_vm for name in each.spec.named_volumes}
+    for service in release.services:
+        if not service.spec.is_app_vm and (names := held.intersection(service.spec.named_volumes)):
+            raise ConflictError(
+                f"this client cannot deploy {service.name} alone: volume {min(names)} is in the app VM; nothing was changed",
+                hint=f"upgrade the client to version {Capability.APP_VMS.since}, or deploy all services first: formation up",
+            )

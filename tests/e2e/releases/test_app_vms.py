@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.state.machine.members.features import NEWEST_LEVEL
-from tests.e2e.conftest import hypervisors_of, wait_for
+from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 from tests.e2e.releases.test_releases import session as session
 from tests.e2e.releases.test_releases import start_node
+from tests.e2e.test_client import logged_address
 from tests.e2e.test_upgrade import RELEASES_WITH_APPS
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
@@ -207,6 +209,24 @@ def test_a_release_rolls_back_within_the_app_vm_and_handles_a_services_volume(gr
     assert containers() == before
     assert "shop-db-next" not in grouped.new("events", "--since", "1h", "-o", "json").stdout
     play(grouped, grouped.old, VOLUME_FILES if grouped.release >= "0.3.0" else "", VOLUME)
+
+
+@with_compose
+def test_a_role_on_a_service_copies_files_and_a_release_runs_a_one_off(session):
+    key, (node,) = KeyPair.generate(), session.new.network.nodes
+    write_key_file(Path("friend.key"), key)
+    with (node.folder / "config.toml").open("a") as config:
+        config.write(f'api_tcp = "127.0.0.1:0"\nusers = ["{key.account_id}"]\n')
+    start_today(session)
+    Path("compose.yaml").write_text(COMPOSE.replace("    volumes: [files:/files]\n", ""))
+    play(session, session.new, "image build {hello}", "up", f"grant give shop-db {key.account_id} operator")
+    friend = Commands(session.new.network, env={"FORMATION_ACCOUNT_KEY": "friend.key", "FORMATION_HOST": logged_address(node)})
+    sees_runtime = "vm exec shop-db -- /run/formation/base/bin/busybox test -d /run/formation/disk"
+    play(session, session.new, sees_runtime)
+    play(session, friend, "vm cp compose.yaml shop-db:/data/copy", "vm cp shop-db:/data/copy back", f"{sees_runtime} => exit 1")
+    assert Path("back").read_text() == Path("compose.yaml").read_text()
+    play(session, session.old, "compose run --rm -T web echo once => once", "compose up -d db => exit 6", "vm wait shop-db")
+    assert len(session.new.json("app", "history")) == 1
 
 
 @with_compose

@@ -150,6 +150,8 @@ class Checks:
             and self._world.hypervisors[process.index].node.state.view.pin(process.vm_id) is not Pin.PINNED
         ):
             return
+        if process.vm_id in self._world.hypervisors[process.index].node.vmm.sharing.current.policy.evicted:
+            return
         spec = record.spec
         is_unchanged = process.recipe == boot_digest(spec) and process.generation == spec.generation and spec.trial is None
         if is_unchanged and spec.desired is Desired.RUNNING and process.vm_id not in self._recovered:

@@ -192,6 +192,9 @@ async def test_what_could_never_start_is_rejected(tmp_path):
     async with cluster(tmp_path) as shop:
         _, db, _ = await shop.deploy()
         assert b"cannot clone" in (await shop.send(shop.request("copy", source=f"{db}/one"))).body
+        named = {"volumes": VOLUMES, "named_volumes": ("data",)}
+        partial = await shop.release(shop.request("-vm", is_app_vm=True, **named), shop.request("db", **named))
+        assert b"cannot deploy db alone" in partial.body
         assert b"is not the app VM" in (await shop.send(shop.container("inner", db))).body
 
 
