@@ -113,8 +113,8 @@ class Provisions:
     """The last spec revision that was applied and reported."""
     peak_memory_mib: int = 0
     """The most that an app VM was seen to use, which decides its ceiling."""
-    must_grow: bool = False
-    """Whether that ceiling has risen since it was applied."""
+    must_refit: bool = False
+    """Whether the revision must be applied again, because that ceiling has risen or a container lacks a volume."""
 
 
 @dataclass(slots=True, kw_only=True)

@@ -216,6 +216,20 @@ async def test_a_container_runs_only_while_its_volume_is_mounted(tmp_path):
         assert app.guest.history == [("start", user), ("end", user)]
 
 
+async def test_a_volume_that_could_not_be_attached_is_tried_again(tmp_path):
+    async def fail(_):
+        raise HostError("no space")
+
+    async with running_app(tmp_path) as app:
+        app.process.add_disk = fail
+        await app.nodes.submit(VolumeAdded(volume=DATA), app.vm_id)
+        user = await app.add("user", volume="data")
+        await eventually(lambda: "no space" in app.status(user).reason)
+        del app.process.add_disk
+        await app.reach("running", user)
+        assert app.guest.history == [("start", user)]
+
+
 async def test_maintenance_of_a_container_and_of_its_vm(tmp_path):
     async with running_app(tmp_path) as app:
         await app.nodes.submit(open_event(app.nodes.record(app.web)), app.web)

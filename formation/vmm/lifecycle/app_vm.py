@@ -10,6 +10,7 @@ import trio
 
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.spec import Desired, VmRecord
+from formation.core.spec.containers import mounted_volumes
 from formation.state.change_feed import Level
 from formation.supervision import supervise
 from formation.vmm.containers.app_guest import AppGuest
@@ -29,6 +30,9 @@ POLL_S = 0.05
 LIST_WAIT_S_MAX = 10.0
 # After this long, a step that waits for the start or the replacement of a container fails, and is retried.
 SETTLE_WAIT_S_MAX = 60.0
+# Each attempt to attach a volume may check or restore it, and is reported to the cluster.
+REFIT_PAUSE_S_MIN = 5.0
+REFIT_PAUSE_S_MAX = 300.0
 
 
 async def watch_containers(context: LifecycleContext, vm: BootedVm) -> None:
@@ -40,8 +44,29 @@ async def watch_containers(context: LifecycleContext, vm: BootedVm) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(supervise, "container network", apps.networks.follow, vm)
         nursery.start_soon(supervise, "container upkeep", upkeep.run, partial(_is_stray, context, upkeep))
+        nursery.start_soon(supervise, "container volumes", _retry_volumes, context, upkeep.guest)
         while True:
             context.post(vm, Failed(End(Cause.CRASHED, await upkeep.guest.serve(vm))))
+
+
+async def _retry_volumes(context: LifecycleContext, guest: AppGuest) -> None:
+    """Apply an app VM's pending changes again while a container may wait for them. Another VM leaves those to its next boot."""
+    pause_s = REFIT_PAUSE_S_MIN
+    while True:
+        await trio.sleep(pause_s)
+        if not _is_volume_awaited(context, guest.vm_id):
+            pause_s = REFIT_PAUSE_S_MIN
+        elif guest.is_reachable:
+            guest.runtime.provisions.must_refit = True
+            context.workers.schedule(guest.vm_id)
+            pause_s = min(2 * pause_s, REFIT_PAUSE_S_MAX)
+
+
+def _is_volume_awaited(context: LifecycleContext, vm_id: str) -> bool:
+    if (record := context.state.view.vm(vm_id)) is None or not record.status.rest:
+        return False
+    users = (context.observer.runtimes.get(each.vm_id) for each in context.apps.records(vm_id) if mounted_volumes(each.spec))
+    return any(runtime is not None and runtime.dependency_wait for runtime in users)
 
 
 @asynccontextmanager

@@ -351,7 +351,7 @@ class VmObserver:
             or not vm.recipe
             or boot_digest(record.spec) in (vm.recipe, runtime.provisions.prepared),
             is_fitted=record is None
-            or (self.fitted_revision(vm_id) == record.spec.revision and not runtime.provisions.must_grow),
+            or (self.fitted_revision(vm_id) == record.spec.revision and not runtime.provisions.must_refit),
             failure=runtime.failure.reason if runtime.failure.generation == generation else "",
             said=reported,
             is_status_stale=is_address_stale or (record is not None and self._is_reason_stale(record)),

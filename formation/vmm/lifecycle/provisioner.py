@@ -282,7 +282,7 @@ class Provisioner:
         deferred = await self._volumes.release(record.vm_id, runtime.vm)
         used_mib, provisions = await _used_memory_mib(runtime.vm, spec), runtime.provisions
         # A guest that has just arrived or was adopted must not lose the memory that it has grown to.
-        provisions.peak_memory_mib, provisions.must_grow = max(provisions.peak_memory_mib, used_mib), False
+        provisions.peak_memory_mib, provisions.must_refit = max(provisions.peak_memory_mib, used_mib), False
         unkept = await apply_snapshots(
             self._hypervisor,
             record.vm_id,

@@ -136,7 +136,7 @@ class PressureMonitor:
                 continue
             provisions = runtime.provisions
             if app_vm_memory_mib(vm.used_mib) > app_vm_memory_mib(provisions.peak_memory_mib):
-                provisions.peak_memory_mib, provisions.must_grow = vm.used_mib, True
+                provisions.peak_memory_mib, provisions.must_refit = vm.used_mib, True
                 self._context.workers.schedule(vm.vm_id)
 
     def _expire_notices(self) -> None:
