@@ -12,6 +12,7 @@ check, and can never be taken back. So the size of a growing disk and the right 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -25,6 +26,8 @@ from formation.vmm.hypervisor.hardware import DiskSpace
 
 # A fast disk takes a quarter of a minute to fill this. It is also the largest `fallocate` that always succeeds.
 FREE_BYTES_MIN = 32 * GIB
+# Growth lifts a cap until the next one arrives, and a fast disk takes half of this meanwhile.
+GROWTH_ROOM_BYTES_MIN = 8 * GIB
 # The ratio of mke2fs, which a file system keeps as it grows.
 BYTES_PER_INODE = 16 * 1024
 MARGIN_BYTES = GIB // 2
@@ -103,10 +106,15 @@ def wanted_gib(disks: Iterable[DiskSpace], *, held_gib: int, budget: Budget) -> 
     return held_gib if held_gib == needed_gib + 1 else min(needed_gib, budget.size_gib)
 
 
-def device_gib(spec: VmSpec, name: str, disk: DiskSpace) -> int:
-    """Return the size that a growing disk's device should have."""
+def device_gib(spec: VmSpec, name: str, disk: DiskSpace, *, room_bytes: float = math.inf) -> int:
+    """Return the size that a growing disk's device should have.
+
+    Args:
+      room_bytes: what the VM's budget has left.
+    """
     size_gib = max(disk.size_bytes // GIB, spec.disk_sizes_gib[name], GROWING_DISK_GIB)
-    needed_bytes = max(load_bytes(disk), disk.inside.used_inode_count * BYTES_PER_INODE)
+    is_nearly_full = room_bytes < min(GROWTH_ROOM_BYTES_MIN, disk.inside.free_bytes)
+    needed_bytes = max(0 if is_nearly_full else load_bytes(disk), disk.inside.used_inode_count * BYTES_PER_INODE)
     if size_gib * GIB - needed_bytes < max(FREE_BYTES_MIN, size_gib * GIB // 8):
         # A guest can claim to have used anything, so the step does not depend on that.
         size_gib += max(GROWING_DISK_GIB, size_gib // 2)

@@ -196,7 +196,8 @@ class DiskGrower:
             is_urgent = name not in guest.caps or (room_bytes < 0 and guest.told_bytes.get(name, 0) > budget_bytes)
             if is_urgent or growth.is_cap_outdated(disk, applied=guest.caps[name], wanted_bytes=wanted_bytes):
                 caps[name] = wanted_bytes, growth.load_bytes(disk)
-            if may_grow and (size_gib := growth.device_gib(record.spec, name, disk)) * GIB > disk.size_bytes:
+            size_gib = growth.device_gib(record.spec, name, disk, room_bytes=room_bytes)
+            if may_grow and size_gib * GIB > disk.size_bytes:
                 sizes_gib[name] = size_gib
         may_regrow = may_grow and guest.regrow_count < REGROW_COUNT_MAX and trio.current_time() >= guest.regrow_at_s
         if may_regrow and any(map(growth.has_small_file_system, own.values())):

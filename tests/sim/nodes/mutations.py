@@ -39,7 +39,7 @@ MUTATIONS = {
     "level-falls": Mutation("level", 0, {"state.view.View.proven_level": lambda _: ""}),
     "never-notified": Mutation("notifies", 18, {"node.owner.notices.Reporter.is_leader": False}),
     "damage-ignored": Mutation("repairs", 86, {"vmm.copies.stores.Holding.doubt": lambda _: None}),
-    "never-grown": Mutation("grows", 1, {"vmm.disks.growth.device_gib": lambda *_: 0}),
+    "never-grown": Mutation("grows", 1, {"vmm.disks.growth.device_gib": lambda *_, **__: 0}),
     "never-capped": Mutation("grows", 1, {"vmm.disks.growth.reserved_bytes": lambda *_, **__: 0}),
     "any-architecture": Mutation(
         "architecture",

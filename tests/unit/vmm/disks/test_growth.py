@@ -93,3 +93,8 @@ def test_only_a_guest_that_writes_is_told_of_less_space():
 
     assert [is_outdated(disk(1), room_gib) for room_gib in (1, 42, 60)] == [False, False, True]
     assert [is_outdated(disk(2), room_gib) for room_gib in (1, 39)] == [True, False]
+
+
+def test_a_disk_does_not_grow_just_before_its_budget_ends():
+    assert growth.device_gib(SPEC, "data", disk(33), room_bytes=GIB) == 64
+    assert growth.device_gib(SPEC, "data", disk(33), room_bytes=20 * GIB) == 128
