@@ -170,6 +170,15 @@ async def test_a_new_container_does_not_wait_for_a_sweep(tmp_path):
             assert added in app.guest.running
 
 
+async def test_a_silent_container_gets_one_boot_deadline_for_each_container(tmp_path):
+    async with running_app(tmp_path) as app:
+        app.guest.is_ready_at_once, deadline_s = False, app.process.capabilities.ready_deadline_s
+        slow = await app.add("slow")
+        await trio.sleep(2.5 * deadline_s)
+        assert app.status(slow).phase == "booting"
+        await eventually(lambda: app.status(slow).phase == "failed", deadline_s)
+
+
 async def test_overlapping_starts_restart_nothing(tmp_path):
     async with running_app(tmp_path) as app:
         app.guest.start_s = 4

@@ -248,6 +248,7 @@ class ProcessSupervisor:
         deadline_s *= min(1 + runtime.backoff.restart_count, RETRIED_FACTOR_MAX)
         gone_s = max(0, self._clock.now_ns() // NS_PER_MS - vm.started_ms) / 1000
         left_s, given_s = max(deadline_s - gone_s, min(deadline_s, ADOPTED_READY_DEADLINE_S_MIN)), 0.0
+        turn_count = 1
         while True:
             if (failure := await self._wait_ready_for(vm, left_s)) is not None:
                 return failure
@@ -256,7 +257,9 @@ class ProcessSupervisor:
             if left_s >= _STARVED_S_MIN:
                 continue
             is_responding = bool(vm.agent.problem or self._is_retried(vm)) and await self._stop_waiting_for_ports(vm)
-            if not (vm.stall_reason or (is_responding and vm.agent.problem and self._is_retried(vm))):
+            if not is_responding and turn_count < min(self._sharer_count(vm), STARVED_FACTOR_MAX):
+                turn_count += 1
+            elif not (vm.stall_reason or (is_responding and vm.agent.problem and self._is_retried(vm))):
                 break
             left_s = deadline_s
         if (failure := await self._wait_ready_for(vm, OVERDUE_DEADLINE_S if is_responding else 0)) is not None:
@@ -281,6 +284,11 @@ class ProcessSupervisor:
                     await trio.sleep_forever()
             left_s -= 0 if vm.stall_reason or vm.is_paused else POLL_S
         return ""
+
+    def _sharer_count(self, vm: BootedVm) -> int:
+        """Return how many services share a guest's vCPUs. The host does not see them wait for each other."""
+        guest = self._context.apps.guests.get(vm.app.vm_id) if isinstance(vm, Container) else None
+        return 1 if guest is None else len(guest.containers)
 
     def _is_retried(self, vm: BootedVm) -> bool:
         record = self._state.view.vm(vm.vm_id)
