@@ -22,6 +22,7 @@ from formation.testing.guest_agent import FakeGuestAgent
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.console import LOG_SEGMENT_SIZE_MAX_BYTES, MARK, Console, last_lines
 from formation.vmm.guest.exit_reason import POWERED_OFF, ServiceExit
+from formation.vmm.guest.streams import Changes
 from formation.vmm.guest.timestamps import timed_lines
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, Feature, HostUsage, Size, Volume, layer_serial_of
@@ -357,8 +358,9 @@ class MemoryLog:
         self._size_bytes = 0
         self._marks: deque[tuple[int, int]] = deque(maxlen=LOG_SEGMENT_SIZE_MAX_BYTES // MARK.size)
 
-    def append(self, data: bytes, at_ms: int) -> None:
-        """Append bytes."""
+    def append(self, data: bytes, at_ms: int, changes: Changes = ()) -> None:
+        """Append bytes. A VM has one stream."""
+        assert not changes
         self._marks.append((self._size_bytes, at_ms))
         self._size_bytes += len(data)
         self._data = (self._data + data)[-2 * LOG_SEGMENT_SIZE_MAX_BYTES :]

@@ -73,11 +73,11 @@ def show_app_logs(
     return status
 
 
-def print_log_text(cli: Cli, prefix: str, text: str) -> None:
+def print_log_text(cli: Cli, prefix: str, text: str, *, is_error: bool = False) -> None:
     """Print a guest's line after a prefix that is already printable."""
     # A carriage return would let a guest overwrite its prefix with another service's.
     for part in without_sequences(text).lstrip("\r").split("\r"):
-        cli.out.styled_line(prefix + printable_lines(part))
+        cli.out.styled_line(prefix + printable_lines(part), is_error=is_error)
 
 
 def _split(cli: Cli, names: list[str]) -> tuple[str, list[str]]:

@@ -84,7 +84,7 @@ class _Watcher:
         ):
             self._since_ms = max(self._since_ms, line.time_ms + 1)
             if line.service in shown:
-                printer.show(line)
+                printer.show(line, is_error=line.is_error)
 
     def stop(self) -> None:
         project = self._project

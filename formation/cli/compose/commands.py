@@ -1,4 +1,4 @@
-"""`formation compose exec|run`: commands with a service's user, variables and mounts."""
+"""`formation compose exec|run|attach`: commands with a service's user, variables and mounts, and its own input."""
 
 from __future__ import annotations
 
@@ -68,6 +68,23 @@ def run_beside_service(
         raise UsageError("no command given", hint=f"formation compose exec {service} sh")
     program = as_service(running_guest(project.cli, vm["vm_id"]), program, is_detached=detach)
     return run_program(project.cli, vm["vm_id"], program, with_input=not detach)
+
+
+@verb("attach", examples=("formation compose attach minecraft",))
+def attach_service(project: Project, service: Service, index: Index = 0) -> int:
+    """Type into a running service.
+
+    The service needs `stdin_open: true`, and keeps running when you detach.
+    """
+    from formation.cli.vm.guest.console import attach_to_service
+
+    vm = project.vm(service, index)
+    options = (vm["spec"].get("guest") or {}).get("container") or {}
+    if not options.get("has_open_input"):
+        hint = f"set stdin_open: true on a service in the app VM, or only read with formation compose logs -f {service}"
+        raise ConflictError(f"service {service} takes no input", hint=hint)
+    attach_to_service(project.cli, vm, has_terminal=options.get("has_terminal", False))
+    return 0
 
 
 @verb(

@@ -48,13 +48,13 @@ class LogPrinter:
         colour, width = COLOURS[list(self._labels).index(vm_name) % len(COLOURS)], max(map(len, self._labels.values()))
         return paint(f"{label:<{width}}  | ", colour, color=self._has_color) if self._has_prefix else ""
 
-    def show(self, line: LogLine) -> None:
+    def show(self, line: LogLine, *, is_error: bool = False) -> None:
         """Print a line, or a warning that a log is unavailable."""
         if line.is_notice:
             self._cli.out.warn(f"no log of {line.service}: {line.text}")
         else:
             timestamp = f"{format_time(line.time_ms)} " if self._has_times else ""
-            print_log_text(self._cli, self.prefix(line.vm) + timestamp, line.text)
+            print_log_text(self._cli, self.prefix(line.vm) + timestamp, line.text, is_error=is_error)
 
 
 @verb(

@@ -8,7 +8,6 @@ from formation.cli.compose.group import group
 from formation.core.errors import FormationError
 
 _ALTERNATIVES = {
-    "attach": "formation compose logs -f SERVICE, or formation vm console VM",
     "commit": "formation vm snapshot create VM keeps a VM's disks",
     "events": "formation events --follow",
     "export": "formation vm cp copies a VM's files",

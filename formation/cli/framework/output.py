@@ -209,10 +209,11 @@ class Printer:
         """Print one line of the result, without control characters."""
         self.styled_line(printable_lines(text))
 
-    def styled_line(self, text: str) -> None:
+    def styled_line(self, text: str, *, is_error: bool = False) -> None:
         """Print a line that contains the codes of `paint`. The caller must have made all other text `printable`."""
-        self._stdout.write(text + "\n")
-        self._stdout.flush()
+        stream = self._stderr if is_error else self._stdout
+        stream.write(text + "\n")
+        stream.flush()
 
     def remark(self, text: str) -> None:
         """Print a message on stderr, unless -q is given."""

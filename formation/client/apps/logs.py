@@ -24,7 +24,7 @@ from formation.client.intents import network_id_of, sign_permit
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.vms.condition import ENDED_PHASES, service_of
-from formation.client.vms.containers import is_app_vm
+from formation.client.vms.containers import app_vm_name, is_app_vm
 from formation.client.vms.log_lines import TAIL_COUNT_MAX, LogCursor
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError
 
@@ -55,6 +55,8 @@ class LogLine:
     text: str
     is_notice: bool = False
     """The text is not the guest's, but says why its log is unavailable."""
+    is_error: bool = False
+    """A container wrote it to standard error."""
 
 
 def app_logs(
@@ -151,6 +153,8 @@ class _Reader:
         CURRENT_TRACKER.set(self._tracker)
         since = self._cursor.resume() or self._since
         query = {"tail": str(tail), "timestamps": "1"} | ({"since": since} if since else {})
+        if app_vm_name(self.vm):
+            query["streams"] = "1"
         is_open = False
         try:
             if self.vm["phase"] == "unknown":
@@ -158,9 +162,9 @@ class _Reader:
             for data in self._request(self.vm["vm_id"], query | ({"follow": "1"} if self.is_following else {})):
                 is_open, self._has_noticed, self.next_tail = True, False, TAIL_COUNT_MAX
                 for time_ms, text in self._cursor.feed(data):
-                    take(self._line(time_ms, text))
+                    take(self._line(time_ms, text, names_stream="streams" in query))
             for time_ms, text in self._cursor.finish():
-                take(self._line(time_ms, text))
+                take(self._line(time_ms, text, names_stream="streams" in query))
         except (ConflictError, NotFoundError):
             # The VM has no log yet, or has just been deleted.
             pass
@@ -177,9 +181,11 @@ class _Reader:
             return
         self._read_in = state
 
-    def _line(self, time_ms: int, text: str, *, is_notice: bool = False) -> LogLine:
-        name = self.vm["spec"]["name"]
-        return LogLine(service=service_of(self.vm), vm=name, time_ms=time_ms, text=text, is_notice=is_notice)
+    def _line(self, time_ms: int, text: str, *, names_stream: bool = False, is_notice: bool = False) -> LogLine:
+        name, is_error = self.vm["spec"]["name"], names_stream and text.startswith("stderr ")
+        if names_stream:
+            text = text.removeprefix("stderr " if is_error else "stdout ")
+        return LogLine(service=service_of(self.vm), vm=name, time_ms=time_ms, text=text, is_notice=is_notice, is_error=is_error)
 
 
 @dataclass(eq=False)

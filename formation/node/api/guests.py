@@ -40,7 +40,7 @@ class GuestApi:
                 "GET",
                 f"{run}/logs",
                 self.get_logs,
-                query=("tail", "follow", "since", "timestamps"),
+                query=("tail", "follow", "since", "timestamps", "streams"),
                 answer="text/plain",
                 into_guest=True,
             ),
@@ -52,7 +52,7 @@ class GuestApi:
         )
 
     async def get_logs(self, request: RouteRequest) -> RouteResponse:
-        """Get a guest's console log.
+        """Get a guest's console log. With `streams`, a container's lines begin with their time and `stdout` or `stderr`.
 
         Raises:
           ConflictError: the VM is not placed yet.
@@ -62,7 +62,9 @@ class GuestApi:
         tail, follow = parse_tail(request), request.has_flag("follow")
         since_ms, is_timed = parse_since_ms(request, self._local.clock), request.has_flag("timestamps")
         wanted = AttachRequest("logs", tail, follow, request.permit)
-        if since_ms or is_timed:
+        if request.has_flag("streams") and self._guest(request, "logs").spec.runs_in:
+            wanted = TimedRequest("streams", tail, follow, request.permit, since_ms, is_timed=True)
+        elif since_ms or is_timed:
             wanted = TimedRequest("logs", tail, follow, request.permit, since_ms, is_timed)
         return await self._attached(request, wanted, "text/plain; charset=utf-8")
 

@@ -78,9 +78,11 @@ SESSION_PER_PEER_MAX = 16
 STALL_TIMEOUT_S = 60.0
 
 
-AttachKind = Literal["logs", "console", "exec", "use"]
+AttachKind = Literal["logs", "streams", "console", "exec", "use"]
+"""`streams` is a container's log, with `stdout` or `stderr` after each timestamp."""
 _NEEDS = {
     "logs": (PERMIT_VERB, Role.VIEWER),
+    "streams": (PERMIT_VERB, Role.VIEWER),
     "console": (EXEC_VERB, Role.OPERATOR),
     "use": (PERMIT_VERB, Role.VIEWER),
     "exec": (EXEC_VERB, Role.OPERATOR),
@@ -279,10 +281,16 @@ class Attach:
     @asynccontextmanager
     async def _open_here(self, vm: VmRecord, request: AttachRequest) -> AsyncIterator[AsyncIterator[bytes]]:
         async with AsyncExitStack() as stack:
-            if request.kind == "logs":
+            if request.kind in ("logs", "streams"):
                 since_ms, is_timed = (request.since_ms, request.is_timed) if isinstance(request, TimedRequest) else (0, False)
                 reader = LogReader(
-                    self._local, self._guests, vm.vm_id, follow=request.follow, since_ms=since_ms, is_timed=is_timed
+                    self._local,
+                    self._guests,
+                    vm.vm_id,
+                    follow=request.follow,
+                    since_ms=since_ms,
+                    is_timed=is_timed,
+                    names_streams=request.kind == "streams",
                 )
                 stack.push_async_callback(reader.aclose)
                 await reader.open(min(request.tail_lines, LOG_TAIL_LINES_MAX))

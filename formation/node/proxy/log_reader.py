@@ -9,6 +9,7 @@ import trio
 
 from formation.node.queries.local import LocalNode
 from formation.vmm.guest.console import ConsoleStream
+from formation.vmm.guest.streams import named_lines
 from formation.vmm.guest.timestamps import lines_since, timed_chunk
 from formation.vmm.service.guest_access import GuestAccess
 
@@ -23,12 +24,21 @@ class LogReader:
     """One request for a log. Call `open`, read `chunks`, and call `aclose` in any case."""
 
     def __init__(
-        self, local: LocalNode, guests: GuestAccess, vm_id: str, *, follow: bool, since_ms: int, is_timed: bool
+        self,
+        local: LocalNode,
+        guests: GuestAccess,
+        vm_id: str,
+        *,
+        follow: bool,
+        since_ms: int,
+        is_timed: bool,
+        names_streams: bool,
     ) -> None:
         self._local = local
         self._guests = guests
         self._vm_id = vm_id
         self._follow, self._since_ms, self._is_timed = follow, since_ms, is_timed
+        self._names_streams = names_streams and is_timed
         self._stored = b""
         self._live: ConsoleStream | None = None
         self._was_asleep = False
@@ -46,7 +56,7 @@ class LogReader:
         before = self._stored
         yield before
         while True:
-            while self._live is not None and (chunk := await self._live.receive_some(CHUNK_SIZE_BYTES)):
+            while chunk := await self._receive(before):
                 yield timed_chunk(chunk, self._local.now_ms(), before=before) if self._is_timed else chunk
                 before = chunk
             if not (self._follow and (self._was_asleep or self._guests.is_asleep(self._vm_id))):
@@ -65,9 +75,15 @@ class LogReader:
         if live is not None:
             await close_console(live)
 
+    async def _receive(self, before: bytes) -> bytes:
+        if self._live is None:
+            return b""
+        chunk, changes = await self._live.receive_chunk()
+        return named_lines(chunk, changes, continues_line=before[-1:] not in (b"", b"\n")) if self._names_streams else chunk
+
     async def _read_stored(self, line_count: int) -> None:
         if self._since_ms or self._is_timed:
-            timed = await self._guests.read_log(self._vm_id, line_count, is_timed=True)
+            timed = await self._guests.read_log(self._vm_id, line_count, is_timed=True, names_streams=self._names_streams)
             self._stored = lines_since(timed, self._since_ms, is_timed=self._is_timed)
         else:
             self._stored = await self._guests.read_log(self._vm_id, line_count)

@@ -34,10 +34,13 @@ char *next_string(char **list);
 bool hides_runtime(const char *path);
 /* Send one line to the agent. guest/__init__.py lists the messages. */
 void report(const char *format, ...) __attribute__((format(printf, 1, 2)));
+/* Open one end of a pipe in `home` for the service, or return -1. Both ends then stay open for as long as this process runs. */
+int open_named_pipe(const char *name, int access_mode);
 /* Milliseconds of the monotonic clock. */
 int64_t now_ms(void);
 /* Give every signal its default disposition, and unblock it. */
 void reset_signals(void);
+void set_oom_score(const char *score);
 /* Close a descriptor unless it is -1, and set it to -1. */
 void shut(int *fd);
 /* Close this descriptor and all higher ones. */
@@ -102,7 +105,7 @@ int service_option(const char *name, int fallback);
 
 enum log_target { LOG_UNDECIDED, LOG_TO_PORT, LOG_TO_CONSOLE };
 
-/* Open the service's pipe and return its descriptor. */
+/* Open the service's pipes. Returns a descriptor that is readable when one of them is. */
 int log_open(void);
 void log_read_pipe(void);
 /* Whether the pipe should stay unread for now, so that a job waits for the host instead of losing output. */
@@ -114,8 +117,8 @@ uint64_t log_settle(void);
 bool log_has_sent(uint64_t length);
 /* Handle a new host connection: resend what the previous one did not acknowledge. */
 void log_connect(enum log_target target);
-/* The next bytes for the port; 0 if there are none or the window is full. */
-size_t log_take(uint8_t *data, size_t size_max);
+/* The next bytes for the port, which are all of one stream; 0 if there are none or the window is full. */
+size_t log_take(uint8_t *data, size_t size_max, bool *is_error);
 void log_acknowledge(uint32_t size);
 /* Deliver or save the rest of the log, then create the file `flushed`. */
 void log_flush(void);
@@ -133,8 +136,8 @@ bool reseed(const uint8_t *seed);
 
 /* ---- service.c */
 
-/* Start the service with these streams; `output` is also its standard error. Returns its main process, or -1. */
-pid_t start_service(int input, int output);
+/* Start the service with these standard streams. Returns its main process, or -1. */
+pid_t start_service(const int streams[3]);
 /* Whether a service that begins with this program must be PID 1 of its own namespace. */
 bool needs_pid_1(const char *program);
 /* Whether the signal's default action would end this child, were it not PID 1. If so, the child is left suspended. */
@@ -197,9 +200,9 @@ bool remove_tree(const char *name);
 
 /* ---- setup/volume_fill.c */
 
-/* Fill the volume that is mounted at `root` from `source` if it is new. Returns NULL, or why it failed. */
+/* Fill the volume at `root` from `source`, without the mounts inside that, if it is new. Returns NULL, or why it failed. */
 const char *fill_volume(const char *root, const char *source);
-/* The same for a directory of the file server, which is new while it is empty. The caller holds the lock. */
+/* The same for a directory that services share, which is new while it is empty. The caller holds the lock. */
 const char *fill_shared_volume(const char *root, const char *source);
 /* Run an applet, and return whether it succeeded. */
 bool run_busybox(char *const *arguments);

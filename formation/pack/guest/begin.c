@@ -171,6 +171,11 @@ _Noreturn void execute(const struct command *command) {
     fail(errno == ENOENT ? 127 : 126, "cannot run", program);
 }
 
+static void configure_confined_ssh(void) {
+    set_variable(join("FORMATION_SSH_PASSWORD", access(in_home("image/ssh_password"), F_OK) ? "" : "1"));
+    set_variable(join("FORMATION_DISABLE_ROOT", access(in_home("image/disable_root"), F_OK) ? "" : "1"));
+}
+
 /* START's payload: flags, rows, columns, number of arguments; then strings: user, directory, arguments, variables. */
 void begin_program(char *data, size_t size) {
     static char *arguments[STRING_COUNT_MAX + 1];
@@ -187,6 +192,7 @@ void begin_program(char *data, size_t size) {
     for (int fd = 0; fd < 3; fd++) fchown(fd, who.id, -1);
     if (is_hook) read_variables("/vm/secret_env");
     for (; item < end; item += strlen(item) + 1) set_variable(item);
+    if (!strcmp(arguments[0], "/" RUNTIME "/ssh/serve-ssh")) configure_confined_ssh();
     struct command command = {*folder || !own_folder ? folder : own_folder, arguments, environment, !*folder, .may_use_tools = true};
 
     /* While the service is down, its programs must not get the privileges of the sub-guest. */

@@ -93,6 +93,14 @@ void report(const char *format, ...) {
     write_text(in_home("words"), strcat(line, "\n"));
 }
 
+int open_named_pipe(const char *name, int access_mode) {
+    int both_ends = open(in_home(name), O_RDWR | O_CLOEXEC);
+    if (both_ends < 0) return -1;
+    /* A service of any user may open /dev/stdout, also with O_RDWR. The pipe's directory stays closed to others. */
+    fchmod(both_ends, 0666);
+    return open(in_home(name), access_mode | O_CLOEXEC);
+}
+
 int64_t now_ms(void) {
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC, &now);
@@ -105,6 +113,8 @@ void reset_signals(void) {
     for (int number = 1; number < NSIG; number++) signal(number, SIG_DFL);
     sigprocmask(SIG_SETMASK, &none, NULL);
 }
+
+void set_oom_score(const char *score) { write_text("/proc/self/oom_score_adj", score); }
 
 void shut(int *fd) {
     if (*fd >= 0) close(*fd);

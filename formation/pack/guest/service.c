@@ -72,18 +72,16 @@ static bool enter_namespaces(void) {
            && !mount("proc", "/proc", "proc", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL) && !symlink(path, in_home("namespaces"));
 }
 
-static void take_streams(int input, int output) {
-    dup2(input, 0);
-    dup2(output, 1);
-    dup2(output, 2);
+static void take_streams(const int streams[3]) {
+    for (int fd = 0; fd < 3; fd++) dup2(streams[fd], fd);
 }
 
-static pid_t start_with_crun(int input, int output) {
+static pid_t start_with_crun(const int streams[3]) {
     char path[64], *program = read_file(home, "/image/entrypoint", &(size_t){0});
     pid_t pid = fork_for_crun("service", !needs_pid_1(program));
     free(program);
     if (!pid) {
-        take_streams(input, output);
+        take_streams(streams);
         _exit(begin_service());
     }
     is_pid_1 = !shared_pid_namespace;
@@ -92,14 +90,14 @@ static pid_t start_with_crun(int input, int output) {
     return pid;
 }
 
-pid_t start_service(int input, int output) {
-    if (is_sub_guest()) return start_with_crun(input, output);
+pid_t start_service(const int streams[3]) {
+    if (is_sub_guest()) return start_with_crun(streams);
     prepare_once();
     pid_t pid = is_pid_1 ? syscall(SYS_clone, CLONE_NEWPID | CLONE_NEWNS | SIGCHLD, 0, 0, 0, 0) : fork();
     if (pid) return pid;
     reset_signals();
     setsid();
-    take_streams(input, output);
+    take_streams(streams);
     if (enter_service_cgroup() && (!is_pid_1 || enter_namespaces())) _exit(begin_service());
     dprintf(2, "formation: cannot isolate the service: %s\n", strerror(errno));
     _exit(126);

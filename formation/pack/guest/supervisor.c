@@ -55,7 +55,7 @@ enum {
 };
 
 static pid_t service, probe, oom_victim;
-static int output, signals, service_input, service_output, terminal = -1;
+static int output, signals, service_streams[3], terminal = -1;
 /* The kernel's log, or a container's `memory.events`. */
 static int oom_events;
 static int64_t oom_at_ms;
@@ -143,7 +143,8 @@ static void finish(int status, const char *cause) {
 static void start(void) {
     started_at_ms = now_ms();
     restart_at_ms = oom_at_ms = oom_victim = 0;
-    service = start_service(service_input, service_output);
+    has_oom_kill = false;
+    service = start_service(service_streams);
     if (service < 0) {
         service = 0;
         if (restarts_on_failure) schedule_restart("could not be started: no memory or too many processes");
@@ -311,18 +312,15 @@ static void open_descriptors(void) {
     signals = signalfd(-1, &handled, SFD_NONBLOCK | SFD_CLOEXEC);
     oom_events = open(is_container ? in_home("cgroup/memory.events") : "/dev/kmsg", O_RDONLY | O_NONBLOCK | O_CLOEXEC);
     lseek(oom_events, 0, SEEK_END);
-    /* Both pipes keep a reader here, so they lose nothing and raise no SIGPIPE while the agent restarts. */
+    /* The pipe keeps a reader here, so it loses nothing while the agent restarts. */
     open(in_home("words"), O_RDWR | O_CLOEXEC);
-    open(in_home("log"), O_RDWR | O_CLOEXEC);
-    output = open(in_home("log"), O_WRONLY | O_CLOEXEC);
-    /* A service of any user may open /dev/stdout, also with O_RDWR. The pipe's directory stays closed to others. */
-    fchmod(output, 0666);
+    output = open_named_pipe("log", O_WRONLY);
     /* Container images write to /proc/1/fd/1 to reach the log. */
     dup2(output, 1);
     dup2(output, 2);
-    service_input = open("/dev/null", O_RDWR | O_CLOEXEC);
-    service_output = output;
-    if (is_container) terminal = open_streams(&service_input, &service_output);
+    service_streams[0] = open("/dev/null", O_RDWR | O_CLOEXEC);
+    service_streams[1] = service_streams[2] = output;
+    if (is_container) terminal = open_streams(service_streams);
 }
 
 static void spawn_guest_programs(void) {
@@ -344,7 +342,7 @@ int supervise(void) {
     setrlimit(RLIMIT_NOFILE, &(struct rlimit){OPEN_FILE_COUNT_MAX, OPEN_FILE_COUNT_MAX});
     gethostname(hostname, sizeof hostname - 1);
     read_restart_policy();
-    if (!is_job && !is_container) dprintf(output, "formation: %s: press Enter for a shell\n", hostname);
+    if (!is_job) dprintf(output, "formation: %s: press Enter for a shell\n", hostname);
     const char *notes = read_file(home, "/notes", &(size_t){0});
     if (notes) dprintf(output, "%s", notes);
     if (!stat(in_home("image/entrypoint"), &command) && command.st_size) {

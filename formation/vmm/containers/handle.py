@@ -19,6 +19,8 @@ from formation.vmm.guest.agent import GuestAgent, Port
 from formation.vmm.guest.console import Console
 from formation.vmm.guest.exit_reason import parse_service_exit
 from formation.vmm.guest.readiness import Readiness
+from formation.vmm.guest.shell import ConsoleShell
+from formation.vmm.guest.streams import Changes
 from formation.vmm.hypervisor.hardware import HostUsage
 from formation.vmm.hypervisor.interface import AGENT_STOP_DEADLINE_S, KILL_DEADLINE_S, BootedVm, StopHow
 
@@ -55,8 +57,9 @@ class Container:
 
     def __init__(self, vm_id: str, note: Note, app: Enclosure, logs: ContainerLogs, clock: Clock) -> None:
         self.vm_id, self.app, self.capabilities = vm_id, app, app.process.capabilities
-        self.console = Console(logs.log(vm_id), self._type, clock)
         self.agent = GuestAgent(vm_id, self._handle_message, on_log=self._store_output)
+        self._shell = ConsoleShell(self.agent)
+        self.console = Console(logs.log(vm_id), self._shell.type, clock)
         self.image = ""
         """The digest of its image; empty if that is not known yet."""
         self.is_connected = self.is_frozen = False
@@ -92,6 +95,7 @@ class Container:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._repeat_stop)
+                nursery.start_soon(self._shell.run, self.console.feed)
                 await self.agent.serve(port)
                 nursery.cancel_scope.cancel()
         finally:
@@ -201,17 +205,14 @@ class Container:
         else:
             await self._readiness.handle_message(word)
 
-    async def _store_output(self, data: bytes) -> None:
+    async def _store_output(self, data: bytes, changes: Changes) -> None:
         if not self.keeps_log:
             return
         if self._run_log is not None:
             # The console reports a full disk.
             with suppress(OSError):
                 await trio.to_thread.run_sync(self._run_log.append, data)
-        await self.console.feed_service_output(data)
-
-    async def _type(self, _data: bytes) -> NoReturn:
-        raise ConflictError("a container has no serial console", hint="open a shell in it with: formation vm ssh")
+        await self.console.feed_service_output(data, changes)
 
     async def _reject(self, *_: object, **__: object) -> NoReturn:
         raise ConflictError(f"{self.vm_id} is a container", hint=f"apply this to its VM, {self.app.vm_id}")

@@ -39,9 +39,10 @@ class ContainerLogs:
         """Return the log of one of a job's runs."""
         return RunLog(self._root, vm_id, run)
 
-    async def read(self, vm_id: str, *, tail_lines: int, is_timed: bool = False) -> bytes:
+    async def read(self, vm_id: str, *, tail_lines: int, is_timed: bool = False, names_streams: bool = False) -> bytes:
         """Return the last lines; none if the container has not run on this node."""
-        return await trio.to_thread.run_sync(partial(self.log(vm_id).read_tail, tail_lines, is_timed=is_timed))
+        read = partial(self.log(vm_id).read_tail, tail_lines, is_timed=is_timed, names_streams=names_streams)
+        return await trio.to_thread.run_sync(read)
 
     async def remove(self, vm_id: str) -> None:
         """Remove a container's directory, if there is one. Raises `HostError`."""

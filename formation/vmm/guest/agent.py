@@ -38,6 +38,7 @@ from formation.vmm.guest.agent_wire import (
     refresh,
 )
 from formation.vmm.guest.exit_reason import ServiceExit, parse_service_exit, printable
+from formation.vmm.guest.streams import Changes
 
 log = structlog.get_logger(__name__)
 
@@ -159,7 +160,7 @@ class GuestAgent:
     on_message: Callable[[bytes], Awaitable[None]]
     """Receives the guest's raw status messages, such as `ready` and `failed REASON`."""
     _: KW_ONLY
-    on_log: Callable[[bytes], Awaitable[None]] | None = None
+    on_log: Callable[[bytes, Changes], Awaitable[None]] | None = None
     """Stores a piece of the service's log; if None, the guest writes the log to its console."""
     clock: Clock | None = None
     """Sets the guest's time; if None, the guest's clock is not changed."""
@@ -382,18 +383,20 @@ class GuestAgent:
     async def _take(self, data: bytes) -> bool:
         """Process bytes from the guest, and return whether they were solicited."""
         is_asked = bool(self._programs)
-        output = bytearray()
+        output, changes = bytearray(), list[int]()
         for frame in self._decoder.feed(data):
             program = self._programs.get(frame.place)
-            if frame.kind is Kind.DATA and frame.place == GUEST_INDEX:
+            if frame.kind in _OUTPUTS and frame.place == GUEST_INDEX:
+                if frame.data and len(changes) % 2 != (frame.kind is Kind.ERROR_DATA):
+                    changes.append(len(output))
                 output += frame.data
             elif frame.kind is Kind.WORD:
                 self._is_old = not self._decoder.is_greeted
                 # Store the log first, because the failure handler reads it.
-                await self._store_log(output)
+                await self._store_log(output, changes)
                 await self._handle_message(frame.data)
             elif frame.kind is Kind.AWAKE:
-                await self._store_log(output)
+                await self._store_log(output, changes)
                 self._greet()
                 return False
             elif program is not None:
@@ -402,20 +405,21 @@ class GuestAgent:
                 self._abandoned.discard(frame.place)
             else:
                 is_asked = False
-        await self._store_log(output)
+        await self._store_log(output, changes)
         if self._decoder.is_greeted and not self._greeted.is_set():
             self._is_old = False
             self._greeted.set()
             self.refresh_nowait()
         return is_asked
 
-    async def _store_log(self, output: bytearray) -> None:
-        """Store and acknowledge the bytes, and empty the buffer."""
+    async def _store_log(self, output: bytearray, changes: list[int]) -> None:
+        """Store and acknowledge the bytes, and empty both buffers."""
         if output and self.on_log is not None:
             with trio.CancelScope(shield=True):
-                await self.on_log(bytes(output))
+                await self.on_log(bytes(output), tuple(changes))
             self._unacknowledged_bytes += len(output)
         output.clear()
+        changes.clear()
         # A guest that sends without reading must not grow the queue. A real one gets the sum with the next acknowledgement.
         if self._unacknowledged_bytes and not self._is_queue_full():
             size_bytes = min(self._unacknowledged_bytes, OUTPUT_WINDOW_BYTES)

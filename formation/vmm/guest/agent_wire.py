@@ -10,6 +10,7 @@ Besides the `Frame` kinds for programs, it has these messages:
 | WORD | guest | text | a status message, such as `ready` or `failed REASON`; `pack/guest` lists them |
 | SHUTDOWN | host | a line `shutdown` | stop the service, sync, unmount, power off |
 | DATA at `GUEST_INDEX` | guest | bytes | the service's log |
+| ERROR_DATA at `GUEST_INDEX` | guest | bytes | the part of that log which a container wrote to standard error |
 | CREDIT at `GUEST_INDEX` | host | 4-byte count | acknowledges stored log bytes |
 | DATA at `GUEST_INDEX` | host | 8-byte Unix time in ms, 32 random bytes | set the clock, reseed the random generator |
 

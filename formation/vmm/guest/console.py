@@ -19,6 +19,7 @@ import trio
 from formation.core.clock import NS_PER_MS, Clock, SystemClock
 from formation.core.errors import UnavailableError
 from formation.core.units import KIB, MIB
+from formation.vmm.guest.streams import Changes
 from formation.vmm.guest.timestamps import timed_lines
 
 _logger = structlog.get_logger(__name__)
@@ -34,12 +35,14 @@ FOLLOWER_COUNT_MAX = 32
 _BARE_NEWLINE = re.compile(rb"(?<!\r)\n")
 MARK = struct.Struct("<Iq")
 """A chunk's offset in its segment, and its arrival time in milliseconds since the Unix epoch."""
+# This bit of the offset marks standard error, which only a container's log has.
+_ERROR_BIT = 1 << 31
 
 
 class SerialLog(Protocol):
     """Storage for console output. The methods block, and are called in a thread."""
 
-    def append(self, data: bytes, at_ms: int) -> None:
+    def append(self, data: bytes, at_ms: int, changes: Changes = ()) -> None:
         """Append bytes with their arrival time, dropping the oldest beyond the size limit."""
 
     def read_tail(self, line_count: int) -> bytes:
@@ -53,30 +56,38 @@ class FileLog:
         self._newer = (folder / "serial.log", folder / "serial.times")
         self._older = (folder / "serial.log.1", folder / "serial.times.1")
 
-    def append(self, data: bytes, at_ms: int) -> None:
+    def append(self, data: bytes, at_ms: int, changes: Changes = ()) -> None:
         """Append bytes, rotating the segment when it is full."""
         text, times = self._newer
-        if _size_bytes(text) + _size_bytes(times) + len(data) + MARK.size > LOG_SEGMENT_SIZE_MAX_BYTES:
+        starts = {offset: _ERROR_BIT * (index % 2) for index, offset in enumerate((0, *changes))}
+        if _size_bytes(text) + _size_bytes(times) + len(data) + MARK.size * len(starts) > LOG_SEGMENT_SIZE_MAX_BYTES:
             times.touch()
             times.replace(self._older[1])
             text.replace(self._older[0])
         with text.open("ab") as file, times.open("ab") as marks:
             # A full disk may have left a partial record.
             marks.truncate(marks.tell() // MARK.size * MARK.size)
-            marks.write(MARK.pack(file.tell(), at_ms))
+            end = file.tell()
+            marks.writelines(MARK.pack((end + offset) | bit, at_ms) for offset, bit in starts.items())
             file.write(data)
 
-    def read_tail(self, line_count: int, *, is_timed: bool = False) -> bytes:
-        """Return the last lines of both segments, optionally with timestamps."""
+    def read_tail(self, line_count: int, *, is_timed: bool = False, names_streams: bool = False) -> bytes:
+        """Return the last lines of both segments, optionally with timestamps, and with their streams after those."""
         data = b""
         marks: list[tuple[int, int]] = []
+        changes: list[int] = []
         for text, times in (self._older, self._newer):
             segment, raw = _read(text), _read(times) if is_timed else b""
-            whole = MARK.iter_unpack(raw[: len(raw) // MARK.size * MARK.size])
-            marks += [(len(data) + offset, at_ms) for offset, at_ms in whole]
+            for field, at_ms in MARK.iter_unpack(raw[: len(raw) // MARK.size * MARK.size]):
+                is_error, offset = divmod(field, _ERROR_BIT)
+                marks.append((len(data) + offset, at_ms))
+                if is_error != len(changes) % 2:
+                    changes.append(len(data) + offset)
             data += segment
         tail = last_lines(data, line_count)
-        return timed_lines(tail, marks, offset=len(data) - len(tail)) if is_timed else tail
+        if not is_timed:
+            return tail
+        return timed_lines(tail, marks, offset=len(data) - len(tail), changes=changes if names_streams else None)
 
 
 def _size_bytes(path: Path) -> int:
@@ -91,6 +102,10 @@ def _read(path: Path) -> bytes:
         return path.read_bytes()
     except FileNotFoundError:
         return b""
+
+
+def _after(notice: bytes, data: bytes, changes: Changes) -> tuple[bytes, Changes]:
+    return notice + data, [len(notice) + offset for offset in changes]
 
 
 def last_lines(data: bytes, line_count: int) -> bytes:
@@ -112,7 +127,7 @@ class ConsoleStream:
     def __init__(self, console: Console, backlog: bytes, *, is_terminal: bool = False) -> None:
         self._console = console
         self._is_terminal = is_terminal
-        self._sender, self._receiver = trio.open_memory_channel[bytes](FOLLOWER_QUEUE_COUNT_MAX)
+        self._sender, self._receiver = trio.open_memory_channel[tuple[bytes, Changes]](FOLLOWER_QUEUE_COUNT_MAX)
         self._rest = self._for_reader(backlog)
         self._missed_bytes = 0
 
@@ -120,11 +135,11 @@ class ConsoleStream:
         """The service's output does not pass through a terminal driver, so a raw terminal needs the carriage returns added."""
         return _BARE_NEWLINE.sub(b"\r\n", data) if self._is_terminal else data
 
-    def push_nowait(self, data: bytes, *, is_serial: bool = True) -> None:
+    def push_nowait(self, data: bytes, changes: Changes = (), *, is_serial: bool = True) -> None:
         """Queue output for the reader. If the queue is full it is dropped, and the next chunk reports the gap."""
         notice = b"\r\n[%d bytes of console output skipped]\r\n" % self._missed_bytes if self._missed_bytes else b""
         try:
-            self._sender.send_nowait(notice + (data if is_serial else self._for_reader(data)))
+            self._sender.send_nowait(_after(notice, data if is_serial else self._for_reader(data), changes))
             self._missed_bytes = 0
         except trio.WouldBlock:
             self._missed_bytes += len(data)
@@ -136,12 +151,16 @@ class ConsoleStream:
     async def receive_some(self, size_max_bytes: int = CHUNK_SIZE_MAX_BYTES) -> bytes:
         """Return 1 to `size_max_bytes` bytes; b"" once the VM's process has exited or the stream is closed."""
         if not self._rest:
-            try:
-                self._rest = await self._receiver.receive()
-            except (trio.EndOfChannel, trio.ClosedResourceError):
-                return b""
+            self._rest, _ = await self.receive_chunk()
         data, self._rest = self._rest[:size_max_bytes], self._rest[size_max_bytes:]
         return data
+
+    async def receive_chunk(self) -> tuple[bytes, Changes]:
+        """Return the next live output as it arrived; b"" at the end. For a stream without a backlog or a terminal."""
+        try:
+            return await self._receiver.receive()
+        except (trio.EndOfChannel, trio.ClosedResourceError):
+            return b"", ()
 
     async def send_all(self, data: bytes) -> None:
         """Send input to the guest. Raises `UnavailableError` if the VM's process has exited."""
@@ -178,21 +197,22 @@ class Console:
         self._is_closed = False
         self._unkept_bytes = 0
 
-    async def feed(self, data: bytes, *, is_serial: bool = True) -> None:
+    async def feed(self, data: bytes, changes: Changes = (), *, is_serial: bool = True) -> None:
         """Log and distribute guest output. A full disk loses log data, but blocks neither readers nor the guest."""
         async with self._lock:
-            await self._keep(data)
+            await self._keep(data, changes)
             for follower in self._followers:
-                follower.push_nowait(data, is_serial=is_serial)
+                follower.push_nowait(data, changes, is_serial=is_serial)
 
-    async def feed_service_output(self, data: bytes) -> None:
+    async def feed_service_output(self, data: bytes, changes: Changes = ()) -> None:
         """Log and distribute service output from the guest agent."""
-        await self.feed(data, is_serial=False)
+        await self.feed(data, changes, is_serial=False)
 
-    async def _keep(self, data: bytes) -> None:
+    async def _keep(self, data: bytes, changes: Changes) -> None:
         notice = b"\r\n[%d bytes of console output were not kept]\r\n" % self._unkept_bytes if self._unkept_bytes else b""
+        text, changes = _after(notice, data, changes)
         try:
-            await trio.to_thread.run_sync(self._log.append, notice + data, self._clock.now_ns() // NS_PER_MS)
+            await trio.to_thread.run_sync(self._log.append, text, self._clock.now_ns() // NS_PER_MS, changes)
             self._unkept_bytes = 0
         except OSError as exc:
             if not self._unkept_bytes:

@@ -44,10 +44,10 @@ class GuestAccess:
         """Wake a local VM, and wait until it is ready. Idempotent. Raises `FormationError`."""
         await self._sleeper.request_wake(self._need_running_record(self.enclosing_id(vm_id)))
 
-    async def read_log(self, vm_id: str, tail_lines: int, *, is_timed: bool = False) -> bytes:
-        """Return the last lines of a VM's console, optionally with timestamps. Raises `NotFoundError`."""
+    async def read_log(self, vm_id: str, tail_lines: int, *, is_timed: bool = False, names_streams: bool = False) -> bytes:
+        """Return the last lines of a VM's console, optionally with times and a container's streams. Raises `NotFoundError`."""
         if self.enclosing_id(vm_id) != vm_id:
-            return await self._container_logs.read(vm_id, tail_lines=tail_lines, is_timed=is_timed)
+            return await self._container_logs.read(vm_id, tail_lines=tail_lines, is_timed=is_timed, names_streams=names_streams)
         return await self._hypervisor.read_log(vm_id, tail_lines=tail_lines, is_timed=is_timed)
 
     async def follow_log(self, vm_id: str, *, before_start: Callable[[], Awaitable[None]]) -> ConsoleStream | None:

@@ -1,4 +1,4 @@
-"""`formation vm console`: attach this terminal to a guest's console.
+"""`formation vm console` and `compose attach`: attach this terminal to a guest's console.
 
 Keystrokes are posted sequentially, which preserves their order. A thread copies the guest's output from one streaming response.
 The terminal settings are always restored.
@@ -13,8 +13,9 @@ import sys
 import termios
 import threading
 import tty
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
 
 from formation.api.vms import ShownVm
 from formation.cli.framework.context import Cli
@@ -37,6 +38,26 @@ def run_console(cli: Cli, vm: ShownVm) -> None:
     """
     if not sys.stdin.isatty():
         raise UsageError("a console needs a terminal", hint="to read only the output: formation vm logs -f VM")
+    send = partial(cli.client.post_bytes, f"/v1/vms/{vm['vm_id']}/console/input")
+    _attach(cli, vm, send, advice="Press Enter for a prompt, or Ctrl-] to detach.", is_raw=True)
+
+
+def attach_to_service(cli: Cli, vm: ShownVm, *, has_terminal: bool) -> None:
+    """Like `run_console`, but the input goes to the service of a container with `stdin_open`, and may come from a pipe."""
+    from formation.client.session import open_session
+    from formation.core.model.guest_exec import BUSYBOX, Kind, Program
+
+    is_raw = has_terminal and sys.stdin.isatty()
+    program = Program(arguments=(BUSYBOX, "sh", "-c", "exec $0 cat >/run/formation/formation/input", BUSYBOX))
+    with open_session(cli.client, vm["vm_id"], program, permit=cli.permit("vm.exec", vm["vm_id"])) as session:
+        if _attach(cli, vm, session.write, advice=f"Press Ctrl-{']' if is_raw else 'D'} to detach.", is_raw=is_raw):
+            session.send(Kind.END)
+            if any(frame.kind is Kind.EXIT and frame.data[0] for frame in session.frames()):
+                raise FormationError(f"{label_of(vm)} did not get all of the input", hint="formation compose ps")
+
+
+def _attach(cli: Cli, vm: ShownVm, send: Callable[[bytes], object], *, advice: str, is_raw: bool) -> bool:
+    """Show the console while `send` takes the input. Returns whether the user has detached, so that the guest still runs."""
     name = label_of(vm)
     ended: queue.Queue[FormationError | None] = queue.Queue()
     opened = threading.Event()
@@ -46,13 +67,16 @@ def run_console(cli: Cli, vm: ShownVm) -> None:
     while not opened.wait(_POLL_S):
         if not ended.empty():
             raise ended.get() or FormationError(f"the console of {name} closed immediately", hint=f"formation vm show {name}")
-    cli.out.remark(f"Connected to {name}. Press Enter for a prompt, or Ctrl-] to detach.")
-    with raw_terminal(sys.stdin.fileno()):
-        error = _copy_keys(cli, f"{path}/input", ended)
-    sys.stderr.write("\r\n")
-    if error is not None:
+    cli.out.remark(f"Connected to {name}. {advice}")
+    try:
+        with raw_terminal(sys.stdin.fileno()) if is_raw else nullcontext():
+            has_detached = _copy_keys(send, ended, is_raw=is_raw)
+    finally:
+        sys.stderr.write("\r\n")
+    if not has_detached and (error := ended.get()) is not None:
         raise error
     cli.out.remark(f"Detached from {name}.")
+    return has_detached
 
 
 def split_at_detach(data: bytes) -> tuple[bytes, bool]:
@@ -72,21 +96,19 @@ def raw_terminal(fd: int) -> Iterator[None]:
         termios.tcsetattr(fd, termios.TCSADRAIN, before)
 
 
-def _copy_keys(cli: Cli, path: str, ended: queue.Queue[FormationError | None]) -> FormationError | None:
+def _copy_keys(send: Callable[[bytes], object], ended: queue.Queue[FormationError | None], *, is_raw: bool) -> bool:
     fd = sys.stdin.fileno()
     while ended.empty():
         readable, _, _ = select.select([fd], [], [], _POLL_S)
         if not readable:
             continue
-        typed, leaves = split_at_detach(os.read(fd, _READ_SIZE_BYTES))
-        try:
-            if typed:
-                cli.client.post_bytes(path, typed)
-        except FormationError as error:
-            return error
+        data = os.read(fd, _READ_SIZE_BYTES)
+        typed, leaves = split_at_detach(data) if is_raw else (data, False)
+        if typed:
+            send(typed)
         if leaves or not typed:
-            return None
-    return ended.get()
+            return True
+    return False
 
 
 def _copy_output(

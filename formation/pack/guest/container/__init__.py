@@ -14,7 +14,7 @@ down. crun runs the service on that root, but without the sub-guest's own mounts
 | `crun.c`, `oci.py`, `seccomp.py` | the call of crun, and its configuration |
 | `launch.c` | `agent launch`, the first program in a container |
 | `join.c`, `hooks.c` | further programs in a running container |
-| `streams.c` | the service's terminal and input |
+| `streams.c` | the service's terminal, input and standard error |
 
 Besides the files of a plain guest, the archive has these below `/formation/container`:
 
@@ -24,7 +24,7 @@ Besides the files of a plain guest, the archive has these below `/formation/cont
 | `sources` | the app VM's mount points that the container uses |
 | `oci`, `oci_process`, `oci_linux` | the members of crun's configuration that the host knows |
 | `capabilities`, `seccomp`, `no_new_privileges` | the same restrictions for `join.c` |
-| `terminal`, `input` | whether the service has a terminal, and an input that stays open |
+| `terminal` | whether the service has a terminal |
 | `post_start.N`, `pre_stop.N` | hooks, as payloads of a START frame |
 
 Its upper layers are in `containers/ID` on the app VM's root disk, with the layout of a plain guest's root disk.
@@ -69,7 +69,7 @@ def container_cpio(config: VmGuestConfig, image: ImageManifest, *, layer_serials
         *config_entries(config, image, layer_serials=layer_serials),
         regular_file("formation/vm/volumes", _volume_list(options, options.container), 0o600),
         *(regular_file(f"formation/container/{name}", data, 0o600) for name, data in values.items()),
-        *_runtime_entries(),
+        *_runtime_entries(options.container),
     ]
     return write_cpio(with_parents(entries))
 
@@ -88,8 +88,6 @@ def _container_values(config: VmGuestConfig, options: GuestOptions, container: C
         values["ipc_of"] = container.ipc_of.encode()
     if container.has_terminal:
         values["terminal"] = b""
-    if container.has_open_input:
-        values["input"] = b""
     for kind, hooks in (("post_start", config.post_start), ("pre_stop", config.pre_stop)):
         values |= {f"{kind}.{index}": _hook_payload(hook) for index, hook in enumerate(hooks)}
     return values
@@ -114,11 +112,11 @@ def _volume_row(mount: SharedMount, options: GuestOptions, container: ContainerO
     return mount.path, mount.volume, mount.subpath, access_of(mount.is_read_only), "fill" if is_filled else ""
 
 
-def _runtime_entries() -> Iterator[CpioEntry]:
+def _runtime_entries(container: ContainerOptions) -> Iterator[CpioEntry]:
     for name in ("base", "disk", "ssh", "dev/pts", "dev/shm", "formation/cgroup"):
         yield directory(name)
     for name, (major, minor) in _DEVICES.items():
         yield character_device(f"dev/{name}", major, minor, 0o666)
     yield symbolic_link("dev/ptmx", "pts/ptmx")
-    for name in ("log", "words"):
+    for name in ("log", "error_log", "words", *(["input"] if container.has_open_input else [])):
         yield CpioEntry(name=f"formation/{name}", mode=stat.S_IFIFO | 0o600)

@@ -25,7 +25,6 @@ struct container {
 
 void prepare_app_vm(void) {
     mkdir(STATES, 0700);
-    mkdir(UPPER_LAYERS, 0700);
     /* A sub-guest lets go of all volumes and shares by unmounting these two. */
     for (const char *const *path = (const char *[]){EXPORTS, SHARES, NULL}; *path; path++) {
         mkdir(*path, 0755);
@@ -45,10 +44,12 @@ void prepare_app_vm(void) {
 
     mkdir(TOOLS, 0755);
     mkdir(TOOLS "/base", 0755);
+    mkdir(TOOLS "/ssh", 0755);
     link(AGENT, TOOLS "/init");
     /* crun copies and executes itself again unless it is on a read-only mount. */
     bind_read_only(CRUN, CRUN);
     bind_read_only(RUNTIME "/base", TOOLS "/base");
+    bind_read_only(RUNTIME "/ssh", TOOLS "/ssh");
 }
 
 /* The result ends with an entry that has no id. */

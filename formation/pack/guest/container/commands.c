@@ -68,7 +68,7 @@ int manage_containers(int count, char **arguments) {
     if (!strcmp(verb, "use")) return print_uses();
     if (!*id || strpbrk(id, "/.")) return 2;
 
-    write_text("/proc/self/oom_score_adj", "-1000");
+    set_oom_score("-1000");
     if (!strcmp(verb, "start") && count == 3) return start_container(id, arguments[2]);
     if (!strcmp(verb, "connect")) return run_tunnel(id);
     if (!strcmp(verb, "kill")) return kill_container(id);

@@ -84,8 +84,8 @@ void disarm(void);
 
 /* ---- streams.c */
 
-/* Replace the service's input and output if it has a terminal or an open input. Returns the terminal's master, or -1. */
-int open_streams(int *input, int *output);
+/* Give the service its own standard error, and any terminal or open input. Returns the terminal's master, or -1. */
+int open_streams(int streams[3]);
 /* If the standard streams are a terminal, open it through the container's own /dev, so that `ttyname` finds it. */
 void reopen_terminal(void);
 /* Pass on what the service has written to its terminal. */

@@ -105,7 +105,7 @@ _Noreturn void execute_with_crun(const struct identity *who, const struct comman
     };
     const char *configuration = describe_container(who);
     reset_signals();
-    write_text("/proc/self/oom_score_adj", "0");
+    set_oom_score("0");
     /* An emulator translates code again for each address that it runs at. `agent launch` restores the randomisation. */
     personality(ADDR_NO_RANDOMIZE);
     if (pass_descriptors(command) && leave_root() && write_text("config.json", configuration))

@@ -15,15 +15,16 @@ static int run_hook(char *payload, size_t size) {
     if (!reaper) {
         if (!is_about_to_join()) _exit(NOT_RUN_STATUS);
         reset_signals();
-        write_text("/proc/self/oom_score_adj", "0");
+        set_oom_score("0");
         dup2(open("/dev/null", O_RDONLY | O_CLOEXEC), 0);
         begin_program(payload, size);
     }
     close(reports[1]);
     /* The reaper itself stays for as long as the hook's background processes do. */
-    for (struct reaper_report news; read(reports[0], &news, sizeof news) == sizeof news;)
-        if (!news.program) return exit_status_of(news.status);
-    return NOT_RUN_STATUS;
+    struct reaper_report news = {.program = -1};
+    while (news.program && read(reports[0], &news, sizeof news) == sizeof news) continue;
+    close(reports[0]);
+    return news.program ? NOT_RUN_STATUS : exit_status_of(news.status);
 }
 
 int run_hooks(const char *kind) {

@@ -26,6 +26,13 @@ enum {
     FROM_DESCRIPTOR = 4,
 };
 
+#define DISK_FULL "the app VM's root disk is full; free space on its node, or grow it with formation vm resize --disk"
+
+/* overlayfs becomes read-only if it cannot create its work directory. */
+static const char *write_failure(const char *path) {
+    return errno == ENOSPC || errno == EROFS ? DISK_FULL : failure_of("cannot create", path);
+}
+
 static bool bind_mount(const char *source, const char *path) { return !mount(source, path, NULL, MS_BIND, NULL); }
 
 /* ---- in the unpacked archive, which becomes /run/formation */
@@ -57,9 +64,9 @@ static const char *take_sources(void) {
 
 static const char *mount_runtime(const char *id) {
     const char *disk = formatted(UPPER_LAYERS "/%s", id);
-    make_directories(disk);
-    if (!bind_mount(disk, "disk")) return "the app VM's root disk is full, or not writable";
-    bool is_mounted = bind_mount(TOOLS "/base", "base") && bind_mount(RUNTIME "/ssh", "ssh")
+    mkdir(UPPER_LAYERS, 0700);
+    if (mkdir(disk, 0755) && errno != EEXIST) return write_failure(disk);
+    bool is_mounted = bind_mount(disk, "disk") && bind_mount(TOOLS "/base", "base") && bind_mount(RUNTIME "/ssh", "ssh")
                       && bind_mount(formatted(CGROUPS "/%s", id), "formation/cgroup")
                       && bind_read_only("formation/container", "formation/container");
     return is_mounted ? NULL : failure_of("cannot mount", "the runtime");
@@ -83,8 +90,8 @@ static const char *prepare_upper_layer(void) {
     bool is_discarded = !access("formation/vm/discard_root", F_OK);
     if (!remove_tree(is_discarded ? "disk/upper" : "disk/upper/run")) return failure_of("cannot empty", "the root");
     remove_tree("disk/runs");
-    mkdir("disk/upper", 0755);
-    mkdir("disk/work", 0755);
+    for (const char *const *path = (const char *[]){"disk/upper", "disk/work", NULL}; *path; path++)
+        if (mkdir(*path, 0755) && errno != EEXIST) return write_failure(*path);
     return NULL;
 }
 
@@ -115,7 +122,7 @@ static bool ensure_directory(const char *path) {
 
 static const char *change_root(void) {
     for (const char *const *path = (const char *[]){"/dev", "/proc", "/sys", "/run", RUNTIME, NULL}; *path; path++)
-        if (!ensure_directory(formatted(CONTAINER_ROOT "%s", *path))) return failure_of("cannot create", *path);
+        if (!ensure_directory(formatted(CONTAINER_ROOT "%s", *path))) return write_failure(*path);
     /* The service cannot rename a mount point, and so cannot put programs of its own in the place of the runtime's. */
     if (!bind_mount(CONTAINER_ROOT "/run", CONTAINER_ROOT "/run") || mount(".", CONTAINER_ROOT RUNTIME, NULL, MS_MOVE, NULL)
         || chroot(CONTAINER_ROOT) || chdir("/"))
@@ -139,21 +146,23 @@ static const char *mount_system(int shm) {
     return NULL;
 }
 
-static void copy_setting(const char *name, const char *path) {
+/* An unchanged file is left alone, so that the service can start on a full disk. */
+static const char *copy_setting(const char *name, const char *path) {
+    struct stat status;
     const char *text = read_file(home, name, &(size_t){0});
-    if (!text) return;
+    const char *old = !lstat(path, &status) && S_ISREG(status.st_mode) ? read_file(path, "", &(size_t){0}) : NULL;
+    if (!text || (old && !strcmp(old, text) && status.st_mode & S_IROTH)) return NULL;
     unlink(path);
-    write_text(path, text);
-    chmod(path, 0644);
+    return write_text(path, text) && !chmod(path, 0644) ? NULL : write_failure(path);
 }
 
-static void set_names(void) {
+static const char *set_names(void) {
     const char *name = read_file(home, "/vm/hostname", &(size_t){0});
     sethostname(name, strcspn(name, "\n"));
     mkdir("/etc", 0755);
     prepare_root();
-    copy_setting("/vm/hostname", "/etc/hostname");
-    copy_setting("/vm/dns", "/etc/resolv.conf");
+    const char *failure = copy_setting("/vm/hostname", "/etc/hostname");
+    return failure ? failure : copy_setting("/vm/dns", "/etc/resolv.conf");
 }
 
 static const char *mount_secrets(void) {
@@ -186,7 +195,7 @@ bool enter_sub_guest(const char *id, int shm) {
     if (!check(isolate(id)) || !check(take_sources()) || !check(mount_runtime(id))) return false;
     int locks = open(STATES "/.volume-locks", O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (!check(prepare_upper_layer()) || !check(mount_root()) || !check(change_root()) || !check(mount_system(shm))) return false;
-    set_names();
+    if (!check(set_names())) return false;
     if (!apply_early_options() || !check(mount_secrets()) || !check(mount_container_volumes(locks))) return false;
     if (mount_shares() || manage_copied("mount") || apply_options("late") || manage_copied("seal")) return false;
     close(locks);

@@ -1,6 +1,8 @@
-/* The standard streams of a service with `tty` or `stdin_open`. Nothing ever writes to its input. */
+/* The standard streams of a container's service. With `stdin_open`, the host's programs write its input to the pipe `input`. */
 #define _GNU_SOURCE
+#include <errno.h>
 #include <fcntl.h>
+#include <poll.h>
 #include <stdlib.h>
 #include <sys/ioctl.h>
 #include <sys/stat.h>
@@ -12,9 +14,16 @@
 /* Together more than a terminal buffers. A service that never pauses must not keep its supervisor from other work. */
 enum { READ_SIZE = 4096, READ_COUNT_MAX = 32 };
 
-int open_streams(int *input, int *output) {
-    int ends[2];
-    if (!access(in_home("container/input"), F_OK) && !pipe2(ends, O_CLOEXEC)) *input = ends[0];
+static _Noreturn void type_into(int master, int input) {
+    for (char key; read(input, &key, 1) == 1;)
+        while (write(master, &key, 1) < 0 && errno == EAGAIN) poll(&(struct pollfd){master, POLLOUT, 0}, 1, -1);
+    _exit(0);
+}
+
+int open_streams(int streams[3]) {
+    int input = open_named_pipe("input", O_RDONLY);
+    if (input >= 0) streams[0] = input;
+    streams[2] = open_named_pipe("error_log", O_WRONLY);
     if (access(in_home("container/terminal"), F_OK)) return -1;
 
     int master = posix_openpt(O_RDWR | O_NOCTTY | O_NONBLOCK | O_CLOEXEC);
@@ -25,7 +34,8 @@ int open_streams(int *input, int *output) {
     }
     /* A service of any user may open /dev/stdout. */
     fchmod(slave, 0666);
-    *input = *output = slave;
+    streams[0] = streams[1] = streams[2] = slave;
+    if (input >= 0 && !fork()) type_into(master, input);
     return master;
 }
 

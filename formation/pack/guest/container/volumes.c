@@ -12,9 +12,6 @@
 #include "../setup/copied.h"
 #include "container.h"
 
-/* The directory that a volume covers, without the mounts inside it. */
-#define ORIGINAL RUNTIME "/formation/original"
-
 /* The same on every architecture. Older C libraries lack their names. */
 enum { SYS_OPENAT2 = 437, STAYS_BENEATH = 8 };
 
@@ -48,14 +45,6 @@ static int open_subpath(const char *root, const char *subpath) {
     return part;
 }
 
-static const char *fill(const char *source, const char *path) {
-    mkdir(ORIGINAL, 0700);
-    if (mount(path, ORIGINAL, NULL, MS_BIND, NULL)) return strerror(errno);
-    const char *failure = fill_shared_volume(source, ORIGINAL);
-    umount2(ORIGINAL, MNT_DETACH);
-    return failure;
-}
-
 static const char *mount_row(const struct row *row) {
     struct stat status;
     const char *root = formatted(RUNTIME EXPORTS "/%s", row->volume);
@@ -66,7 +55,7 @@ static const char *mount_row(const struct row *row) {
     if (hides_runtime(row->path)) return "its path is a link to a directory of the guest's system";
 
     const char *source = formatted("/proc/%d/fd/%d", getpid(), part);
-    const char *failure = *row->fill && S_ISDIR(status.st_mode) ? fill(source, row->path) : NULL;
+    const char *failure = *row->fill && S_ISDIR(status.st_mode) ? fill_shared_volume(source, row->path) : NULL;
     if (!failure && mount(source, row->path, NULL, MS_BIND, NULL)) failure = strerror(errno);
     close(part);
     return failure;

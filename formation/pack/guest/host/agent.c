@@ -240,8 +240,9 @@ static bool make_program_frame(struct program *program) {
 }
 
 static bool make_log_frame(void) {
-    size_t size = log_take(frame + HEAD_SIZE, PAYLOAD_SIZE_MAX);
-    if (size) make_frame(DATA, GUEST_INDEX, NULL, size);
+    bool is_error;
+    size_t size = log_take(frame + HEAD_SIZE, PAYLOAD_SIZE_MAX, &is_error);
+    if (size) make_frame(is_error ? ERROR_DATA : DATA, GUEST_INDEX, NULL, size);
     return size;
 }
 

@@ -5,6 +5,8 @@
  * dropped and the log says how many; (4) the service's bytes are never changed, and the runtime's own notes wait for a pause
  * between two lines; (5) what is undelivered at power-off is saved on the root disk and delivered after the next boot.
  *
+ * A container has a second pipe for its standard error. Both go into the ring, and the positions where they alternate are kept.
+ *
  * A job's output may be the input of another program. So its log has no notes, and it waits for a host that is connected.
  *
  * A node of version 0.1.0 does not ask for the log. The log then goes to the serial console, prefixed with the image name.
@@ -13,6 +15,7 @@
 #include <fcntl.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/epoll.h>
 #include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/param.h>
@@ -32,6 +35,8 @@ enum {
     READ_SIZE = 64 * 1024,
     /* The largest pipe that a service can ask for without privileges (fs.pipe-max-size). */
     BACKLOG_SIZE_MAX = 1024 * 1024,
+    /* Undelivered bytes from before this many changes of stream count as standard output. */
+    CHANGE_COUNT_MAX = 4096,
     NOTES_SIZE_MAX = 1024,
     QUIET_MS = 250,
     /* The host waits 10 s beyond the service's stop timeout. */
@@ -49,7 +54,9 @@ static _Alignas(PAGE_SIZE_MAX) uint8_t ring[RING_SIZE];
 static uint64_t written, sent;
 static uint32_t unacknowledged;
 static enum log_target target;
-static int source = -1, console = -1;
+/* The positions at which the stream changes, as a ring. The log begins with standard output. */
+static uint64_t changes[CHANGE_COUNT_MAX], change_count;
+static int output_pipe = -1, error_pipe = -1, both_pipes = -1, console = -1;
 static bool is_job;
 static char notes[NOTES_SIZE_MAX];
 static int64_t output_at_ms, flush_until_ms;
@@ -58,7 +65,20 @@ static size_t console_size, console_sent;
 
 static bool is_line_start(uint64_t position) { return !position || ring[(position - 1) % RING_SIZE] == '\n'; }
 
+static void select_stream(bool is_error) {
+    if (change_count % 2 != is_error) changes[change_count++ % CHANGE_COUNT_MAX] = written;
+}
+
+/* The position at which the stream of the next unsent byte ends. */
+static uint64_t find_stream_end(bool *is_error) {
+    uint64_t end = written, count = change_count, forgotten_count = change_count - MIN(change_count, CHANGE_COUNT_MAX);
+    while (count > forgotten_count && changes[(count - 1) % CHANGE_COUNT_MAX] > sent) end = changes[--count % CHANGE_COUNT_MAX];
+    *is_error = count > forgotten_count && count % 2;
+    return end;
+}
+
 static void append(const char *text) {
+    if (*text) select_stream(false);
     while (*text) ring[written++ % RING_SIZE] = *text++;
 }
 
@@ -66,9 +86,21 @@ static size_t append_from(int fd) {
     size_t at = written % RING_SIZE;
     ssize_t got = read(fd, ring + at, MIN(READ_SIZE, RING_SIZE - at));
     if (got <= 0) return 0;
+    select_stream(fd == error_pipe);
     written += got;
     return got;
 }
+
+/* epoll reports the pipes in the order in which they were written to. */
+static size_t append_from_pipes(void) {
+    struct epoll_event ready[2];
+    if (error_pipe < 0) return append_from(output_pipe);
+    size_t size = 0;
+    for (int i = 0, count = epoll_wait(both_pipes, ready, 2, 0); i < count; i++) size += append_from(ready[i].data.fd);
+    return size;
+}
+
+static void watch_pipe(int fd) { epoll_ctl(both_pipes, EPOLL_CTL_ADD, fd, &(struct epoll_event){EPOLLIN, {.fd = fd}}); }
 
 int log_open(void) {
     is_job = !access(in_home("vm/job"), F_OK);
@@ -78,11 +110,17 @@ int log_open(void) {
         close(unsent);
         unlink(in_home(UNSENT_FILE));
     }
-    return source = open(in_home("log"), O_RDWR | O_NONBLOCK | O_CLOEXEC);
+    output_pipe = open(in_home("log"), O_RDWR | O_NONBLOCK | O_CLOEXEC);
+    error_pipe = open(in_home("error_log"), O_RDWR | O_NONBLOCK | O_CLOEXEC);
+    if (error_pipe < 0) return output_pipe;
+    both_pipes = epoll_create1(EPOLL_CLOEXEC);
+    watch_pipe(output_pipe);
+    watch_pipe(error_pipe);
+    return both_pipes;
 }
 
 void log_read_pipe(void) {
-    if (append_from(source)) output_at_ms = now_ms();
+    if (append_from_pipes()) output_at_ms = now_ms();
 }
 
 bool log_is_congested(bool is_host_here) { return is_job && is_host_here && written - sent >= LOG_WINDOW; }
@@ -107,7 +145,7 @@ void log_note(const char *text) {
 }
 
 uint64_t log_settle(void) {
-    for (size_t total = 0, got; total < BACKLOG_SIZE_MAX && (got = append_from(source));) total += got;
+    for (size_t total = 0, got; total < BACKLOG_SIZE_MAX && (got = append_from_pipes());) total += got;
     append_notes();
     return written;
 }
@@ -130,14 +168,14 @@ void log_connect(enum log_target wanted) {
 }
 
 /* Copy the next unsent bytes, preceded by a notice if some were overwritten. */
-static size_t take(uint8_t *data, size_t size_max, bool stops_at_newline) {
+static size_t take(uint8_t *data, size_t size_max, bool stops_at_newline, bool *is_error) {
     size_t size = 0;
     if (written - sent > RING_SIZE) {
         unsigned long long dropped = written - KEPT_AFTER_OVERFLOW_SIZE - sent;
         size = snprintf((char *)data, size_max, "\n" NOTE_PREFIX "%llu bytes of output were dropped\n", dropped);
         sent += dropped;
     }
-    size_t at = sent % RING_SIZE, piece = MIN(MIN(written - sent, RING_SIZE - at), size_max - size);
+    size_t at = sent % RING_SIZE, piece = MIN(MIN(find_stream_end(is_error) - sent, RING_SIZE - at), size_max - size);
     const uint8_t *newline = stops_at_newline ? memchr(ring + at, '\n', piece) : NULL;
     if (newline) piece = newline + 1 - (ring + at);
     memcpy(data + size, ring + at, piece);
@@ -145,9 +183,9 @@ static size_t take(uint8_t *data, size_t size_max, bool stops_at_newline) {
     return size + piece;
 }
 
-size_t log_take(uint8_t *data, size_t size_max) {
+size_t log_take(uint8_t *data, size_t size_max, bool *is_error) {
     if (target != LOG_TO_PORT || unacknowledged >= LOG_WINDOW) return 0;
-    size_t size = take(data, size_max, false);
+    size_t size = take(data, size_max, false, is_error);
     unacknowledged += size;
     return size;
 }
@@ -169,7 +207,7 @@ static void compose_console_line(void) {
     if (!name && (name = read_file(home, "/image/name", &size))) name[MIN(strcspn(name, "\n"), IMAGE_NAME_SIZE_MAX - 4)] = 0;
     uint8_t text[CONSOLE_LINE_SIZE_MAX];
     bool needs_name = name && is_line_start(sent);
-    size = take(text, sizeof text, true);
+    size = take(text, sizeof text, true, &(bool){0});
     if (size >= strlen(NOTE_PREFIX) && !memcmp(text, NOTE_PREFIX, strlen(NOTE_PREFIX))) needs_name = false;
     console_size = needs_name ? sprintf(console_line, "[%s] ", name) : 0;
     memcpy(console_line + console_size, text, size);
@@ -195,7 +233,8 @@ static void save_unsent(void) {
     rewind_unacknowledged();
     if (sent == written) return;
     int fd = open(in_home(UNSENT_FILE), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
-    for (size_t size; (size = take(data, sizeof data, false)) && write(fd, data, size) == (ssize_t)size;) continue;
+    for (size_t size; (size = take(data, sizeof data, false, &(bool){0}));)
+        if (write(fd, data, size) != (ssize_t)size) break;
     close(fd);
 }
 

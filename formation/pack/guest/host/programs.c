@@ -36,11 +36,6 @@ struct program programs[PROGRAM_COUNT_MAX];
 unsigned slot_count;
 int reports[2] = {-1, -1};
 
-void set_oom_score(const char *score) {
-    int fd = open("/proc/self/oom_score_adj", O_WRONLY | O_CLOEXEC);
-    if (fd >= 0 && write(fd, score, strlen(score)) >= 0) close(fd);
-}
-
 /* ---- running programs */
 
 /* Signal every process of a session, even if its leader has exited. Returns whether there was any. */

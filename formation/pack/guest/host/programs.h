@@ -55,6 +55,5 @@ void take_input(struct program *program, const uint8_t *data, size_t size);
 void write_input(struct program *program);
 /* Kill closed programs that outlive the grace period. Returns the milliseconds until the next check, or -1. */
 int see_to_the_dying(void);
-void set_oom_score(const char *score);
 
 #endif

@@ -23,7 +23,6 @@ enum {
 
 #define STAGING RUNTIME "/formation/shared"
 #define LOCK_STAGING RUNTIME "/formation/shared-locks"
-#define ORIGINAL RUNTIME "/formation/shared-original"
 /* Services expect each other's changes at once, so attributes are cached for a second, and the absence of a file not at all. */
 #define OPTIONS "vers=4.2,proto=tcp,sec=sys,hard,actimeo=1,lookupcache=positive"
 
@@ -62,12 +61,10 @@ static void take_copied(const char *directory) {
 /* The server releases the lock of a guest that has died, and the next one to take it starts the fill again. */
 static const char *fill(const char *server, const char *directory, const char *path) {
     if (!mount_export(server, LOCKS, LOCK_STAGING)) return strerror(errno);
-    mkdir(ORIGINAL, 0700);
     int lock = open(LOCK_STAGING "/fill", O_RDWR | O_CREAT | O_CLOEXEC, 0600);
-    bool is_ready = lock >= 0 && !flock(lock, LOCK_EX) && !mount(path, ORIGINAL, NULL, MS_BIND, NULL);
-    const char *failure = is_ready ? fill_shared_volume(directory, ORIGINAL) : strerror(errno);
+    bool is_ready = lock >= 0 && !flock(lock, LOCK_EX);
+    const char *failure = is_ready ? fill_shared_volume(directory, path) : strerror(errno);
     if (lock >= 0) close(lock);
-    umount2(ORIGINAL, MNT_DETACH);
     umount2(LOCK_STAGING, MNT_DETACH);
     return failure;
 }

@@ -57,8 +57,11 @@ static void write_hosts(const char *address, const char *name, const char *old_n
     char *line = NULL;
     size_t capacity = 0;
     unlink(NEW_HOSTS);
-    FILE *old = fopen("/etc/hosts", "re"), *new = fopen(NEW_HOSTS, "we");
+    FILE *new = fopen(NEW_HOSTS, "we");
     if (!new) return;
+    /* A pipe or a device would never end. */
+    struct stat status;
+    FILE *old = !stat("/etc/hosts", &status) && S_ISREG(status.st_mode) ? fopen("/etc/hosts", "re") : NULL;
     fputs(LOCALHOST_4 LOCALHOST_6, new);
     for (ssize_t size; old && (size = getline(&line, &capacity, old)) > 0;) {
         if (!strcmp(line, LOCALHOST_4) || !strcmp(line, LOCALHOST_6) || is_entry(line, address, name)) continue;
@@ -67,6 +70,8 @@ static void write_hosts(const char *address, const char *name, const char *old_n
         fwrite(line, 1, size, new);
         if (line[size - 1] != '\n') fputc('\n', new);
     }
+    if (old) fclose(old);
+    free(line);
     size_t extra_size = 0;
     char *extra = read_file(home, "/vm/hosts", &extra_size);
     for (char *end = extra + extra_size; extra < end;) fprintf(new, "%s" EXTRA_LINE_END, next_string(&extra));

@@ -34,5 +34,6 @@ int mount_shares(void) {
         umount2(STAGING, MNT_DETACH);
         if (failure) return printf("cannot mount the shared directory at %s: %s\n", path, failure), 1;
     }
+    if (list) fclose(list);
     return 0;
 }

@@ -13,6 +13,7 @@
 #include <limits.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/mount.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
@@ -23,6 +24,8 @@
 #define LOST "lost+found"
 #define COPYING ".formation-copying"
 #define COPIED ".formation-copied"
+/* The directory that a volume is filled from, without the mounts inside it, so that no private file is copied to a disk. */
+#define ORIGINAL RUNTIME "/formation/original"
 #define NO_SPACE "cannot copy the directory's files into it; is it too small?"
 
 /* RENAME_NOREPLACE of linux/fs.h. */
@@ -82,9 +85,14 @@ static void move_up(int from, const char *name, int volume) {
 }
 
 /* `source` gives the owner and mode; NULL: they stay. */
-static bool publish(int volume, const char *source) {
-    DIR *copied = fdopendir(openat(volume, COPIED, O_RDONLY | O_DIRECTORY | O_CLOEXEC));
-    for (const char *name; (name = next_name(copied));) move_up(dirfd(copied), name, volume);
+static bool publish(int volume, const char *root, const char *source) {
+    DIR *copied = fdopendir(openat(volume, COPIED, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC));
+    for (const char *name; (name = next_name(copied));) {
+        move_up(dirfd(copied), name, volume);
+        /* What a running service has created meanwhile takes precedence over the image's file. */
+        bool is_taken = !fstatat(volume, name, &(struct stat){0}, AT_SYMLINK_NOFOLLOW);
+        if (is_taken) remove_tree(formatted("%s/" COPIED "/%s", root, name));
+    }
     if (copied) closedir(copied);
     return (!source || take_owner(volume, source)) && !unlinkat(volume, COPIED, AT_REMOVEDIR);
 }
@@ -92,7 +100,7 @@ static bool publish(int volume, const char *source) {
 static const char *fill(int volume, const char *root, const char *source) {
     if (is_new(volume) && renameat(volume, LOST, volume, COPYING)) return strerror(errno);
     if (has(volume, COPYING) && !copy(volume, root, source)) return NO_SPACE;
-    if (has(volume, COPIED) && !publish(volume, source)) return strerror(errno);
+    if (has(volume, COPIED) && !publish(volume, root, source)) return strerror(errno);
     unlinkat(volume, LOST, AT_REMOVEDIR);
     return NULL;
 }
@@ -104,13 +112,17 @@ static const char *fill_shared(int volume, const char *root, const char *source)
         if (has_more_than(AT_FDCWD, source, 0) && mkdirat(volume, COPYING, 0700)) return strerror(errno);
     }
     if (has(volume, COPYING) && !copy(volume, root, source)) return NO_SPACE;
-    return has(volume, COPIED) && !publish(volume, NULL) ? strerror(errno) : NULL;
+    return has(volume, COPIED) && !publish(volume, root, NULL) ? strerror(errno) : NULL;
 }
 
 static const char *with_volume(const char *root, const char *source, const char *(*action)(int, const char *, const char *)) {
     int volume = open(root, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (volume < 0) return strerror(errno);
-    const char *failure = action(volume, root, source);
+    mkdir(ORIGINAL, 0700);
+    /* An interrupted call may have left a directory here. */
+    umount2(ORIGINAL, MNT_DETACH);
+    const char *failure = mount(source, ORIGINAL, NULL, MS_BIND, NULL) ? strerror(errno) : action(volume, root, ORIGINAL);
+    umount2(ORIGINAL, MNT_DETACH);
     close(volume);
     return failure;
 }

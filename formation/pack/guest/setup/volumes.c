@@ -52,8 +52,6 @@ enum {
 
 #define LIST "/run/formation/formation/vm/volumes"
 #define MAINTENANCE "/run/formation/formation/vm/maintenance"
-/* The directory that a volume is filled from, without the mounts inside it, so that no private file is copied to a disk. */
-#define ORIGINAL "/run/formation/formation/original"
 /* FITRIM of linux/fs.h: start, length and the smallest extent, in bytes. */
 #define TRIM _IOWR('X', 121, uint64_t[3])
 /* linux/ext4: the new size in the file system's blocks. */
@@ -80,10 +78,7 @@ static const char *mount_writable(const char *device, const char *path) {
     umount2(VOLUME_STAGING, MNT_DETACH);
     if (mount(device, VOLUME_STAGING, "ext4", MS_NOATIME | MS_NODEV, "discard")) return strerror(errno);
     recover_tree(VOLUME_STAGING);
-    mkdir(ORIGINAL, 0700);
-    umount2(ORIGINAL, MNT_DETACH);
-    const char *failure = mount(path, ORIGINAL, NULL, MS_BIND, NULL) ? strerror(errno) : fill_volume(VOLUME_STAGING, ORIGINAL);
-    umount2(ORIGINAL, MNT_DETACH);
+    const char *failure = fill_volume(VOLUME_STAGING, path);
     if (!failure && mount(VOLUME_STAGING, path, NULL, MS_BIND, NULL)) failure = strerror(errno);
     umount2(VOLUME_STAGING, MNT_DETACH);
     return failure;

@@ -346,7 +346,7 @@ class VmProcess:
             self._process.kill_nowait()
         await self._readiness.handle_message(word)
 
-    async def _store_output(self, data: bytes) -> None:
+    async def _store_output(self, data: bytes, _changes: object) -> None:
         if self._run_log is not None:
             # The console reports a full disk.
             with suppress(OSError):

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from functools import cache
 from importlib import resources
+from itertools import zip_longest
 from pathlib import Path
 from tempfile import mkdtemp
 
@@ -33,6 +34,7 @@ from formation.vmm.guest.agent_wire import (
     AgentDecoder,
     greeting,
 )
+from formation.vmm.guest.streams import Changes
 from tests.processes import command_lines
 
 VM = "vm-aaaaaaaaaaaaaaaa"
@@ -45,10 +47,11 @@ class Host:
 
     def __init__(self, *, wants_log: bool = False) -> None:
         self.words: list[bytes] = []
-        self.log = bytearray()
+        self.log, self.errors = bytearray(), bytearray()
         self.agent = GuestAgent(VM, self._hear, on_log=self._store if wants_log else None)
 
-    async def _store(self, data: bytes) -> None:
+    async def _store(self, data: bytes, changes: Changes) -> None:
+        self.errors += b"".join(data[start:end] for start, end in zip_longest(changes[::2], changes[1::2]))
         self.log += data
 
     async def _hear(self, word: bytes) -> None:
@@ -80,12 +83,14 @@ class RealGuest:
     If a listener is given, the agent uses it instead, as it does with vsock.
     """
 
-    def __init__(self, home: Path, listener: socket.socket | None = None) -> None:
+    def __init__(self, home: Path, listener: socket.socket | None = None, *, has_error_log: bool = False) -> None:
         self.home = home
         self.host_end, guest_end = socket.socketpair()
         guest_end = listener or guest_end
         os.mkfifo(home / "words")
         os.mkfifo(home / "log")
+        if has_error_log:
+            os.mkfifo(home / "error_log")
         # The shell stands in for PID 1, and records the agent's shutdown signal in a file.
         init = 'trap \'echo TERM >"$1/asked"\' TERM; "$0" "$@" & while wait; [ $? -gt 128 ]; do :; done'
         arguments = ["sh", "-c", init, str(program()), str(home), "", str(guest_end.fileno())]
@@ -105,9 +110,9 @@ class RealGuest:
 
 
 @contextmanager
-def real_guest(listener: socket.socket | None = None) -> Iterator[RealGuest]:
+def real_guest(listener: socket.socket | None = None, *, has_error_log: bool = False) -> Iterator[RealGuest]:
     home = Path(mkdtemp())
-    guest = RealGuest(home, listener)
+    guest = RealGuest(home, listener, has_error_log=has_error_log)
     try:
         yield guest
     finally:
@@ -395,7 +400,7 @@ async def test_a_node_that_stops_while_it_stores_the_log_leaves_no_line_to_repea
     with real_guest() as guest, trio.fail_after(30):
         first = Host()
 
-        async def store_and_stop(data: bytes) -> None:
+        async def store_and_stop(data: bytes, _: Changes) -> None:
             first.log += data
             stopping.cancel()
             await trio.lowlevel.checkpoint()
@@ -587,3 +592,14 @@ def test_greeting_response_is_found_after_leftover_data() -> None:
             Frame(Kind.WORD, b"ready")
         ]
         assert decoder.is_greeted
+
+
+async def test_standard_error_is_told_apart_in_a_log_that_waited_for_its_host() -> None:
+    with real_guest(has_error_log=True) as guest, trio.fail_after(30):
+        for _ in range(20):
+            (guest.home / "error_log").write_bytes(b"e" * 30_000)
+            (guest.home / "log").write_bytes(b"o" * 30_000)
+        async with host_of(guest, wants_log=True) as host:
+            while len(host.log) < 1_200_000:  # noqa: ASYNC110 - the log has no event
+                await trio.sleep(0.01)
+    assert (len(host.errors), set(host.errors)) == (600_000, set(b"e"))

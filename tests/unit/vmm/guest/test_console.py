@@ -16,6 +16,7 @@ from formation.vmm.guest.console import (
     FileLog,
     last_lines,
 )
+from formation.vmm.guest.streams import Changes, named_lines
 
 
 async def nowhere(_: bytes) -> None:
@@ -74,7 +75,7 @@ class FullLog(MemoryLog):
 
     is_full = True
 
-    def append(self, data: bytes, at_ms: int) -> None:
+    def append(self, data: bytes, at_ms: int, changes: Changes = ()) -> None:
         """Fail while the disk is full."""
         if self.is_full:
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -119,3 +120,16 @@ def test_missing_timestamps_lose_no_lines(tmp_path: Path) -> None:
     assert log.read_tail(9, is_timed=True) == at(0, b"old\n")
     log.append(b"new\n", 1000)
     assert log.read_tail(9, is_timed=True) == at(0, b"old\n") + at(1, b"new\n")
+
+
+async def test_a_line_has_the_stream_in_which_it_began(tmp_path: Path) -> None:
+    """Only a reader that asks for the streams sees them."""
+    log = FileLog(tmp_path)
+    console = Console(log, nowhere)
+    stream = await console.follow(tail_lines=0)
+    await console.feed_service_output(b"a\nb\nc", (0, 2, 4))
+    await console.feed_service_output(b"d\ne\n")
+    live = [named_lines(*await stream.receive_chunk(), continues_line=each) for each in (False, True)]
+    stored = [line.partition(b" ")[2] for line in log.read_tail(9, is_timed=True, names_streams=True).splitlines()]
+    assert stored == b"".join(live).splitlines() == [b"stderr a", b"stdout b", b"stderr cd", b"stdout e"]
+    assert log.read_tail(9, is_timed=True).split()[1::2] == log.read_tail(9).split() == [b"a", b"b", b"cd", b"e"]

@@ -43,13 +43,13 @@ class Container:
 
     def __init__(self, name):
         self.vm_id, self.log, self.words = id_of(name), "", []
-        self.agent = GuestAgent(self.vm_id, self._take_word, on_log=self._take_log)
+        self.agent = GuestAgent(self.vm_id, self._take_word, on_log=self.take_log)
         self.scope, self.has_ended = trio.CancelScope(), False
 
     async def _take_word(self, word):
         self.words.append(word.decode().strip())
 
-    async def _take_log(self, data):
+    async def take_log(self, data, _changes=()):
         self.log += data.decode(errors="replace")
 
     async def serve(self, containers):

@@ -14,6 +14,7 @@ from formation.core.model.workload.private import PrivateFile
 from formation.pack.guest import console_line_program
 from formation.vmm.guest import health
 from formation.vmm.guest.freeze import Freezer
+from formation.vmm.guest.shell import ConsoleShell
 from tests.unit.vmm.guest.containers.app_vm import IDLE, app_vm, mount, options
 from tests.unit.vmm.real_guest.test_changes import ask, pytestmark, until  # noqa: F401
 
@@ -38,7 +39,7 @@ async def check_isolation(app):
     await one.until(lambda: "1 hunter2 first\n" in one.log and AS_IN_DOCKER in one.log)
     assert await ask(one, "cat /run/secrets/KEY /www/index.html") == "hunter2zero"
     assert await ask(two, RESTRICTIONS) == AS_IN_DOCKER
-    assert await ask(two, "echo /run/* /run/formation/*") == "/run/formation /run/formation/base /run/formation/init"
+    assert await ask(two, "cd /run/formation; echo /run/* *") == "/run/formation base init ssh"
     assert await ask(two, "grep -c ext4 /proc/mounts; pidof sleep; cat /proc/self/cgroup") == "0\n1\n0::/"
     assert await ask(two, "df -k | awk '/shm/ { print $2 }'") == "65536"
     disk = (await ask(app.vm, "cat /sys/block/vda/dev")).replace(":", " ")
@@ -208,12 +209,41 @@ async def check_the_hosts_programs(app):
         AS_IN_DOCKER,
     )
     assert " httpd\n" in (await output_of(web, BUSYBOX, "sh", "-c", f"echo | {AGENT} use"))[1]
-    async with web.agent.start(Program(arguments=("/run/formation/ssh/serve-ssh",), has_socket=True)) as server:
-        while (frame := await server.receive()).kind is Kind.ERROR_DATA:
-            continue
-    assert frame.data.startswith(b"SSH-2.0")
+    for path in ("//run/formation/ssh/serve-ssh", "/run/formation/ssh/serve-ssh"):
+        async with web.agent.start(Program(arguments=(path,), has_socket=True)) as server:
+            while (frame := await server.receive()).kind is Kind.ERROR_DATA:
+                continue
+        assert frame.data.startswith(b"SSH-2.0")
     await ask(web, "head -c 1000000 /dev/zero | tr '\\0' @ >/proc/1/fd/1")
     await web.until(lambda: web.log.count("@") == 1_000_000)
+
+
+async def check_the_console(app):
+    web = await app.run("console")
+    shell = ConsoleShell(web.agent)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(shell.run, web.take_log)
+        await shell.type(b"\recho $((6 * 7)) $(hostname); exit\r")
+        await web.until(lambda: "42 console" in web.log)
+        nursery.cancel_scope.cancel()
+
+
+async def check_an_interrupted_fill(app):
+    staged = f"{EXPORTS_DIRECTORY}/other/half/.formation-copied"
+    await ask(app.vm, f"mkdir -p {staged}; cd {staged}; echo image | tee a b; echo service >../a")
+    web = await app.run("half", options=options(shared=(mount("other", "/www", subpath="half"),)))
+    assert (await ask(web, "cd /www; ls -A; cat a b")).split() == ["a", "b", "service", "image"]
+
+
+async def check_a_full_root_disk(app):
+    reserve = "/sys/fs/ext4/vda/reserved_clusters"
+    await (await app.run("known")).stop()
+    before = await ask(app.vm, f"cat {reserve}; sync; stat -fc %f /run/formation/disk >{reserve}")
+    with pytest.raises(AssertionError, match="root disk is full"):
+        await app.run("new")
+    assert "nameserver" in await ask(await app.run("known"), "cat /etc/resolv.conf")
+    await ask(app.vm, f"echo {before} >{reserve}")
+    await app.run("new")
 
 
 async def check_shutdown_order(app):
