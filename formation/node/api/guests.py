@@ -52,7 +52,7 @@ class GuestApi:
         )
 
     async def get_logs(self, request: RouteRequest) -> RouteResponse:
-        """Get a guest's console log. With `streams`, a container's lines begin with their time and `stdout` or `stderr`.
+        """Get a guest's console log.
 
         Raises:
           ConflictError: the VM is not placed yet.

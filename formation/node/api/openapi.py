@@ -62,6 +62,7 @@ PARAMETERS: dict[str, tuple[Any, str]] = {
     "since": (str, "A duration such as `10m`, an RFC 3339 time, or (for events) a cursor."),
     "platform": (str, "`linux/amd64` or `linux/arm64`."),
     "space": (str, "Kind of claim."),
+    "streams": (Flag, "Prefix each line of a container with its timestamp, and `stdout` or `stderr`."),
     "tail": (Annotated[int, msgspec.Meta(ge=0, le=10_000)], "Number of lines to return from the end of the log."),
     "timestamps": (Flag, "Prefix each line with its timestamp."),
     "to": (str, "Destination VM or node, by id or name."),

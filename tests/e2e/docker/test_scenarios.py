@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from formation.cli.demo.local_network import local_network
+from formation.core.errors import NotFoundError
 from formation.core.manifest import Draft
 from tests.e2e.docker.engine import REGISTRY, Engine, debian_docker, running_engine
 from tests.e2e.docker.images import PROGRAMS, push_images
@@ -52,9 +53,11 @@ class Product:
             (project / name).parent.mkdir(parents=True, exist_ok=True)
             (project / name).write_text(text)
         try:
-            return [self._run(step.command, project) for step in scenario.steps]
+            results = [self._run(step.command, project) for step in scenario.steps]
         finally:
-            self._run(f"NAME={scenario.name}; {self.removal}", project.parent)
+            removed = self._run(f"NAME={scenario.name}; {self.removal}", project.parent)
+        assert removed.status in (0, NotFoundError.exit_status), removed.errors
+        return results
 
     def _run(self, command: str, directory: Path) -> Result:
         shell = (*self.enter, "timeout", "--kill-after=10", str(STEP_TIMEOUT_S), "bash", "-o", "pipefail", "-ec", command)
@@ -108,6 +111,7 @@ def formation(directory: Path, registry: LocalRegistry, engine: Engine) -> Itera
     with local_network(draft, node_settings=(mirrors,)) as network:
         env = {
             "PRODUCT": str(Path(sys.executable).with_name("formation")),
+            "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
             "REGISTRY": registry.host,
             "FORMATION_CONFIG": network.env["FORMATION_CONFIG"],
             "FORMATION_BUILDER": "docker",
