@@ -155,9 +155,16 @@ class ScalingJson(TypedDict):
     cooldown_in_s: NotRequired[int]
 
 
+class SnapshotPointJson(TypedDict):
+    number: int
+    taken_ms: int
+    size_bytes: int
+
+
 class SnapshotWishJson(TypedDict):
     name: str
     revision: int
+    saved: NotRequired[SnapshotPointJson]
 
 
 class SizingJson(TypedDict):

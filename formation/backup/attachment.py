@@ -39,6 +39,8 @@ class Attachment(msgspec.Struct, frozen=True):
     secrets: bytes
     """The VM's secrets in the clear; empty if it has none."""
     containers: tuple[StoredContainer, ...] = ()
+    is_extract: bool = False
+    """The point is one service's part of a point of an app VM, and so has no root disk."""
 
     def container(self, name: str) -> StoredContainer | None:
         """Return the service with this VM name, if there is one."""
@@ -79,6 +81,8 @@ def encode_attachment(attachment: Attachment) -> bytes:
     fields = {"format": ATTACHMENT_FORMAT, "spec": _Additions().put_into(attachment.spec), "secrets": attachment.secrets}
     if attachment.containers:
         fields["containers"] = attachment.containers
+    if attachment.is_extract:
+        fields["is_extract"] = True
     additions = _Additions.of(attachment.spec)
     return codec.encode(fields if additions == _Additions() else fields | {"additions": additions})
 

@@ -33,6 +33,12 @@ class MissingKeyError(DecodeError):
     """An object names a key that the keyring lacks: the keyring is out of date, or the object belongs to another set."""
 
 
+def key_id_of(data: bytes) -> bytes:
+    """Return the id of the key that has encrypted an object. Raises `DecodeError`."""
+    start = decode_header(data).size_bytes
+    return data[start : start + KEY_ID_SIZE_BYTES]
+
+
 class _Key:
     """The keys that one secret yields, one for each purpose."""
 

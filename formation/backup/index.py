@@ -67,7 +67,7 @@ class _RootRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
     attachment: Annotated[bytes, msgspec.Meta(max_length=ATTACHMENT_SIZE_MAX_BYTES)]
 
 
-def encrypt_root(cipher: Cipher, root: Root) -> bytes:
+def encrypt_root(cipher: Cipher, root: Root, key_id: bytes | None = None) -> bytes:
     """Return a root object. Raises `UsageError` for content that `decrypt_root` would reject."""
     records = tuple(_DiskRecord(disk.name, disk.size_bytes, disk.top.size_bytes if disk.top else 0) for disk in root.disks)
     payload = codec.encode(_RootRecord(records, root.attachment))
@@ -75,7 +75,8 @@ def encrypt_root(cipher: Cipher, root: Root) -> bytes:
         _decode_root(payload)
     except DecodeError as exc:
         raise UsageError(f"cannot write the {exc.message}") from exc
-    return cipher.encrypt(ROOT, {slot: disk.top.object_id for slot, disk in enumerate(root.disks) if disk.top}, payload)
+    children = {slot: disk.top.object_id for slot, disk in enumerate(root.disks) if disk.top}
+    return cipher.encrypt(ROOT, children, payload, key_id)
 
 
 def decrypt_root(cipher: Cipher, data: bytes) -> Root:

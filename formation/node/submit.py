@@ -50,7 +50,7 @@ from formation.node.queries.compatibility import ArchitectureChecks, check_servi
 from formation.node.queries.local import LocalNode
 from formation.node.queries.storage import blocking_disk
 from formation.node.queries.vms import VmViews
-from formation.node.sharing.containers import check_app_vm_follows, check_keeps_others_data, check_layout, check_new_member
+from formation.node.sharing.containers import check_app_vm_follows, check_layout, check_new_member
 from formation.node.sharing.early_checks import check_start, check_transfer
 from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
@@ -215,7 +215,6 @@ class IntentSubmitter:
         if not self._state.has_acted(signed):
             for object_id, part in view.parts_of(event, signed.intent.object_id).items():
                 self._check_part(part, object_id, signed.account_id)
-            check_keeps_others_data(self._local, event, signed.intent.object_id)
             check_service_recovery(self._local, event, signed.intent.object_id)
             if isinstance(event, AppEvent):
                 self._check_app(event, signed.account_id)
@@ -272,7 +271,7 @@ class IntentSubmitter:
         if event.generation <= vm.spec.generation:
             return
         enclosing = self._local.enclosing_vm(vm)
-        if event.restore and event.restore not in {snapshot.name for snapshot in enclosing.status.snapshots}:
+        if event.restore and event.restore not in {snapshot.name for snapshot in vm.status.snapshots}:
             raise NotFoundError(
                 f"{vm.spec.name} has no snapshot {event.restore!r}", hint=f"formation vm snapshot list {vm.spec.name}"
             )

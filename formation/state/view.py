@@ -25,7 +25,7 @@ from formation.core.event.sharing import SHARING_WRITER
 from formation.core.event.voters import LevelRaised
 from formation.core.grants import Role
 from formation.core.ids import node_id_of, public_key_of_node, trace_id_of
-from formation.core.model.copies import BackupSet, Point
+from formation.core.model.copies import BackupSet, CopyPolicy, Point
 from formation.core.model.images.tag import KEY_PREFIX, LIST_KEY_PREFIX, ImageTag, read_tag
 from formation.core.model.sharing import NO_SHARING, Sharing
 from formation.core.model.volume import VolumeRecord
@@ -41,13 +41,14 @@ from formation.core.spec import (
     VmStatus,
 )
 from formation.core.spec.image_variants import with_architectures
-from formation.core.spec.service_backups import ServiceBackups
+from formation.core.spec.service_backups import ServiceBackups, saved_snapshots
 from formation.releases import release_of
 from formation.state.change_feed import Level
 from formation.state.crdt import Fields, follows
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.apply import State
 from formation.state.machine.claims import Lease
+from formation.state.machine.containers.copy_policies import stored_policies
 from formation.state.machine.jobs import read_job
 from formation.state.machine.members.features import UNRECORDED_LEVEL, UPGRADE_HINT, needs_version
 from formation.state.machine.members.invitations import Invitation
@@ -294,6 +295,10 @@ class View:
         """Return the backups of a present or deleted container; None for any other id."""
         return self._state.copy_rules.of_service(vm_id)
 
+    def own_copy_policy(self, container: VmRecord) -> CopyPolicy | None:
+        """Return a container's copy policy, if it has its own. That of its app VM keeps at least as much."""
+        return stored_policies(self._state.final_cell(RecordKind.VM, container.spec.runs_in_id or "")).get(container.vm_id)
+
     def backup_set_is_removed(self, set_id: str, level: Level = Level.CERTIFIED) -> bool:
         """Whether a backup set has expired or was removed. False if it is merely unknown."""
         return self._state.backups.is_removed(set_id)
@@ -444,9 +449,8 @@ def _within(container: VmRecord, app_vm: VmRecord | None) -> VmRecord | None:
     replace = msgspec.structs.replace
     if app_vm is None or app_vm.owner != container.owner or not app_vm.spec.is_app_vm:
         return None
-    if container.spec.restore:
-        # The state machine has passed that request on.
-        container = replace(container, spec=replace(container.spec, restore=""))
+    if container.spec.snapshots:
+        container = replace(container, status=replace(container.status, snapshots=saved_snapshots(container.spec)))
     if app_vm.status.is_asleep and container.status.phase is VmPhase.RUNNING:
         container = replace(container, status=replace(container.status, is_asleep=True))
     return container

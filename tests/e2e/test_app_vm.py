@@ -103,5 +103,5 @@ def test_sleep_a_move_and_a_snapshot_restart_nothing(shop: Shop) -> None:
     cli("vm", "resume", "shop-web")
     cli("vm", "snapshot", "create", "shop--vm", "before")
     cli("vm", "exec", "shop-db", "--", "sh", "-c", "echo later >>/data/starts")
-    cli("vm", "restore", "shop-web", "before", "--yes")
+    cli("vm", "restore", "shop--vm", "before", "--yes")
     wait_for(lambda: shop.starts() == ["db", "web"], what="the snapshot is served")

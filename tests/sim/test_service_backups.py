@@ -1,5 +1,6 @@
 """Backups of services that share an app VM, with the real client on whole nodes in virtual time."""
 
+import io
 import itertools
 import json
 import math
@@ -7,11 +8,16 @@ import math
 import pytest
 import trio
 
+from formation.client.backups.files import VerifiedFile
+from formation.client.vm_request import desire_of, request_like
+from formation.client.vms.updates import spec_of
 from formation.core.errors import ConflictError
-from formation.core.event import VmRecovered, VmRecoveredFromPoint
-from formation.core.model.activity import restore_key
+from formation.core.event import SnapshotWished, VmFailoverSet, VmRecovered, VmRecoveredFromPoint, VolumeAdded
+from formation.core.event.volumes import VolumeAttached, VolumeCreated
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
+from formation.core.spec import Desired, FailoverPolicy, VolumeSpec, WhenCutOff
+from formation.core.spec.containers import as_own_vm
 from tests.sim import test_app_backups
 from tests.sim.nodes.app_backups import rows_of
 from tests.sim.nodes.plan import APP
@@ -65,6 +71,17 @@ class Shop:
 
     async def recover(self, vm, at=0, **options):
         await self.do(lambda cloud: cloud.vms.get(vm).recover(**options).wait_ready(), at)
+
+    async def record(self, vm):
+        return await self.do(lambda cloud: cloud.vms.get(vm).record)
+
+    async def submit(self, event, vm):
+        await self.do(lambda cloud: cloud.submit(event, cloud.vms.get(vm).id))
+
+    async def move_to_second_node(self):
+        if self.world.processes("db")[0].index == 0:
+            await self.user.move("db")
+        await eventually(lambda: [each.index for each in self.world.processes("db")] == [1])
 
     async def back_up_app(self, folder=None):
         if folder is not None:
@@ -161,9 +178,7 @@ def test_the_restore_of_a_service_outlives_its_node(fault, delay_s):
 def test_a_lost_app_vm_with_the_most_volumes_is_recovered_by_the_name_of_a_service():
     async def story(shop):
         await shop.up(worker=[f"a{number}" for number in range(APP_VM_VOLUME_COUNT_MAX - 2)])
-        if shop.world.processes("db")[0].index == 0:
-            await shop.user.move("db")
-        await eventually(lambda: [each.index for each in shop.world.processes("db")] == [1])
+        await shop.move_to_second_node()
         shop.write()
         await shop.back_up(DB)
         assert all(each.record["copy"] for each in await shop.do(lambda cloud: cloud.volumes.list()))
@@ -186,9 +201,6 @@ def test_one_volume_and_then_the_app_are_restored(tmp_path, has_target):
         shop.write()
         web = shop.world.processes("web")
         await shop.restore_app(volumes=["data"])
-        older_attempt = b'{"request":"","until_ms":1,"started_ms":1}'
-        with pytest.raises(ConflictError, match="this client cannot restore"):
-            await shop.do(lambda cloud: cloud.put(restore_key(APP), older_attempt))
         assert (shop.rows, shop.world.processes("web")) == (({1}, {2, 4}), web)
         await shop.restore_app()
         assert (shop.rows, {3, 4} <= shop.world.retained_rows()) == (({1}, {2}), True)
@@ -255,5 +267,127 @@ def test_backups_from_before_a_regroup_are_restored(tmp_path, vm, has_target):
         assert shop.rows == ({1, 5}, {2})
         await shop.restore_app()
         assert (shop.rows, len({each.vm for each in shop.world.processes()})) == (({1}, {2}), 1 if vm == "shared" else 2)
+
+    play(story)
+
+
+@pytest.mark.parametrize("stopped", ["", pytest.param(DB, marks=deep), pytest.param(APP_VM, marks=deep)])
+def test_each_service_has_its_own_snapshots(stopped):
+    async def story(shop):
+        await shop.up(worker=[])
+        shop.write()
+        expected = {f"{APP}-worker": ({1, 3}, {2, 4}), DB: ({1}, {2, 4}), WEB: ({1}, {2})}
+        if stopped:
+            await shop.do(lambda cloud: cloud.vms.get(stopped).stop().wait("stopped"))
+        for vm in expected:
+            await shop.submit(SnapshotWished(name="before"), vm)
+            await trio.sleep(3)
+            assert [each["name"] for each in (await shop.record(vm))["status"]["snapshots"]] == ["before"]
+        await shop.up(worker=[])
+        shop.write()
+        for vm, rows in expected.items():
+            await shop.submit(desire_of(await shop.record(vm), "running", is_restart=True, restore="before"), vm)
+            await shop.do(lambda cloud, vm=vm: cloud.vms.get(vm).wait_ready())
+            assert shop.rows == rows
+        assert {3, 4} <= shop.world.retained_rows()
+
+    play(story)
+
+
+@deep
+@pytest.mark.parametrize("delay_s", [None, 0.2, 0.6])
+def test_a_failover_completes_the_restore_of_a_service(delay_s):
+    async def story(shop):
+        await shop.up()
+        await shop.move_to_second_node()
+        await shop.submit(VmFailoverSet(policy=FailoverPolicy(failover_s=30, when_cut_off=WhenCutOff.STOP)), APP_VM)
+        await trio.sleep(5)
+        shop.write()
+        point = await shop.back_up(DB)
+        shop.write()
+        await shop.back_up(WEB)
+        shop.world.checks.allow_recovery("db", shop.world.processes("db")[0].vm.vm_id, is_empty=False)
+        if delay_s is None:
+            await shop.world.cut_power(1)
+        await shop.submit(VmRecoveredFromPoint(point=PointRef(point["set_id"], point["number"])), DB)
+        if delay_s is not None:
+            await trio.sleep(delay_s)
+            await shop.world.cut_power(1)
+        await eventually(lambda: shop.rows == ({1}, {2, 4}), 120)
+        await shop.world.boot_machines(1)
+        await eventually(lambda: not any(each.releases for each in shop.world[0].state.view.volumes()), 60)
+        await eventually(lambda: 3 in shop.world.retained_rows(), 60)
+        assert shop.rows == ({1}, {2, 4})
+
+    play(story, node_count=2)
+
+
+@pytest.mark.parametrize("vm", ["shared", pytest.param("own", marks=deep)])
+def test_the_restore_of_a_volume_keeps_what_was_mounted_by_hand(vm):
+    async def story(shop):
+        await shop.up(vm)
+        shop.write()
+        await shop.back_up_app()
+        shop.write()
+        for name, user in (("x-photos", DB), ("x-music", WEB)):
+            await shop.do(lambda cloud, name=name: cloud.submit(VolumeCreated(name=name, size_gib=1), cloud.signer.account_id))
+            await shop.submit(VolumeAttached(volume=VolumeSpec(name=name, size_gib=1, path=f"/{name}")), user)
+        if vm == "shared":
+            await shop.submit(VolumeAdded(volume=VolumeSpec(name="x-own", size_gib=1, path="/x-own")), DB)
+        await trio.sleep(10)
+        before = [set(shop.world.processes(service)[0].plugged) for service in ("db", "web")]
+        assert "x-photos" in before[0]
+        await shop.restore_app(volumes=["data"])
+        assert [set(shop.world.processes(service)[0].plugged) for service in ("db", "web")] == before
+        assert shop.rows == ({1}, {2, 4})
+
+    play(story)
+
+
+@pytest.mark.parametrize("node_count", [1, pytest.param(2, marks=deep)])
+def test_an_export_has_one_service_and_up_adopts_what_is_restored_from_it(node_count):
+    files, mounts = {}, {"db": ["data", "shared"], "web": ["files", "shared"]}
+
+    async def old(shop):
+        await shop.up(worker=[], **mounts)
+        shop.write()
+        await shop.back_up(DB)
+        # Only the node that runs the app has the keys.
+        at = node_count - 1 - shop.world.processes("db")[0].index
+        for service in ("db", "web", "worker"):
+            vm, pieces = f"{APP}-{service}", files.setdefault(f"{APP}-{service}", [])
+            await shop.do(lambda cloud, vm=vm, pieces=pieces: cloud.backups.export(vm, pieces.append, has_image=False), at)
+            file = VerifiedFile(pieces, await shop.do(lambda cloud: cloud.signer.key), what=vm)
+            assert [each.name for each in file.manifest.disks] == [f"{APP}-{name}" for name in mounts.get(service, ())]
+            assert (file.attachment.spec.name, file.attachment.containers) == (vm, ())
+
+    def restore(cloud):
+        for vm, pieces in files.items():
+            cloud.backups.import_file(io.BytesIO(b"".join(pieces)))
+            cloud.vms.get(cloud.backups.restore_as(vm, vm)).wait_ready()
+        cloud.vms.get(f"{APP}-worker").delete()
+
+    async def new(shop):
+        shop.world.worlds[0].volume_of.update({1: f"{APP}-data", 2: f"{APP}-files"})
+        await shop.do(restore)
+        await shop.up(**mounts)
+        assert (shop.rows, len({each.vm for each in shop.world.processes()})) == (({1}, {2}), 1)
+        assert any(path.name.endswith("-shared.raw") for path in shop.world.folder.rglob("retained/*/*"))
+
+    play(old, node_count=node_count)
+    play(new, seed=2)
+
+
+def test_the_clone_of_a_service_is_a_vm_with_its_volumes():
+    async def story(shop):
+        await shop.up()
+        shop.write()
+        await shop.submit(SnapshotWished(name="one"), DB)
+        await trio.sleep(3)
+        shop.write()
+        db = await shop.do(lambda cloud: cloud.vms.get(DB).stop().wait("stopped"))
+        request = request_like(as_own_vm(spec_of(db.record)), name="twin", source=f"{db.id}/one", desired=Desired.RUNNING)
+        await shop.do(lambda cloud: cloud.vms.get(cloud.submit(request)).wait_ready())
+        assert shop.rows == ({1}, {2, 4})
 
     play(story)

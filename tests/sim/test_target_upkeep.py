@@ -14,6 +14,7 @@ from formation.backup.target.record import SavedFolder
 from formation.backup.target.storage import DeletionDeniedError, Directory, TargetFullError
 from formation.core.errors import FormationError, HostError, UnavailableError
 from formation.node.backups.targets.contents import Contents
+from formation.node.backups.targets.service import SWEEP_S
 from formation.node.backups.targets.settings import RETRY_S
 from formation.node.backups.targets.upkeep.repair import Repairs
 from formation.node.backups.targets.upload import Upload
@@ -41,6 +42,8 @@ class Disk:
     def play(self, story, node_count=1, **settings):
         async def whole(world, _, do):
             self.world, self.do = world, do
+            # A sweep before the requested backup would add a scheduled one.
+            await trio.sleep(SWEEP_S - trio.current_time() % SWEEP_S + 1)
             await self.add(**settings)
             await self.back_up()
             await story(world, do)
@@ -156,12 +159,10 @@ def test_lasting_damage_fails_no_new_backup_and_expires(usb, monkeypatch, withou
 def test_an_old_backup_is_repaired_from_another_target(usb, tmp_path, without_points, donor):
     async def story(world, do):
         await do(lambda cloud: cloud.backups.targets.add("nas", str(tmp_path / "nas")), 0 if donor == "here" else 1)
-        # The first scheduled backup may have come before the requested one.
-        count = len(usb.records())
         await usb.damage_new_backup()
         world.quiet.clear()
         assert "were repaired" in await usb.back_up()
-        assert await usb.check() == (count + 2, 0)
+        assert await usb.check() == (3, 0)
 
     usb.play(story, node_count=1 if donor == "here" else 2)
 

@@ -24,6 +24,7 @@ from formation.core.model.copies import BackupSet, ObjectId, Point, SealedKeys
 from formation.core.model.volume import VolumeRecord
 from formation.core.spec import VolumeSpec
 from formation.core.spec.architectures import architecture_of
+from formation.core.spec.older_form import to_older_service
 from formation.core.units import MIB
 
 # A typical one takes 20 KiB. The rest is for secrets, which may have 2 MiB for each service.
@@ -181,9 +182,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
         try:
             if not verify_ed25519(self.signer, _statement(secret), self.signature):
                 raise InvalidTag
-            return msgspec.json.decode(
-                AESGCM(_derive(secret, "record")).decrypt(self.nonce, self.content, None), type=AppBackup
-            )
+            return _decode_backup(AESGCM(_derive(secret, "record")).decrypt(self.nonce, self.content, None))
         except InvalidTag as exc:
             raise DecodeError("backup record: authentication failed") from exc
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
@@ -193,8 +192,25 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
 def encode_record(backup: AppBackup, key: WriterKey, recipients: Sequence[bytes]) -> bytes:
     """Encrypt a record for the owner's public keys."""
     nonce, sealed_keys = os.urandom(12), tuple(seal_keyring(key.keyring, recipient) for recipient in recipients)
-    content = AESGCM(_derive(key.secret, "record")).encrypt(nonce, msgspec.json.encode(backup), None)
+    content = AESGCM(_derive(key.secret, "record")).encrypt(nonce, _encode_backup(backup), None)
     return encode(Envelope(sealed_keys=sealed_keys, signer=key.signer, signature=key.signature, nonce=nonce, content=content))
+
+
+class _Additions(msgspec.Struct, frozen=True):
+    exact_release: AppRelease | None = None
+    """The release, if `release` has it in the form that clients before version 0.4.0 can restore."""
+
+
+def _encode_backup(backup: AppBackup) -> bytes:
+    older = msgspec.structs.replace(backup.release, services=tuple(map(to_older_service, backup.release.services)))
+    if older == backup.release:
+        return msgspec.json.encode(backup)
+    return msgspec.json.encode(msgspec.structs.asdict(backup) | {"release": older, "exact_release": backup.release})
+
+
+def _decode_backup(data: bytes) -> AppBackup:
+    backup, additions = msgspec.json.decode(data, type=AppBackup), msgspec.json.decode(data, type=_Additions)
+    return msgspec.structs.replace(backup, release=additions.exact_release or backup.release)
 
 
 def folder_password(keyring: Keyring, repository: str) -> str:

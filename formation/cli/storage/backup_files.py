@@ -78,8 +78,8 @@ def export_backup(
     if len(words) == 1:
         warn_of_later_backup(cli, backups, point)
     if app_vm := backups.get("app_vm"):
-        cli.out.warn(
-            f"{backups['name']} shares {app_vm}, so the file also has the data and secrets of the other services there"
+        cli.out.remark(
+            f"The file has this service's volumes. Its changes to the image's files are only in an export of {app_vm}."
         )
     elif backups.get("containers") and not no_image:
         cli.out.warn("the file will lack the images of the services; export a service, or back up the app to a target")

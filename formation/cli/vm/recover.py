@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from formation.api.backups import ShownBackups, ShownPoint
     from formation.client.backup_sets.resolver import Source
+    from formation.client.vms.recovery import ServiceRestore
     from formation.core.crypto.keys import KeyPair
     from formation.core.event import Event
 
@@ -122,6 +123,14 @@ def recover_vm(
     return start_recovered(cli, found, event, no_wait=no_wait, timeout_s=timeout_s)
 
 
+def explain_service_restore(cli: Cli, plan: ServiceRestore) -> None:
+    """Say what the restore of a container changes."""
+    if volumes := ", ".join(plan.volumes):
+        cli.out.remark(f"{label_of(plan.vm)} runs in {plan.vm['spec']['runs_in']}, so this restores only {volumes}.")
+    for warning in plan.warnings():
+        cli.out.warn(warning)
+
+
 def restore_service(
     cli: Cli, vm: ShownVm, source: Source, key: KeyPair, *, to: str, yes: bool, no_wait: bool, timeout_s: float
 ) -> int:
@@ -130,15 +139,14 @@ def restore_service(
     from formation.client.vms.recovery import plan_service_restore, prepare_service_restore
 
     plan = plan_service_restore(cli.account, vm, source, key, to=to)
-    cli.out.remark(f"{label_of(vm)} runs in {vm['spec']['runs_in']}, so this restores only {', '.join(plan.volumes)}.")
-    for warning in plan.warnings():
-        cli.out.warn(warning)
+    explain_service_restore(cli, plan)
     effect = f"{label_of(vm)} would restart {_from_point(*source)}"
     refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"{effect}. The current data is retained. Continue?", refusal=refusal):
         return 1
     with Backups(cli.client, cli.signer).keeping(*source):
-        status = start_recovered(cli, vm, prepare_service_restore(cli.account, plan, key), no_wait=no_wait, timeout_s=timeout_s)
+        event = prepare_service_restore(cli.account, plan, source, key)
+        status = start_recovered(cli, vm, event, no_wait=no_wait, timeout_s=timeout_s)
     cli.out.hint("To undo this, see formation disk list, take the app down, and run: formation volume recover NAME --disk ID")
     return status
 

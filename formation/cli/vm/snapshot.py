@@ -13,7 +13,7 @@ from formation.api.vms import ShownVm
 from formation.cli.actions.copy_flags import choose_copies
 from formation.cli.actions.flags import Name, NoWait, Timeout
 from formation.cli.actions.lookup import find_vm, resolver_of
-from formation.cli.actions.vm_columns import note_whole_vm, print_vm, since_text
+from formation.cli.actions.vm_columns import print_vm, since_text
 from formation.cli.framework.command import Yes, command, new_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
@@ -63,7 +63,8 @@ def create_snapshot(
 
     name = check_label(time.strftime("at-%Y%m%d-%H%M%S") if name is None else name, what="SNAPSHOT")
     found = find_vm(cli, vm)
-    note_whole_vm(cli, found)
+    if app_vm := app_vm_name(found):
+        cli.out.remark(f"This saves the volumes of {label_of(found)}. For memory and all files, take a snapshot of {app_vm}.")
     changed = apply_change(cli, found, SnapshotWished(name=name), no_wait=no_wait, timeout=timeout)
     taken = None if no_wait else _taken(cli, changed, name)
     if taken is None:
@@ -90,7 +91,6 @@ def remove_snapshot(cli: Cli, vm: Name, name: SnapshotName, no_wait: NoWait = Fa
     from formation.core.event import SnapshotRemoved
 
     found = find_vm(cli, vm)
-    note_whole_vm(cli, found)
     changed = apply_change(cli, found, SnapshotRemoved(name=name), no_wait=no_wait, timeout=timeout)
     print_vm(cli, changed, f"{name} {'will be' if no_wait else 'is'} removed")
     return EXIT_PENDING if no_wait else 0
@@ -105,15 +105,17 @@ def restore_vm(
     The VM runs from the snapshot. Its current state is lost unless you take a snapshot first. The name of a backup works as
     with `formation vm recover --point`.
     """
-    from formation.cli.vm.recover import recover_vm
+    from formation.cli.vm.recover import explain_service_restore, recover_vm
+    from formation.client.vms.recovery import restore_scope
 
     resolver = resolver_of(cli)
     with resolver.suggesting_apps(vm):
         found = find_vm(cli, vm)
     if resolver.names_point(found, name):
         return recover_vm(cli, found["vm_id"], point=name, yes=yes, no_wait=no_wait, timeout=timeout)
-    note_whole_vm(cli, found)
-    label = app_vm_name(found) or label_of(found)
+    if app_vm_name(found):
+        explain_service_restore(cli, restore_scope(cli.client, found))
+    label = label_of(found)
     refusal = UsageError(f"this would discard the current state of {label}", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"Restore {label} to {name} and discard its state?", refusal=refusal):
         return 1
@@ -148,7 +150,7 @@ def clone_vm(
     from formation.core.event import SnapshotRemoved, SnapshotWished
     from formation.core.ids import check_label
     from formation.core.spec import Desired, VmSpec
-    from formation.core.spec.containers import check_may_clone
+    from formation.core.spec.containers import as_own_vm, check_may_clone
 
     started_s, timeout_s = time.monotonic(), parse_duration_s(timeout, what="--timeout")
     check_label(name, what="NEW_NAME")
@@ -163,6 +165,11 @@ def clone_vm(
             raise ConflictError(f"cannot clone {vm} while it is {changed['phase']}", hint=f"formation vm show {vm}")
     try:
         source = msgspec.convert(find_vm(cli, vm_id)["spec"], VmSpec)
+        if source.runs_in:
+            cli.out.warn(
+                f"{vm} runs in {source.runs_in}, so the clone gets its volumes, but not its changes to the image's files"
+            )
+            source = as_own_vm(source)
         overrides = {
             "name": name,
             "publish": tuple(msgspec.structs.replace(port, host_port=0) for port in source.publish),

@@ -152,8 +152,10 @@ def update_vm(
     trial_timeout_s = _trial_timeout_s(cli, revert_after, no_revert=no_revert) if is_restart else 0
     if is_restart:
         _warn_about_app(cli, vms[0])
-    if has_policy or copy_fields or only_on or anywhere or sleep_after_s is not None:
+    if has_policy or only_on or anywhere or sleep_after_s is not None:
         note_whole_vm(cli, vms[0])
+    if copy_fields and (app_vm := vms[0]["spec"].get("runs_in")):
+        cli.out.remark(f"{app_vm} copies and keeps as much as any of its services asks for. To change all, name that VM.")
 
     def update_one(one: ShownVm) -> int:
         from msgspec.structs import replace

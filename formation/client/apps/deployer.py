@@ -295,12 +295,12 @@ class Deployer:
         if vm is None or vm.record.vm_id != step.vm_id or vm.record.status.has is None:
             raise ConflictError(f"{step.name} has changed, or has not got its disks yet", hint="run the command again")
         with self.report.task("", f"took over the volumes of {step.name}"):
-            for name in sorted({volume.name for volume in vm.spec.volumes} - set(vm.spec.named_volumes)):
+            for name in sorted({volume.name for volume in vm.spec.volumes} - {*vm.spec.named_volumes, *step.duplicates}):
                 self.session.submit(VolumeKept(name=name), step.vm_id)
             if not vm.has_ended and vm.spec.desired is not Desired.STOPPED:
                 self._desire(vm, Desired.STOPPED)
                 yield from self._waiter.stopped(step.name)
-            self.session.submit(VmDeleted(), step.vm_id)
+            self.session.submit(VmDeleted(retains_disks=True) if step.duplicates else VmDeleted(), step.vm_id)
 
     def _take_point(self, step: steps.TakePoint) -> None:
         vm = self._waiter.vms.get(step.name)

@@ -25,13 +25,20 @@ def point_contents(
     """Decrypt a point's list of disks, and the configuration and secrets that its runner stored in it."""
     what = f"point {point['number']} of {backups['name']}"
     keyring = unseal(set_of(backups).sealed_keys, key, what=what)
-    permit = account.permit("backup.read", backups["set_id"])
-    root = b64decode(account.api.fetch(GET_POINT_ROOT, backups["set_id"], str(point["number"]), permit=permit)["root"])
+    root = read_root(account, backups, point)
     with invalid_content(what):
-        if object_id(root) != b64decode(point["root"]):
-            raise DecodeError("the root object does not match its hash")
         manifest = read_manifest(root, keyring)
         return manifest, decode_attachment(manifest.attachment)
+
+
+def read_root(account: Account, backups: ShownBackups, point: ShownPoint) -> bytes:
+    """Fetch and verify a point's root object."""
+    permit = account.permit("backup.read", backups["set_id"])
+    root = b64decode(account.api.fetch(GET_POINT_ROOT, backups["set_id"], str(point["number"]), permit=permit)["root"])
+    with invalid_content(f"point {point['number']} of {backups['name']}"):
+        if object_id(root) != b64decode(point["root"]):
+            raise DecodeError("the root object does not match its hash")
+    return root
 
 
 def unseal(sealed_keys: Sequence[SealedKeys], key: KeyPair, *, what: str) -> Keyring:

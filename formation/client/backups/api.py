@@ -304,23 +304,43 @@ class Backups:
         from formation.core.files.atomic_write import write_stream
 
         backups, found = self.point(vm, point)
-        file = self.read_point(backups, found, has_image=has_image, key=key, on_progress=on_progress)
+        file = self.read_point(backups, found, has_image=has_image, key=key, on_progress=on_progress, is_whole=False)
         pieces = (chunk for chunk, _ in file.read("exporting", on_progress or no_progress))
         size_bytes = write_stream(pieces, target) if isinstance(target, Path) else _write_all(pieces, target)
         return {"set_id": backups["set_id"], "vm": backups["name"], "point": found, "size_bytes": size_bytes}
 
     def read_point(
-        self, backups: ShownBackups, point: ShownPoint, *, has_image: bool, key: KeyPair | None, on_progress: OnProgress | None
+        self,
+        backups: ShownBackups,
+        point: ShownPoint,
+        *,
+        has_image: bool,
+        key: KeyPair | None,
+        on_progress: OnProgress | None,
+        is_whole: bool = True,
     ) -> VerifiedFile:
-        """Begin to download a point in the format of an exported file. Raises as `export` does."""
+        """Begin to download a point in the format of an exported file. Raises as `export` does.
+
+        Args:
+          is_whole: a container's point also has the other services of its app VM.
+        """
         from formation.client.backups.files import VerifiedFile
 
-        what = f"point {point['number']} of {backups['name']}"
-        chunks = self._begin_export(backups, point, {} if has_image else {"no_image": "1"}, on_progress)
-        file = VerifiedFile(chunks, key or self._find_signer().key, what=what)
-        if file.header.root != b64decode(point["root"]):
+        what, key = f"point {point['number']} of {backups['name']}", key or self._find_signer().key
+        flags = {"no_image": not has_image, "whole": is_whole and "app_vm" in backups}
+        chunks = self._begin_export(backups, point, {name: "1" for name, is_set in flags.items() if is_set}, on_progress)
+        file, wants_extract = VerifiedFile(chunks, key, what=what), "app_vm" in backups and not is_whole
+        if file.header.root == b64decode(point["root"]):
+            return file.extracted(key, image=point["image"]) if wants_extract else file
+        if not (wants_extract and self._is_extract(file, backups, point)):
             raise UnavailableError(f"the node sent another point than {what}", hint="export it through another node")
         return file
+
+    def _is_extract(self, file: VerifiedFile, backups: ShownBackups, point: ShownPoint) -> bool:
+        from formation.client.backup_sets.contents import read_root
+
+        root = read_root(Account(self._api, self._find_signer), backups, point)
+        return file.is_extract_of(root, name=file.header.name, image=point["image"])
 
     def import_file(
         self,
@@ -347,19 +367,20 @@ class Backups:
 
         signer = self._find_signer()
         file = VerifiedFile(read_chunks(source, what), key or signer.key, what=what)
+        if file.service is not None:
+            file = file.extracted(key or signer.key, image=file.service.spec.image)
         header, name = file.header, check_label(file.header.name if name is None else name, what="--name")
         sealed_keys = sealed_to(file.keyring, self.own_keys())
         set_id = import_set_id(signer.account_id, header.root)
         body = (chunk for chunk, _ in file.read("importing", on_progress or no_progress))
-        query = {} if header.name == file.attachment.spec.name or not file.attachment.spec.is_app_vm else {"of_service": "1"}
-        lines = start_job(self._api, IMPORT_POINT, set_id, body=body, permit=self._permit("backup.import", set_id), query=query)
+        lines = start_job(self._api, IMPORT_POINT, set_id, body=body, permit=self._permit("backup.import", set_id))
         event = BackupImported(
             name=name,
             sealed_keys=sealed_keys,
             root=header.root,
             taken_ms=header.taken_ms,
             size_bytes=file.manifest.size_bytes,
-            image=header.image if file.service is None else file.service.spec.image,
+            image=header.image,
             receipt=decode(b64decode(await_line(lines, "receipt", on_progress)["receipt"]), Receipt),
         )
         self._submit(event, set_id)

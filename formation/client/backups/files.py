@@ -15,6 +15,8 @@ from formation.backup.archive import ArchiveReader, Header, Kind, Record
 from formation.backup.attachment import Attachment, StoredContainer, decode_attachment
 from formation.backup.cipher import Cipher
 from formation.backup.ext4.check import replay_journal
+from formation.backup.extract import extract_file, extract_service
+from formation.backup.index import decrypt_root
 from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, seal_keyring
 from formation.backup.reader import PointManifest, read_manifest, restore_disk, verify_object
 from formation.backup.store import ObjectStore
@@ -87,6 +89,22 @@ class VerifiedFile:
     def service(self) -> StoredContainer | None:
         """The service under whose name a point of an app VM was exported. The file then has that service's image."""
         return self.attachment.container(self.header.name)
+
+    @property
+    def root_data(self) -> bytes:
+        """The root object."""
+        return self._start[1][1].data
+
+    def extracted(self, key: KeyPair, *, image: str) -> VerifiedFile:
+        """Return a file with only the service that the header names. Reading it reads this one."""
+        extract = extract_service(self.root_data, self.keyring, name=self.header.name, image=image)
+        records = (record for _, some in chain([self._start], self._rest) for record in some)
+        return VerifiedFile(extract_file(extract, self.header, records), key, what=self._what)
+
+    def is_extract_of(self, root_data: bytes, *, name: str, image: str) -> bool:
+        """Whether it is a service's part of this root. The ids may differ, because another zstd version may have written it."""
+        cipher, expected = Cipher(self.keyring), extract_service(root_data, self.keyring, name=name, image=image)
+        return decrypt_root(cipher, expected.root_data) == decrypt_root(cipher, self.root_data)
 
     def read(self, activity: str, on_progress: OnProgress) -> Iterator[tuple[bytes, list[Record]]]:
         """Yield the file in pieces, each with the records that it completes, after decrypting the objects among them."""

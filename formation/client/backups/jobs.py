@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from formation.api import Operation
@@ -18,16 +18,10 @@ Line = TypeVar("Line", bound=BackupProgress)
 
 
 def start_job(
-    api: Client,
-    operation: Operation[Line],
-    *arguments: str,
-    body: Iterable[bytes] = (),
-    permit: bytes,
-    query: Mapping[str, str] | None = None,
+    api: Client, operation: Operation[Line], *arguments: str, body: Iterable[bytes] = (), permit: bytes
 ) -> Iterator[Line]:
     """Yield the lines of a job, and raise an error line."""
-    lines = api.post_stream(path_of(operation, *arguments), query or {}, body, permit=permit)
-    return cast("Iterator[Line]", checked_lines(lines))
+    return cast("Iterator[Line]", checked_lines(api.post_stream(path_of(operation, *arguments), {}, body, permit=permit)))
 
 
 def checked_lines(lines: Iterator[dict[str, Any]]) -> Iterator[BackupProgress]:

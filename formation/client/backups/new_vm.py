@@ -28,8 +28,6 @@ from formation.core.share import lacking_share
 from formation.core.spec import Desired, PortMap, VmSpec, check_vm_spec
 from formation.core.spec.architectures import architecture_of
 
-TAKEN_OVER = "the app's next formation up takes over its volumes"
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Surroundings:
@@ -106,7 +104,7 @@ def plan_new_vm(
     if stored.app is not None:
         changes.append(f"it is not part of the app {stored.app.app}, and waits for no other VM")
         if name == stored.name and stored.named_volumes:
-            changes.append(TAKEN_OVER)
+            changes.append("the app's next formation up takes over its volumes")
     if stored.is_app_vm:
         changes.append("it has all volumes of the app VM, but runs none of its services; --service NAME restores one of them")
     if stored.scaling is not None:

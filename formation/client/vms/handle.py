@@ -306,7 +306,7 @@ class Vm(VmFacts):
         plan = plan_service_restore(self._cloud, record, source, key, to=node_id)
         for warning in plan.warnings():
             logging.getLogger("formation.client").warning("%s: %s", self.name, warning)
-        self._cloud.submit(prepare_service_restore(self._cloud, plan, key), self.id)
+        self._cloud.submit(prepare_service_restore(self._cloud, plan, source, key), self.id)
         return self._running()
 
     def _running(self) -> Vm:

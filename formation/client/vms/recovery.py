@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-
-from msgspec.structs import replace
 
 from formation.api.node import LIST_NODES
 from formation.api.vms import EXPLAIN_PLACEMENT, GET_VM, LIST_VMS, ShownVm
@@ -23,8 +22,8 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import VmRecoveredFromPoint
 from formation.core.model.copies import PointRef
-from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_unusable_disk
+from formation.core.spec.service_backups import restored_volumes
 
 
 def is_reachable(api: Client, vm: ShownVm) -> bool:
@@ -128,13 +127,14 @@ class ServiceRestore:
     """What the restore of a container would change."""
 
     vm: ShownVm
-    source: Source
     volumes: tuple[str, ...]
     others: tuple[ShownVm, ...]
-    """The other containers that mount one of `volumes`."""
+    """The other containers of its app VM."""
 
     def warnings(self) -> Iterator[str]:
         """Yield what its owner must know first."""
+        if not self.volumes:
+            yield "it has no volume to restore, so it only restarts; formation backup cp reads its other files"
         for name in sorted(named_volumes_of(self.vm).difference(self.volumes)):
             yield f"volume {name} is not restored from this point, and keeps its present data"
         for name in self.volumes:
@@ -142,8 +142,15 @@ class ServiceRestore:
                 yield f"volume {name} is also used by {', '.join(users)}, which will restart with the restored data"
 
 
+def restore_scope(api: Client, vm: ShownVm) -> ServiceRestore:
+    """Return the most that the restore of a container's point or snapshot changes."""
+    rows = (each for each in api.fetch(LIST_VMS) if each["vm_id"] != vm["vm_id"])
+    others = tuple(each for each in rows if each["spec"].get("runs_in_id") == vm["spec"]["runs_in_id"])
+    return ServiceRestore(vm=vm, volumes=tuple(sorted(restored_volumes(spec_of(vm), map(spec_of, others)))), others=others)
+
+
 def plan_service_restore(account: Account, vm: ShownVm, source: Source, key: KeyPair, *, to: str = "") -> ServiceRestore:
-    """Plan the restore, or raise `ConflictError`. A volume that the service only reads, and another one writes, is left out."""
+    """Plan the restore, or raise `ConflictError`."""
     from formation.client.backup_sets.contents import point_contents
 
     name, app_vm, number = vm["spec"]["name"], vm["spec"]["runs_in"], source[1]["number"]
@@ -159,25 +166,18 @@ def plan_service_restore(account: Account, vm: ShownVm, source: Source, key: Key
         )
     # This also proves, before anything stops, that the key opens the point.
     manifest, _ = point_contents(account, *source, key)
-    rows = (each for each in account.api.fetch(LIST_VMS) if each["vm_id"] != vm["vm_id"])
-    siblings = [each for each in rows if each["spec"].get("runs_in_id") == vm["spec"]["runs_in_id"]]
-    foreign = {volume for each in siblings for volume in _written_volumes(each)} - _written_volumes(vm)
-    if not (volumes := (named_volumes_of(vm) - foreign).intersection(dict(manifest.disks))):
+    scope = restore_scope(account.api, vm)
+    volumes = tuple(name for name in scope.volumes if name in dict(manifest.disks))
+    if scope.volumes and not volumes:
         raise ConflictError(
             f"point {number} has no volume that {name} writes to; nothing was changed",
             hint=f"get its files with formation backup cp, or restore all services: formation backup restore {app_vm} {number}",
         )
-    others = tuple(each for each in siblings if volumes & named_volumes_of(each))
-    return ServiceRestore(vm=vm, source=source, volumes=tuple(sorted(volumes)), others=others)
+    return dataclasses.replace(scope, volumes=volumes)
 
 
-def prepare_service_restore(account: Account, plan: ServiceRestore, key: KeyPair) -> VmRecoveredFromPoint:
+def prepare_service_restore(account: Account, plan: ServiceRestore, source: Source, key: KeyPair) -> VmRecoveredFromPoint:
     """Give the container's node the keys, and return the event that replaces the volumes. Their present files are retained."""
-    (backups, point), node_id = plan.source, node_id_of(plan.vm)
+    (backups, point), node_id = source, node_id_of(plan.vm)
     send_keys(account.api, set_of(backups), node_id, key)
     return VmRecoveredFromPoint(node_id=node_id, point=PointRef(stored_id(backups), point["number"]), only_volumes=plan.volumes)
-
-
-def _written_volumes(vm: ShownVm) -> set[str]:
-    guest = spec_of(vm).guest or GuestOptions()
-    return {mount.volume for mount in guest.shared if replace(guest, shared=(mount,)).writes_to_shared}

@@ -47,6 +47,7 @@ from formation.core.event.copies import (
     PointRemoved,
     PointsHeld,
     PointsLost,
+    SnapshotSaved,
 )
 from formation.core.event.invitation import InvitationIssued, InvitationRedeemed, InvitationRevoked
 from formation.core.event.jobs import JOB_EVENT_TYPES
@@ -225,6 +226,7 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     PointRemoved,
     PointsHeld,
     PointsLost,
+    SnapshotSaved,
     VmRedefined,
     VmTrialRequested,
     VmTrialEnded,

@@ -129,6 +129,16 @@ class PointRecorded(BackupEvent, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, disks=first, further_disks=further or msgspec.UNSET)
 
 
+class SnapshotSaved(BackupEvent, frozen=True, kw_only=True):
+    """The runner of an app VM records the point that is a container's snapshot. The object is the container."""
+
+    verb, writer, since = "snapshot.saved", Writer.NODE, "0.4.0"
+
+    revision: _Amount
+    """That of the `SnapshotWish`."""
+    number: _Number
+
+
 class CopyReported(HolderEvent, frozen=True, kw_only=True):
     """The runner reports that copies are late or in progress, or that they no longer are. The phase is unchanged."""
 

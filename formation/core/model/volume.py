@@ -64,6 +64,8 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """See `VolumeSpec`."""
     architecture: str | msgspec.UnsetType = msgspec.UNSET
     """That of the VM that wrote its data. Absent: amd64. It binds the next VM unless `is_given_up`."""
+    is_returning: bool | msgspec.UnsetType = msgspec.UNSET
+    """Its app VM is to take it from `point`. Any node can do that, so `node_id` does not prevent a failover."""
 
     @property
     def release(self) -> Release | None:

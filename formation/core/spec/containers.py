@@ -13,7 +13,7 @@ from formation.core.spec.definition import without_history
 from formation.core.spec.records import VmRecord, VmSpec
 
 _NOT_IN_CONTAINER = (
-    *("is_app_vm", "volumes", "copies", "snapshots", "source", "from_point", "failover_s", "sleep_after_s"),
+    *("is_app_vm", "volumes", "copies", "source", "from_point", "failover_s", "sleep_after_s"),
     *("gpus", "cpu_pin", "other_images"),
 )
 _NOT_IN_APP_VM = ("job", "scaling", "other_images", "publish", "local_ports")
@@ -51,18 +51,18 @@ def mounted_volumes(spec: VmSpec) -> frozenset[str]:
 
 
 def check_may_clone(spec: VmSpec) -> None:
-    """Raise `ConflictError` for a container or an app VM, whose snapshots contain several services."""
-    if spec.runs_in or spec.is_app_vm:
+    """Raise `ConflictError` for an app VM, whose snapshots contain several services."""
+    if spec.is_app_vm:
         raise ConflictError(
-            f"cannot clone {spec.name}: the disks of {spec.runs_in or spec.name} belong to all of its services",
-            hint="deploy a second app with formation up -p NAME, and copy data with formation volume export and import",
+            f"cannot clone {spec.name}: its disks belong to all of its services",
+            hint="clone one of the services, or deploy a second app with formation up -p NAME",
         )
 
 
 def as_own_vm(spec: VmSpec) -> VmSpec:
     """Return a container's spec as that of a VM. Its mounts stay, so that it does not start without its data."""
     guest = spec.guest and replace(spec.guest, container=UNSET)
-    return replace(without_history(spec), runs_in=UNSET, runs_in_id=UNSET, guest=guest, restore="")
+    return replace(without_history(spec), runs_in=UNSET, runs_in_id=UNSET, guest=guest, restore="", snapshots=())
 
 
 def check_containment(spec: VmSpec) -> None:

@@ -172,6 +172,14 @@ class VolumeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Whether it grows as it fills, and counts by its data. `size_gib` is then only a minimum. Absent: no."""
 
 
+class SnapshotPoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The point of an app VM that is a snapshot of one of its containers. See `Point`."""
+
+    number: int
+    taken_ms: int
+    size_bytes: int
+
+
 class SnapshotWish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A snapshot that the owner has requested."""
 
@@ -179,6 +187,8 @@ class SnapshotWish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """A DNS label, unique within the VM."""
     revision: int
     """The spec revision that requested it. The snapshot is taken once, at that revision, and is not retaken if lost."""
+    saved: SnapshotPoint | msgspec.UnsetType = msgspec.UNSET
+    """Present once a container's snapshot has been taken."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

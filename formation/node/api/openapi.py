@@ -45,7 +45,7 @@ PARAMETERS: dict[str, tuple[Any, str]] = {
     "max_age_ms": (_Count, "Maximum age of the proof; 0 accepts any age."),
     "name": (str, "Image name (a DNS label), or the full name in a DNS query."),
     "no_image": (Flag, "Omit the VM's image."),
-    "of_service": (Flag, "The file has the image of one service of an app VM."),
+    "whole": (Flag, "Include the other services of the app VM."),
     "node": (str, "Node id, name or unique prefix."),
     "object": (str, "Id of the object that the event concerns."),
     "offset": (Annotated[int, msgspec.Meta(ge=0)], "Position in the output, in bytes."),

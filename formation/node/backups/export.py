@@ -15,10 +15,12 @@ import trio
 
 from formation.api.backups import BackupProgress, PointRoot, TakenPointLine
 from formation.backup.archive import IMAGE_PIECE_SIZE_MAX_BYTES, MEDIA_TYPE, ArchiveWriter, Header, Kind, TreeOrder
+from formation.backup.extract import Extract
 from formation.core.errors import ConflictError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.copies import BackupSet, Point
 from formation.node.backups.access import readable_point
+from formation.node.backups.extracts import Extracts, needs_extracts
 from formation.node.backups.peer_jobs import with_heartbeat
 from formation.node.http.route import Job, RouteRequest, RouteResponse, SendBytes, SendLine, StreamedResponse, stream_job
 from formation.node.queries.local import LocalNode
@@ -39,7 +41,8 @@ REFETCH_COUNT_MAX = 64
 class PointExports:
     """Handlers for the routes that read a point."""
 
-    def __init__(self, local: LocalNode, copies: Copies, pack: PackService) -> None:
+    def __init__(self, local: LocalNode, copies: Copies, pack: PackService, extracts: Extracts) -> None:
+        self._extracts = extracts
         self._local = local
         self._copies = copies
         self._pack = pack
@@ -54,6 +57,8 @@ class PointExports:
           UnavailableError: no holder of the point is reachable.
         """
         backups, point = readable_point(self._local, request)
+        if needs_extracts(request) and (extract := await self._extracts.find(request.path["id"], point)):
+            return {"root": b64encode(extract.root_data).decode()}
         async with self._copies.stores.pin(backups.set_id, point.root):
             read = partial(trio.to_thread.run_sync, self._copies.stores.open(backups.set_id).get, point.root)
             try:
@@ -66,7 +71,8 @@ class PointExports:
     async def get_point_export(self, request: RouteRequest) -> RouteResponse:
         """Export a point: JSON lines with progress, then a line with `result`, then the file. Requires a `backup.read` permit.
 
-        With `no_image=1` the file omits the image. For a container's id, it has that service's name and image.
+        With `no_image=1` the file omits the image. For a container's id, it has that service's name and image. If this node
+        has the keys, it also has only that service's volumes and secrets, unless `whole=1`.
 
         Raises:
           NotFoundError: there is no such set or point.
@@ -76,7 +82,7 @@ class PointExports:
         fetch = partial(self._fetch, backups, point, request.permit)
         service = self._local.state.view.service_backups(request.path["id"])
         saved = None if service is None else service.in_point(point.number)
-        # The header keeps the app VM's digest, which every client compares with the point's content.
+        extract = None if request.has_flag("whole") else await self._extracts.find(request.path["id"], point)
         name, image = (backups.name, point.image) if saved is None else (saved.name, saved.image)
 
         async def run(send: SendBytes) -> None:
@@ -101,7 +107,9 @@ class PointExports:
             async with self._exports, self._copies.stores.pin(backups.set_id, point.root):
                 await stream_job(Job(prepare), send_line)
                 if prepared:
-                    await self._send_file(backups, point, prepared[0], send_in_time, name=name, refetch=partial(fetch, {}))
+                    await self._send_file(
+                        backups, point, prepared[0], send_in_time, name=name, extract=extract, refetch=partial(fetch, {})
+                    )
 
         if not self._exports.available_tokens:
             raise UnavailableError(f"this node is already exporting {EXPORT_COUNT_MAX} backups", hint="try again later")
@@ -135,9 +143,9 @@ class PointExports:
         send: SendBytes,
         *,
         name: str,
+        extract: Extract | None,
         refetch: Callable[[], Awaitable[None]],
     ) -> None:
-        writer, order, store = ArchiveWriter(), TreeOrder(point.root), self._copies.stores.open(backups.set_id)
         header = Header(
             name=name,
             sealed_keys=backups.sealed_keys,
@@ -147,11 +155,13 @@ class PointExports:
             image=point.image,
             image_size_bytes=0 if bundle is None else bundle.tar_size_bytes,
         )
+        header = header if extract is None else extract.header_from(header)
+        writer, order, store = ArchiveWriter(), TreeOrder(header.root), self._copies.stores.open(backups.set_id)
         batch = bytearray(writer.begin(header))
 
         def read_batch() -> None:
             while (next_id := order.next_id) is not None and len(batch) < BATCH_SIZE_BYTES:
-                data = store.get(next_id)
+                data = extract.root_data if extract and next_id == header.root else store.get(next_id)
                 order.advance(data)
                 batch.extend(writer.record(Kind.OBJECT, data))
 

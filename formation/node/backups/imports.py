@@ -60,7 +60,6 @@ class PointImports:
         Requires a `backup.import` permit.
 
         A line has the `receipt` for the intent `backup.imported`. The response ends when that intent is final.
-        `of_service=1` says that the file has the image of one of an app VM's services, which its header does not name.
 
         Raises:
           DeniedError: the permit is missing, or the account may not store data on this node.
@@ -78,7 +77,7 @@ class PointImports:
             self._check_free(set_id)
             self._running.add(set_id)
             try:
-                await self._import(set_id, owner.account_id, request.chunks, send, is_of_service=request.has_flag("of_service"))
+                await self._import(set_id, owner.account_id, request.chunks, send)
             finally:
                 self._running.discard(set_id)
 
@@ -92,9 +91,7 @@ class PointImports:
         if len(self._running) >= IMPORT_COUNT_MAX:
             raise UnavailableError(f"this node is already importing {IMPORT_COUNT_MAX} backups", hint="try again later")
 
-    async def _import(
-        self, set_id: str, owner: str, chunks: AsyncIterator[bytes], send: SendLine[BackupTransferLine], *, is_of_service: bool
-    ) -> None:
+    async def _import(self, set_id: str, owner: str, chunks: AsyncIterator[bytes], send: SendLine[BackupTransferLine]) -> None:
         reader, records = ArchiveReader(what="the uploaded file"), list[Record]()
         while not records:
             records = reader.feed(await _next_chunk(chunks, reader))
@@ -115,8 +112,7 @@ class PointImports:
                     await trio.to_thread.run_sync(keep, records)
                     while chunk := await _next_chunk(chunks, reader):
                         await trio.to_thread.run_sync(lambda data: keep(reader.feed(data)), chunk)
-                    finish = partial(self._finish, store, header, scratch, is_of_service=is_of_service)
-                    await with_heartbeat(finish, lambda: send({"activity": "storing"}))
+                    await with_heartbeat(partial(self._finish, store, header, scratch), lambda: send({"activity": "storing"}))
                 is_signed = True
                 await self.await_record(set_id, header.root, send)
         finally:
@@ -138,17 +134,16 @@ class PointImports:
             while not is_recorded():  # noqa: ASYNC110 - short and rare
                 await trio.sleep(POLL_S)
 
-    async def _finish(self, store: ObjectStore, header: Header, scratch: Path, *, is_of_service: bool) -> None:
+    async def _finish(self, store: ObjectStore, header: Header, scratch: Path) -> None:
         await trio.to_thread.run_sync(store.sync)
         if header.image_size_bytes:
-            await self.add_image("" if is_of_service else header.image, scratch / _IMAGE_FILE)
+            await self.add_image(header.image, scratch / _IMAGE_FILE)
 
     async def add_image(self, digest: str, layout: Path) -> None:
-        """Import a backup's image unless this node has it, and register it in the cluster. An empty digest accepts any."""
-        if not digest or not self._pack.has_image(digest):
+        """Import a backup's image unless this node has it, and register it in the cluster."""
+        if not self._pack.has_image(digest):
             reference = parse_base(f"oci:./{layout.name}")
             image = await self._pack.import_image(reference, context_dir=layout.parent, progress=lambda _: None)
-            digest = digest or image.digest
             if image.digest != digest:
                 with contextlib.suppress(ConflictError):
                     if self._local.state.view.image(image.digest) is None:

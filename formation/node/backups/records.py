@@ -11,7 +11,9 @@ from formation.api.backups import GET_BACKUPS, LIST_BACKUPS, ShownBackups, Shown
 from formation.api.records import PointJson
 from formation.core.ids import NodeId
 from formation.core.model.copies import VOLUME_HISTORY, BackupSet, Point, PointRef
+from formation.core.spec.service_backups import saved_snapshots, snapshot_point
 from formation.node.backups.access import find_set
+from formation.node.backups.extracts import Extracts, needs_extracts
 from formation.node.backups.service_records import services_in, shown_service
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
@@ -22,8 +24,8 @@ from formation.state.machine.copies.retention import kept_reasons
 class BackupRecords:
     """Handlers for the routes that list backups."""
 
-    def __init__(self, local: LocalNode) -> None:
-        self._local = local
+    def __init__(self, local: LocalNode, extracts: Extracts) -> None:
+        self._local, self._extracts = local, extracts
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -32,12 +34,14 @@ class BackupRecords:
             json_route(GET_BACKUPS, self.get_backup_set),
         )
 
-    async def get_backups(self, _: RouteRequest) -> list[ShownBackups]:
+    async def get_backups(self, request: RouteRequest) -> list[ShownBackups]:
         """List the backup sets of all accounts, including those of deleted VMs, of containers and of imported files."""
         used, view, rows = self._used(), self._local.state.view, []
         for backups in view.backup_sets():
             shown = self._shown(backups, used)
             rows += [shown, *(shown_service(view, service, shown) for service in services_in(view, backups))]
+        if needs_extracts(request):
+            await self._extracts.put_into(rows)
         return sorted(rows, key=lambda row: row["set_id"])
 
     async def get_backup_set(self, request: RouteRequest) -> ShownBackups:
@@ -48,7 +52,10 @@ class BackupRecords:
         """
         view, set_id = self._local.state.view, request.path["id"]
         shown, service = self._shown(find_set(self._local, set_id), self._used()), view.service_backups(set_id)
-        return shown if service is None else shown_service(view, service, shown)
+        shown = shown if service is None else shown_service(view, service, shown)
+        if needs_extracts(request):
+            await self._extracts.put_into([shown])
+        return shown
 
     def _used(self) -> Mapping[PointRef, list[str]]:
         """Return the reasons to keep each point that lie outside its own set."""
@@ -60,6 +67,9 @@ class BackupRecords:
             if backups.head not in (None, PointRef(backups.set_id, backups.last_number)) and not backups.deleted_ms:
                 assert backups.head is not None
                 used[backups.head].append(f"start of {backups.name}")
+        for spec in (vm.spec for vm in view.vms()):
+            for snapshot in saved_snapshots(spec):
+                used[snapshot_point(spec, snapshot.name)].append(f"snapshot {snapshot.name} of {spec.name}")
         return used
 
     def _shown(self, backups: BackupSet, used: Mapping[PointRef, list[str]]) -> ShownBackups:

@@ -15,6 +15,7 @@ from formation.core.spec.containers import without_containers
 from formation.node.backups.access import is_read_permitted
 from formation.node.backups.create import PointRequests
 from formation.node.backups.export import PointExports
+from formation.node.backups.extracts import Extracts
 from formation.node.backups.imports import PointImports
 from formation.node.backups.keys_api import BackupKeysApi
 from formation.node.backups.records import BackupRecords
@@ -72,7 +73,8 @@ def copies_feature(
     local: LocalNode, copies: Copies, disk_sets: DiskSets, pack: PackService, imports: PointImports, vm_views: VmViews
 ) -> Feature:
     """Declare the feature."""
-    requests, exports = PointRequests(local, copies, disk_sets), PointExports(local, copies, pack)
+    extracts = Extracts(local, copies)
+    requests, exports = PointRequests(local, copies, disk_sets), PointExports(local, copies, pack, extracts)
     requests.serve()
     copies.transfer.allow_readers(partial(is_read_permitted, local))
     export_path = "/v1/backups/{id}/points/{number}/export"
@@ -80,11 +82,13 @@ def copies_feature(
         name="copies",
         tasks=[Task("copies", copies.run)],
         routes=[
-            *BackupRecords(local).routes(),
+            *BackupRecords(local, extracts).routes(),
             *requests.routes(),
             json_route(GET_POINT_ROOT, exports.get_point_root, into_guest=True),
-            ApiRoute("GET", export_path, exports.get_point_export, query=("no_image",), answer=MEDIA_TYPE, into_guest=True),
-            job_route(IMPORT_POINT, imports.post_import, takes_stream=True, body=MEDIA_TYPE, query=("of_service",)),
+            ApiRoute(
+                "GET", export_path, exports.get_point_export, query=("no_image", "whole"), answer=MEDIA_TYPE, into_guest=True
+            ),
+            job_route(IMPORT_POINT, imports.post_import, takes_stream=True, body=MEDIA_TYPE),
             *BackupKeysApi(local, copies).routes(),
         ],
         problems=[partial(damage_problems, local, copies)],

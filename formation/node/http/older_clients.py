@@ -45,6 +45,8 @@ def _without(value: Any, is_later: Callable[[Mapping[str, Any], str], bool]) -> 
 def _is_after_0_3(record: Mapping[str, Any], name: str) -> bool:
     if name == "required_vm":
         return isinstance(record.get("may_start_first"), bool)
+    if name == "saved":
+        return isinstance(record.get("revision"), int)
     if name == "container":
         return "service_restart" in record and isinstance(record[name], Mapping)
     return name in ("is_app_vm", "runs_in", "runs_in_id") and _is_spec(record)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from formation.core.app import release_in_use
 from formation.core.errors import ConflictError, NotFoundError
-from formation.core.event import Event, ValuePut, VmRecovered, VmRecoveredFromPoint, VmSubmitted
+from formation.core.event import Event, VmRecovered, VmRecoveredFromPoint, VmSubmitted
 from formation.core.event.volumes import VolumeRecovered, VolumesRestored
-from formation.core.model.activity import restore_key
 from formation.core.model.copies import PointRef
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.spec import VmSpec
 from formation.core.spec.architectures import architecture_of, architectures_of, images_of, why_cannot_run
 from formation.node.queries.local import LocalNode
@@ -85,18 +84,12 @@ def check_service_recovery(local: LocalNode, event: Event, object_id: str) -> No
     """
     view = local.state.view
     match event:
-        case VmSubmitted(from_point=PointRef() as point) if (service := view.service_backups(point.set_id)) is not None:
-            raise ConflictError(
-                f"this client cannot make a VM from a point of {service.name}, which ran in {service.backups.name}",
-                hint="use a client from version 0.4.0 on, or formation app restore",
-            )
-        case ValuePut() if restore_key("") in object_id and b'"writer"' not in event.value:
-            # This is the first step of its `app restore`, whose release would be rejected only after the app has been removed.
-            owner, _, name = object_id.partition(f"/{restore_key('')}")
-            if (app := view.app(owner, name)) and any(each.spec.is_app_vm for each in release_in_use(app.releases).services):
+        case VmSubmitted(from_point=PointRef() as point) if not event.is_app_vm and (source := view.backup_set(point.set_id)):
+            # This node could not show it the service's part of the point.
+            if source.containers and any(each.path.startswith(f"{EXPORTS_DIRECTORY}/") for each in event.volumes):
                 raise ConflictError(
-                    f"this client cannot restore {name}, whose services share a VM; nothing was changed",
-                    hint="use a client from version 0.4.0 on",
+                    f"this client cannot tell the services in point {point.number} of {source.name} apart",
+                    hint="name one service on the node that runs the app, or use a client from version 0.4.0 on",
                 )
         case VmRecovered() | VmRecoveredFromPoint() if (vm := view.vm(object_id)) and vm.spec.runs_in and vm.placement:
             node_id = vm.placement.node_id

@@ -6,12 +6,13 @@ import msgspec
 from msgspec.structs import replace
 
 from formation.api.vms import AppVm
+from formation.core.model.copies import CopyPolicy
 from formation.core.model.workload.reasons import WAITING_PREFIX, Reason, parse_reason
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, VolumeSpec
 
 _ENDED = (VmPhase.STOPPED, VmPhase.FAILED)
 # A client checks a spec before it updates it, and a job cannot have every policy.
-_JOB_FIELDS = ("snapshots", "recovery", "copies", "failover_s")
+_JOB_FIELDS = ("recovery", "copies", "failover_s")
 _SERVICE_FIELDS = (*_JOB_FIELDS, "when_cut_off", "next_failover", "sleep_after_s")
 
 
@@ -34,12 +35,13 @@ def inherited_phase(container: VmRecord, app_vm: VmRecord, phase: VmPhase, reaso
     return VmPhase.BOOTING, f"{WAITING_PREFIX}{name} to start{cause}"
 
 
-def describe_app_vm(container: VmRecord, app_vm: VmRecord) -> AppVm:
+def describe_app_vm(container: VmRecord, app_vm: VmRecord, own_policy: CopyPolicy | None) -> AppVm:
     """Return the fields that a container would have if it were a VM."""
     volumes = _mounted(container.spec, app_vm.spec)
     spec = {name: getattr(app_vm.spec, name) for name in (_JOB_FIELDS if container.spec.job else _SERVICE_FIELDS)}
     spec |= {"volumes": volumes, "named_volumes": [each.name for each in volumes if each.name in app_vm.spec.named_volumes]}
-    status = {name: getattr(app_vm.status, name) for name in ("snapshots", "unkept", "copy")}
+    spec["copies"] = own_policy or app_vm.spec.copies
+    status: dict[str, object] = {"copy": app_vm.status.copy}
     if app_vm.status.rest and not container.status.rest:
         status["rest"] = f"{app_vm.status.rest} (in {app_vm.spec.name})"
     if app_vm.status.revision < app_vm.spec.revision:

@@ -140,7 +140,7 @@ class VmViews:
         shown["kernel"], shown["next_kernel"] = msgspec.to_builtins(self.uses.kernels_of(enclosing))
         shown["warnings"] = [{"text": one.text, "hint": one.hint} for one in self.full_disks(record)]
         if enclosing is not record:
-            shown["app_vm"] = describe_app_vm(record, enclosing)
+            shown["app_vm"] = describe_app_vm(record, enclosing, self.local.state.view.own_copy_policy(record))
             # The restart of a container brings no other kernel.
             shown["next_kernel"] = None
         return shown

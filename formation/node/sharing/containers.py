@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from formation.core.errors import ConflictError, DeniedError
-from formation.core.event import Event, RecordKind, VmCopiesSet, VmDesired
+from formation.core.event import RecordKind, VmDesired
 from formation.core.event.apps import ReleaseContent
 from formation.core.grants import Role
-from formation.core.model.copies import CopyPolicy
 from formation.core.spec import Desired, VmRecord, VmSpec
-from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.service_backups import snapshot_point
 from formation.node.queries.local import LocalNode
 from formation.releases import Capability
 from formation.state.machine.specs.membership import void_container
@@ -32,33 +31,25 @@ def check_may_operate_app_vm(local: LocalNode, vm: VmRecord, account_id: str, *,
 
 
 def check_app_vm_follows(local: LocalNode, vm: VmRecord, event: VmDesired, account_id: str) -> None:
-    """Reject the start of a container that would wait for its app VM in vain."""
+    """Reject the start of a container that would wait for its app VM in vain, or whose snapshot cannot be restored."""
     if not vm.spec.runs_in or event.desired is not Desired.RUNNING or event.generation <= vm.spec.generation:
         return
-    if event.restore or local.state.replica.state.forwarding.starts_others(vm.vm_id):
-        check_may_operate_app_vm(local, vm, account_id, action="restore it" if event.restore else "start it")
+    if local.state.replica.state.forwarding.starts_others(vm.vm_id):
+        check_may_operate_app_vm(local, vm, account_id, action="start it")
+    if event.restore:
+        _check_snapshot_restore(local, vm, event.restore)
 
 
-def check_keeps_others_data(local: LocalNode, event: Event, vm_id: str) -> None:
-    """Reject a request that names one container, but would cost other services data."""
-    if (vm := local.state.view.vm(vm_id)) is None or not vm.spec.runs_in:
-        return
-    app_vm = local.enclosing_vm(vm).spec
-    if isinstance(event, VmDesired) and event.restore:
-        loss = "the newer data"
-    elif isinstance(event, VmCopiesSet) and app_vm.copies and _keeps_less(event.policy, before=app_vm.copies):
-        loss = "copies or backups"
-    else:
-        return
-    if others := {each.name for each in app_vm.volumes} - mounted_volumes(vm.spec):
+def _check_snapshot_restore(local: LocalNode, vm: VmRecord, name: str) -> None:
+    state, ref = local.state.replica.state, snapshot_point(vm.spec, name)
+    state.volume_rules.check(state.forwarding.snapshot_restore(vm.vm_id, name), ref.set_id, vm.owner)
+    backups = local.state.view.backup_set(ref.set_id)
+    point = None if backups is None else backups.point(ref.number)
+    if point is None or not any(each == local.node_id or local.is_live_member(each) for each in point.holders):
         raise ConflictError(
-            f"{vm.spec.name} runs in {app_vm.name}, so this would also discard {loss} of volume {min(others)}",
-            hint=f"if you mean that, run the command for {app_vm.name}",
+            f"no reachable node holds snapshot {name}, which is point {ref.number}; nothing was changed",
+            hint=f"start one of its holders: formation backup list {vm.spec.name}",
         )
-
-
-def _keeps_less(policy: CopyPolicy, *, before: CopyPolicy) -> bool:
-    return policy.count < before.count or policy.hourly < before.hourly or policy.daily < before.daily
 
 
 def check_new_member(local: LocalNode, spec: VmSpec, owner: str) -> None:

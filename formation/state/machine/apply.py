@@ -246,7 +246,7 @@ class State:
             self.features.has,
         )
         self.forwarding = Forwarding(self.objects, self.membership, self._vms, self.void_reason)
-        self.translation = Translation(self.objects, self.features.has)
+        self.translation = Translation(self.objects, self.features.has, self.copy_rules.stored_point)
         self.volume_rules = VolumeRules(
             self.volumes,
             self.objects,
@@ -271,7 +271,7 @@ class State:
             in_use=lambda: nodes_in_use(self.objects, self.backups.all(), self.volumes.records.values()),
         )
         self.copy_rules.on_repeat = self.volume_rules.follow_repeat
-        self.backups.pins.append(self.volume_rules.pinned)
+        self.backups.pins += [self.volume_rules.pinned, self.copy_rules.snapshot_numbers]
         self.copy_rules.on_point, self._vms.void_volumes = self.volume_rules.follow_point, self.volume_rules.void_holder
         self._vms.return_volumes = self.volume_rules.return_to_point
         # Queries that callers make directly on the state.
@@ -462,7 +462,10 @@ class State:
             return self.forwarding.apply(op, partial(self._apply_ordered, fence=(self.height, index)))
         if op.is_ordered:
             return self._apply_ordered(op, (self.height, index))
-        return self._join(op)
+        void = self._join(op)
+        if not void and isinstance(event, VmDesired):
+            self.forwarding.follow_restore(op, event, partial(self._apply_ordered, fence=(self.height, index)))
+        return void
 
     def _join(self, op: ValidatedOp) -> str:
         event = op.event

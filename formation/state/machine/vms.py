@@ -17,6 +17,7 @@ from formation.core.event import (
     RecordKind,
     VmChange,
     VmClaimed,
+    VmCopiesSet,
     VmFailoverConfirmed,
     VmRecovered,
     VmRecoveredFromPoint,
@@ -49,6 +50,7 @@ from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
 from formation.state.machine.addresses import Addresses
 from formation.state.machine.claims import SPACES, Claims, Lease
+from formation.state.machine.containers.copy_policies import store_policies
 from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
@@ -238,7 +240,7 @@ class VmRules:
         if event.point.set_id != op.object_id and op.account != cell.owner:
             return "only the owner can restore a vm from another vm's backup"
         void = self.copies.sets.void_source(event.point, owner=cell.owner, only_on=read_spec(cell.fields[""]).only_on)
-        if void or not event.only_volumes:
+        if void or event.only_volumes is msgspec.UNSET:
             return void or self.recover(op, VmRecovered(node_id=event.node_id), fence, head=event.point)
         self.return_volumes(op, event.only_volumes, event.point)
         self.copies.follow_return(op.object_id, event.only_volumes, revision=read_spec(cell.fields[""]).revision)
@@ -303,6 +305,8 @@ class VmRules:
             return void
         cell.charged += growth
         write_spec(own, before, after, op.stamp)
+        if isinstance(event, VmCopiesSet):
+            store_policies(cell, {}, op.stamp)
         if is_restricted:
             # Also stamp a restriction that is unchanged, so that it supersedes older requests.
             own.replace("only_on", after.only_on, op.stamp)

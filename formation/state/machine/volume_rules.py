@@ -182,7 +182,7 @@ class VolumeRules:
             )
         elif isinstance(event, VmRecovered | VmRecoveredFromPoint) and event.node_id:
             for volume in volumes:
-                if volume.vm_id == vm_id and not volume.taken_ms:
+                if volume.vm_id == vm_id and not (volume.taken_ms or volume.is_returning):
                     self._check_same_node(volume, spec, event.node_id)
 
     def _check_attachments(self, spec: VmSpec, names: Collection[str], *, owner: str, vm_node: str) -> None:
@@ -288,7 +288,7 @@ class VolumeRules:
         """Return why a VM's volumes keep this node from getting its placement; empty if they do not."""
         for volume in self.volumes.of_vm(vm_id):
             release, is_waiting = volume.release, volume.vm_id == vm_id and not volume.taken_ms
-            if is_waiting and volume.node_id not in ("", node_id):
+            if is_waiting and volume.node_id not in ("", node_id) and (is_transfer or not volume.is_returning):
                 return f"volume {volume.name} is on {self._node_name(volume.node_id)}"
             # A migrated guest could keep writing to a volume that it has not released.
             if release is not None and (is_waiting or (is_transfer and release.vm_id == vm_id)):
@@ -356,7 +356,7 @@ class VolumeRules:
             # No file has this id, so the node uses the point.
             disk_id = release_disk_id(f"{volume.volume_id}/point", op.stamp)
             place = {"vm_id": op.object_id, "node_id": _node_of(cell, spec), "disk_id": disk_id}
-            self.volumes.put(replace(volume, **place, point=point, used_mib=0, written_ms=0))
+            self.volumes.put(replace(volume, **place, is_returning=True, point=point, used_mib=0, written_ms=0))
         write_spec(cell.fields[""], spec, replace(spec, revision=spec.revision + 1), op.stamp)
         self.objects.touch(VM, op.object_id, cell)
 
@@ -414,7 +414,8 @@ class VolumeRules:
                 return "the volume has changed"
             if void := self.void_holder(op.object_id, op.node_id):
                 return void
-            self.volumes.put(replace(volume, taken_ms=event.taken_ms, node_id=op.node_id, architecture=found[1].architecture))
+            taken = replace(volume, taken_ms=event.taken_ms, node_id=op.node_id, is_returning=msgspec.UNSET)
+            self.volumes.put(replace(taken, architecture=found[1].architecture))
         else:
             release = next((one for one in volume.releases if (one.node_id, one.disk_id) == (op.node_id, event.disk_id)), None)
             if release is None:
@@ -483,7 +484,7 @@ class VolumeRules:
             self.volumes.put(replace(volume, point=after))
 
     def _detach(self, op: ValidatedOp, volume: VolumeRecord, cell: ObjectState, spec: VmSpec) -> None:
-        detached = replace(volume, vm_id="", taken_ms=0)
+        detached = replace(volume, vm_id="", taken_ms=0, is_returning=msgspec.UNSET)
         if volume.taken_ms:
             self.on_detach(op.object_id, volume.volume_id)
         if not volume.taken_ms or (cell.placed is None and spec.recovery is None):
@@ -559,7 +560,7 @@ def _node_of(cell: ObjectState, spec: VmSpec) -> str:
 
 def _check_return(names: Collection[str], node_id: str, cell: ObjectState, spec: VmSpec) -> None:
     hint = f"restore all of its disks: formation backup restore {spec.name}"
-    if not spec.is_app_vm or not names or cell.placed is None or node_id not in ("", cell.placed[0]):
+    if not spec.is_app_vm or cell.placed is None or node_id not in ("", cell.placed[0]):
         raise ConflictError("single volumes can only be restored in an app VM, on its present node", hint=hint)
     if others := set(names).difference(spec.named_volumes):
         raise ConflictError(

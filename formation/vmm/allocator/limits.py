@@ -49,7 +49,9 @@ def usage_of(resources: Resources, *, snapshot_mib: int = 0) -> Usage:
 
 
 def snapshot_mib_of(vm: VmRecord) -> int:
-    """Return the space that a VM's snapshots take on its node."""
+    """Return the space that a VM's snapshots take on its node. Those of a container count as backups."""
+    if vm.spec.runs_in:
+        return 0
     return -(-sum(max(0, snapshot.size_bytes) for snapshot in vm.status.snapshots) // MIB)
 
 

@@ -15,7 +15,7 @@ from formation.vmm.dependencies import StateView, node_name
 def _stored(view: StateView, owner: str, spec: VmSpec) -> Iterator[VolumeRecord]:
     """Yield the VM's named volumes whose data waits on a node."""
     volumes = (view.volume(owner, name) for name in spec.named_volumes)
-    return (volume for volume in volumes if volume is not None and volume.node_id and not volume.taken_ms)
+    return (volume for volume in volumes if volume and volume.node_id and not (volume.taken_ms or volume.is_returning))
 
 
 def volume_blocker(view: StateView, owner: str, spec: VmSpec, live_nodes: Sequence[NodeRecord]) -> str:

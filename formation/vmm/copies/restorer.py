@@ -391,7 +391,8 @@ def _parse(root: bytes, keyring: Keyring, *, needs_root_disk: bool) -> tuple[Poi
         raise _DamagedPointError("it does not decrypt") from exc
     sizes = dict(manifest.disks)
     # A point that came from a backup target may have only volumes.
-    if (needs_root_disk and ROOT_DISK not in sizes) or max(sizes.values(), default=0) > DISK_GIB_MAX * GIB:
+    lacks_root_disk = needs_root_disk and ROOT_DISK not in sizes and not attachment.is_extract
+    if lacks_root_disk or max(sizes.values(), default=0) > DISK_GIB_MAX * GIB:
         raise _DamagedPointError("its list of disks is invalid")
     return manifest, attachment
 

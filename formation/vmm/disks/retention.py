@@ -161,6 +161,9 @@ class Retention:
         backup_set = self.state.view.backup_set(record.vm_id)
         if backup_set is None or backup_set.head is None or record.placement is None or self.has_disks(record.vm_id):
             return None
+        if self.catalog.get(record.vm_id).receipt == DiskReceipt(fence=record.placement.fence, point=backup_set.head, disks=()):
+            # The point has no disk for this VM, as with a container without volumes.
+            return None
         return None if self._set_from_same_placement(record.vm_id, record.placement) else backup_set.head
 
     def has_disks(self, vm_id: str) -> bool:

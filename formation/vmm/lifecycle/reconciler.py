@@ -149,7 +149,9 @@ class Reconciler:
 
     def _is_snapshot_pending(self, vm_id: str) -> bool:
         record, fitted_revision = self._state.view.vm(vm_id), self._observer.fitted_revision(vm_id)
-        return record is not None and any(snapshot.revision > fitted_revision for snapshot in record.spec.snapshots)
+        if record is None or record.spec.runs_in:
+            return False
+        return any(snapshot.revision > fitted_revision for snapshot in record.spec.snapshots)
 
     async def _note_failure(self, vm_id: str, goal: Goal, step: Step, exc: FormationError) -> None:
         runtime, record = self._observer.runtime(vm_id), self._state.view.vm(vm_id)

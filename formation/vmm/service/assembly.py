@@ -49,7 +49,7 @@ def build_vmm(basis: Basis) -> VmmService:
         pack=basis.pack,
         volumes=storage.volumes,
         integrity=storage.integrity,
-        restorer=storage.copies.restorer,
+        copies=storage.copies,
         sleep_reserved_percent=basis.sleep_reserved_percent,
         on_started=deadlines.update,
         on_retained=storage.capacity.count_unused_disks,

@@ -71,7 +71,6 @@ WHOLE_VM = """
     vm exec shop-db -- rm /data/rows
     vm restore shop-db one --yes
     vm exec shop-db -- cat /data/rows => rows
-    vm clone shop-db twin --snapshot one => exit 6
     vm snapshot remove shop-db one
     vm stop shop--vm
     vm start shop-web

@@ -15,10 +15,10 @@ from formation.core.event import (
     ClaimTransferred,
     GrantGiven,
     OwnershipTransferred,
-    SnapshotWished,
     VmClaimed,
     VmDeleted,
     VmDesired,
+    VmFailoverSet,
     VmReady,
     VmRecovered,
     VmRedefined,
@@ -42,7 +42,7 @@ from formation.core.grants import Role
 from formation.core.ids import vm_id_of
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions, SharedMount
-from formation.core.spec import Desired, VmPhase, VolumeSpec, check_vm_spec, definition_of
+from formation.core.spec import Desired, FailoverPolicy, VmPhase, VolumeSpec, WhenCutOff, check_vm_spec, definition_of
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.older_form import OPTIONS_VARIABLE, to_older_form, to_older_service
 from formation.state.log.op import event_op, intent_op
@@ -192,7 +192,10 @@ def test_invalid_containers(fields):
 
 def test_requests_for_the_whole_vm_need_a_role_on_it(shop):
     assert not shop.submit(GrantGiven(account=FRIEND, level=Role.MANAGER), shop.web)
-    for event in (SnapshotWished(name="one"), VmSleepSet(sleep_after_s=60)):
+    for event in (
+        VmFailoverSet(policy=FailoverPolicy(failover_s=77, when_cut_off=WhenCutOff.STOP)),
+        VmSleepSet(sleep_after_s=60),
+    ):
         before = shop[shop.vm].spec
         assert shop.submit(event, shop.web, user=1).startswith("this changes all of shop--vm")
         assert shop[shop.vm].spec == before
@@ -226,12 +229,10 @@ def test_a_request_with_a_void_part_changes_nothing(shop):
     assert (shop.view.vms(), shop.state.quotas.used(OWNER)) == before
 
 
-def test_a_start_or_a_restore_reaches_the_app_vm(shop):
+def test_a_start_reaches_the_app_vm(shop):
     assert not shop.submit(VmDesired(desired=Desired.STOPPED, generation=1), shop.vm)
     assert not shop.submit(VmDesired(desired=Desired.RUNNING, generation=1, boot_generation=1), shop.web)
     assert (shop[shop.vm].spec.desired, shop[shop.vm].spec.boot_generation) == (Desired.RUNNING, 0)
-    assert not shop.submit(VmDesired(desired=Desired.RUNNING, generation=2, boot_generation=2, restore="one"), shop.web)
-    assert (shop[shop.vm].spec.restore, shop[shop.vm].spec.boot_generation, shop[shop.web].spec.restore) == ("one", 3, "")
 
 
 def test_a_new_size_restarts_a_container_but_not_an_app_vm(shop):

@@ -9,11 +9,15 @@ from formation.core.event import (
     PointNamed,
     PointRecorded,
     PointRemoved,
+    SnapshotRemoved,
+    SnapshotSaved,
+    SnapshotWished,
+    VmCopiesSet,
     VmDeleted,
     VmRecoveredFromPoint,
 )
 from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeDetached, VolumeTaken
-from formation.core.model.copies import PointRef
+from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import VolumeSpec
 from tests.unit.state.machine.copied_vm import HOLDER, box, receipt_of
 from tests.unit.state.machine.test_apply import REQUEST
@@ -75,7 +79,7 @@ def test_a_point_keeps_the_images_of_its_containers(shop):
 
 
 def test_a_deleted_container_is_in_the_points_that_have_its_volumes(shop):
-    assert not shop.submit(VmDeleted(), shop.db)
+    assert not shop.submit(VmDeleted(keeps_volumes=True), shop.db)
     shop.record()
     assert not shop.submit(VolumeDetached(name="data"), shop.vm)
     shop.record()
@@ -95,19 +99,21 @@ def test_services_have_their_own_names_and_cannot_remove_each_others_points(shop
     assert not shop.submit(PointRemoved(number=2), shop.db)
 
 
-def test_an_older_client_restores_only_what_no_other_service_mounts(shop):
+def test_an_older_client_restores_only_what_the_service_mounts(shop):
     placement, web = shop[shop.vm].placement, shop[shop.web].spec
+    returning = dict.fromkeys(("both", "data"), PointRef(shop.vm, 1))
     assert shop.restore(shop.db, 1, user=1)
     assert not shop.restore(shop.db, 1)
-    assert (shop.returning, shop[shop.vm].placement, shop[shop.web].spec) == ({"data": PointRef(shop.vm, 1)}, placement, web)
+    assert (shop.returning, shop[shop.vm].placement, shop[shop.web].spec) == (returning, placement, web)
     for _ in range(4):
         shop.record()
-    assert shop.returning == {"data": PointRef(shop.vm, 1)}
+    assert shop.returning == returning
 
 
 def test_a_restore_lists_only_volumes_that_its_container_mounts(shop):
     assert "no volume 'files'" in shop.restore(shop.db, 1, only_volumes=("files",))
-    assert "single volumes" in shop.restore(shop.db, 1, only_volumes=())
+    assert not shop.restore(shop.db, 1, only_volumes=())
+    assert (shop.returning, shop[shop.vm].placement.fence) == ({}, shop.fence)
     assert "present node" in shop.restore(shop.db, 1, only_volumes=("data",), node=1)
     assert not shop.restore(shop.db, 1, only_volumes=("both", "data"))
     assert shop.returning.keys() == {"both", "data"}
@@ -117,3 +123,34 @@ def test_a_container_takes_its_app_vm_to_another_node_only_with_the_newest_copy(
     assert "would also restore" in shop.restore(shop.db, 1, node=1)
     assert not shop.restore(shop.db, 2, node=1)
     assert (shop[shop.web].placement, shop.backups.head) == (None, PointRef(shop.vm, 2))
+
+
+def test_a_snapshot_keeps_its_point_and_cannot_be_given_another(shop):
+    assert not shop.submit(SnapshotWished(name="one"), shop.db)
+    revision = shop[shop.db].spec.revision
+    assert not shop.write(SnapshotSaved(revision=revision, number=2), shop.db)
+    assert "does not wait" in shop.write(SnapshotSaved(revision=revision, number=1), shop.db)
+    assert not shop.redefine(shop.db, image=NEW_IMAGE)
+    for _ in range(5):
+        shop.record()
+    assert "snapshot" in shop.submit(PointRemoved(number=2), shop.vm)
+    assert not shop.submit(SnapshotRemoved(name="one"), shop.db)
+    shop.record()
+    assert shop.backups.point(2) is None
+
+
+def test_an_app_vm_keeps_as_much_as_any_service_asks_for(shop):
+    def keep(vm_id, daily):
+        assert not shop.submit(VmCopiesSet(policy=CopyPolicy(daily=daily)), vm_id)
+        return shop.backups.policy.daily
+
+    assert [keep(shop.vm, 7), keep(shop.db, 2), keep(shop.web, 3), keep(shop.db, 30), keep(shop.db, 1)] == [7, 7, 3, 30, 3]
+    assert shop.view.own_copy_policy(shop[shop.db]).daily == 1
+    assert [keep(shop.vm, 5), keep(shop.web, 1)] == [5, 5]
+
+
+def test_backups_of_several_services_at_once_all_get_their_names(shop):
+    for vm_id in (shop.db, shop.web, shop.vm):
+        assert not shop.submit(PointNamed(number=2, name="nightly"), vm_id)
+        assert not shop.submit(PointNamed(number=2, name="app-backup-1"), vm_id)
+    assert [each.name for each in shop.backups.points[1:]] == ["shop-db/nightly", "app-backup-1", "shop-web/nightly", "nightly"]

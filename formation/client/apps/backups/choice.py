@@ -153,7 +153,6 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     until_ms: int
     started_ms: int
     writer: str = ""
-    """It is always encoded. By its absence, a node recognises a client that cannot restore an app VM."""
 
 
 def remember(session: Session, attempt: Attempt | None) -> None:

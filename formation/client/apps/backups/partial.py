@@ -5,13 +5,16 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection
 
+from msgspec.structs import replace
+
 from formation.backup.target.record import AppBackup, SavedVolume
 from formation.client.apps.backups.selection import volume_names
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of
-from formation.client.apps.planning.steps import Target
+from formation.client.apps.planning.planner import removal_order
+from formation.client.apps.planning.steps import Step, StopVm, Target
 from formation.client.apps.planning.targets import target_of_release
 from formation.client.backup_sets.lookup import time_text
-from formation.core.app import Outcome, release_in_use, succeeded_jobs
+from formation.core.app import Outcome, ServiceRelease, release_in_use, succeeded_jobs, volume_paths
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.intent import TIME_MS_MAX
 from formation.core.spec import VmPhase, VmSpec
@@ -35,6 +38,8 @@ def partial_target(observed: Observed, volumes: Collection[str]) -> Target:
     target, members = Target(services=()), observed.members()
     if observed.releases:
         release = release_in_use(observed.releases, [vm.spec for vm in members])
+        known = {name for each in release.services for name in each.spec.named_volumes}
+        release = replace(release, services=tuple(_with_attachments(each, observed, known) for each in release.services))
         is_down = observed.releases[-1].outcome is Outcome.REMOVED
         users = {each.name for each in release.services if _uses(each.spec, volumes) and not is_down}
         # A mount does not outlive its file server, whichever volume it is of.
@@ -47,6 +52,7 @@ def partial_target(observed: Observed, volumes: Collection[str]) -> Target:
         target = dataclasses.replace(
             target_of_release(release, observed, untouched=others),
             untouched=frozenset(others),
+            adopted=frozenset(name for each in release.services for name in each.spec.named_volumes) - known,
             succeeded=frozenset(succeeded_jobs(release, [vm.record for vm in members], until_ms=TIME_MS_MAX)),
         )
     deployed = [vm for vm in members if service_of(vm.spec) not in target.untouched]
@@ -57,17 +63,41 @@ def partial_target(observed: Observed, volumes: Collection[str]) -> Target:
     return target
 
 
+def _with_attachments(service: ServiceRelease, observed: Observed, known: Collection[str]) -> ServiceRelease:
+    """Add the named volumes that were attached to a service by hand. `known` are those of its release."""
+    spec, vm = service.spec, observed.vms.get(service.spec.name)
+    if vm is None or (vm.spec.app, vm.spec.runs_in) != (spec.app, spec.runs_in):
+        return service
+    released, named = volume_paths(spec), observed.enclosing(vm).spec.named_volumes
+    added = {name for name, path in volume_paths(vm.spec).items() if name in named and path not in released.values()}
+    if spec.runs_in and spec.guest and vm.spec.guest:
+        mounts = (each for each in vm.spec.guest.shared if each.volume in added.difference(released))
+        return replace(service, spec=replace(spec, guest=replace(spec.guest, shared=(*spec.guest.shared, *mounts))))
+    volumes = [each for each in vm.spec.volumes if each.name in added.difference(known)]
+    names = (*spec.named_volumes, *(each.name for each in volumes))
+    return replace(service, spec=replace(spec, volumes=(*spec.volumes, *volumes), named_volumes=names))
+
+
 def replaced_part(observed: Observed, target: Target) -> Observed:
-    """Return the app with only the VMs that such a target replaces."""
-    vms = {vm.spec.name: vm for vm in observed.members() if service_of(vm.spec) not in target.untouched}
+    """Return the app with only the VMs that such a target replaces. The containers of a kept app VM only restart."""
     kept = {vm.spec.name for vm in kept_app_vms(observed, target)}
-    return dataclasses.replace(observed, vms={name: vm for name, vm in vms.items() if name not in kept})
+    touched = (vm for vm in observed.members() if service_of(vm.spec) not in target.untouched)
+    return dataclasses.replace(
+        observed, vms={vm.spec.name: vm for vm in touched if (vm.spec.runs_in or vm.spec.name) not in kept}
+    )
 
 
 def kept_app_vms(observed: Observed, target: Target) -> list[ObservedVm]:
-    """Return the app VMs that stay for the sake of the containers that such a target leaves alone."""
+    """Return the app VMs that can exchange a volume, or have containers that such a target leaves alone."""
     needed = {vm.spec.runs_in for vm in observed.members() if service_of(vm.spec) in target.untouched}
-    return [vm for vm in observed.members() if vm.spec.name in needed]
+    return [vm for vm in observed.members() if vm.spec.name in needed or (vm.spec.is_app_vm and _is_reachable(vm))]
+
+
+def container_stops(observed: Observed, target: Target) -> tuple[Step, ...]:
+    """Return the steps that stop the containers which such a target restarts. A job that has succeeded does not run again."""
+    kept = {vm.spec.name for vm in kept_app_vms(observed, target)}
+    touched = (vm for vm in removal_order(observed.members()) if service_of(vm.spec) not in target.untouched)
+    return tuple(StopVm(vm.spec.name) for vm in touched if vm.spec.runs_in in kept and (vm.is_idle or not vm.is_finished))
 
 
 def _is_reachable(vm: ObservedVm | None) -> bool:

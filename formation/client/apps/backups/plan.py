@@ -32,7 +32,7 @@ from formation.client.images.source import source_salt
 from formation.client.intents import now_ms
 from formation.client.trees.sealed_paths import open_services
 from formation.client.vm_request import nodes_older_than
-from formation.core.app import ServiceRelease
+from formation.core.app import ServiceRelease, volume_paths
 from formation.core.crypto import sealed_box
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import (
@@ -52,7 +52,6 @@ from formation.core.model.secret import encode_secrets, parse_secrets
 from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
 from formation.core.spec import Cordon
 from formation.core.spec.architectures import architecture_field, architecture_of, image_fields, suits
-from formation.core.spec.containers import mounted_volumes
 from formation.releases import Capability
 
 TARGET_FAILURES = (NotFoundError, DecodeError, UnavailableError, HostError)
@@ -193,9 +192,6 @@ def _for_volumes(session: Session, plan: RestorePlan, here: str, given: Sequence
         questions.append(f"{plan.name} is not deployed here, so only a Compose file with external: true could use the data")
     if users := tuple(each for each in target.services if each.name not in target.untouched and not each.spec.is_app_vm):
         questions.append(f"{', '.join(each.name for each in users)} would restart")
-    for spec in (each.spec for each in users if each.spec.name in observed.vms):
-        added = sorted(mounted_volumes(observed.vms[spec.name].spec) - mounted_volumes(spec))
-        questions += [f"{spec.name} would no longer mount volume {name}, which is not in its release" for name in added]
     live = {row["node_id"] for row in session.nodes() if row["live"]}
     homes = {name: volume.node_id for name, volume in observed.volumes.items() if volume.node_id in live}
     holders = tuple(each for each in target.services if not set(names).isdisjoint(each.spec.named_volumes))
@@ -255,6 +251,9 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
         questions.append(f"the data in {', '.join(replaced)} would be replaced, and kept as retained disks")
     elif observed.members():
         questions.append(f"the services of {session.name} would be replaced")
+    for spec in (each.spec for each in services if each.spec.name in observed.vms and not each.spec.is_app_vm):
+        added = sorted(volume_paths(observed.vms[spec.name].spec).keys() - volume_paths(spec).keys())
+        questions += [f"{spec.name} would no longer mount volume {name}, as at the time of the backup" for name in added]
     for name in sorted(used - volumes.keys()):
         has_data = name in observed.volumes and observed.volumes[name].node_id
         questions.append(

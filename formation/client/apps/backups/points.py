@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator
 
 from formation.api.backups import ShownBackups, ShownPoint
 from formation.backup.target.record import AppBackup, SavedVolume
-from formation.client.apps.backups.taking import POINT_NAME
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.session import Session
 from formation.client.backup_sets import set_of
@@ -16,6 +15,7 @@ from formation.client.backup_sets.resolver import Resolver
 from formation.client.backups.api import Backups
 from formation.core.app import release_in_use, succeeded_jobs
 from formation.core.crypto.keys import KeyPair
+from formation.core.spec.service_backups import APP_BACKUP_NAME
 
 
 class ClusterPoints:
@@ -36,7 +36,7 @@ class ClusterPoints:
 
     def last_requested_ms(self) -> int | None:
         """Return the time of the last `back_up_in_cluster`."""
-        return max((int(m[1]) for point in self._all_points() if (m := POINT_NAME.fullmatch(point["name"]))), default=None)
+        return max((int(m[1]) for point in self._all_points() if (m := APP_BACKUP_NAME.fullmatch(point["name"]))), default=None)
 
     def find(self, until_ms: int | None, only: Collection[str] = ()) -> AppBackup | None:
         """Return the app as it was at a time, or as in the newest points; None if one of its volumes has no such point.

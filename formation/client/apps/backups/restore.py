@@ -15,7 +15,7 @@ from formation.backup.target.location import Access
 from formation.client.apps.backups.choice import remember
 from formation.client.apps.backups.fetch import Fetch
 from formation.client.apps.backups.folders import place_folders, plan_folder_restore, stage_folders
-from formation.client.apps.backups.partial import kept_app_vms
+from formation.client.apps.backups.partial import container_stops, kept_app_vms
 from formation.client.apps.backups.plan import TARGET_FAILURES, RestorePlan
 from formation.client.apps.backups.platform import converted, is_pulled, with_dependents
 from formation.client.apps.deployer import Deployer, SupersededError
@@ -233,7 +233,8 @@ class Restore:
         if not self.plan.is_partial:
             mark_removed(session, observed)
         deployer = Deployer(session, self._report, number=observed.number, timeout_s=self._timeout_s, is_removal=True)
-        deployer.apply(Plan(services=removal.services))
+        stops = container_stops(session.observe(), self.plan.target) if self.plan.is_partial else ()
+        deployer.apply(Plan(first=stops, services=removal.services))
         holders = {vm.spec.name for vm in observed.members() if vm.spec.named_volumes}
         if self.plan.is_partial:
             holders |= self._detach_volumes(deployer)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING
 
 from formation.api.backups import SentBackup
@@ -12,13 +11,13 @@ from formation.client.backup_sets.resolver import Resolver
 from formation.client.intents import now_ms
 from formation.core.errors import ConflictError
 from formation.core.event import PointNamed
+from formation.core.spec.service_backups import APP_BACKUP_NAME
 
 if TYPE_CHECKING:
     from formation.client.backups.files import OnProgress
 
 # A VM has 16 names, which releases and its owner also use.
 NAMED_COUNT_MAX = 5
-POINT_NAME = re.compile(r"app-backup-([0-9]{1,14})")
 
 
 def back_up_in_cluster(session: Session, on_progress: OnProgress | None) -> SentBackup:
@@ -33,7 +32,7 @@ def back_up_in_cluster(session: Session, on_progress: OnProgress | None) -> Sent
         session.submit(PointNamed(number=number, name=f"app-backup-{taken_ms}"), vm_id)
         # The points of the VMs that this one has replaced count too.
         points = Resolver(session.api, session.owner).catalog().of_vm(vm_id).points()
-        named = [(backups["set_id"], point) for backups, point in points if POINT_NAME.fullmatch(point["name"])]
+        named = [(backups["set_id"], point) for backups, point in points if APP_BACKUP_NAME.fullmatch(point["name"])]
         for set_id, point in named[:-NAMED_COUNT_MAX]:
             session.submit(PointNamed(number=point["number"], name=""), set_id)
     return {"target": "", "node": "", "taken_ms": taken_ms, "sent_bytes": 0, "warnings": taken["warnings"]}

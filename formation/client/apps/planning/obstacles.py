@@ -79,12 +79,14 @@ def unbound_services(app: AppDefinition, observed: Observed) -> dict[str, str]:
 
 def _why_data_is_apart(spec: VmSpec, others: Sequence[VmSpec], observed: Observed) -> str:
     """A new service may find data that another node has, or that `backup restore` has put into a VM outside the app."""
-    server = [vm_name(observed.name, file_server.NAME)] if spec.guest and spec.guest.shared else []
-    for name in (spec.name, *server):
-        if name in observed.vms and observed.vms[name].spec.app is None:
-            return f"it takes over the volumes of the VM {name}"
-    own = {observed.home_of(name) for name in volume_paths(spec)} - {""}
-    homes = {observed.home_of(name) for each in others for name in volume_paths(each)} - {""}
+    restored = {name: vm.node_id for name, vm in observed.vms.items() if vm.spec.app is None}
+    if spec.guest and spec.guest.shared and (server := vm_name(observed.name, file_server.NAME)) in restored:
+        return f"it takes over the volumes of the VM {server}"
+
+    def homes_of(service: VmSpec) -> set[str]:
+        return {restored.get(service.name, ""), *map(observed.home_of, volume_paths(service))} - {""}
+
+    own, homes = homes_of(spec), {node_id for each in others for node_id in homes_of(each)}
     return (
         "its data is on another node than that of the other services" if own and len(own | homes) > max(1, len(homes)) else ""
     )

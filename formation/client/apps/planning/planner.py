@@ -40,6 +40,7 @@ from formation.compose.graph import reachable
 from formation.core.app import ServiceRelease
 from formation.core.event.volumes import VolumeDetached
 from formation.core.model.vm_networks import DEFAULT_NETWORK
+from formation.core.model.workload.copied import hidden_path
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
 
@@ -72,7 +73,7 @@ def plan_release(
         if containers.must_go_first(vm) or (vm in surplus and (removes_first or _is_in_the_way(vm, wanted)))
     ]
     first = [*containers.backups(early), *(CreateNetwork(name) for name in missing_networks(target, observed))]
-    first += [AdoptVolumes(vm.spec.name, vm.record.vm_id) for vm in adopted]
+    first += adopted
     growing = {volume.name for spec in wanted.values() for volume in spec.volumes if volume.is_growing}
     first += [
         CreateVolume(name, size_gib, name in growing)
@@ -84,7 +85,12 @@ def plan_release(
 
     deleted = [*surplus, *(vm for vm in early if vm not in surplus)]
     plans, losses, notes = list[ServicePlan](), [loss for vm in deleted for loss in lost_with(vm)], list(target.notes)
-    losses += [f"the VM {vm.spec.name} with its root disk; the app takes over its volumes" for vm in adopted]
+    losses += [f"the VM {each.name} with its root disk; the app takes over its volumes" for each in adopted]
+    notes += [
+        f"the app has volume {name} already, so the one in {each.name} becomes a retained disk"
+        for each in adopted
+        for name in each.duplicates
+    ]
     notes += port_warnings(services, observed)
     for service, after in _in_order(services, rest, is_revert=is_revert):
         reason, updated = (restart_reasons or {}).get(service.name, ""), {each.name for each in plans if each.action.is_update}
@@ -343,24 +349,40 @@ def _leftovers(target: Target, observed: Observed) -> Iterator[Step]:
     yield from (RemoveNetwork(name) for name in sorted(own_networks(observed) - used))
 
 
-def _adopt(target: Target, observed: Observed) -> tuple[list[ObservedVm], Target, Observed]:
-    """Return the VMs to take over, and the target and the account as they are afterwards.
+def _adopt(target: Target, observed: Observed) -> tuple[list[AdoptVolumes], Target, Observed]:
+    """Return the steps that take VMs over, and the target and the account as they are afterwards.
 
     `backup restore` makes such a VM from one of the app's services. It is in no app, has a service's name, and has only
-    volumes of that service, with the same names and paths.
+    volumes of that service, with the same names and paths. A shared volume comes from the first VM that can write to it.
     """
-    vms, volumes = [], {}
-    for service in target.services:
-        vm = observed.vms.get(service.spec.name)
-        if vm is None or vm.spec.app or vm.spec.snapshots or not vm.node_id or service.name in target.untouched:
-            continue
-        has = {(each.name, each.path) for each in vm.spec.volumes}
-        are_names_free = all(name in vm.spec.named_volumes or name not in observed.volumes for name, _ in has)
-        if has and are_names_free and has <= {(each.name, each.path) for each in service.spec.volumes}:
-            vms.append(vm)
-            for each in vm.spec.volumes:
+    steps, volumes = list[AdoptVolumes](), dict[str, ObservedVolume]()
+    restored = [
+        (service.spec, vm)
+        for service in target.services
+        if (vm := observed.vms.get(service.spec.name))
+        and service.name not in target.untouched
+        and _is_restored(vm, service.spec)
+    ]
+    written = {each.name for _, vm in restored for each in vm.spec.volumes if not each.is_read_only}
+    for spec, vm in restored:
+        own = (each for each in vm.spec.volumes if each.name not in vm.spec.named_volumes)
+        taken = {*observed.volumes, *volumes}
+        duplicates = tuple(each.name for each in own if each.name in taken or (each.is_read_only and each.name in written))
+        shared = {name for each in target.services if each.spec is not spec for name in mounted_volumes(each.spec)}
+        if (shared & mounted_volumes(spec)).issuperset(duplicates):
+            steps.append(AdoptVolumes(spec.name, vm.record.vm_id, duplicates))
+            for each in (each for each in vm.spec.volumes if each.name not in duplicates):
                 is_up = vm.phase is not VmPhase.UNKNOWN
                 volumes[each.name] = ObservedVolume(size_gib=each.size_gib, node_id=vm.node_id, node=vm.node, is_node_up=is_up)
-    others = {name: vm for name, vm in observed.vms.items() if vm not in vms}
+    others = {name: vm for name, vm in observed.vms.items() if all(each.name != name for each in steps)}
     after = dataclasses.replace(observed, vms=others, volumes={**observed.volumes, **volumes})
-    return vms, dataclasses.replace(target, adopted=target.adopted.union(volumes)), after
+    return steps, dataclasses.replace(target, adopted=target.adopted.union(volumes)), after
+
+
+def _is_restored(vm: ObservedVm, service: VmSpec) -> bool:
+    if vm.spec.app or vm.spec.snapshots or not vm.node_id or not vm.spec.volumes:
+        return False
+    places = {(each.name, each.path) for each in service.volumes}
+    if service.runs_in and service.guest:
+        places = {(each.volume, path) for each in service.guest.shared for path in (each.path, hidden_path(each.volume))}
+    return all((each.name, each.path) in places for each in vm.spec.volumes)

@@ -203,7 +203,7 @@ class ServicePlanner:
             redefined = []
         elif is_recreated and not redefined:
             self._changes += (redefined := ["a fresh root disk"])
-        if redefined and vm.spec.snapshots:
+        if redefined and vm.spec.snapshots and not spec.runs_in:
             self.problems.append(
                 Problem(
                     f"{spec.name} has snapshots, which depend on the root disk that an update replaces",

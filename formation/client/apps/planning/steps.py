@@ -170,6 +170,8 @@ class AdoptVolumes(Step):
 
     name: str
     vm_id: str
+    duplicates: tuple[str, ...] = ()
+    """Its copies of shared volumes that the app has already. They become retained disks."""
 
 
 @dataclass(frozen=True, slots=True)

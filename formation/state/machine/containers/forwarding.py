@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.core.errors import FormationError
+from formation.core.errors import ConflictError, FormationError
 from formation.core.event import (
     Event,
     VmChange,
     VmClaimed,
+    VmCopiesSet,
     VmDeleted,
     VmDesired,
     VmFailoverConfirmed,
@@ -20,9 +23,12 @@ from formation.core.event import (
 )
 from formation.core.event.pins import VmPinned
 from formation.core.event.volumes import VolumeDetached
+from formation.core.model.copies import CopyPolicy
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.service_backups import snapshot_point
 from formation.state.log.block import ValidatedOp
+from formation.state.machine.containers.copy_policies import present_policies, satisfying_all, store_policies
 from formation.state.machine.containers.requests import OWN_DISK_EVENTS, Parts, divide, start_of_app_vm
 from formation.state.machine.containers.restores import restore_of_app_vm
 from formation.state.machine.object_table import VM, ObjectTable
@@ -52,6 +58,8 @@ class Forwarding:
         app_vm_id = self.app_vm_id(container_id)
         specs = {vm_id: read_spec(cell.fields[""]) for vm_id, cell in self.membership.containers(app_vm_id)}
         container = specs.pop(container_id)
+        if isinstance(event, VmCopiesSet):
+            event = VmCopiesSet(policy=satisfying_all(self._policies_after(event, container_id).values()))
         if isinstance(event, VmRecoveredFromPoint):
             copies, cell = self.vms.copies, self.objects.find(VM, app_vm_id)
             event = restore_of_app_vm(
@@ -82,7 +90,14 @@ class Forwarding:
         forwarded = replace(op, object_id=self.app_vm_id(op.object_id), event=outer or op.event)
         if not isinstance(op.event, OWN_DISK_EVENTS) and (void := self.void_reason(forwarded)):
             return f"this changes all of {self._spec(forwarded.object_id).name}: {void}"
-        if isinstance(outer, VmRecoveredFromPoint) and outer.only_volumes:
+        if isinstance(op.event, VmCopiesSet):
+            policies, app_vm = self._policies_after(op.event, op.object_id), self.objects.find(VM, forwarded.object_id)
+            assert app_vm is not None
+            if not (void := apply_part(forwarded)):
+                store_policies(app_vm, policies, op.stamp)
+                self.objects.touch(VM, forwarded.object_id, app_vm)
+            return void
+        if isinstance(outer, VmRecoveredFromPoint) and outer.only_volumes is not UNSET:
             if not (void := apply_part(forwarded)):
                 self._restart(op)
             return void
@@ -100,6 +115,27 @@ class Forwarding:
             apply_part(replace(op, object_id=app_vm_id, event=VolumeDetached(name=name)))
         return ""
 
+    def _policies_after(self, event: VmCopiesSet, container_id: str) -> dict[str, CopyPolicy]:
+        app_vm = self.objects.find(VM, app_vm_id := self.app_vm_id(container_id))
+        assert app_vm is not None
+        specs = {vm_id: read_spec(cell.fields[""]) for vm_id, cell in self.membership.containers(app_vm_id)}
+        return present_policies(app_vm, specs) | {container_id: event.policy}
+
+    def snapshot_restore(self, container_id: str, name: str) -> Event:
+        """Return the event for the app VM that restores a container's snapshot. Raises `FormationError`."""
+        container, cell = self._spec(container_id), self.objects.find(VM, container_id)
+        if cell is None or cell.placed is None:
+            raise ConflictError(f"{container.runs_in} is on no node", hint=f"formation vm why {container.runs_in}")
+        event = self.divide(VmRecoveredFromPoint(point=snapshot_point(container, name)), container_id).for_app_vm
+        assert event is not None
+        return event
+
+    def follow_restore(self, op: ValidatedOp, event: VmDesired, apply_part: Callable[[ValidatedOp], str]) -> None:
+        """Carry out the restore that a container's final start asks for. A start cannot be void, so the API checks it."""
+        if event.restore and (app_vm_id := self.app_vm_id(op.object_id)):
+            with suppress(FormationError):
+                apply_part(replace(op, object_id=app_vm_id, event=self.snapshot_restore(op.object_id, event.restore)))
+
     def _restart(self, op: ValidatedOp) -> None:
         """Give a restored container a new generation, so that nobody takes its earlier status for the result."""
         cell, before = self.objects.find(VM, op.object_id), self._spec(op.object_id)
@@ -115,9 +151,9 @@ class Forwarding:
         if app_vm is None or cell is None or cell.fields[""].stamp("desired") != op.stamp:
             return
         own = app_vm.fields[""]
-        is_outdated = not event.restore and (own.stamp("desired") or op.stamp) > op.stamp
+        is_outdated = (own.stamp("desired") or op.stamp) > op.stamp
         start = start_of_app_vm(event, read_spec(own), has_ended=_has_ended(app_vm))
-        needs_role = event.restore or self.starts_others(op.object_id)
+        needs_role = self.starts_others(op.object_id)
         if start is None or is_outdated or (needs_role and self.void_reason(replace(op, object_id=app_vm_id))):
             return
         for name, value in event_fields(start).items():

@@ -14,8 +14,6 @@ from msgspec.structs import replace
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event import (
     Event,
-    SnapshotRemoved,
-    SnapshotWished,
     VmCopiesSet,
     VmDesired,
     VmFailoverSet,
@@ -35,7 +33,7 @@ from formation.core.spec.containers import mounted_volumes
 from formation.state.machine.specs.redefinition import started_again
 
 WHOLE_VM_EVENTS = (
-    *(SnapshotWished, SnapshotRemoved, VmCopiesSet, VmFailoverSet, VmSleepSet, VmRestricted),
+    *(VmCopiesSet, VmFailoverSet, VmSleepSet, VmRestricted),
     *(VmRecovered, VmRecoveredFromPoint, VolumeGrown, VolumeKept),
 )
 OWN_DISK_EVENTS = (VolumeAdded, VolumeGrown, VolumeRemoved, VolumeDetached, VmResized)
@@ -77,9 +75,8 @@ def _growth(event: VmResized, app_vm: VmSpec) -> VmResized:
 
 
 def start_of_app_vm(event: VmDesired, app_vm: VmSpec, *, has_ended: bool) -> VmDesired | None:
-    """Return what a container's start asks of its app VM: to run at all, or to restore a snapshot."""
-    if event.desired is not Desired.RUNNING or (app_vm.desired is Desired.RUNNING and not has_ended and not event.restore):
+    """Return what a container's start asks of its app VM, if that does not run already."""
+    if event.desired is not Desired.RUNNING or (app_vm.desired is Desired.RUNNING and not has_ended):
         return None
     generation = started_again(replace(app_vm, desired=Desired.RUNNING)).generation
-    boot_generation = generation if event.restore else app_vm.boot_generation
-    return VmDesired(desired=Desired.RUNNING, generation=generation, boot_generation=boot_generation, restore=event.restore)
+    return VmDesired(desired=Desired.RUNNING, generation=generation, boot_generation=app_vm.boot_generation)

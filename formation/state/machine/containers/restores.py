@@ -3,7 +3,7 @@
 | the request | what returns to the point |
 |---|---|
 | lists volumes | those, if the container mounts them |
-| is for the VM's own node | the volumes that no other container mounts, as when each service was a VM |
+| is for the VM's own node | those of its `restored_volumes` that the point has |
 | is for another node | the whole VM, but other services' volumes only from the newest copy, as in a failover |
 """
 
@@ -18,7 +18,7 @@ from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event import VmRecoveredFromPoint
 from formation.core.spec import VmSpec
 from formation.core.spec.containers import mounted_volumes
-from formation.core.spec.service_backups import ServiceBackups
+from formation.core.spec.service_backups import ServiceBackups, restored_volumes
 
 
 def restore_of_app_vm(
@@ -39,13 +39,14 @@ def restore_of_app_vm(
     hint = f"use a client from version 0.4.0 on, or restore all services: formation backup restore {app_vm.name}"
     if service is None or service.backups.set_id != event.point.set_id:
         raise ConflictError(f"{name} runs in {app_vm.name}, and point {number} is another VM's", hint=hint)
-    private = mounted.difference(*map(mounted_volumes, siblings))
+    own = restored_volumes(container, siblings)
     if node_id and event.node_id in ("", node_id):
         saved = service.in_point(number)
-        if saved is None or not (volumes := private.intersection(saved.volumes)):
-            raise ConflictError(f"point {number} has no volume that only {name} uses", hint=hint)
+        volumes = own.intersection(saved.volumes if saved else ())
+        if own and not volumes:
+            raise ConflictError(f"point {number} has no volume that {name} writes to", hint=f"formation backup list {name}")
         return replace(event, only_volumes=tuple(sorted(volumes)))
     is_newest = not any(point.number > number and point.copy_holders for point in service.backups.points)
-    if not is_newest and (others := {each.name for each in app_vm.volumes} - private):
+    if not is_newest and (others := {each.name for each in app_vm.volumes} - own):
         raise ConflictError(f"{name} runs in {app_vm.name}, so this would also restore volume {min(others)}", hint=hint)
     return event

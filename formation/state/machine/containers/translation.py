@@ -13,11 +13,15 @@ from msgspec.structs import replace
 
 from formation.core.errors import FormationError
 from formation.core.event import Event, VmRedefined, VmSubmitted
+from formation.core.model.copies import PointRef
 from formation.core.spec import VmSpec, check_vm_spec
 from formation.core.spec.older_form import APP_VM_LABEL, from_older_form, unmarked
+from formation.core.spec.service_backups import lone_spec, snapshot_point
 from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.object_table import VM, ObjectTable
+from formation.state.machine.specs.membership import app_vm_id_of
+from formation.state.machine.specs.vm_changes import read_spec
 
 
 @dataclass(eq=False)
@@ -26,6 +30,8 @@ class Translation:
 
     objects: ObjectTable
     has_level: Callable[[str], bool]
+    stored_point: Callable[[PointRef], PointRef]
+    """See `CopyRules.stored_point`."""
 
     def of_op(self, op: ValidatedOp) -> ValidatedOp:
         """Return an operation with its event translated, or as a void one."""
@@ -41,11 +47,30 @@ class Translation:
         if not self.has_level(Capability.APP_VMS.since):
             return event
         match event:
+            case VmSubmitted() if app_vm_id_of(self.objects.find(VM, event.source.partition("/")[0])):
+                return _request_for(self._clone(event.spec))
+            case VmSubmitted(from_point=PointRef() as point) if self.stored_point(point) != point:
+                return replace(event, from_point=self.stored_point(point))
             case VmSubmitted() if APP_VM_LABEL in event.require:
                 return _request_for(self._in_app_vm(from_older_form(event.spec), account))
             case VmRedefined(definition=definition) if APP_VM_LABEL in definition.require:
                 return replace(event, definition=unmarked(definition, is_container=not self._app_vm_name(object_id)))
         return event
+
+    def _clone(self, spec: VmSpec) -> VmSpec:
+        """The clone of a container is a VM with the volumes of the point that is its snapshot."""
+        source_id, _, snapshot = spec.source.partition("/")
+        point = snapshot_point(self._spec(source_id), snapshot)
+        app_vm = self._spec(point.set_id)
+        if APP_VM_LABEL in spec.require:
+            spec = unmarked(spec, is_container=True)
+        alone = lone_spec(replace(spec, runs_in=app_vm.name), app_vm)
+        return replace(alone, source="", from_point=point, named_volumes=(), only_on=spec.only_on, copies=spec.copies)
+
+    def _spec(self, vm_id: str) -> VmSpec:
+        cell = self.objects.find(VM, vm_id)
+        assert cell is not None
+        return read_spec(cell.fields[""])
 
     def _in_app_vm(self, spec: VmSpec, owner: str) -> VmSpec:
         if not spec.runs_in:

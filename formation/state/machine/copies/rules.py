@@ -27,12 +27,14 @@ from formation.core.event import (
     PointRemoved,
     PointsHeld,
     PointsLost,
+    SnapshotSaved,
 )
 from formation.core.event.copies import BackupEvent, Receipt, box_id, import_set_id, is_receipt_valid
 from formation.core.model.copies import IMPORTED_POINT_NAME, NO_COPIES, BackupSet, Point, PointRef, SealedKeys
 from formation.core.model.restriction import permits
 from formation.core.spec import VmSpec
-from formation.core.spec.service_backups import ServiceBackups, find_saved_service, naming_service
+from formation.core.spec.records import SnapshotPoint
+from formation.core.spec.service_backups import APP_BACKUP_NAME, ServiceBackups, find_saved_service, naming_service
 from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
@@ -41,12 +43,12 @@ from formation.state.machine.copies.containers import with_containers, with_repe
 from formation.state.machine.copies.sets import BackupSets, box_charge_of, without_dangling_head
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.specs.membership import Membership, app_vm_id_of
-from formation.state.machine.specs.vm_changes import read_spec
+from formation.state.machine.specs.vm_changes import read_spec, write_spec
 from formation.state.machine.writers import Writers
 
 # As many as snapshots.
 NAMED_COUNT_MAX = 16
-# Each service of an app VM has that many names. Together they keep a set's points below `NUMBER_COUNT_MAX`.
+# Each service of an app VM has that many names and snapshots. Together they keep a set's points below `NUMBER_COUNT_MAX`.
 SERVICES_NAMED_COUNT_MAX = 112
 # Twice the holders of a new point, so that all can be replaced while the former ones still have it.
 POINT_HOLDER_COUNT_MAX = 16
@@ -89,6 +91,8 @@ class CopyRules:
             return self._plan(op, event)
         if isinstance(event, BackupImported):
             return self._import(op, event)
+        if isinstance(event, SnapshotSaved):
+            return self._save_snapshot(op, event)
         if (service := self.of_service(op.object_id)) is not None:
             return self._apply_for_service(op, event, service)
         backups = self.sets.get(op.object_id)
@@ -130,6 +134,37 @@ class CopyRules:
         """Return a point by the id of its set, if a client before version 0.4.0 has named it by that of a container."""
         service = self.of_service(point.set_id)
         return point if service is None else PointRef(service.backups.set_id, point.number)
+
+    def snapshot_numbers(self, set_id: str) -> list[int]:
+        """Return the number of the point for each snapshot of an app VM's containers."""
+        fields = (cell.fields[""] for _, cell in Membership(self.objects).containers(set_id))
+        return [each.saved.number for own in fields if own.get("snapshots") for each in read_spec(own).snapshots if each.saved]
+
+    def _save_snapshot(self, op: ValidatedOp, event: SnapshotSaved) -> str:
+        cell = self.objects.find(VM, op.object_id)
+        backups = self.sets.get(app_vm_id_of(cell))
+        if cell is None or backups is None or not self._is_runner(backups.set_id, op.node_id):
+            return NOT_THE_RUNNER
+        if (point := backups.point(event.number)) is None:
+            return f"no backup point {event.number}"
+        before = read_spec(cell.fields[""])
+        wanted = next((each for each in before.snapshots if each.revision == event.revision and not each.saved), None)
+        if wanted is None:
+            return "the container's owner does not wait for this snapshot"
+        if void := self._void_further_point(backups):
+            return void
+        saved = SnapshotPoint(number=point.number, taken_ms=self.time_ms(), size_bytes=point.size_bytes)
+        snapshots = tuple(replace(each, saved=saved) if each is wanted else each for each in before.snapshots)
+        write_spec(cell.fields[""], before, replace(before, snapshots=snapshots), op.stamp)
+        self.objects.touch(VM, op.object_id, cell)
+        return ""
+
+    def _void_further_point(self, backups: BackupSet) -> str:
+        """Return why the services of an app VM cannot keep one more point, or ""."""
+        named = {point.number for point in backups.points if naming_service(point.name)}
+        if len(named.union(self.snapshot_numbers(backups.set_id))) < SERVICES_NAMED_COUNT_MAX:
+            return ""
+        return f"the services of {backups.name} have {SERVICES_NAMED_COUNT_MAX} named points and snapshots; remove one first"
 
     def _apply_for_service(self, op: ValidatedOp, event: BackupEvent, service: ServiceBackups) -> str:
         backups = service.backups
@@ -337,14 +372,18 @@ class CopyRules:
         is_second = bool(named.name and event.name) and named.name != event.name
         others = [point.name for point in backups.points if point.name and (is_second or point is not named)]
         if event.name in others:
-            return f"another point is already named {event.name}"
+            # A client before version 0.4.0 takes and names a point for each service. The first has the whole app.
+            is_repeated = backups.containers and APP_BACKUP_NAME.fullmatch(event.name)
+            return "" if is_repeated else f"another point is already named {event.name}"
         service, services = naming_service(event.name), list(map(naming_service, others))
-        if service and len(services) - services.count("") >= SERVICES_NAMED_COUNT_MAX:
-            return f"the services of {backups.name} have at most {SERVICES_NAMED_COUNT_MAX} named points; remove one first"
+        if service and (void := self._void_further_point(backups)):
+            return void
         if event.name and services.count(service) >= NAMED_COUNT_MAX:
             return f"a backup set has at most {NAMED_COUNT_MAX} named points; remove one first"
         if is_second:
-            return self._repeat(backups, named, event.name)
+            # The services of an unchanged app VM may all have been given the same point.
+            newest = backups.points[-1]
+            return self._repeat(backups, newest if backups.containers and newest.root == named.root else named, event.name)
         points = tuple(replace(point, name=event.name) if point.number == event.number else point for point in backups.points)
         return self.sets.put(replace(backups, points=points))
 
@@ -368,6 +407,8 @@ class CopyRules:
 
     def _remove(self, backups: BackupSet, numbers: set[int]) -> str:
         """Remove points. The set of a VM that still exists stays, so that its keys and point numbers remain valid."""
+        if needed := numbers.intersection(self.snapshot_numbers(backups.set_id)):
+            return f"point {min(needed)} is a service's snapshot; remove that first"
         if needed := numbers & self.sets.borrowed(backups):
             return f"another vm or a volume would start from point {min(needed)}; delete that first"
         points = tuple(point for point in backups.points if point.number not in numbers)

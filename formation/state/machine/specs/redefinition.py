@@ -109,7 +109,9 @@ def started_again(spec: VmSpec) -> VmSpec:
 
 
 def check_no_snapshots(spec: VmSpec, *, image: str, has_fresh_root: bool = False) -> None:
-    """Raise `ConflictError` if a change would make the VM's snapshots unusable."""
+    """Raise `ConflictError` if a change would make the VM's snapshots unusable. A container's have only volumes."""
+    if spec.runs_in:
+        return
     hint = f"formation vm snapshot list {spec.name}"
     if spec.snapshots and image != spec.image:
         # A snapshot's memory and disk depend on the image with which it was taken.
@@ -120,7 +122,7 @@ def check_no_snapshots(spec: VmSpec, *, image: str, has_fresh_root: bool = False
 
 def check_may_snapshot(spec: VmSpec) -> None:
     """Raise `ConflictError` if a revert could leave a new snapshot without its image or root disk."""
-    if spec.trial is None or spec.previous is None or spec.desired is Desired.STOPPED:
+    if spec.runs_in or spec.trial is None or spec.previous is None or spec.desired is Desired.STOPPED:
         return
     if (spec.image, spec.root_revision) != (spec.previous.image, spec.trial.previous_root_revision):
         raise ConflictError(

@@ -21,6 +21,8 @@ from formation.state.change_feed import Level
 from formation.vmm.containers.app_guest import AppGuest
 from formation.vmm.containers.handle import Container
 from formation.vmm.containers.note import UNKNOWN_RECIPE, note_of
+from formation.vmm.copies.runner.copier import Copier
+from formation.vmm.copies.runner.snapshots import take_snapshots
 from formation.vmm.devices.boot_request import guest_config
 from formation.vmm.eviction import shall_run
 from formation.vmm.lifecycle.app_vm import usable_volumes
@@ -43,7 +45,8 @@ _UP_PHASES = (VmPhase.RUNNING, VmPhase.PAUSED)
 class ContainerSteps:
     """Runs ADOPT, BOOT and FIT for containers."""
 
-    def __init__(self, context: LifecycleContext, supervisor: ProcessSupervisor) -> None:
+    def __init__(self, context: LifecycleContext, supervisor: ProcessSupervisor, copier: Copier) -> None:
+        self._copier = copier
         self._context, self._state, self._apps = context, context.state, context.apps
         self._observer, self._reporter, self._supervisor = context.observer, context.reporter, supervisor
 
@@ -123,6 +126,9 @@ class ContainerSteps:
             return f"{name} to start"
         if not (guest.is_reachable and self._observer.runs_containers(app.vm_id)):
             return f"{name} to continue ({guest.process.stall_reason or 'it is being changed'})"
+        final = self._state.view.vm(record.vm_id, Level.FINAL) if record.spec.restore else None
+        if final is not None and final.spec.boot_generation < record.spec.boot_generation:
+            return f"the restore of snapshot {record.spec.restore} to begin"
         volumes = mounted_volumes(record.spec)
         if any(
             volumes.intersection(each.note.volumes) for each in guest.containers.values() if not guest.is_member(each.vm_id)
@@ -184,11 +190,24 @@ class ContainerSteps:
         await self._reporter.report(VmBooted(**fields), record.vm_id)
         runtime.provisions.fitted_revision = spec.revision
 
+    async def take_pending_snapshots(self, record: VmRecord) -> None:
+        """Take a container's snapshots before it changes its volumes, and without waiting for a stopped app VM."""
+        if any(
+            each.revision > self._observer.fitted_revision(record.vm_id) and not each.saved for each in record.spec.snapshots
+        ):
+            await self.fit(record)
+
     async def fit(self, record: VmRecord) -> None:
         """Confirm a revision that needs no restart. A container has no hardware to change."""
+        unkept = await take_snapshots(self._copier, record, self._observer.fitted_revision(record.vm_id))
         spec, shown = record.spec, self._state.view.vm(record.vm_id, Level.OBSERVED) or record
         event = VmFitted(
-            **status_fields(record), reason=shown.status.reason, revision=spec.revision, has=spec.resources, rest=""
+            **status_fields(record),
+            reason=shown.status.reason,
+            revision=spec.revision,
+            has=spec.resources,
+            rest="",
+            unkept=unkept,
         )
         await self._reporter.report(event, record.vm_id)
         self._observer.runtime(record.vm_id).provisions.fitted_revision = spec.revision

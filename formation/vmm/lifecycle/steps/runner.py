@@ -12,7 +12,7 @@ from formation.core.errors import ConflictError, HostError
 from formation.core.event import VmPaused
 from formation.core.spec import Desired, VmRecord
 from formation.vmm.containers.handle import Container
-from formation.vmm.copies.restorer import Restorer
+from formation.vmm.copies.service import Copies
 from formation.vmm.dependencies import Pack
 from formation.vmm.disks.integrity import DiskIntegrity
 from formation.vmm.disks.volumes import NamedVolumes
@@ -54,7 +54,7 @@ class StepRunner:
         pack: Pack,
         volumes: NamedVolumes,
         integrity: DiskIntegrity,
-        restorer: Restorer,
+        copies: Copies,
         sleep_reserved_percent: int,
         on_started: Callable[[BootedVm], None],
         on_retained: Callable[[], Awaitable[None]],
@@ -66,8 +66,9 @@ class StepRunner:
         self.sleeper = Sleeper(context, self.provisioner, supervisor, reserved_percent=sleep_reserved_percent)
         self._handover = Handover(context, supervisor)
         self.stopper, self.restarts = Stopper(context, jobs), Restarts(context, jobs)
-        self._containers = ContainerSteps(context, supervisor)
-        self._disk_restore, self._dependencies = DiskRestore(context, restorer), DependencyGate(context, self._containers)
+        self._containers = ContainerSteps(context, supervisor, copies.copier)
+        self._disk_restore = DiskRestore(context, copies.restorer)
+        self._dependencies = DependencyGate(context, self._containers)
         self._fetching, self._booting = trio.CapacityLimiter(FETCH_CONCURRENCY_MAX), trio.CapacityLimiter(BOOT_CONCURRENCY_MAX)
 
     async def run(self, vm_id: str, step: Step) -> None:
@@ -75,6 +76,8 @@ class StepRunner:
         context = self._context
         record = context.state.view.vm(vm_id)
         if record is not None and is_gated(record, step):
+            if record.spec.runs_in:
+                await self._containers.take_pending_snapshots(record)
             record = await self._dependencies.wait(record, step)
         match step:
             case Step.ADOPT if record is not None and record.spec.runs_in:

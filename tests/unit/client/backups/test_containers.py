@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from formation.backup.attachment import Attachment, StoredContainer, decode_attachment, encode_attachment, fitted
 from formation.backup.folders.choice import mounted_folders
 from formation.client.backups.guest_files import mounts_of
-from formation.client.backups.lone_service import find_service, lone_spec
+from formation.client.backups.lone_service import find_service
 from formation.core import codec
 from formation.core.app import AppRelease, BindMount, MountKind, ServiceRelease
 from formation.core.errors import ConflictError, NotFoundError
@@ -18,6 +18,7 @@ from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, BoundMount, GuestOptions, SharedMount
 from formation.core.share import NODE_ID_LABEL, ShareSpec, folder_share_name
 from formation.core.spec import VolumeSpec, check_vm_spec
+from formation.core.spec.service_backups import lone_spec
 from tests.unit.backup.archives import SPEC
 
 NAMES = ("data", "other")
@@ -57,9 +58,10 @@ def test_a_service_is_not_made_without_one_of_its_volumes():
         lone_spec(container({"path": "/data", "volume": "gone"}), APP_VM)
 
 
-def test_a_renamed_import_means_the_only_service_with_its_image():
-    backups, point = {"name": "renamed", "set_id": "vm-b", "state": "imported"}, {"number": 1, "image": IMAGE}
-    assert find_service(attachment(db=b""), backups, point, "").spec.name == "db"
+def test_a_renamed_service_is_found_by_its_id():
+    backups, point = {"name": "renamed", "set_id": "vm-b", "app_vm": APP_VM.name}, {"number": 1}
+    stored = StoredContainer(vm_id="vm-b", spec=container(), secrets=b"")
+    assert find_service(Attachment(APP_VM, b"", (stored,)), backups, point, "") == stored
     assert find_service(attachment(db=b"", web=b""), backups, point, "web").spec.name == "web"
     with pytest.raises(NotFoundError, match="no definition"):
         find_service(attachment(db=b"", web=b""), backups, point, "")

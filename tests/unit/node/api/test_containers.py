@@ -191,7 +191,7 @@ async def test_a_lost_app_vm_is_one_problem(tmp_path):
 async def test_what_could_never_start_is_rejected(tmp_path):
     async with cluster(tmp_path) as shop:
         _, db, _ = await shop.deploy()
-        assert b"cannot clone" in (await shop.send(shop.request("copy", source=f"{db}/one"))).body
+        assert b"has no snapshot" in (await shop.send(shop.request("copy", source=f"{db}/one"))).body
         named = {"volumes": VOLUMES, "named_volumes": ("data",)}
         partial = await shop.release(shop.request("-vm", is_app_vm=True, **named), shop.request("db", **named))
         assert b"cannot deploy db alone" in partial.body
@@ -233,11 +233,12 @@ async def test_the_guests_own_tools_leave_the_container_only_for_an_operator_of_
 
 async def test_a_request_for_one_service_cannot_discard_another_services_data(tmp_path):
     async with cluster(tmp_path) as shop:
-        _, db, _ = await shop.deploy(copies=CopyPolicy(count=0))
+        vm, db, _ = await shop.deploy(copies=CopyPolicy(count=0))
 
         async def send(event):
             return await shop.client().post("/v1/intents", shop.sign(event, db).signed.raw)
 
-        assert b"of volume other" in (await send(desire_of(await shop.vm(db), "running", restore="one"))).body
-        assert b"of volume other" in (await send(VmCopiesSet(policy=CopyPolicy(count=0, daily=1)))).body
+        assert b"has no snapshot" in (await send(desire_of(await shop.vm(db), "running", restore="one"))).body
+        await shop.submit(VmCopiesSet(policy=CopyPolicy(count=0, daily=1)), db)
+        assert [(await shop.vm(each))["spec"]["copies"]["daily"] for each in (db, vm)] == [1, 7]
         assert (await send(VmCopiesSet(policy=CopyPolicy(count=0, daily=30)))).status == 202

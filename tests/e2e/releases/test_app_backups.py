@@ -1,0 +1,68 @@
+"""The clients of releases without app VMs back up and restore an app that has one, and their backups outlive a regrouping."""
+
+import pytest
+
+from tests.e2e.releases.test_app_vms import READ, app_vms, deploy, play, start_today, with_apps
+from tests.e2e.releases.test_app_vms import grouped as grouped
+from tests.e2e.releases.test_releases import session as session
+from tests.e2e.releases.test_releases import start_node
+
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
+
+SPOIL = "vm exec shop-db -- rm /data/rows /files/page"
+BACK_UP = """
+    backup target add usb {usb}
+    app backup shop
+    backup export shop-db db.backup
+"""
+SNAPSHOTS = f"""
+    vm snapshot create shop-db one => one is saved
+    vm snapshot create shop-web one => one is saved
+    {SPOIL}
+    vm restore shop-web one --yes
+    vm exec shop-web -- cat /files/page => page
+    vm clone shop-db twin --snapshot one
+    vm exec twin -- cat /data/rows => rows
+    vm exec shop-db -- test -e /data/rows => exit 1
+    vm delete twin --yes
+    vm snapshot remove shop-db one
+    vm snapshot remove shop-web one
+"""
+NEW_VM = """
+    backup import db.backup --name saved
+    backup restore shop-db nightly --as alone --yes
+    vm exec alone -- cat /data/rows => rows
+    vm delete alone --yes
+"""
+WITHOUT_VOLUMES = """
+    volume detach shop-files
+    vm wait shop-web
+    vm snapshot create shop-web two
+    vm restore shop-web two --yes
+    backup restore shop-web --yes
+    vm clone shop-web bare
+"""
+NIGHTLY = "backup create shop-db --name nightly"
+RESTORE = "app restore shop --from usb --yes"
+
+
+@with_apps
+def test_a_release_restores_services_and_their_app(grouped):
+    play(grouped, grouped.old, NIGHTLY, BACK_UP, SNAPSHOTS, NEW_VM, RESTORE, READ)
+    play(grouped, grouped.old, "backup target remove usb", "app backup shop", SPOIL, "app restore shop --yes", READ)
+    assert app_vms(grouped)["shop-db"] == "shop--vm"
+    play(grouped, grouped.new, WITHOUT_VOLUMES)
+
+
+@with_apps
+def test_the_backups_of_a_release_are_restored_into_a_regrouped_app(session):
+    start_node(session.old)
+    deploy(session, session.old)
+    play(session, session.old, NIGHTLY, BACK_UP)
+    session.new.network.stop(session.new.network.nodes)
+    start_today(session)
+    play(session, session.new, "app regroup shop --yes", SPOIL, "backup restore shop-db nightly --yes")
+    play(session, session.new, f"{RESTORE} --volume files", READ, "backup cp ./db.backup:/data/rows - => rows")
+    assert app_vms(session)["shop-db"] == "shop--vm"
+    play(session, session.new, RESTORE, READ)
+    assert not any(app_vms(session).values())
