@@ -59,6 +59,8 @@ class Plan:
     """Scenario parameters."""
 
     rounds: int
+    memory_rounds: int
+    """This many of the rounds also measure the memory and an update, which take several minutes."""
     service_count: int
     further_count: int
     """The services that are added to the running app."""
@@ -149,8 +151,9 @@ def record(plan: Plan, sheet: Sheet) -> None:
             with app.running(_services(count)) as all_s:
                 sheet.add("time until ready", all_s, "s", system=system, at=count)
                 sheet.add("time until ready, relative to one service", all_s / one_s, "times", system=system, at=count)
-                _memory(plan, sheet, system, app, node_pid)
-                _update(plan, sheet, system, app)
+                if sheet.round < plan.memory_rounds:
+                    _memory(plan, sheet, system, app, node_pid)
+                    _update(plan, sheet, system, app)
 
 
 def _services(count: int) -> dict[str, dict[str, Any]]:
