@@ -77,12 +77,13 @@ def _details(service: Mapping[str, Any]) -> Iterator[str]:
         yield f"{'runs in the app VM' if service['runs_in'] else 'has its own VM'}, because {service['grouping_reason']}"
     if service["changes"]:
         yield "changes: " + "; ".join(service["changes"])
-    if service["action"] == "create" and service["ports"]:
-        yield "publishes " + ", ".join(service["ports"])
+    ports = [*service["ports"], *(f"127.0.0.1:{each}" for each in service["local_ports"])]
+    if service["action"] == "create" and ports:
+        yield "publishes " + ", ".join(ports)
     if service["action"] in ("create", "update", "replace"):
         yield from (f"copies {each['source']} to {each['path']}" for each in service["copied"])
         for kind, title in (("data", "data"), ("host", "host folders")):
-            if sources := [each["source"] for each in service["bind_mounts"] if each["kind"] == kind]:
+            if sources := [path for each in service["bind_mounts"] if each["kind"] == kind for path in each["mounted"]]:
                 yield f"{title}: {', '.join(sources)}"
     yield from (f"receives {text}" for text in service["receives"])
     why = service["why"]

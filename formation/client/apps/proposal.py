@@ -24,10 +24,11 @@ from formation.client.apps.planning.steps import (
 )
 from formation.client.apps.progress import Reporter
 from formation.compose.names import is_data_volume
-from formation.core.app import volume_paths
+from formation.core.app import BindMount, volume_paths
 from formation.core.errors import ConflictError
+from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.sizing import MILLIS_PER_CPU, format_vcpus
-from formation.core.spec import VmSpec, VolumeSpec
+from formation.core.spec import PortMap, VmSpec, VolumeSpec
 from formation.core.spec.architectures import images_of
 from formation.core.spec.mounts import seen_at
 from formation.core.spec.size_text import describe_size
@@ -178,14 +179,22 @@ class AppPlan:
             "runs_in": first.runs_in or "",
             "grouping_reason": self.target.grouping_reasons.get(plan.name, ""),
             "vms": [{"name": each.name, "nodes": list(self.placement.get(each.runs_in or each.name, ()))} for each in specs],
-            "ports": [f"{port.host_port or 'any'}:{port.guest_port}/{port.transport}" for port in first.publish],
+            "ports": list(map(_port_text, first.publish)),
+            "local_ports": list(map(_port_text, first.local_ports)),
             "copied": [{"source": str(each.source), "path": each.path} for each in source.service.copied] if source else [],
             "bind_mounts": [
-                {"source": each.source, "kind": str(each.kind), "volume": each.volume}
+                {"source": each.source, "kind": str(each.kind), "volume": each.volume, "mounted": _mounted_parts(first, each)}
                 for each in (source.service.bind_mounts if source else ())
             ],
-            "receives": list(dict.fromkeys(step.text for step in plan.steps if isinstance(step, SendData))),
+            "receives": [step.text for step in self._sends() if step in plan.steps],
         }
+
+    def _sends(self) -> Collection[SendData]:
+        """Each container that uses some data has a step for it, but only the first one sends it."""
+        first: dict[BindMount, SendData] = {}
+        for step in (each for each in self.plan.steps if isinstance(each, SendData)):
+            first.setdefault(step.mount, step)
+        return first.values()
 
     def _notes(self) -> list[str]:
         acting = {service.name for service in self.plan.services if service.steps}
@@ -197,6 +206,17 @@ class AppPlan:
         if any(source.work for source in self._sources.values()):
             notes.append("an image that is yet to be pulled or built may declare further volumes, or prove to be unchanged")
         return [*self.plan.notes, *notes, *self.cautions]
+
+
+def _port_text(port: PortMap) -> str:
+    return f"{port.host_port or 'any'}:{port.guest_port}/{port.transport}"
+
+
+def _mounted_parts(spec: VmSpec, mount: BindMount) -> list[str]:
+    """Return the paths that a service mounts, which may be inside the one that has the volume."""
+    whole = f"{hidden_path(mount.volume)}/{mount.subpath}".removesuffix("/")
+    subpaths = {each.subpath for each in (spec.guest and spec.guest.bound) or () if each.source == whole}
+    return [f"{mount.source}/{each}".removesuffix("/") for each in sorted(subpaths)] or [mount.source]
 
 
 def _limits_text(spec: VmSpec) -> str:

@@ -4,6 +4,7 @@ from contextlib import suppress
 
 import pytest
 
+from formation.cli.apps.plan_output import plan_lines
 from formation.client.apps import sources
 from formation.core.errors import FormationError, HostError
 from formation.core.event.volumes import VolumeAttached, VolumeCreated
@@ -178,3 +179,16 @@ async def test_replicas_prefer_the_node_of_their_app_vm(user, autojump_clock, se
     async with user(voters=2) as me:
         await me.up({"db": shop()["db"], "web": {"image": "web:1", "scale": 2, "x-formation": settings}})
         assert len({vm.placement.node_id for vm in me.vms.values()}) == node_count
+
+
+async def test_a_plan_shows_local_ports_each_services_part_of_the_data_and_one_transfer(user, autojump_clock):
+    async with user() as me:
+        (me.directory / "data/index").mkdir(parents=True)
+        (me.directory / "data/index/words").write_text("a")
+        web = {"image": "web:1", "volumes": ["./data:/data"], "ports": ["127.0.0.1:8080:80"]}
+        search = {"image": "db:1", "volumes": ["./data/index:/index"], "scale": 2}
+        plan = await me.call(me.apps.plan, me.write({"web": web, "search": search}))
+        lines = [line.strip() for line in plan_lines(plan.as_dict(), color=False)]
+        assert {"publishes 127.0.0.1:8080:80/tcp", "data: ./data", "data: ./data/index"} <= set(lines)
+        assert sum(line.startswith("receives") for line in lines) == 1
+        assert "+ create   service search: 2 replicas of CPU and memory as needed, in shop--vm" in lines
