@@ -66,6 +66,7 @@ class CommandLine:
         patch.setattr(follow, "_read_events", lambda client, query, messages, _: messages.open(client, query))
         patch.setattr(Keystore, "signer", lambda _: Signer(self._key.account_id, self._key))
         patch.setattr(Keystore, "account_id", lambda _: self._key.account_id)
+        patch.setattr(Keystore, "key", lambda _: self._key)
 
     async def run(self, line, *, key=USER):
         """Return a command's exit status, output and messages."""

@@ -202,6 +202,8 @@ def play(script, layout, monkeypatch, *, node_count=1, **web):
         await trio.Path("compose.yaml").write_text(compose_file(layout, web))
         for line in ("up", *map(str.strip, script.strip().splitlines())):
             command, _, expected = line.partition(" => ")
+            if "db.recover(" in command:
+                world.checks.allow_recovery("db", world.processes("db")[0].vm_id, is_empty=False)
             if command.startswith("py "):
                 status, out, err = await do(lambda cloud, command=command: evaluate(command.removeprefix("py "), cloud))
             else:
