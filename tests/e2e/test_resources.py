@@ -8,6 +8,7 @@ import pytest
 
 from formation.cli.demo.local_network import local_network
 from formation.core.manifest import Draft
+from formation.pack.guest.memory import KILL_LARGEST_PROGRAM, SPARED_STATUS
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -28,18 +29,32 @@ SERVICE = {
 
 
 class App:
-    def __init__(self, formation):
-        self.formation = formation
+    def __init__(self, formation, name="shop"):
+        self.formation, self.name = formation, name
 
     def run(self, service, script):
-        return self.formation("exec", f"shop-{service}", "--", "sh", "-c", script).stdout
+        return self.formation("exec", f"{self.name}-{service}", "--", "sh", "-c", script).stdout
 
     def shown(self, service):
-        return self.formation.json("vm", "show", f"shop-{service}")
+        return self.formation.json("vm", "show", f"{self.name}-{service}")
 
     def pid(self, service):
         (pid,) = hypervisors_of(self.shown(service)["vm_id"])
         return pid
+
+    def kill_count(self, service):
+        return int(self.run(service, "grep oom_kill /proc/vmstat").split()[1])
+
+    def run_away(self, size_mib, *, vm):
+        """Let the hog allocate until it is killed, and check that nothing else in its VM is."""
+        before = self.kill_count(vm)
+        self.run("hog", f"echo {size_mib} >/dev/shm/take")
+        wait_for(lambda: self.log("hog").count("ran out of memory") > before, what="a kill", timeout_s=PATIENCE_S)
+        self.await_memory(vm, lambda mib: mib < 250, "its memory has returned")
+        assert self.kill_count(vm) == before + 1
+
+    def log(self, service):
+        return self.formation("logs", f"{self.name}-{service}").stdout
 
     def await_memory(self, service, is_reached, what, *, timeout_s=PATIENCE_S):
         pid = self.pid(service)
@@ -94,13 +109,12 @@ def test_the_service_that_is_furthest_above_its_reservation_is_killed(app, other
     app.run("other", f"dd if=/dev/zero of=/scratch/kept bs=1M count={other_mib}")
     pids = [app.pid(name) for name in ("hog", "other", "tenth")]
     app.run("tenth", "dd if=/dev/zero of=/scratch/kept bs=1M count=150")
-    app.run("hog", f"echo {hog_mib} >/dev/shm/take")
-    wait_for(lambda: "its largest process was killed" in app.shown("hog")["reason"], what="a kill", timeout_s=PATIENCE_S)
-    app.await_memory("hog", lambda mib: mib < 250, "its memory has returned")
-    assert "ran out of memory" in app.formation("logs", "shop-hog").stdout
+    app.run_away(hog_mib, vm="hog")
     assert [app.pid(name) for name in ("hog", "other", "tenth")] == pids
     assert not app.shown("other")["reason"]
-    wait_for(lambda: "shop-hog was killed" in app.formation("status").stderr, what="the problem is listed")
+    if hog_mib < 640:
+        wait_for(lambda: "its largest process was killed" in app.shown("hog")["reason"], what="the status tells of it")
+        wait_for(lambda: "shop-hog was killed" in app.formation("status").stderr, what="the problem is listed")
     app.run("other", "rm /scratch/kept")
 
 
@@ -111,6 +125,25 @@ def test_a_cache_also_returns_from_memory_that_heavy_use_has_fragmented(app):
     idle_mib = resident_mib(app.pid("other"))
     app.run("other", "dd if=/dev/zero of=/second bs=1M count=150; sync")
     app.await_memory("other", lambda mib: mib < idle_mib + 35, "its cache has returned")
+
+
+@pytest.mark.deep("apps")
+def test_a_runaway_container_without_a_limit_is_killed_alone(app, tmp_path):
+    """First the guest runs out of memory, and then the node."""
+    service, store, file = SERVICE | {"x-formation": {}}, App(app.formation, "store"), tmp_path / "compose.yaml"
+    file.write_text(json.dumps({"name": "store", "services": {"hog": service, "db": service}}))
+    app.formation("up", "-f", str(file))
+    first = store.run("db", "echo 20 >/dev/shm/take; cat /dev/shm/first")
+    store.run_away(690, vm="-vm")
+    # This is the request of a node that has measured just before that kill.
+    app.formation("exec", "store--vm", "--", *KILL_LARGEST_PROGRAM, "600", status=SPARED_STATUS)
+
+    app.run("other", "dd if=/dev/zero of=/scratch/kept bs=1M count=380")
+    app.run("tenth", "[ -e /scratch/kept ] || dd if=/dev/zero of=/scratch/kept bs=1M count=150")
+    store.run_away(580, vm="-vm")
+    wait_for(lambda: "its largest process was killed" in store.shown("-vm")["reason"], what="the status tells of it")
+    assert (store.kill_count("-vm"), store.run("db", "cat /dev/shm/first"), store.shown("db")["reason"]) == (2, first, "")
+    app.run("other", "rm /scratch/kept")
 
 
 @pytest.mark.deep("apps")

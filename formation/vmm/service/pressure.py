@@ -12,9 +12,9 @@ from formation.core.errors import FormationError
 from formation.core.model.workload.reasons import OVER_RESERVATION
 from formation.core.spec import VmRecord, cpu_millis_of
 from formation.core.units import MIB, format_size
-from formation.pack.guest.memory import KILL_LARGEST_PROGRAM, RECLAIM_PROGRAM
+from formation.pack.guest.memory import KILL_LARGEST_PROGRAM, RECLAIM_PROGRAM, SPARED_STATUS
 from formation.vmm.allocator.local_sharing import LocalSharing
-from formation.vmm.allocator.pressure import Action, Relief, Remedy, VmMemory, is_low, pools_of
+from formation.vmm.allocator.pressure import OVERHEAD_MIB, Action, Relief, Remedy, VmMemory, is_low, pools_of
 from formation.vmm.devices.ceiling import app_vm_memory_mib
 from formation.vmm.host.memory import HostMemory, MemoryState
 from formation.vmm.hypervisor.interface import BootedVm
@@ -112,6 +112,11 @@ class PressureMonitor:
             log.info("vm.cache_reclaimed", vm_id=vm.vm_id, used_mib=memory.used_mib, left_mib=pool.left_mib)
             await _request(vm, RECLAIM_PROGRAM)
             return
+        if remedy is Remedy.KILL_PROCESS:
+            status = await _request(vm, (*KILL_LARGEST_PROGRAM, str(memory.used_mib - OVERHEAD_MIB)))
+            if status == SPARED_STATUS:
+                log.info("vm.memory_already_freed", vm_id=vm.vm_id, used_mib=memory.used_mib)
+                return
         what = "its largest process" if remedy is Remedy.KILL_PROCESS else "the VM"
         used, reserved = format_size(memory.used_mib * MIB), format_size(memory.reserved_mib * MIB)
         reason = f"{OVER_RESERVATION}{pool.name} ran out of memory, so {what} was killed"
@@ -126,7 +131,6 @@ class PressureMonitor:
         self._observer.runtime(vm.vm_id).notices[Notice.PRESSURE] = reason
         self._notices_until_s[vm.vm_id] = trio.current_time() + NOTICE_S
         self._context.workers.schedule(vm.vm_id)
-        await _request(vm, KILL_LARGEST_PROGRAM)
 
     def _grow_app_vms(self, vms: Iterable[VmMemory]) -> None:
         """Have their workers raise the ceilings that their services are about to fill together."""
@@ -146,7 +150,10 @@ class PressureMonitor:
                 self._context.workers.schedule(vm_id)
 
 
-async def _request(vm: BootedVm, program: tuple[str, ...]) -> None:
-    """Run a program in a guest. The next measurements show whether it has helped."""
-    with suppress(FormationError, trio.TooSlowError):
-        await vm.agent.run(program, timeout_s=REQUEST_TIMEOUT_S)
+async def _request(vm: BootedVm, program: tuple[str, ...]) -> int | None:
+    """Run a program in a guest, and return its status if it ends. The next measurements show whether it has helped."""
+    try:
+        status, _ = await vm.agent.run(program, timeout_s=REQUEST_TIMEOUT_S)
+    except (FormationError, trio.TooSlowError):
+        return None
+    return status

@@ -134,6 +134,6 @@ class Guest(msgspec.Struct, kw_only=True):
         if arguments[: len(disk_cap.CAP)] == disk_cap.CAP:
             pairs = zip(*[iter(arguments[len(disk_cap.CAP) :])] * 2, strict=True)
             self.reserved_bytes |= {name: (int(blocks) - KERNEL_RESERVE_BLOCKS) * BLOCK_SIZE_BYTES for name, blocks in pairs}
-        self.oom_kill_count += arguments == KILL_LARGEST_PROGRAM
+        self.oom_kill_count += arguments[:-1] == KILL_LARGEST_PROGRAM
         self.is_overdue |= arguments == OVERDUE_PROGRAM
         return 0, b""
