@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from formation.net.linux.namespace import open_socket
+from tests.e2e.as_user import USER
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 from tests.e2e.lab_cluster import START_TIMEOUT_S, LabCluster, lab_cluster
 from tests.e2e.test_published_ports import (
@@ -109,10 +110,11 @@ class Shop:
 
 
 @contextmanager
-def built_shop(directory: Path, *, mesh: str, node_count: int) -> Iterator[Shop]:
+def built_shop(directory: Path, *, mesh: str, node_count: int, is_rootless: bool = False) -> Iterator[Shop]:
     subprocess.run(("musl-gcc", "-static", "-o", directory / "server", Path(__file__).with_name("echo_server.c")), check=True)
     (directory / "Formfile").write_text(FORMFILE)
-    with lab_cluster(node_count, settings=dict.fromkeys(("n1", "n2"), (f'mesh = "{mesh}"',))) as cluster:
+    settings = dict.fromkeys(("n1", "n2"), (f'mesh = "{mesh}"',))
+    with lab_cluster(node_count, settings=settings, is_rootless=is_rootless) as cluster:
         shop = Shop(cluster, directory)
         shop.formation("image", "build", str(directory))
         yield shop
@@ -138,7 +140,7 @@ def test_containers_keep_their_names_and_ports_through_changes(tmp_path: Path, m
         expect_outbound_udp(client, FIRST)
         assert (f"udp . {UDP_PORT}" in run(host, "nft", "list ruleset").stdout) == (mesh == "auto")
         check_outbound(shop)
-        assert {shop.through_proxy(FIRST, name) for name in ("db", "sql", "shop-db", "web")} == {api}
+        assert {shop.through_proxy(FIRST, name) for name in ("db", "sql", "shop-db", "web", "proxy")} == {api}
         # Without the mesh, an unknown name goes to the host's resolver, which this lab does not have.
         assert ("bad address" if mesh == "auto" else "timed out") in shop.seen_by("db", source="shop-web")
         assert "timed out" in shop.seen_by(db, source="shop-web")
@@ -185,6 +187,30 @@ def test_containers_are_reached_after_a_sleep_and_a_migration(tmp_path: Path, me
         wait_for(lambda: shop.record("shop--vm")["status"]["is_asleep"], what="the app sleeps, although its services talk")
         assert shop.through_proxy(new, "db") == api
         expect_served(client, new, seen=CLIENT)
+
+
+@with_and_without_mesh
+def test_an_app_runs_on_a_node_without_root(tmp_path: Path, mesh: str) -> None:
+    """The servers do not set SO_REUSEADDR, and must bind again in namespaces that have their closed connections."""
+    with built_shop(tmp_path, mesh=mesh, node_count=1, is_rootless=True) as shop:
+        shop.services["db"]["restart"] = "always"
+        shop.up()
+        api, vm_id = shop.sh("shop-api", "hostname -i"), shop.record("shop--vm")["vm_id"]
+        (process,) = hypervisors_of(vm_id)
+        assert os.stat(f"/proc/{process}").st_uid == USER
+        expect_served(shop.cluster.client, FIRST, seen=CLIENT)
+        check_outbound(shop)
+        assert {shop.through_proxy(FIRST, name) for name in ("db", "sql", "shop-db", "web", "api")} == {api}
+        assert "timed out" in shop.seen_by(shop.sh("shop-db", "hostname -i"), source="shop-web")
+
+        with shop.losing_no_request(lambda: shop.fetch(FIRST, TCP_PORT), CLIENT):
+            shop.sh("shop-db", "killall server")
+            shop.formation("vm", "restart", "shop-api")
+            wait_for(lambda: shop.through_proxy(FIRST, "db") == shop.through_proxy(FIRST, "api") == api, what="both listen")
+            shop.services["db"] |= {"environment": {"VERSION": "2"}, "ports": [f"{SECOND_PORT}:80"]}
+            shop.up()
+        assert (shop.fetch(FIRST, SECOND_PORT), shop.through_proxy(FIRST, "db")) == (CLIENT, api)
+        assert list(hypervisors_of(vm_id)) == [process]
 
 
 def test_the_mesh_treats_each_container_as_a_vm(tmp_path: Path) -> None:

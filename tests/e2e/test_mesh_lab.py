@@ -6,7 +6,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ipaddress import IPv6Address
@@ -25,6 +24,7 @@ from formation.pack.base.rootfs import prepare_base
 from tests.cache import CACHE
 from tests.e2e.as_user import USER
 from tests.e2e.conftest import ROOT, Commands
+from tests.e2e.lab_cluster import drop_root
 from tests.e2e.lab_node import wait_for
 from tests.e2e.nat_lab import EASY, PORT, NatLab, public_ip, why_not
 from tests.e2e.test_mesh import ipv4_of, reaches
@@ -50,13 +50,10 @@ def four_nodes(lab: NatLab, *, rootless: tuple[int, ...] = ()) -> Iterator[Comma
     try:
         # The lab cannot reach Debian's mirrors.
         prepare_base(CACHE, report=print)
-        network.folder.chmod(0o711)
-        network.env["PYTHONPATH"] = str(ROOT)
         for number, node in enumerate(network.nodes, 1):
             node.launcher = ("nsenter", f"--net=/run/netns/{hosts[number][0]}")
             if number in rootless:
-                subprocess.run(("chown", "-R", f"{USER}:{USER}", node.folder), check=True)
-                node.launcher += ("unshare", "--mount", sys.executable, "-m", "tests.e2e.as_user", "env", f"HOME={node.folder}")
+                drop_root(network, node)
             network.start(node)
         network.wait_until_meshed(timeout_s=180)
         formation = Commands(network)

@@ -22,7 +22,7 @@ MODULES_SHARES = ("virtiofs",)
 # In an archive of their own, because they are larger than all the rest of the initramfs.
 MODULES_NFS = {"client": "nfsv4", "server": "nfsd"}
 # Only the image of an app VM has these, in a further archive.
-MODULES_CONTAINERS = ("erofs", "virtio_scsi", "sd_mod", "veth")
+MODULES_CONTAINERS = ("erofs", "virtio_scsi", "sd_mod", "veth", "tcp_diag")
 _BASE_LISTS = {"first": MODULES_FIRST, "layers": MODULES_LAYERS, "later": MODULES_LATER, "shares": MODULES_SHARES}
 
 

@@ -277,6 +277,8 @@ int wait_as_template(void);
 int print_use(void);
 /* net/listeners.c: print the sockets that wait for connections or datagrams. */
 void print_listeners(void);
+/* container/time_wait.c: release the ports that closed TCP connections still hold in this network namespace. */
+void forget_closed_connections(void);
 /* net/resolver.c: start the guest's name server in the background, and make it the only one in `vm/dns`. */
 void start_resolver(void);
 /* net/connect.c: `agent connect` checks that a port accepts connections, and responds. */

@@ -144,6 +144,7 @@ static void start(void) {
     started_at_ms = now_ms();
     restart_at_ms = oom_at_ms = oom_victim = 0;
     has_oom_kill = false;
+    if (is_container) forget_closed_connections();
     service = start_service(service_streams);
     if (service < 0) {
         service = 0;

@@ -254,7 +254,7 @@ async def _read(router: _Router) -> None:
 
 
 async def _renew(router: _Router, number: int) -> None:
-    """Start from a new namespace, as Docker does. A server without SO_REUSEADDR could not bind its port in the last one."""
+    """Start from a new namespace, as Docker does, without the interfaces and settings that the last run has left."""
     if number in router.used_numbers:
         plan, router.plan = router.plan, b""
         await _run_router(router.vm, "renew", str(number))
