@@ -30,6 +30,7 @@ REGRESSIONS = {
     "the only voter's disk is full, and the runner's record has an old version": 5710703,
     "a VM with a runaway tmpfs is slow to end": 5710725,
     "a member that advertises an old version needs to hear of a full disk": 5710973,
+    "a starved node times health checks out": 15800056,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -36,6 +36,10 @@ from formation.vmm.secret_uses import digests_of
 LATE_S = 5.0
 # The error may differ with each check, and each status is replicated to all nodes.
 ERROR_INTERVAL_S = 300.0
+# A check and its response pass through several tasks of this process, and twice for a container.
+RELAY_TURN_COUNT = 32
+# A timeout says nothing about the service if this process may have used more than this share of it.
+OWN_DELAY_SHARE_MAX = 0.5
 
 log = structlog.get_logger(__name__)
 
@@ -77,6 +81,13 @@ def _can_respond(runtime: RuntimeState) -> bool:
     return isinstance(guest, Running) and not (guest.vm.is_paused or guest.vm.stall_reason or runtime.is_doing(Trait.DRAINS))
 
 
+async def _own_delay_s(due_s: float) -> float:
+    """Return how late this process has noticed a deadline, plus how long it would now take to relay a check."""
+    for _ in range(RELAY_TURN_COUNT):
+        await trio.lowlevel.checkpoint()
+    return trio.current_time() - due_s
+
+
 class _Probe:
     """Runs a health check in a guest. `find_secrets` is None for a VM without secrets."""
 
@@ -93,8 +104,8 @@ class _Probe:
         self.obstacle = ""
         """Why the last check could not be run."""
 
-    async def run(self) -> str:
-        """Run the check and return why it failed; empty if it passed or cannot be run."""
+    async def run(self) -> str | None:
+        """Run the check and return why it failed; empty if it passed or cannot be run, and None if this node was too slow."""
         self.obstacle = ""
         try:
             await self._load_command()
@@ -104,8 +115,11 @@ class _Probe:
         meter = self._runtime.sleep.meter
         try:
             async with nullcontext() if meter is None else meter.ignoring():
+                due_s = trio.current_time() + self._check.timeout_s
                 status, output = await self._vm.agent.run(check_program(self._check), timeout_s=self._check.timeout_s)
         except trio.TooSlowError:
+            if await _own_delay_s(due_s) > self._check.timeout_s * OWN_DELAY_SHARE_MAX:
+                return None
             return f"no response within {self._check.timeout_s} s"
         except ConflictError as exc:
             self.obstacle = f"cannot run the health check: {exc.message}"
