@@ -132,15 +132,16 @@ def test_a_runaway_container_without_a_limit_is_killed_alone(app, tmp_path):
     """First the guest runs out of memory, and then the node."""
     service, store, file = SERVICE | {"x-formation": {}}, App(app.formation, "store"), tmp_path / "compose.yaml"
     file.write_text(json.dumps({"name": "store", "services": {"hog": service, "db": service}}))
+    app.await_memory("other", lambda mib: mib < 200, "the node has room")
     app.formation("up", "-f", str(file))
     first = store.run("db", "echo 20 >/dev/shm/take; cat /dev/shm/first")
-    store.run_away(690, vm="-vm")
+    store.run_away(670, vm="-vm")
     # This is the request of a node that has measured just before that kill.
     app.formation("exec", "store--vm", "--", *KILL_LARGEST_PROGRAM, "600", status=SPARED_STATUS)
 
-    app.run("other", "dd if=/dev/zero of=/scratch/kept bs=1M count=380")
+    app.run("other", "dd if=/dev/zero of=/scratch/kept bs=1M count=340")
     app.run("tenth", "[ -e /scratch/kept ] || dd if=/dev/zero of=/scratch/kept bs=1M count=150")
-    store.run_away(580, vm="-vm")
+    store.run_away(520, vm="-vm")
     wait_for(lambda: "its largest process was killed" in store.shown("-vm")["reason"], what="the status tells of it")
     assert (store.kill_count("-vm"), store.run("db", "cat /dev/shm/first"), store.shown("db")["reason"]) == (2, first, "")
     app.run("other", "rm /scratch/kept")

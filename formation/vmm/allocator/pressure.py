@@ -6,6 +6,7 @@ VMs draw on *pools*: the host's memory, the node's offer, and the limits of acco
 2. A host with little left accepts no new VMs.
 3. In a pool that is used up, the VM furthest above its reservation loses its largest process, as in a container. If that
    repeatedly returns no memory, the VM itself is killed. A VM within its reservation is never touched.
+4. A kill waits a while for memory that is returning, because the VM that is then furthest did not cause the shortage.
 
 Only measurements on the host count, so a guest gains nothing by lying or by ignoring a request.
 """
@@ -31,6 +32,8 @@ _HOST_RESERVE = (1 / 32, 128, 512)
 _MARGIN = (1 / 8, 128, 1024)
 # A guest reports a freed page after 2 s, and takes about as long for a gigabyte.
 SETTLE_S = 6.0
+# A guest that frees and allocates in turn delays a kill by at most this.
+RETURN_WAIT_S_MAX = 3 * SETTLE_S
 # A guest keeps its cache small for twice as long; see `pack/guest/setup/cache.c`.
 RECLAIM_REPEAT_S = 30.0
 # The first kill may hit a service that restarts and allocates again before the host has seen its memory.
@@ -158,15 +161,27 @@ class _Kill(NamedTuple):
     """The kills in a row, this one included, after which the victim's use has not fallen."""
 
 
+class _Trend(NamedTuple):
+    peak_mib: int = 0
+    """A VM's highest use since that last fell."""
+    fell_at_s: float = -math.inf
+
+    def after(self, used_mib: int, now_s: float) -> _Trend:
+        has_fallen = used_mib <= self.peak_mib - VICTIM_EXCESS_MIB_MIN
+        return _Trend(used_mib, now_s) if has_fallen else _Trend(max(self.peak_mib, used_mib), self.fell_at_s)
+
+
 class Relief:
     """Chooses remedies, and gives each the time to take effect."""
 
-    __slots__ = ("_kill", "_reclaims")
+    __slots__ = ("_kill", "_overdrawn_since_s", "_reclaims", "_trends")
 
     def __init__(self) -> None:
         self._reclaims: dict[str, tuple[float, float]] = {}
         """VM in a tight pool -> when it was first and last told to drop its cache."""
         self._kill: _Kill | None = None
+        self._trends: dict[str, _Trend] = {}
+        self._overdrawn_since_s = math.inf
 
     def step(self, pools: Sequence[Pool], *, now_s: float) -> list[Action]:
         """Return what to do now."""
@@ -178,18 +193,24 @@ class Relief:
                     last_s = now_s
                     actions.append(Action(Remedy.RECLAIM, vm, pool))
                 self._reclaims[vm.vm_id] = first_s, last_s
-        if (kill := self._kill) is not None:
-            used_mib = next((vm.used_mib for pool in pools for vm in pool.members if vm.vm_id == kill.vm_id), 0)
-            if used_mib <= kill.used_mib - VICTIM_EXCESS_MIB_MIN:
-                self._kill = kill._replace(fruitless_count=0)
+        uses_mib = {vm.vm_id: vm.used_mib for pool in pools for vm in pool.members}
+        self._trends = {vm_id: self._trends.get(vm_id, _Trend()).after(mib, now_s) for vm_id, mib in uses_mib.items()}
+        if (kill := self._kill) is not None and uses_mib.get(kill.vm_id, 0) <= kill.used_mib - VICTIM_EXCESS_MIB_MIN:
+            self._kill = kill._replace(fruitless_count=0)
         return [*actions, *self._last_resort(pools, now_s)]
+
+    def _awaits_return(self, pool: Pool, now_s: float) -> bool:
+        is_returning = any(vm.excess_mib and now_s < self._trends[vm.vm_id].fell_at_s + SETTLE_S for vm in pool.members)
+        return is_returning and now_s < self._overdrawn_since_s + RETURN_WAIT_S_MAX
 
     def _last_resort(self, pools: Sequence[Pool], now_s: float) -> Iterator[Action]:
         pool, victim = next(((pool, pool.victim) for pool in pools if pool.left_mib < 0 and pool.victim), (None, None))
         if pool is None or victim is None:
+            self._overdrawn_since_s = math.inf
             return
+        self._overdrawn_since_s = min(self._overdrawn_since_s, now_s)
         is_critical, kill = any(each.is_critical for each in pools), self._kill
-        if not is_critical and now_s < self._reclaims[victim.vm_id][0] + SETTLE_S:
+        if not is_critical and (now_s < self._reclaims[victim.vm_id][0] + SETTLE_S or self._awaits_return(pool, now_s)):
             return
         if kill is not None and now_s < kill.at_s + (SETTLE_S / 2 if is_critical else SETTLE_S):
             return

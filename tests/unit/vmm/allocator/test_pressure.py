@@ -48,6 +48,19 @@ def test_a_second_process_is_killed_only_if_the_host_would_outlast_that(grown_mi
     assert step(relief, SETTLE_S / 2, vm("hog", 4000 + grown_mib), available_mib=120 - grown_mib) == [(remedy, "hog")]
 
 
+def test_no_other_vm_pays_while_the_memory_of_a_dead_runaway_returns():
+    relief = Relief()
+    step(relief, 0, vm("hog", 3000), vm("db", 2500), available_mib=200)
+    assert step(relief, SETTLE_S, vm("hog", 2400), vm("db", 2500), available_mib=200) == []
+    assert step(relief, 2 * SETTLE_S, vm("hog", 2400), vm("db", 2500), available_mib=200) == [(Remedy.KILL_PROCESS, "db")]
+
+
+def test_a_guest_cannot_put_off_a_kill_by_freeing_and_allocating_in_turn():
+    relief = Relief()
+    remedies = [step(relief, now_s, vm("hog", 3000 + now_s % 2 * 100), available_mib=200) for now_s in range(20)]
+    assert remedies.index([(Remedy.KILL_PROCESS, "hog")]) == rules.RETURN_WAIT_S_MAX
+
+
 def test_many_small_borrowers_do_not_leave_the_choice_to_the_kernel():
     relief, vms = Relief(), (vm("db", 2000, reserved_mib=2048), *(vm(f"s{n}", 260 + n) for n in range(15)))
     assert {remedy for now_s in range(20) for remedy, _ in step(relief, now_s, *vms, available_mib=200)} == {Remedy.RECLAIM}
