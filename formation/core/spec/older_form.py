@@ -4,11 +4,11 @@ Those clients reject unknown fields, but they repeat earlier releases. So the ne
 
 | field | older form |
 |---|---|
-| `is_app_vm`, `runs_in` | the required label `APP_VM_LABEL`, whose value is the app VM's name |
+| `is_app_vm`, `runs_in` | the required label `APP_VM_LABEL` and the variable `APP_VM_VARIABLE`, with the app VM's name |
 | `guest.container` | JSON in the variable `OPTIONS_VARIABLE`, unless it has the defaults |
 
 No node has that label. An older planner therefore replaces a VM that is to become a container, and a cluster that does not
-know this form never starts such a service without its data.
+know this form never starts such a service without its data. An older `app restore` drops the label, but not the variable.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from formation.core.model.workload.guest import GuestOptions
 from formation.core.spec.records import Definition, VmSpec
 
 APP_VM_LABEL = "formation-app-vm"
+APP_VM_VARIABLE = "FORMATION_APP_VM"
 OPTIONS_VARIABLE = "FORMATION_CONTAINER_OPTIONS"
 
 _Defined = TypeVar("_Defined", VmSpec, Definition)
@@ -42,7 +43,7 @@ def to_older_form(spec: VmSpec) -> VmSpec:
 
 def from_older_form(spec: VmSpec) -> VmSpec:
     """Undo `to_older_form` for a release or a request, except for `runs_in_id`. Raises `UsageError`."""
-    if not (app_vm_name := spec.require.get(APP_VM_LABEL)):
+    if not (app_vm_name := marked_app_vm(spec)):
         return spec
     spec = unmarked(spec, is_container=app_vm_name != spec.name)
     # An older client gives a stand-in the default failover.
@@ -63,10 +64,16 @@ def from_older_service(service: ServiceRelease) -> ServiceRelease:
     return replace(service, spec=from_older_form(service.spec))
 
 
+def marked_app_vm(defined: VmSpec | Definition) -> str:
+    """Return the name of the app VM if a definition has the older form; otherwise ""."""
+    return defined.require.get(APP_VM_LABEL) or defined.env.get(APP_VM_VARIABLE, "")
+
+
 def unmarked(defined: _Defined, *, is_container: bool) -> _Defined:
-    """Return a definition without the label and the variable, and with a container's options. Raises `UsageError`."""
+    """Return a definition without the label and the variables, and with a container's options. Raises `UsageError`."""
     env, require, guest = dict(defined.env), dict(defined.require), defined.guest
-    del require[APP_VM_LABEL]
+    require.pop(APP_VM_LABEL, None)
+    env.pop(APP_VM_VARIABLE, None)
     if is_container:
         try:
             options = msgspec.json.decode(env.pop(OPTIONS_VARIABLE, "{}"), type=ContainerOptions)
@@ -77,7 +84,7 @@ def unmarked(defined: _Defined, *, is_container: bool) -> _Defined:
 
 
 def _marked(defined: _Defined, app_vm_name: str) -> _Defined:
-    env, guest = defined.env, defined.guest
+    env, guest = defined.env | {APP_VM_VARIABLE: app_vm_name}, defined.guest
     if guest and guest.container not in (UNSET, ContainerOptions()):
         env = env | {OPTIONS_VARIABLE: msgspec.json.encode(guest.container, order="deterministic").decode()}
     require = defined.require | {APP_VM_LABEL: app_vm_name}

@@ -9,7 +9,9 @@ from formation.api.records import AccountRecordJson
 from formation.api.vms import GET_VM, LIST_VMS, STORE_SECRETS, Kept, ShownVm
 from formation.core.errors import DecodeError, UsageError
 from formation.core.intent import parse_intent
+from formation.core.model.activity import restore_key
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
+from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.older_form import to_older_form
 from formation.net.dns.zone import Zone
 from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, json_route
@@ -69,9 +71,16 @@ class RecordsApi:
         """List the VMs of all accounts."""
         records, views = self._local.state.view.vms(), self._vm_views
         if request.needs_older_form:
-            return [views.show(each) | {"spec": msgspec.to_builtins(to_older_form(each.spec))} for each in records]
+            return [views.show(each) | {"spec": msgspec.to_builtins(self._older_spec(each))} for each in records]
         # The planners of all releases compare this list with their files. They must not find a volume in two VMs.
         return list(map(views.show if request.is_own_client else views.show_as_vm, records))
+
+    def _older_spec(self, vm: VmRecord) -> VmSpec:
+        """An older `app restore` drops the label of the older form, and fails if the VMs that it creates have it."""
+        spec, view = to_older_form(vm.spec), self._local.state.view
+        app = view.app(vm.owner, spec.app.app) if spec.app else None
+        is_restoring = app and app.releases and not app.releases[-1].rollback_of and view.value(vm.owner, restore_key(app.name))
+        return msgspec.structs.replace(spec, require=vm.spec.require) if is_restoring else spec
 
     async def get_vm(self, request: RouteRequest) -> ShownVm:
         """Get a VM, with the names that other VMs can use for it.

@@ -20,7 +20,7 @@ from formation.core.errors import ConflictError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.copies import BackupSet, Point
 from formation.node.backups.access import readable_point
-from formation.node.backups.extracts import Extracts, needs_extracts
+from formation.node.backups.extracts import Extracts
 from formation.node.backups.peer_jobs import with_heartbeat
 from formation.node.http.route import Job, RouteRequest, RouteResponse, SendBytes, SendLine, StreamedResponse, stream_job
 from formation.node.queries.local import LocalNode
@@ -57,7 +57,7 @@ class PointExports:
           UnavailableError: no holder of the point is reachable.
         """
         backups, point = readable_point(self._local, request)
-        if needs_extracts(request) and (extract := await self._extracts.find(request.path["id"], point)):
+        if request.needs_older_form and (extract := await self._extracts.find(request.path["id"], point)):
             return {"root": b64encode(extract.root_data).decode()}
         async with self._copies.stores.pin(backups.set_id, point.root):
             read = partial(trio.to_thread.run_sync, self._copies.stores.open(backups.set_id).get, point.root)

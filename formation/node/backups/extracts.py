@@ -18,20 +18,13 @@ from formation.backup.objects import object_id
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.ids import NodeId
 from formation.core.model.copies import Point
-from formation.node.http.route import RouteRequest
 from formation.node.queries.local import LocalNode
-from formation.releases import Capability
 from formation.vmm.copies.service import Copies
 
 # The points of several large apps. An entry takes about 300 bytes.
 KNOWN_COUNT_MAX = 8192
 # A list must arrive before its client gives up. The next one continues with the older points.
 LIST_S_MAX = 5.0
-
-
-def needs_extracts(request: RouteRequest) -> bool:
-    """Whether a request comes from a client before version 0.4.0."""
-    return request.is_own_client and not Capability.APP_VMS.is_in(request.client_version)
 
 
 class Extracts:

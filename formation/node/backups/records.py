@@ -13,7 +13,7 @@ from formation.core.ids import NodeId
 from formation.core.model.copies import VOLUME_HISTORY, BackupSet, Point, PointRef
 from formation.core.spec.service_backups import saved_snapshots, snapshot_point
 from formation.node.backups.access import find_set
-from formation.node.backups.extracts import Extracts, needs_extracts
+from formation.node.backups.extracts import Extracts
 from formation.node.backups.service_records import services_in, shown_service
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
@@ -40,7 +40,7 @@ class BackupRecords:
         for backups in view.backup_sets():
             shown = self._shown(backups, used)
             rows += [shown, *(shown_service(view, service, shown) for service in services_in(view, backups))]
-        if needs_extracts(request):
+        if request.needs_older_form:
             await self._extracts.put_into(rows)
         return sorted(rows, key=lambda row: row["set_id"])
 
@@ -53,7 +53,7 @@ class BackupRecords:
         view, set_id = self._local.state.view, request.path["id"]
         shown, service = self._shown(find_set(self._local, set_id), self._used()), view.service_backups(set_id)
         shown = shown if service is None else shown_service(view, service, shown)
-        if needs_extracts(request):
+        if request.needs_older_form:
             await self._extracts.put_into([shown])
         return shown
 

@@ -50,7 +50,6 @@ from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
 from formation.state.machine.addresses import Addresses
 from formation.state.machine.claims import SPACES, Claims, Lease
-from formation.state.machine.containers.copy_policies import store_policies
 from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
@@ -65,6 +64,7 @@ from formation.state.machine.placement_rules import (
     with_default_policy,
 )
 from formation.state.machine.quota import Quotas
+from formation.state.machine.specs.copy_policies import store_policies
 from formation.state.machine.specs.membership import Membership, app_vm_id_of
 from formation.state.machine.specs.redefinition import reverted, void_for_manager
 from formation.state.machine.specs.vm_changes import changed_spec, grown_by, handed_over, read_spec, with_policy, write_spec

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.releases.test_app_vms import READ, app_vms, deploy, play, start_today, with_apps
+from tests.e2e.releases.test_app_vms import READ, app_vms, deploy, play, start_today, with_apps, with_compose
 from tests.e2e.releases.test_app_vms import grouped as grouped
 from tests.e2e.releases.test_releases import session as session
 from tests.e2e.releases.test_releases import start_node
@@ -10,10 +10,13 @@ from tests.e2e.releases.test_releases import start_node
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
 
 SPOIL = "vm exec shop-db -- rm /data/rows /files/page"
-BACK_UP = """
+TO_FILE = """
+    backup create shop-db --name nightly
+    backup export shop-db db.backup
+"""
+TO_TARGET = """
     backup target add usb {usb}
     app backup shop
-    backup export shop-db db.backup
 """
 SNAPSHOTS = f"""
     vm snapshot create shop-db one => one is saved
@@ -42,27 +45,33 @@ WITHOUT_VOLUMES = """
     backup restore shop-web --yes
     vm clone shop-web bare
 """
-NIGHTLY = "backup create shop-db --name nightly"
 RESTORE = "app restore shop --from usb --yes"
 
 
 @with_apps
-def test_a_release_restores_services_and_their_app(grouped):
-    play(grouped, grouped.old, NIGHTLY, BACK_UP, SNAPSHOTS, NEW_VM, RESTORE, READ)
-    play(grouped, grouped.old, "backup target remove usb", "app backup shop", SPOIL, "app restore shop --yes", READ)
-    assert app_vms(grouped)["shop-db"] == "shop--vm"
+def test_a_release_restores_single_services(grouped):
+    play(grouped, grouped.old, TO_FILE, SNAPSHOTS, NEW_VM)
     play(grouped, grouped.new, WITHOUT_VOLUMES)
+
+
+@with_compose
+def test_a_release_restores_the_app(grouped):
+    play(grouped, grouped.old, "app backup shop", SPOIL, "app restore shop --yes", READ)
+    play(grouped, grouped.old, TO_TARGET, SPOIL, RESTORE, READ)
+    assert app_vms(grouped)["shop-db"] == "shop--vm"
 
 
 @with_apps
 def test_the_backups_of_a_release_are_restored_into_a_regrouped_app(session):
+    has_targets = session.release >= "0.3.0"
     start_node(session.old)
     deploy(session, session.old)
-    play(session, session.old, NIGHTLY, BACK_UP)
+    play(session, session.old, TO_FILE, TO_TARGET if has_targets else "")
     session.new.network.stop(session.new.network.nodes)
     start_today(session)
-    play(session, session.new, "app regroup shop --yes", SPOIL, "backup restore shop-db nightly --yes")
-    play(session, session.new, f"{RESTORE} --volume files", READ, "backup cp ./db.backup:/data/rows - => rows")
+    play(session, session.new, "" if has_targets else TO_TARGET, "app regroup shop --yes")
+    play(session, session.new, SPOIL, "backup restore shop-db nightly --yes", f"{RESTORE} --volume files", READ)
+    play(session, session.new, "backup cp ./db.backup:/data/rows - => rows")
     assert app_vms(session)["shop-db"] == "shop--vm"
     play(session, session.new, RESTORE, READ)
     assert not any(app_vms(session).values())

@@ -1,6 +1,7 @@
 """The replicated rules for the backups of containers."""
 
 import pytest
+from msgspec.structs import replace
 
 from formation.core.codec import sha256
 from formation.core.event import (
@@ -19,6 +20,7 @@ from formation.core.event import (
 from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeDetached, VolumeTaken
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import VolumeSpec
+from formation.core.spec.older_form import from_older_form, to_older_form
 from tests.unit.state.machine.copied_vm import HOLDER, box, receipt_of
 from tests.unit.state.machine.test_apply import REQUEST
 from tests.unit.state.replicas import node_id, verify
@@ -154,3 +156,9 @@ def test_backups_of_several_services_at_once_all_get_their_names(shop):
         assert not shop.submit(PointNamed(number=2, name="nightly"), vm_id)
         assert not shop.submit(PointNamed(number=2, name="app-backup-1"), vm_id)
     assert [each.name for each in shop.backups.points[1:]] == ["shop-db/nightly", "app-backup-1", "shop-web/nightly", "nightly"]
+
+
+def test_the_layout_outlives_the_labels_that_an_older_restore_drops(shop):
+    for spec in (shop[shop.vm].spec, shop[shop.db].spec):
+        restored = from_older_form(replace(to_older_form(spec), require={}))
+        assert replace(restored, runs_in_id=spec.runs_in_id) == spec

@@ -28,11 +28,11 @@ from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.service_backups import snapshot_point
 from formation.state.log.block import ValidatedOp
-from formation.state.machine.containers.copy_policies import present_policies, satisfying_all, store_policies
 from formation.state.machine.containers.requests import OWN_DISK_EVENTS, Parts, divide, start_of_app_vm
 from formation.state.machine.containers.restores import restore_of_app_vm
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
+from formation.state.machine.specs.copy_policies import present_policies, satisfying_all, store_policies
 from formation.state.machine.specs.membership import Membership, app_vm_id_of
 from formation.state.machine.specs.redefinition import started_again
 from formation.state.machine.specs.vm_changes import read_spec, write_spec
@@ -63,7 +63,7 @@ class Forwarding:
         if isinstance(event, VmRecoveredFromPoint):
             copies, cell = self.vms.copies, self.objects.find(VM, app_vm_id)
             event = restore_of_app_vm(
-                replace(event, point=copies.stored_point(event.point)),
+                event,
                 container=container,
                 app_vm=self._spec(app_vm_id),
                 siblings=list(specs.values()),

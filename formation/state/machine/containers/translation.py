@@ -12,10 +12,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.core.errors import FormationError
-from formation.core.event import Event, VmRedefined, VmSubmitted
+from formation.core.event import Event, VmRecoveredFromPoint, VmRedefined, VmSubmitted
 from formation.core.model.copies import PointRef
 from formation.core.spec import VmSpec, check_vm_spec
-from formation.core.spec.older_form import APP_VM_LABEL, from_older_form, unmarked
+from formation.core.spec.older_form import from_older_form, marked_app_vm, unmarked
 from formation.core.spec.service_backups import lone_spec, snapshot_point
 from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
@@ -35,7 +35,7 @@ class Translation:
 
     def of_op(self, op: ValidatedOp) -> ValidatedOp:
         """Return an operation with its event translated, or as a void one."""
-        if op.void or not isinstance(op.event, VmSubmitted | VmRedefined):
+        if op.void or not isinstance(op.event, VmSubmitted | VmRedefined | VmRecoveredFromPoint):
             return op
         try:
             return replace(op, event=self.of_event(op.event, op.object_id, op.account))
@@ -47,13 +47,15 @@ class Translation:
         if not self.has_level(Capability.APP_VMS.since):
             return event
         match event:
+            case VmRecoveredFromPoint(point=point):
+                return replace(event, point=self.stored_point(point))
             case VmSubmitted() if app_vm_id_of(self.objects.find(VM, event.source.partition("/")[0])):
                 return _request_for(self._clone(event.spec))
             case VmSubmitted(from_point=PointRef() as point) if self.stored_point(point) != point:
                 return replace(event, from_point=self.stored_point(point))
-            case VmSubmitted() if APP_VM_LABEL in event.require:
+            case VmSubmitted() if marked_app_vm(event.spec):
                 return _request_for(self._in_app_vm(from_older_form(event.spec), account))
-            case VmRedefined(definition=definition) if APP_VM_LABEL in definition.require:
+            case VmRedefined(definition=definition) if marked_app_vm(definition):
                 return replace(event, definition=unmarked(definition, is_container=not self._app_vm_name(object_id)))
         return event
 
@@ -62,7 +64,7 @@ class Translation:
         source_id, _, snapshot = spec.source.partition("/")
         point = snapshot_point(self._spec(source_id), snapshot)
         app_vm = self._spec(point.set_id)
-        if APP_VM_LABEL in spec.require:
+        if marked_app_vm(spec):
             spec = unmarked(spec, is_container=True)
         alone = lone_spec(replace(spec, runs_in=app_vm.name), app_vm)
         return replace(alone, source="", from_point=point, named_volumes=(), only_on=spec.only_on, copies=spec.copies)
