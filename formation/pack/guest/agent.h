@@ -16,6 +16,9 @@
 /* Copied files, and the volumes of which a service sees only parts. It is inside the root, so that a fresh root has none. */
 #define TREES "/.formation-trees"
 
+/* The descriptors that `nftw` may use. musl silently skips what is deeper than this, and no path has more levels. */
+enum { WALK_DEPTH_MAX = 2048 };
+
 /* ---- home.c */
 
 /* The directory with the VM's configuration and the runtime's own files. */

@@ -13,8 +13,8 @@
 
 #include "container.h"
 
-/* TMPFS_COUNT_MAX is as in formation/core/model/workload/guest.py. */
-enum { TMPFS_COUNT_MAX = 32, WALK_DESCRIPTOR_COUNT = 16 };
+/* As in formation/core/model/workload/guest.py. */
+enum { TMPFS_COUNT_MAX = 32 };
 
 static int mounted[TMPFS_COUNT_MAX], mounted_count;
 
@@ -51,6 +51,6 @@ static int remove_entry(const char *path, const struct stat *status, int kind, s
 
 void empty_container_tmpfs(void) {
     for (int i = 0; i < mounted_count; i++)
-        if (!fchdir(mounted[i])) nftw(".", remove_entry, WALK_DESCRIPTOR_COUNT, FTW_DEPTH | FTW_PHYS | FTW_MOUNT);
+        if (!fchdir(mounted[i])) nftw(".", remove_entry, WALK_DEPTH_MAX, FTW_DEPTH | FTW_PHYS | FTW_MOUNT);
     chdir("/");
 }

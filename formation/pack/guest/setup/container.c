@@ -15,8 +15,6 @@
 
 #include "../agent.h"
 
-enum { WALK_DESCRIPTOR_COUNT = 16 };
-
 static bool is_container(void) { return !access(in_home("image/container"), F_OK); }
 
 void prepare_container(void) {
@@ -42,14 +40,14 @@ static int remove_child(const char *path, const struct stat *status, int kind, s
 
 void remove_cgroup(const char *path) {
     if (!rmdir(path) || errno == ENOENT) return;
-    nftw(path, remove_child, WALK_DESCRIPTOR_COUNT, FTW_DEPTH | FTW_PHYS);
+    nftw(path, remove_child, WALK_DEPTH_MAX, FTW_DEPTH | FTW_PHYS);
     rmdir(path);
 }
 
 bool enter_service_cgroup(void) {
     if (!write_text(in_home(SERVICE_CGROUP "/cgroup.procs"), "0")) {
         /* A cgroup whose children have controllers takes no process, and an earlier run may have left it so. */
-        nftw(in_home(SERVICE_CGROUP), remove_child, WALK_DESCRIPTOR_COUNT, FTW_DEPTH | FTW_PHYS);
+        nftw(in_home(SERVICE_CGROUP), remove_child, WALK_DEPTH_MAX, FTW_DEPTH | FTW_PHYS);
         write_text(in_home(SERVICE_CGROUP "/cgroup.subtree_control"), "-cpu -memory -pids");
         if (!write_text(in_home(SERVICE_CGROUP "/cgroup.procs"), "0")) return false;
     }

@@ -20,7 +20,7 @@
 #define IMPORTING WORK "/importing"
 #define TRASH STATE_DIRECTORY "/trash"
 
-enum { NS_PER_S = 1000000000, OPEN_DIRECTORY_COUNT_MAX = 32 };
+enum { NS_PER_S = 1000000000 };
 
 static int file = -1;
 static uint64_t file_size;
@@ -84,7 +84,7 @@ static int remove_entry(const char *name, const struct stat *status, int type, s
 }
 
 bool remove_tree(const char *name) {
-    return !exists(name) || !nftw(name, remove_entry, OPEN_DIRECTORY_COUNT_MAX, FTW_DEPTH | FTW_PHYS | FTW_MOUNT);
+    return !exists(name) || !nftw(name, remove_entry, WALK_DEPTH_MAX, FTW_DEPTH | FTW_PHYS | FTW_MOUNT);
 }
 
 static bool sync_volume(void) {

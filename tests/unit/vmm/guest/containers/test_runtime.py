@@ -235,6 +235,15 @@ async def check_an_interrupted_fill(app):
     assert (await ask(web, "cd /www; ls -A; cat a b")).split() == ["a", "b", "service", "image"]
 
 
+async def check_deep_directories(app):
+    """A restart empties a tmpfs, but not the volume inside it."""
+    deep = "d/" * 50
+    script = f"[ -e /d ] && echo again /tmp/* /tmp/data/kep* && {IDLE}; mkdir -p /{deep} /tmp/{deep} /tmp/data/kept"
+    web = await app.start("deep", script, options=options(tmpfs=(Tmpfs(path="/tmp"),), shared=(mount("data", "/tmp/data"),)))
+    await web.until(lambda: "again /tmp/data /tmp/data/kept" in web.log)
+    await app.remove("deep")
+
+
 async def check_a_full_root_disk(app):
     reserve = "/sys/fs/ext4/vda/reserved_clusters"
     await (await app.run("known")).stop()
