@@ -25,7 +25,8 @@
 | `button.c` | turns the power button into a stop request |
 | `use.c`, `net/listeners.c` | `agent use`: resource usage and listening sockets |
 | `net/connect.c` | `agent connect`: whether a port responds |
-| `net/resolver.c`, `net/answers.c`, `net/redirect.c` | the guest's name server on 127.0.0.11 |
+| `net/resolver.c`, `net/answers.c` | the guest's name server on 127.0.0.11 |
+| `net/redirect.c` | gives packets to sockets that are bound to another port or address |
 | `setup/volumes.c`, `setup/volume_fill.c` | `agent volumes`: mounts, fills, grows and trims the VM's disks |
 | `setup/tree.c`, `setup/tree_change.c`, `setup/sha256.c` | `agent volumes tree`: reads and writes a volume for `client/trees` |
 | `net/nfs_server.c`, `net/nfs_client.c` | `agent export`, the service of an app's file server; the mounts of its volumes |

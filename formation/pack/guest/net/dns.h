@@ -53,7 +53,8 @@ size_t local_answer(unsigned number, const uint8_t *query, size_t end, uint8_t *
 
 /* ---- redirect.c */
 
-/* Deliver what is sent to an address and port to two sockets that are bound elsewhere, while this process or a child lives. */
+/* Deliver what is sent to an address and port to two sockets that are bound elsewhere, while this process or a child lives.
+ * The guest's own server can then still bind that port on 0.0.0.0. */
 bool redirect_port(in_addr_t address, int port, int udp, int tcp);
 
 #endif

@@ -11,9 +11,7 @@
 #include "bpf.h"
 #include "router.h"
 
-enum { PROG_TYPE_SOCK_OPS = 13, ATTACH_SOCK_OPS = 3, ALLOW_MULTI = 2, TIMEOUT_INIT = 1 };
-/* Offsets in `struct bpf_sock_ops`. */
-enum { OPERATION = 0, REPLY = 4, REMOTE_IP4 = 24, LOCAL_IP4 = 28, IS_FULL_SOCKET = 72 };
+enum { ALLOW_MULTI = 2, TIMEOUT_INIT = 1 };
 /* TCP_RTO_MAX, at the 250 Hz of Debian's kernels. */
 enum { TIMEOUT_JIFFIES = 120 * 250 };
 
@@ -34,20 +32,20 @@ static int open_root_cgroup(void) {
 bool send_syn_ack_once(uint32_t address, uint32_t mask) {
     const struct instruction program[] = {
         /* if (ops->op == TIMEOUT_INIT && !ops->is_fullsock && (ops->local_ip4 & mask) == address) */
-        {LOAD_32, 2, 1, OPERATION, 0},
+        {LOAD_32, 2, 1, OPS_OPERATION, 0},
         {SKIP_IF_UNEQUAL_32, 2, 0, 10, TIMEOUT_INIT},
-        {LOAD_32, 2, 1, IS_FULL_SOCKET, 0},
+        {LOAD_32, 2, 1, OPS_IS_FULL_SOCKET, 0},
         {SKIP_IF_UNEQUAL_32, 2, 0, 8, 0},
-        {LOAD_32, 2, 1, LOCAL_IP4, 0},
+        {LOAD_32, 2, 1, OPS_LOCAL_IP4, 0},
         {AND_CONSTANT_32, 2, 0, 0, mask},
         {SKIP_IF_UNEQUAL_32, 2, 0, 5, address},
         /* if ((ops->remote_ip4 & mask) != address) */
-        {LOAD_32, 2, 1, REMOTE_IP4, 0},
+        {LOAD_32, 2, 1, OPS_REMOTE_IP4, 0},
         {AND_CONSTANT_32, 2, 0, 0, mask},
         {SKIP_IF_EQUAL_32, 2, 0, 2, address},
         /* ops->reply = TIMEOUT_JIFFIES; */
         {MOVE_CONSTANT, 2, 0, 0, TIMEOUT_JIFFIES},
-        {STORE_32, 1, 2, REPLY, 0},
+        {STORE_32, 1, 2, OPS_REPLY, 0},
         /* return 1; */
         {MOVE_CONSTANT, 0, 0, 0, 1},
         {EXIT, 0, 0, 0, 0},

@@ -8,6 +8,7 @@
 #include <net/if.h>
 #include <net/route.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
 #include <unistd.h>
@@ -15,14 +16,19 @@
 #include "netlink.h"
 #include "router.h"
 
-/* The IPv4 address in a file of the VM's configuration; 0.0.0.0 if the file is missing. */
+uint32_t configured_address(const char *name) {
+    uint32_t address = 0;
+    char *text = read_file(home, name, &(size_t){0}), *rest = text;
+    if (text) inet_pton(AF_INET, strsep(&rest, "\n"), &address);
+    free(text);
+    return address;
+}
+
 static struct sockaddr read_address(const char *name) {
     union {
         struct sockaddr_in ipv4;
         struct sockaddr any;
-    } address = {{.sin_family = AF_INET}};
-    char *text = read_file(home, name, &(size_t){0});
-    if (text) inet_pton(AF_INET, strsep(&text, "\n"), &address.ipv4.sin_addr);
+    } address = {{.sin_family = AF_INET, .sin_addr = {configured_address(name)}}};
     return address.any;
 }
 

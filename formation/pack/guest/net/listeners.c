@@ -1,6 +1,7 @@
 /* Lists the guest's listening sockets for `formation net why`: the line `listeners`, and then for each socket
  *   listener TRANSPORT PORT ADDRESS
- * An IPv6 socket on `::` that also accepts IPv4 is listed a second time, with `0.0.0.0`.
+ * An IPv6 socket on `::` that also accepts IPv4 is listed a second time, with `0.0.0.0`. So is a container's TCP socket on its
+ * private address, with the mesh address that it serves too.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -32,6 +33,13 @@ static bool accepts_ipv4(int type, unsigned port) {
     return is_taken;
 }
 
+static bool is_mapped(const uint32_t address[4]) { return !address[0] && !address[1] && address[2] == htonl(0xFFFF); }
+
+static void print_shared(unsigned port, uint32_t address) {
+    if (is_sub_guest() && address == configured_address("/vm/address"))
+        printf("listener tcp %u %s\n", port, inet_ntoa((struct in_addr){configured_address("/vm/hostname_address")}));
+}
+
 static void print_table(const char *path, int family, int type) {
     const char *transport = type == SOCK_STREAM ? "tcp" : "udp";
     char line[256], digits[33], text[INET6_ADDRSTRLEN];
@@ -46,6 +54,7 @@ static void print_table(const char *path, int family, int type) {
         sscanf(digits, "%8x%8x%8x%8x", address, address + 1, address + 2, address + 3);
         printf("listener %s %u %s\n", transport, port, inet_ntop(family, address, text, sizeof text));
         if (!strcmp(text, "::") && accepts_ipv4(type, port)) printf("listener %s %u 0.0.0.0\n", transport, port);
+        if (type == SOCK_STREAM) print_shared(port, address[is_mapped(address) ? 3 : 0]);
         left--;
     }
     if (file) fclose(file);
@@ -70,8 +79,7 @@ static void find_clients_in(const char *path, int family, void (*found)(const ch
         if (state == TCP_LISTEN_STATE) served[port / 8] |= 1 << port % 8;
         if (state != TCP_ESTABLISHED_STATE || !(served[port / 8] & 1 << port % 8)) continue;
         sscanf(digits, "%8x%8x%8x%8x", address, address + 1, address + 2, address + 3);
-        bool is_mapped = !address[0] && !address[1] && address[2] == htonl(0xFFFF);
-        inet_ntop(is_mapped ? AF_INET : family, is_mapped ? address + 3 : address, text, sizeof text);
+        inet_ntop(is_mapped(address) ? AF_INET : family, is_mapped(address) ? address + 3 : address, text, sizeof text);
         if (strcmp(text, "::1") && strncmp(text, "127.", 4)) found(text);
     }
     if (file) fclose(file);

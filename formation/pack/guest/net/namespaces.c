@@ -41,10 +41,13 @@ static const struct pair {
     uint32_t mtu;
 } PAIRS[] = {{"eth0", "private", 1500}, {"eth1", "mesh", 65535}};
 
-/* A new namespace inherits the VM's forwarding. The last two are Docker's. */
 static const char *const SETTINGS[][2] = {
+    /* A new namespace inherits the VM's forwarding. */
     {"/proc/sys/net/ipv4/ip_forward", "0"},
     {"/proc/sys/net/ipv6/conf/default/addr_gen_mode", "1"},
+    /* Go listens with Multipath TCP if it can, and `share_listeners` cannot take such a socket. */
+    {"/proc/sys/net/mptcp/enabled", "0"},
+    /* As in Docker. */
     {"/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"},
     {"/proc/sys/net/ipv4/ping_group_range", "0 2147483647"},
 };
@@ -210,12 +213,10 @@ void destroy_namespace(unsigned number) {
 
 /* `words` has the hostname's address, and then the published TCP ports. */
 static bool write_settings(unsigned number, char *words) {
-    bool has_ports = strchr(words, ' '), is_on_mesh = sscanf(words, PRIVATE_ADDRESS, &(unsigned){0}) != 1;
-    for (char *space; (space = strchr(words, ' '));) *space = '\n';
+    const char *hostname_address = strsep(&words, " ");
     unlink(in_home("vm/relay"));
-    if (has_ports && is_on_mesh && !replace_value("vm/relay", words)) return false;
-    if (!has_ports && !replace_value("vm/unpublished", "")) return false;
-    return write_private_address(number) && replace_value("vm/hostname_address", strsep(&words, "\n"))
+    if (!words && !replace_value("vm/unpublished", "")) return false;
+    return write_private_address(number) && replace_value("vm/hostname_address", hostname_address)
            && replace_value("vm/dns", "nameserver " RESOLVER_ADDRESS "\n");
 }
 

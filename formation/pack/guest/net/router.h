@@ -52,12 +52,16 @@ void add_mesh_udp_port(long port);
 /* Undo what `answer_ports` has added. */
 void remove_udp_rules(void);
 
-/* ---- interfaces.c, handshake.c, resolver.c, listeners.c */
+/* ---- interfaces.c, handshake.c, redirect.c, resolver.c, listeners.c */
 
+/* The IPv4 address in a file of the VM's configuration; 0.0.0.0 if the file is missing. */
+uint32_t configured_address(const char *name);
 /* Give eth0 the address, netmask and gateway in `vm/`. */
 bool configure_eth0(void);
 /* Keep the kernel from repeating a SYN-ACK from this range to an address outside it. */
 bool send_syn_ack_once(uint32_t address, uint32_t mask);
+/* Have a cgroup's TCP servers that bind one of two IPv4 addresses serve both, while this process or a child lives. */
+bool share_listeners(const char *cgroup, uint32_t first, uint32_t second);
 /* Start the name server of the present namespace in the background. Returns its process group, or -1. */
 pid_t start_container_resolver(unsigned number, const char *node);
 /* Pass on the remote address of each open TCP connection to a listener, except on the loopback interface. */
