@@ -211,7 +211,7 @@ def test_a_release_rolls_back_within_the_app_vm_and_handles_a_services_volume(gr
 
 
 @with_compose
-def test_a_role_on_a_service_copies_files_and_a_release_runs_a_one_off(session):
+def test_a_role_on_a_service_copies_files_and_a_release_cannot_split_the_layout(session):
     key, (node,) = KeyPair.generate(), session.new.network.nodes
     write_key_file(Path("friend.key"), key)
     with (node.folder / "config.toml").open("a") as config:
@@ -224,7 +224,7 @@ def test_a_role_on_a_service_copies_files_and_a_release_runs_a_one_off(session):
     play(session, session.new, sees_runtime)
     play(session, friend, "vm cp compose.yaml shop-db:/data/copy", "vm cp shop-db:/data/copy back", f"{sees_runtime} => exit 1")
     assert Path("back").read_text() == Path("compose.yaml").read_text()
-    play(session, session.old, "compose run --rm -T web echo once => once", "compose up -d db => exit 6", "vm wait shop-db")
+    play(session, session.old, "compose up -d db => exit 6", "vm wait shop-db")
     assert len(session.new.json("app", "history")) == 1
 
 

@@ -15,11 +15,12 @@ from formation.core.event import (
     SnapshotWished,
     VmCopiesSet,
     VmDeleted,
+    VmDesired,
     VmRecoveredFromPoint,
 )
 from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeDetached, VolumeTaken
 from formation.core.model.copies import CopyPolicy, PointRef
-from formation.core.spec import VolumeSpec
+from formation.core.spec import Desired, VolumeSpec
 from formation.core.spec.older_form import from_older_form, to_older_form
 from tests.unit.state.machine.copied_vm import HOLDER, box, receipt_of
 from tests.unit.state.machine.test_apply import REQUEST
@@ -139,6 +140,18 @@ def test_a_snapshot_keeps_its_point_and_cannot_be_given_another(shop):
     assert not shop.submit(SnapshotRemoved(name="one"), shop.db)
     shop.record()
     assert shop.backups.point(2) is None
+
+
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_a_delayed_restore_of_a_snapshot_loses_to_a_later_request(shop, is_overtaken):
+    assert not shop.submit(SnapshotWished(name="one"), shop.db)
+    assert not shop.write(SnapshotSaved(revision=shop[shop.db].spec.revision, number=2), shop.db)
+    restore = shop.signed(VmDesired(desired=Desired.RUNNING, generation=9, boot_generation=9, restore="one"), shop.db)
+    shop.chain.height(after_ms=100)
+    if is_overtaken:
+        assert not shop.submit(VmDesired(desired=Desired.STOPPED, generation=9), shop.db)
+    assert shop.chain.height(restore) == [""]
+    assert bool(shop.returning) is not is_overtaken
 
 
 def test_an_app_vm_keeps_as_much_as_any_service_asks_for(shop):

@@ -132,7 +132,7 @@ class Forwarding:
 
     def follow_restore(self, op: ValidatedOp, event: VmDesired, apply_part: Callable[[ValidatedOp], str]) -> None:
         """Carry out the restore that a container's final start asks for. A start cannot be void, so the API checks it."""
-        if event.restore and (app_vm_id := self.app_vm_id(op.object_id)):
+        if event.restore and (app_vm_id := self.app_vm_id(op.object_id)) and self._has_won(op):
             with suppress(FormationError):
                 apply_part(replace(op, object_id=app_vm_id, event=self.snapshot_restore(op.object_id, event.restore)))
 
@@ -146,9 +146,9 @@ class Forwarding:
 
     def follow_start(self, op: ValidatedOp, event: VmDesired) -> None:
         """Start a container's app VM with it. Call it when the event is final."""
-        app_vm_id, cell = self.app_vm_id(op.object_id), self.objects.find(VM, op.object_id)
+        app_vm_id = self.app_vm_id(op.object_id)
         app_vm = self.objects.find(VM, app_vm_id)
-        if app_vm is None or cell is None or cell.fields[""].stamp("desired") != op.stamp:
+        if app_vm is None or not self._has_won(op):
             return
         own = app_vm.fields[""]
         is_outdated = (own.stamp("desired") or op.stamp) > op.stamp
@@ -159,6 +159,11 @@ class Forwarding:
         for name, value in event_fields(start).items():
             own.replace(name, value, op.stamp)
         self.objects.touch(VM, app_vm_id, app_vm)
+
+    def _has_won(self, op: ValidatedOp) -> bool:
+        """Whether a start is the container's latest. One that a node has delayed may have been overtaken."""
+        cell = self.objects.find(VM, op.object_id)
+        return cell is not None and cell.fields[""].stamp("desired") == op.stamp
 
     def starts_others(self, container_id: str) -> bool:
         """Whether a container's start would also start services that were stopped or paused through their app VM."""
