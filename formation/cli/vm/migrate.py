@@ -72,7 +72,7 @@ def migrate_vm(
     is_stopped = is_stopped or named["spec"]["desired"] == "stopped"
     state = "stopped" if is_stopped else "starting" if named["phase"] == "booting" else "running"
     print_vm(cli, named, f"{label_of(named)} is {state} on {target['node']}")
-    if cli.out.is_for_people and (reason := moved["reason"]):
+    if cli.out.is_for_people and reports_arrival(reason := moved["reason"]):
         cli.out.remark(f"{reason[:1].upper()}{reason[1:]}.")
 
 

@@ -48,6 +48,15 @@ def test_migrate_returns_as_soon_as_the_target_reports(
     assert run("vm", "migrate", "web").status == 0
 
 
+def test_migrate_omits_the_reason_from_before_the_arrival(run: _Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    node.add_vm("web")
+    node.migrated_reason = "it moves to n1"
+    monkeypatch.setattr("formation.cli.vm.migrate._REPORT_TIMEOUT_S", 0.1)
+    result = run("vm", "migrate", "web")
+    assert (result.status, result.out) == (0, "web is running on n1\n")
+    assert "moves to" not in result.err
+
+
 def test_migrate_reports_why_a_vm_cannot_move(run: _Run, node: FakeNode) -> None:
     """The node's error is passed on. An unknown node or an unplaced VM is rejected before the request."""
     node.add_vm("web")
