@@ -13,10 +13,11 @@ from typing import Literal
 
 import msgspec
 
-from formation.core.model.workload.guest import EXPORTS_DIRECTORY
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
 from formation.core.spec import PortMap, VmRecord, VmSpec
 from formation.core.spec.architectures import architecture_of, images_of
 from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.older_form import from_older_form, to_older_form
 
 # Every node keeps them in memory, and each protects its images.
 RELEASE_COUNT_MAX = 10
@@ -173,6 +174,22 @@ def volume_paths(spec: VmSpec) -> dict[str, str]:
     """Return where a service mounts each volume, whichever VM has it."""
     shared = reversed(spec.guest.shared) if spec.guest else ()
     return {each.volume: each.path for each in shared} | {each.name: each.path for each in spec.volumes}
+
+
+def to_older_service(service: ServiceRelease) -> ServiceRelease:
+    """Return a service of a release in the form that clients before version 0.4.0 can repeat."""
+    spec, guest = service.spec, service.spec.guest or GuestOptions()
+    # An older planner takes every mount for a file server's, and would start a second database on the same files.
+    is_exclusive = guest.container and (guest.writes_to_shared or guest.container.network_of)
+    may_start_first = service.may_start_first and not is_exclusive
+    return msgspec.structs.replace(
+        service, spec=to_older_form(spec), may_start_first=may_start_first, required_vm=msgspec.UNSET
+    )
+
+
+def from_older_service(service: ServiceRelease) -> ServiceRelease:
+    """Return a service of a release with its spec in the present form. Raises `UsageError`."""
+    return msgspec.structs.replace(service, spec=from_older_form(service.spec))
 
 
 def release_in_use(releases: Sequence[AppRelease], running: Sequence[VmSpec] = ()) -> AppRelease:

@@ -16,7 +16,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from formation.backup.keyring import Keyring, seal_keyring
-from formation.core.app import AppRelease
+from formation.core.app import AppRelease, to_older_service
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError
@@ -24,7 +24,6 @@ from formation.core.model.copies import BackupSet, ObjectId, Point, SealedKeys
 from formation.core.model.volume import VolumeRecord
 from formation.core.spec import VolumeSpec
 from formation.core.spec.architectures import architecture_of
-from formation.core.spec.older_form import to_older_service
 from formation.core.units import MIB
 
 # A typical one takes 20 KiB. The rest is for secrets, which may have 2 MiB for each service.

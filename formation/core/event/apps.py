@@ -12,14 +12,20 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from formation.core.app import APP_VOLUME_COUNT_MAX, REASON_LENGTH_MAX, SERVICE_COUNT_MAX, Outcome, ServiceRelease
+from formation.core.app import (
+    APP_VOLUME_COUNT_MAX,
+    REASON_LENGTH_MAX,
+    SERVICE_COUNT_MAX,
+    Outcome,
+    ServiceRelease,
+    from_older_service,
+)
 from formation.core.errors import DecodeError, UsageError
 from formation.core.event.base import Effect, Event, OpClass, RecordKind, Topic, Writer
 from formation.core.ids import check_digest, check_label
 from formation.core.model.ingress import why_not_published
 from formation.core.model.vm_networks import check_aliases
 from formation.core.spec import VOLUME_COUNT_MAX, VOLUME_NAME_LENGTH_MAX, check_vm_spec
-from formation.core.spec.older_form import from_older_service
 
 # With the names of its volumes, a release stays below the 64 KiB of an intent. A typical service takes about 250 bytes.
 PACKED_SIZE_MAX_BYTES = 48 * 1024

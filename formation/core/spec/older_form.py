@@ -19,7 +19,6 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.core.app import ServiceRelease
 from formation.core.errors import UsageError
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
@@ -48,20 +47,6 @@ def from_older_form(spec: VmSpec) -> VmSpec:
     spec = unmarked(spec, is_container=app_vm_name != spec.name)
     # An older client gives a stand-in the default failover.
     return replace(spec, is_app_vm=True) if app_vm_name == spec.name else replace(spec, runs_in=app_vm_name, failover_s=0)
-
-
-def to_older_service(service: ServiceRelease) -> ServiceRelease:
-    """Return a service of a release in the older form."""
-    spec, guest = service.spec, service.spec.guest or GuestOptions()
-    # An older planner takes every mount for a file server's, and would start a second database on the same files.
-    is_exclusive = guest.container and (guest.writes_to_shared or guest.container.network_of)
-    may_start_first = service.may_start_first and not is_exclusive
-    return replace(service, spec=to_older_form(spec), may_start_first=may_start_first, required_vm=UNSET)
-
-
-def from_older_service(service: ServiceRelease) -> ServiceRelease:
-    """Return a service of a release with its spec in the present form. Raises `UsageError`."""
-    return replace(service, spec=from_older_form(service.spec))
 
 
 def marked_app_vm(defined: VmSpec | Definition) -> str:

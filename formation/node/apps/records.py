@@ -7,9 +7,8 @@ from msgspec.structs import replace
 
 from formation.api.apps import GET_APP, LIST_APPS, ShownApp
 from formation.api.records import AppRecordJson
-from formation.core.app import AppRecord
+from formation.core.app import AppRecord, to_older_service
 from formation.core.errors import ConflictError, NotFoundError
-from formation.core.spec.older_form import to_older_service
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
 

@@ -7,7 +7,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from formation.core.app import ServiceRelease
+from formation.core.app import ServiceRelease, to_older_service
 from formation.core.errors import UsageError
 from formation.core.event import (
     ClaimReleased,
@@ -44,7 +44,7 @@ from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions, SharedMount
 from formation.core.spec import Desired, FailoverPolicy, VmPhase, VolumeSpec, WhenCutOff, check_vm_spec, definition_of
 from formation.core.spec.containers import mounted_volumes
-from formation.core.spec.older_form import OPTIONS_VARIABLE, to_older_form, to_older_service
+from formation.core.spec.older_form import OPTIONS_VARIABLE, to_older_form
 from formation.state.log.op import event_op, intent_op
 from formation.state.log.validate import account_of
 from formation.state.view import View
