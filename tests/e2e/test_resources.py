@@ -79,6 +79,12 @@ def app(tmp_path_factory):
         yield App(formation)
 
 
+@pytest.fixture
+def _scratch_is_emptied(app):
+    yield
+    app.run("other", "rm -f /scratch/kept")
+
+
 def test_a_guest_sees_its_ceiling_and_a_limit_is_exact(app):
     assert 700 < int(app.run("hog", "awk '/^MemTotal/ { print $2 }' /proc/meminfo")) // 1024 <= 768
     assert app.run("tenth", "cat /run/formation/formation/cgroup/service/cpu.max").split() == ["10000", "100000"]
@@ -104,6 +110,7 @@ def test_an_unused_page_cache_returns_to_the_host(app):
 
 
 @pytest.mark.parametrize(("other_mib", "hog_mib"), [(480, 580), pytest.param(540, 640, marks=pytest.mark.deep("guests"))])
+@pytest.mark.usefixtures("_scratch_is_emptied")
 def test_the_service_that_is_furthest_above_its_reservation_is_killed(app, other_mib, hog_mib):
     """The larger hog is at its ceiling, where the guest's own out-of-memory killer competes with the node."""
     app.run("other", f"dd if=/dev/zero of=/scratch/kept bs=1M count={other_mib}")
@@ -111,11 +118,10 @@ def test_the_service_that_is_furthest_above_its_reservation_is_killed(app, other
     app.run("tenth", "dd if=/dev/zero of=/scratch/kept bs=1M count=150")
     app.run_away(hog_mib, vm="hog")
     assert [app.pid(name) for name in ("hog", "other", "tenth")] == pids
-    assert not app.shown("other")["reason"]
+    assert not app.shown("other")["reason"], app.formation.logs()
     if hog_mib < 640:
         wait_for(lambda: "its largest process was killed" in app.shown("hog")["reason"], what="the status tells of it")
         wait_for(lambda: "shop-hog was killed" in app.formation("status").stderr, what="the problem is listed")
-    app.run("other", "rm /scratch/kept")
 
 
 @pytest.mark.deep("guests")
@@ -128,6 +134,7 @@ def test_a_cache_also_returns_from_memory_that_heavy_use_has_fragmented(app):
 
 
 @pytest.mark.deep("apps")
+@pytest.mark.usefixtures("_scratch_is_emptied")
 def test_a_runaway_container_without_a_limit_is_killed_alone(app, tmp_path):
     """First the guest runs out of memory, and then the node."""
     service, store, file = SERVICE | {"x-formation": {}}, App(app.formation, "store"), tmp_path / "compose.yaml"
@@ -144,7 +151,6 @@ def test_a_runaway_container_without_a_limit_is_killed_alone(app, tmp_path):
     store.run_away(520, vm="-vm")
     wait_for(lambda: "its largest process was killed" in store.shown("-vm")["reason"], what="the status tells of it")
     assert (store.kill_count("-vm"), store.run("db", "cat /dev/shm/first"), store.shown("db")["reason"]) == (2, first, "")
-    app.run("other", "rm /scratch/kept")
 
 
 @pytest.mark.deep("apps")
