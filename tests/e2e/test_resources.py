@@ -139,6 +139,8 @@ def test_a_runaway_container_without_a_limit_is_killed_alone(app, tmp_path):
     """First the guest runs out of memory, and then the node."""
     service, store, file = SERVICE | {"x-formation": {}}, App(app.formation, "store"), tmp_path / "compose.yaml"
     file.write_text(json.dumps({"name": "store", "services": {"hog": service, "db": service}}))
+    # The app VM needs its reservation.
+    app.formation("vm", "delete", "shop-hog", "--yes")
     app.await_memory("other", lambda mib: mib < 200, "the node has room")
     app.formation("up", "-f", str(file))
     first = store.run("db", "echo 20 >/dev/shm/take; cat /dev/shm/first")

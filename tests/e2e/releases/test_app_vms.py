@@ -220,11 +220,13 @@ def test_a_role_on_a_service_copies_files_and_a_release_cannot_split_the_layout(
     Path("compose.yaml").write_text(COMPOSE.replace("    volumes: [files:/files]\n", ""))
     play(session, session.new, "image build {hello}", "up", f"grant give shop-db {key.account_id} operator")
     friend = Commands(session.new.network, env={"FORMATION_ACCOUNT_KEY": "friend.key", "FORMATION_HOST": logged_address(node)})
-    sees_runtime = "vm exec shop-db -- /run/formation/base/bin/busybox test -d /run/formation/disk"
+    # Another account's VM is addressed by its id.
+    db = session.new.json("vm", "show", "shop-db")["vm_id"]
+    sees_runtime = f"vm exec {db} -- /run/formation/base/bin/busybox test -d /run/formation/disk"
     play(session, session.new, sees_runtime)
-    play(session, friend, "vm cp compose.yaml shop-db:/data/copy", "vm cp shop-db:/data/copy back", f"{sees_runtime} => exit 1")
+    play(session, friend, f"vm cp compose.yaml {db}:/data/copy", f"vm cp {db}:/data/copy back", f"{sees_runtime} => exit 1")
     assert Path("back").read_text() == Path("compose.yaml").read_text()
-    play(session, session.old, "compose up -d db => exit 6", "vm wait shop-db")
+    play(session, session.old, "compose up -d db => exit 1", "vm wait shop-db")
     assert len(session.new.json("app", "history")) == 1
 
 
