@@ -363,7 +363,9 @@ def test_snapshot_restores_sets_references_and_removals(vm: CopiedVm) -> None:
     gone = CopiedVm(vm.chain, name="gone")
     assert not gone.submit(VmDeleted())
     loaded = Chain()
-    loaded.state.load_items((*item, value) for item, value in vm.chain.items().items())
+    items = vm.chain.items()
+    loaded.tree.update(items)
+    loaded.state.load_items((*item, value) for item, value in items.items())
     assert loaded.state.backups.all() == vm.state.backups.all()
     assert loaded.state.backups.borrowed(vm.backups) == {1}
     assert loaded.state.backups.is_removed(gone.vm_id)
