@@ -102,9 +102,9 @@ def test_services_have_their_own_names_and_cannot_remove_each_others_points(shop
     assert not shop.submit(PointRemoved(number=2), shop.db)
 
 
-def test_an_older_client_restores_only_what_the_service_mounts(shop):
+def test_an_older_client_restores_only_what_no_other_service_mounts(shop):
     placement, web = shop[shop.vm].placement, shop[shop.web].spec
-    returning = dict.fromkeys(("both", "data"), PointRef(shop.vm, 1))
+    returning = {"data": PointRef(shop.vm, 1)}
     assert shop.restore(shop.db, 1, user=1)
     assert not shop.restore(shop.db, 1)
     assert (shop.returning, shop[shop.vm].placement, shop[shop.web].spec) == (returning, placement, web)

@@ -3,7 +3,7 @@
 | the request | what returns to the point |
 |---|---|
 | lists volumes | those, if the container mounts them |
-| is for the VM's own node | those of its `restored_volumes` that the point has |
+| is for the VM's own node | the volumes that no other container mounts; from a snapshot, its `restored_volumes` |
 | is for another node | the whole VM, but other services' volumes only from the newest copy, as in a failover |
 """
 
@@ -39,12 +39,15 @@ def restore_of_app_vm(
     hint = f"use a client from version 0.4.0 on, or restore all services: formation backup restore {app_vm.name}"
     if service is None or service.backups.set_id != event.point.set_id:
         raise ConflictError(f"{name} runs in {app_vm.name}, and point {number} is another VM's", hint=hint)
-    own = restored_volumes(container, siblings)
+    written = restored_volumes(container, siblings)
+    is_snapshot = any(each.saved and each.saved.number == number for each in container.snapshots)
+    # An older client gives no warning, and its restore has never included a shared volume.
+    own = written if is_snapshot else mounted.difference(*map(mounted_volumes, siblings))
     if node_id and event.node_id in ("", node_id):
         saved = service.in_point(number)
         volumes = own.intersection(saved.volumes if saved else ())
-        if own and not volumes:
-            raise ConflictError(f"point {number} has no volume that {name} writes to", hint=f"formation backup list {name}")
+        if written and not volumes:
+            raise ConflictError(f"point {number} has no volume that only {name} uses", hint=hint)
         return replace(event, only_volumes=tuple(sorted(volumes)))
     is_newest = not any(point.number > number and point.copy_holders for point in service.backups.points)
     if not is_newest and (others := {each.name for each in app_vm.volumes} - own):
