@@ -277,6 +277,9 @@ class VmSpecJson(TypedDict):
     is_app_vm: NotRequired[bool]
     runs_in: NotRequired[str]
     runs_in_id: NotRequired[str]
+    root_of: NotRequired[str]
+    returning: NotRequired[dict[str, tuple[str, int]]]
+    restore_failure: NotRequired[str]
 
 
 class RouteJson(TypedDict):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from formation.core import codec
 from formation.core.errors import DecodeError
 from formation.core.model.workload.sizing import Sizing
-from formation.core.spec import ROOT_DISK, VmSpec
+from formation.core.spec import ROOT_DISK, VmRecord, VmSpec
 
 ATTACHMENT_FORMAT = 1
 
@@ -40,11 +40,21 @@ class Attachment(msgspec.Struct, frozen=True):
     """The VM's secrets in the clear; empty if it has none."""
     containers: tuple[StoredContainer, ...] = ()
     is_extract: bool = False
-    """The point is one service's part of a point of an app VM, and so has no root disk."""
+    """The point is one service's part of a point of an app VM, and may have no root disk."""
+    container_id: str = ""
+    """In an extract, the id under which the root disk has that service's files."""
 
     def container(self, name: str) -> StoredContainer | None:
         """Return the service with this VM name, if there is one."""
         return next((each for each in self.containers if each.spec.name == name), None)
+
+    def root_id(self, record: VmRecord) -> str | None:
+        """Return the id under which the root disk has a service's files; empty: it is a plain VM's; None: it lacks them."""
+        if not self.spec.is_app_vm:
+            return self.container_id
+        same = (each for each in self.containers if each.vm_id in (record.vm_id, record.spec.root_of))
+        found = next(same, None) or self.container(record.spec.name)
+        return found.vm_id if found and found.vm_id else None
 
     def __repr__(self) -> str:
         return f"Attachment(name={self.spec.name!r})"
@@ -82,7 +92,7 @@ def encode_attachment(attachment: Attachment) -> bytes:
     if attachment.containers:
         fields["containers"] = attachment.containers
     if attachment.is_extract:
-        fields["is_extract"] = True
+        fields |= {"is_extract": True, "container_id": attachment.container_id}
     additions = _Additions.of(attachment.spec)
     return codec.encode(fields if additions == _Additions() else fields | {"additions": additions})
 

@@ -1,7 +1,7 @@
 """Extracts one service from a point of an app VM. Pure.
 
 The *extract* is the point of a plain VM with the service's definition, secrets and volumes. Only its root is a new object.
-It has no root disk, because the app VM's has the files of all services.
+Its root disk is therefore the app VM's, which `ext4.service_root` reduces to this service's files when it is written out.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from formation.backup.index import Root, decrypt_root, encrypt_root
 from formation.backup.keyring import Keyring
 from formation.backup.objects import object_id
 from formation.core.errors import NotFoundError
+from formation.core.spec import ROOT_DISK
 from formation.core.spec.service_backups import lone_spec
 
 
@@ -48,8 +49,10 @@ def extract_service(root_data: bytes, keyring: Keyring, *, name: str, image: str
             f"the point has no definition of {name}", hint=f"choose another point, or name {attachment.spec.name}"
         )
     spec = replace(lone_spec(container.spec, attachment.spec), image=image)
-    disks = tuple(disk for disk in whole.disks if any(volume.name == disk.name for volume in spec.volumes))
-    root = Root(disks, encode_attachment(Attachment(spec, container.secrets, is_extract=True)))
+    disks = tuple(
+        disk for disk in whole.disks if disk.name in spec.disk_sizes_gib and (container.vm_id or disk.name != ROOT_DISK)
+    )
+    root = Root(disks, encode_attachment(Attachment(spec, container.secrets, is_extract=True, container_id=container.vm_id)))
     data = encrypt_root(cipher, root, key_id_of(root_data))
     return Extract(data, len(data) + sum(disk.top.size_bytes for disk in disks if disk.top), image)
 

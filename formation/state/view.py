@@ -450,7 +450,7 @@ def _within(container: VmRecord, app_vm: VmRecord | None) -> VmRecord | None:
     if app_vm is None or app_vm.owner != container.owner or not app_vm.spec.is_app_vm:
         return None
     if container.spec.snapshots:
-        container = replace(container, status=replace(container.status, snapshots=saved_snapshots(container.spec)))
+        container = replace(container, status=replace(container.status, snapshots=tuple(saved_snapshots(container, app_vm))))
     if app_vm.status.is_asleep and container.status.phase is VmPhase.RUNNING:
         container = replace(container, status=replace(container.status, is_asleep=True))
     return container

@@ -159,6 +159,7 @@ def moves_backups_and_images(mac: Laptop) -> None:
     mac("backup", "create", "shop-web")
     mac("backup", "export", "shop-web", "web.backup")
     mac("backup", "extract", "web.backup", "disks")
+    assert (mac.directory / "disks/disk.raw").exists()
     assert (mac.directory / "disks/volume-shop-data.raw").exists()
     (mac.directory / "site/Dockerfile").write_text('FROM scratch\nCOPY index.html /\nCMD ["/index.html"]\n')
     mac("build", "-t", "site", "site")

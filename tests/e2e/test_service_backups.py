@@ -1,11 +1,13 @@
 """Two services in one VM are backed up, restored one at a time, and brought back on a new machine."""
 
 import json
+import subprocess
 from contextlib import closing
 
 import pytest
 
 from formation.cli.demo.machines import Machines
+from formation.core.linux.packages import find_program
 from tests.e2e.conftest import Commands
 from tests.e2e.test_folder_backups import FORMFILE, SETTINGS, output
 from tests.unit.node.backups.folders.home import write
@@ -50,6 +52,7 @@ def test_one_service_returns_while_the_other_runs(tmp_path):
         for source in ("shop-db:/data/row", "shop-db:/seed/row", "shop-db:/in-root", "shop-files:/row"):
             assert formation("backup", "cp", source, "-").stdout == "first\n"
         output(formation("backup", "restore", "shop-db", "nightly", "--yes"))
+        assert sh(formation, "shop-db", "cat /in-root") == ["first"]
         assert sh(formation, "shop-db", READ_DB) == ["first", "first", "canary"]
 
         formation("volume", "export", "shop-files", str(tmp_path / "files"))
@@ -74,15 +77,51 @@ def test_a_new_machine_restores_a_service_from_its_file_and_the_app_from_its_tar
         output(formation("backup", "export", "shop-db", file))
         formation("backup", "extract", file, str(tmp_path / "disks"))
         disks = {path.name for path in (tmp_path / "disks").iterdir()}
-        assert disks & {"disk.raw", "volume-shop-data.raw", "volume-shop-files.raw"} == {"volume-shop-data.raw"}
+        assert disks & {"disk.raw", "volume-shop-data.raw", "volume-shop-files.raw"} == {"disk.raw", "volume-shop-data.raw"}
+        assert formation("backup", "cp", f"{file}:/in-root", "-").stdout == "first\n"
+        read = (find_program("debugfs"), "-R", "cat /upper/in-root", tmp_path / "disks/disk.raw")
+        assert subprocess.check_output(read) == b"first\n"
     with closing(Machines(node_settings=SETTINGS)) as new:
         new.found("again", "cellar", options=("--key", words))
         formation = Commands(new.cluster)
         output(formation("backup", "import", file))
         output(formation("backup", "restore", "shop-db", "--as", "alone", "--yes"))
         assert sh(formation, "alone", READ_DB) == ["first", "first", "canary"]
+        assert sh(formation, "alone", "cat /in-root") == ["first"]
 
         assert formation("backup", "cp", "shop-db:/seed/row", "-", "--from", usb).stdout == "first\n"
         output(formation("app", "restore", "shop", "--from", usb, "--yes"))
         assert sh(formation, "shop-db", READ_DB) == ["first", "first", "canary"]
         assert sh(formation, "shop-web", "cat /files/row") == ["first"]
+
+
+def test_a_snapshot_has_the_root_of_a_service_and_the_memory_of_a_lone_one(tmp_path):
+    read = "cat /in-root /data/row /own/row; ls /usr/sbin; stat -c %h:%u /linked; ls /later /dev/shm/alive; true"
+    saved = ["first", "first", "first", "only", "2:7"]
+    with closing(Machines(node_settings=SETTINGS)) as machines:
+        formation = deploy(machines, tmp_path / "project")
+        formation("vm", "volume", "add", "shop-db", "own", "1GiB", "--path", "/own")
+        formation("vm", "wait", "shop-db")
+        sh(formation, "shop-db", "rm -r /usr/sbin; mkdir /usr/sbin; touch /usr/sbin/only; ln /in-root /linked; chown 7 /linked")
+        sh(formation, "shop-db", "cp /in-root /own/row")
+        formation("vm", "snapshot", "create", "shop-db", "files")
+        store(formation, "second")
+        sh(formation, "shop-db", "touch /later /dev/shm/alive; rm /own/row")
+        sh(formation, "shop-web", "echo web >/in-root")
+        assert "without its memory" in output(formation("vm", "restore", "shop-db", "files", "--yes"))
+        assert sh(formation, "shop-db", read) == saved
+        assert sh(formation, "shop-web", "cat /in-root /dev/shm/alive") == ["web", "second"]
+        assert sh(formation, "shop--vm", "cat /run/formation/disk/containers/*.replaced/upper/in-root") == ["second"]
+        formation("vm", "clone", "shop-db", "twin")
+        assert sh(formation, "twin", read) == saved
+        assert "containers" not in sh(formation, "twin", "ls /run/formation/disk")
+
+        formation("vm", "delete", "twin", "shop-web", "--yes")
+        sh(formation, "shop-db", "touch /dev/shm/alive")
+        assert formation.json("vm", "snapshot", "create", "shop-db", "memory")["has_memory"]
+        for snapshot, expected in (("files", saved), *[("memory", [*saved, "/dev/shm/alive"])] * 2):
+            sh(formation, "shop-db", "rm -f /in-root /data/row /dev/shm/alive")
+            output(formation("vm", "restore", "shop-db", snapshot, "--yes"))
+            assert sh(formation, "shop-db", read) == expected
+        formation("vm", "snapshot", "remove", "shop-db", "memory")
+        assert not formation.json("vm", "show", "shop--vm")["spec"]["snapshots"]

@@ -12,7 +12,7 @@ from formation.client.backups.files import VerifiedFile
 from formation.client.vm_request import desire_of, request_like
 from formation.client.vms.updates import spec_of
 from formation.core.errors import ConflictError
-from formation.core.event import SnapshotWished, VmFailoverSet, VmRecovered, VmRecoveredFromPoint, VolumeAdded
+from formation.core.event import SnapshotRemoved, SnapshotWished, VmFailoverSet, VmRecovered, VmRecoveredFromPoint, VolumeAdded
 from formation.core.event.volumes import VolumeAttached, VolumeCreated
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
@@ -358,7 +358,10 @@ def test_an_export_has_one_service_and_up_adopts_what_is_restored_from_it(node_c
             vm, pieces = f"{APP}-{service}", files.setdefault(f"{APP}-{service}", [])
             await shop.do(lambda cloud, vm=vm, pieces=pieces: cloud.backups.export(vm, pieces.append, has_image=False), at)
             file = VerifiedFile(pieces, await shop.do(lambda cloud: cloud.signer.key), what=vm)
-            assert [each.name for each in file.manifest.disks] == [f"{APP}-{name}" for name in mounts.get(service, ())]
+            assert [each.name for each in file.manifest.disks] == [
+                "root",
+                *(f"{APP}-{name}" for name in mounts.get(service, ())),
+            ]
             assert (file.attachment.spec.name, file.attachment.containers) == (vm, ())
 
     def restore(cloud):
@@ -389,5 +392,43 @@ def test_the_clone_of_a_service_is_a_vm_with_its_volumes():
         request = request_like(as_own_vm(spec_of(db.record)), name="twin", source=f"{db.id}/one", desired=Desired.RUNNING)
         await shop.do(lambda cloud: cloud.vms.get(cloud.submit(request)).wait_ready())
         assert shop.rows == ({1}, {2, 4})
+
+    play(story)
+
+
+def test_a_service_stays_down_if_its_snapshot_is_removed_after_the_check_of_the_restore():
+    async def story(shop):
+        await shop.up()
+        await shop.submit(SnapshotWished(name="one"), DB)
+        await trio.sleep(3)
+        restore = desire_of(await shop.record(DB), "running", restore="one")
+        # The API does not check a generation that it has seen.
+        await shop.do(lambda cloud: cloud.vms.get(DB).stop().wait("stopped"))
+        await shop.submit(SnapshotRemoved(name="one"), DB)
+        await shop.submit(restore, DB)
+        await trio.sleep(30)
+        assert "cannot restore snapshot one" in (await shop.record(DB))["status"]["reason"]
+        assert not shop.world.processes("db")
+        await shop.do(lambda cloud: cloud.vms.get(DB).start().wait_ready())
+
+    play(story)
+
+
+@pytest.mark.parametrize("is_stopped", [False, pytest.param(True, marks=deep)])
+def test_an_unnamed_volume_is_restored_and_all_points_are_removed_by_the_name_of_a_service(is_stopped):
+    async def story(shop):
+        await shop.up(db=[])
+        await shop.submit(VolumeAdded(volume=VolumeSpec(name="own", size_gib=1, path="/own")), DB)
+        await trio.sleep(10)
+        shop.write()
+        await shop.back_up(DB)
+        await shop.do(lambda cloud: cloud.backups.remove(DB))
+        assert DB not in [each["name"] for each in await shop.do(lambda cloud: cloud.backups.list())]
+        await shop.back_up(DB)
+        shop.write()
+        if is_stopped:
+            await shop.do(lambda cloud: cloud.vms.get(APP_VM).stop().wait("stopped"))
+        await shop.recover(DB, point="nightly")
+        assert (shop.rows, shop.world.retained_rows()) == (({1}, {2, 4}), {1, 3})
 
     play(story)

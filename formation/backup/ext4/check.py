@@ -124,6 +124,13 @@ def repair(fd: int, poll: Poll = keep_running) -> bool:
     return status < _UNCORRECTED and b"? yes" not in _LOSSLESS.sub(b"", report) and not find_damage(fd, poll)
 
 
+def rebuild(fd: int, poll: Poll = keep_running) -> bool:
+    """Complete the removal of cleared inodes, and turn the free blocks into holes. Returns whether the image is intact."""
+    _e2fsck(fd, "-fy", poll=poll)
+    # e2fsck discards nothing in a run that makes a change.
+    return _e2fsck(fd, "-fy", "-E", "discard", poll=poll)[0] == 0
+
+
 def _reports_damage(status: int, report: bytes) -> bool:
     return status >= _ABORTED or (status > 0 and b"? no" in _HARMLESS.sub(b"", report)) or b"trying backup blocks" in report
 

@@ -19,7 +19,7 @@ from formation.cli.framework.output import Column
 from formation.cli.storage.backup_output import POINT_COLUMNS, SET_COLUMNS, holders_text, point_text, set_text, shown_progress
 from formation.client.backup_sets.lookup import describe_sets, time_text
 from formation.client.vms.condition import label_of, node_id_of
-from formation.core.errors import ConflictError, FormationError, UsageError
+from formation.core.errors import FormationError, UsageError
 from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
@@ -166,11 +166,6 @@ def remove_backup(
     history = resolver.history(vm)
     if point is None:
         backups = client.get_own(vm)
-        if app_vm := backups.get("app_vm"):
-            raise ConflictError(
-                f"the points of {backups['name']} are those of all services in {app_vm}; nothing was deleted",
-                hint=f"name one point, or delete them for all services: formation backup remove {backups['app_vm_id']}",
-            )
         points, what = backups["points"], f"{format_count(len(backups['points']), 'point')} of {set_text(backups)}"
     else:
         backups, found = resolver.point(history, point, is_exact=True)
@@ -189,6 +184,11 @@ def remove_backup(
         cli.out.hint(f"{backups['name']} would start from it after a failure. To delete it now, remove all points.")
         return 0
     cli.out.line(f"Deleted {what}")
+    if point is None and "app_vm" in backups:
+        cli.out.warn(
+            "its data stays in any point that another service or a snapshot has; "
+            f"delete those with formation backup remove {backups['app_vm_id']}"
+        )
     if point is None and (earlier := history.sets[:-1]):
         cli.out.hint(f"The points of the VMs that it has replaced stay. Remove them by id: {describe_sets(earlier)}")
     if point is None and backups["state"] == "active" and backups["policy"]["count"]:

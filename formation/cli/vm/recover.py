@@ -125,8 +125,8 @@ def recover_vm(
 
 def explain_service_restore(cli: Cli, plan: ServiceRestore) -> None:
     """Say what the restore of a container changes."""
-    if volumes := ", ".join(plan.volumes):
-        cli.out.remark(f"{label_of(plan.vm)} runs in {plan.vm['spec']['runs_in']}, so this restores only {volumes}.")
+    parts = ", ".join(("its root", *plan.volumes))
+    cli.out.remark(f"{label_of(plan.vm)} runs in {plan.vm['spec']['runs_in']}, so this restores only {parts}.")
     for warning in plan.warnings():
         cli.out.warn(warning)
 
@@ -134,7 +134,7 @@ def explain_service_restore(cli: Cli, plan: ServiceRestore) -> None:
 def restore_service(
     cli: Cli, vm: ShownVm, source: Source, key: KeyPair, *, to: str, yes: bool, no_wait: bool, timeout_s: float
 ) -> int:
-    """Return a container's volumes to a point, after asking. Return the exit status."""
+    """Return a container's root and volumes to a point, after asking. Return the exit status."""
     from formation.client.backups.api import Backups
     from formation.client.vms.recovery import plan_service_restore, prepare_service_restore
 
@@ -142,7 +142,7 @@ def restore_service(
     explain_service_restore(cli, plan)
     effect = f"{label_of(vm)} would restart {_from_point(*source)}"
     refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it: --yes")
-    if not yes and not is_confirmed(cli, f"{effect}. The current data is retained. Continue?", refusal=refusal):
+    if not yes and not is_confirmed(cli, f"{effect}. Its current volumes are retained. Continue?", refusal=refusal):
         return 1
     with Backups(cli.client, cli.signer).keeping(*source):
         event = prepare_service_restore(cli.account, plan, source, key)

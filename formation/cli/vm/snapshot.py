@@ -63,8 +63,6 @@ def create_snapshot(
 
     name = check_label(time.strftime("at-%Y%m%d-%H%M%S") if name is None else name, what="SNAPSHOT")
     found = find_vm(cli, vm)
-    if app_vm := app_vm_name(found):
-        cli.out.remark(f"This saves the volumes of {label_of(found)}. For memory and all files, take a snapshot of {app_vm}.")
     changed = apply_change(cli, found, SnapshotWished(name=name), no_wait=no_wait, timeout=timeout)
     taken = None if no_wait else _taken(cli, changed, name)
     if taken is None:
@@ -73,6 +71,8 @@ def create_snapshot(
             f"{'resumes' if changed['phase'] == 'paused' else 'is available'}."
         )
         return EXIT_PENDING
+    if (app_vm := app_vm_name(found)) and found["phase"] == "running" and not taken["has_memory"]:
+        cli.out.remark(f"This saves the files of {label_of(found)}. For its memory, take a snapshot of all of {app_vm}.")
     cli.out.result(f"{name} is saved: {format_size(taken['size_bytes'])}", taken, SNAPSHOT_COLUMNS, name="name")
     return 0
 
@@ -113,8 +113,9 @@ def restore_vm(
         found = find_vm(cli, vm)
     if resolver.names_point(found, name):
         return recover_vm(cli, found["vm_id"], point=name, yes=yes, no_wait=no_wait, timeout=timeout)
-    if app_vm_name(found):
-        explain_service_restore(cli, restore_scope(cli.client, found))
+    if app_vm_name(found) and (scope := restore_scope(cli.client, found, is_snapshot=True)).others:
+        explain_service_restore(cli, scope)
+        cli.out.remark("It restarts without its memory, which belongs to the VM that it shares with other services.")
     label = label_of(found)
     refusal = UsageError(f"this would discard the current state of {label}", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"Restore {label} to {name} and discard its state?", refusal=refusal):
@@ -166,9 +167,6 @@ def clone_vm(
     try:
         source = msgspec.convert(find_vm(cli, vm_id)["spec"], VmSpec)
         if source.runs_in:
-            cli.out.warn(
-                f"{vm} runs in {source.runs_in}, so the clone gets its volumes, but not its changes to the image's files"
-            )
             source = as_own_vm(source)
         overrides = {
             "name": name,

@@ -182,7 +182,7 @@ class Backups:
         is_head = (
             found is not None and backups["state"] == "active" and tuple(backups["head"] or ()) == (set_id, found["number"])
         )
-        is_only = len(backups["points"]) == 1 and "app_vm" not in backups
+        is_only = len(backups["points"]) == 1
         if found is None or (is_head and is_only and not backups["policy"]["count"]):
             self._change(BackupSetRemoved(), set_id)
         elif is_head and found["name"]:

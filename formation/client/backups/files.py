@@ -15,6 +15,7 @@ from formation.backup.archive import ArchiveReader, Header, Kind, Record
 from formation.backup.attachment import Attachment, StoredContainer, decode_attachment
 from formation.backup.cipher import Cipher
 from formation.backup.ext4.check import replay_journal
+from formation.backup.ext4.service_root import reduce_root
 from formation.backup.extract import extract_file, extract_service
 from formation.backup.index import decrypt_root
 from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, seal_keyring
@@ -91,6 +92,11 @@ class VerifiedFile:
         return self.attachment.container(self.header.name)
 
     @property
+    def container_id(self) -> str:
+        """The id under which an app VM's root disk has the files of the exported service; empty for any other file."""
+        return self.service.vm_id if self.service else self.attachment.container_id
+
+    @property
     def root_data(self) -> bytes:
         """The root object."""
         return self._start[1][1].data
@@ -149,8 +155,9 @@ def extract_disks(file: VerifiedFile, directory: Path, on_progress: OnProgress =
                         store, file.keyring, file.header.root, name, target, lambda *done: on_progress("writing", *done)
                     )
                 # Without e2fsck, or with a damaged journal, the image is still what its owner needs.
-                with target.open("rb") as disk, suppress(HostError):
-                    replay_journal(disk.fileno())
+                with target.open("rb") as disk, suppress(HostError), invalid_content(f"disk {name}"):
+                    if replay_journal(disk.fileno()) and name == ROOT_DISK and file.container_id:
+                        reduce_root(disk.fileno(), file.container_id)
             publish_directory(result, directory)
         finally:
             shutil.rmtree(work, ignore_errors=True)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from formation.backup.archive import Kind
 from formation.backup.ext4.files import ROOT_INODE, Entry, FileSystem
+from formation.backup.ext4.service_root import CONTAINER_ROOTS
 from formation.backup.ext4.tool import check_sandbox
 from formation.backup.keyring import Keyring
 from formation.backup.lazy_disk import LazyDisk, ReadObjects
@@ -34,8 +35,6 @@ ENTRY_COUNT_MAX = 1_000_000
 _TOP = PurePosixPath("/")
 # The directory of the root disk that is the upper layer of the guest's root; see pack/guest/init.
 _UPPER = b"upper"
-# In an app VM, each container has such a directory below this one and its id.
-_CONTAINER_ROOTS = _TOP / "containers"
 Mounts = dict[PurePosixPath, tuple[str, PurePosixPath]]
 
 
@@ -94,10 +93,10 @@ def _mounts_in_point(file: VerifiedFile, disks: Collection[str], volume: str) ->
     attachment, service = file.attachment, file.service
     if volume:
         return mounts_of(user_of(volume, [each.spec for each in attachment.containers]) or attachment.spec, disks)
-    if service is None:
+    if service is None and not file.container_id:
         return mounts_of(attachment.spec, disks)
-    root = (ROOT_DISK, _CONTAINER_ROOTS / service.vm_id) if service.vm_id and ROOT_DISK in disks else ("", _TOP)
-    return {_TOP: root} | mounts_of(service.spec, disks)
+    root = (ROOT_DISK, _TOP / CONTAINER_ROOTS / file.container_id) if file.container_id and ROOT_DISK in disks else ("", _TOP)
+    return {_TOP: root} | mounts_of((service or attachment).spec, disks)
 
 
 def user_of(volume: str, specs: Sequence[VmSpec]) -> VmSpec | None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterator
 
+from msgspec.structs import replace
+
 from formation.api.backups import ShownBackups, ShownPoint
 from formation.backup.attachment import Attachment, StoredContainer
 from formation.client.backups.new_vm import NewVm
@@ -30,13 +32,14 @@ def find_service(attachment: Attachment, backups: ShownBackups, point: ShownPoin
 
 
 def plan_lone_service(container: StoredContainer, attachment: Attachment, plan: Callable[[VmSpec, bytes], NewVm]) -> NewVm:
-    """Plan a VM with a container's definition and volumes. `plan` does that for a VM's definition and secrets."""
-    planned = plan(lone_spec(container.spec, attachment.spec), container.secrets)
-    return dataclasses.replace(planned, changes=(*_differences(container.spec), *planned.changes))
+    """Plan a VM with a container's definition and files. `plan` does that for a VM's definition and secrets."""
+    planned = plan(replace(lone_spec(container.spec, attachment.spec), root_of=container.vm_id), container.secrets)
+    return dataclasses.replace(planned, changes=(*_differences(container), *planned.changes))
 
 
-def _differences(container: VmSpec) -> Iterator[str]:
-    yield f"it ran in {container.runs_in}, so it gets its volumes, but not its changes to the image's files"
-    options = (container.guest and container.guest.container) or ContainerOptions()
+def _differences(container: StoredContainer) -> Iterator[str]:
+    if not container.vm_id:
+        yield "its container was already deleted, so it gets its volumes, but not its changes to the image's files"
+    options = (container.spec.guest and container.spec.guest.container) or ContainerOptions()
     for other in sorted({options.network_of, options.pid_of, options.ipc_of} - {""}):
         yield f"it no longer shares a namespace with {other}"

@@ -1,4 +1,4 @@
-"""Prepares the recovery of a VM, or of one container's volumes: chooses its node, and gives that node the keys."""
+"""Prepares the recovery of a VM, or of one container's files: chooses its node, and gives that node the keys."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import VmRecoveredFromPoint
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_unusable_disk
-from formation.core.spec.service_backups import restored_volumes
+from formation.core.spec import ROOT_DISK
+from formation.core.spec.service_backups import private_volumes, restored_volumes
 
 
 def is_reachable(api: Client, vm: ShownVm) -> bool:
@@ -133,8 +134,6 @@ class ServiceRestore:
 
     def warnings(self) -> Iterator[str]:
         """Yield what its owner must know first."""
-        if not self.volumes:
-            yield "it has no volume to restore, so it only restarts; formation backup cp reads its other files"
         for name in sorted(named_volumes_of(self.vm).difference(self.volumes)):
             yield f"volume {name} is not restored from this point, and keeps its present data"
         for name in self.volumes:
@@ -142,11 +141,12 @@ class ServiceRestore:
                 yield f"volume {name} is also used by {', '.join(users)}, which will restart with the restored data"
 
 
-def restore_scope(api: Client, vm: ShownVm) -> ServiceRestore:
+def restore_scope(api: Client, vm: ShownVm, *, is_snapshot: bool = False) -> ServiceRestore:
     """Return the most that the restore of a container's point or snapshot changes."""
     rows = (each for each in api.fetch(LIST_VMS) if each["vm_id"] != vm["vm_id"])
     others = tuple(each for each in rows if each["spec"].get("runs_in_id") == vm["spec"]["runs_in_id"])
-    return ServiceRestore(vm=vm, volumes=tuple(sorted(restored_volumes(spec_of(vm), map(spec_of, others)))), others=others)
+    volumes = (private_volumes if is_snapshot else restored_volumes)(spec_of(vm), map(spec_of, others))
+    return ServiceRestore(vm=vm, volumes=tuple(sorted(volumes)), others=others)
 
 
 def plan_service_restore(account: Account, vm: ShownVm, source: Source, key: KeyPair, *, to: str = "") -> ServiceRestore:
@@ -168,7 +168,7 @@ def plan_service_restore(account: Account, vm: ShownVm, source: Source, key: Key
     manifest, _ = point_contents(account, *source, key)
     scope = restore_scope(account.api, vm)
     volumes = tuple(name for name in scope.volumes if name in dict(manifest.disks))
-    if scope.volumes and not volumes:
+    if not volumes and ROOT_DISK not in dict(manifest.disks):
         raise ConflictError(
             f"point {number} has no volume that {name} writes to; nothing was changed",
             hint=f"get its files with formation backup cp, or restore all services: formation backup restore {app_vm} {number}",
@@ -177,7 +177,7 @@ def plan_service_restore(account: Account, vm: ShownVm, source: Source, key: Key
 
 
 def prepare_service_restore(account: Account, plan: ServiceRestore, source: Source, key: KeyPair) -> VmRecoveredFromPoint:
-    """Give the container's node the keys, and return the event that replaces the volumes. Their present files are retained."""
+    """Give the container's node the keys, and return the event that replaces its root and volumes. The volumes are retained."""
     (backups, point), node_id = source, node_id_of(plan.vm)
     send_keys(account.api, set_of(backups), node_id, key)
     return VmRecoveredFromPoint(node_id=node_id, point=PointRef(stored_id(backups), point["number"]), only_volumes=plan.volumes)

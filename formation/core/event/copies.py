@@ -12,7 +12,7 @@ from formation.core.errors import UsageError
 from formation.core.event.base import Effect, Event, OpClass, RecordKind, Topic, Writer
 from formation.core.event.vm_status import HolderEvent
 from formation.core.ids import NetworkId, public_key_of_node, vm_id_of
-from formation.core.model.copies import COPY_COUNT_MAX, CopyStatus, ObjectId, SealedKeys
+from formation.core.model.copies import COPY_COUNT_MAX, CopyStatus, ObjectId, PointRef, SealedKeys
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.spec import VOLUME_COUNT_MAX
 
@@ -137,6 +137,15 @@ class SnapshotSaved(BackupEvent, frozen=True, kw_only=True):
     revision: _Amount
     """That of the `SnapshotWish`."""
     number: _Number
+
+
+class DiskReturned(BackupEvent, frozen=True, kw_only=True):
+    """The runner has restored a container's root, or an unnamed volume of an app VM. The object is that container or VM."""
+
+    verb, writer, since = "disk.returned", Writer.NODE, "0.4.0"
+
+    name: _Name
+    point: PointRef
 
 
 class CopyReported(HolderEvent, frozen=True, kw_only=True):

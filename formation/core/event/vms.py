@@ -120,11 +120,18 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
     is_app_vm: bool | msgspec.UnsetType = msgspec.UNSET
     runs_in: Name | msgspec.UnsetType = msgspec.UNSET
     runs_in_id: Name | msgspec.UnsetType = msgspec.UNSET
+    root_of: Name | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def container_fields(self) -> tuple[object, ...]:
         """See `Event`."""
-        return (self.is_app_vm, self.runs_in, self.runs_in_id, self.guest.container if self.guest else msgspec.UNSET)
+        return (
+            self.is_app_vm,
+            self.runs_in,
+            self.runs_in_id,
+            self.root_of,
+            self.guest.container if self.guest else msgspec.UNSET,
+        )
 
     @property
     def later_fields(self) -> tuple[object, ...]:
@@ -374,7 +381,7 @@ class VmRecoveredFromPoint(Event, frozen=True, kw_only=True):
     only_volumes: Annotated[tuple[Name, ...], msgspec.Meta(max_length=APP_VM_VOLUME_COUNT_MAX)] | msgspec.UnsetType = (
         msgspec.UNSET
     )
-    """The named volumes of an app VM that return to the point. It then keeps its placement and its other disks."""
+    """The volumes of an app VM that return to the point. It then keeps its placement and its other disks."""
 
     @property
     def container_fields(self) -> tuple[object, ...]:

@@ -62,7 +62,17 @@ def check_may_clone(spec: VmSpec) -> None:
 def as_own_vm(spec: VmSpec) -> VmSpec:
     """Return a container's spec as that of a VM. Its mounts stay, so that it does not start without its data."""
     guest = spec.guest and replace(spec.guest, container=UNSET)
-    return replace(without_history(spec), runs_in=UNSET, runs_in_id=UNSET, guest=guest, restore="", snapshots=())
+    return replace(without_restores(without_history(spec)), runs_in=UNSET, runs_in_id=UNSET, guest=guest)
+
+
+def without_restores(spec: VmSpec) -> VmSpec:
+    """Return a spec without its snapshots, and without the requests to restore those or points."""
+    return replace(spec, snapshots=(), restore="", restore_failure=UNSET, returning=UNSET, root_of=UNSET)
+
+
+def without_return(spec: VmSpec, disk: str) -> VmSpec:
+    """Return a spec in which this disk is not `returning`."""
+    return replace(spec, returning={name: point for name, point in (spec.returning or {}).items() if name != disk} or UNSET)
 
 
 def check_containment(spec: VmSpec) -> None:

@@ -368,6 +368,12 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The name of the app VM in which this service is a container. Its placement is that VM's, and it has no disks."""
     runs_in_id: str | UnsetType = UNSET
     """That VM's id. A release has only the name."""
+    root_of: str | UnsetType = UNSET
+    """The id of the container whose root this VM gets if it starts from a point of an app VM. Absent: that with its name."""
+    returning: dict[str, PointRef] | UnsetType = UNSET
+    """A container's root, or an app VM's unnamed volumes, with the points from which the node has yet to restore them."""
+    restore_failure: str | UnsetType = UNSET
+    """Why the state machine could not begin a container's `restore`. That start then fails."""
 
     @property
     def is_in_maintenance(self) -> bool:

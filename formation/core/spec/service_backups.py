@@ -3,12 +3,13 @@
 Scripts and older clients expect each service to have a set with its own id and name, so the id of a present or deleted
 container stands for these points. A name that a point gets through that id is stored as `SERVICE/NAME`, which lets every
 service use the same names. A container's snapshot is such a point too, which is kept as long as the container refers to it.
+While a container is alone in its app VM, that VM also takes a snapshot for it, which has the memory.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET
@@ -19,7 +20,7 @@ from formation.core.model.copies import BackupSet, PointRef, SavedContainer
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import BoundMount, GuestOptions, SharedMount
 from formation.core.spec.containers import as_own_vm, mounted_volumes
-from formation.core.spec.records import Snapshot, VmSpec, VolumeSpec
+from formation.core.spec.records import Snapshot, SnapshotWish, VmRecord, VmSpec, VolumeSpec
 
 APP_BACKUP_NAME = re.compile(r"app-backup-([0-9]{1,14})")
 """The name that `app backup` gives a point, with the time in milliseconds. It belongs to no single service."""
@@ -67,18 +68,28 @@ def restored_volumes(container: VmSpec, siblings: Iterable[VmSpec]) -> frozenset
     return mounted_volumes(container) - (written_by_others - _written_volumes(container))
 
 
+def private_volumes(container: VmSpec, siblings: Iterable[VmSpec]) -> frozenset[str]:
+    """Return the volumes that no other container mounts. A service in a VM of its own has just these among its disks."""
+    return mounted_volumes(container).difference(*map(mounted_volumes, siblings))
+
+
 def _written_volumes(spec: VmSpec) -> set[str]:
     guest = spec.guest or GuestOptions()
     return {mount.volume for mount in guest.shared if replace(guest, shared=(mount,)).writes_to_shared}
 
 
-def saved_snapshots(container: VmSpec) -> tuple[Snapshot, ...]:
-    """Return a container's snapshots as the status of a VM has them."""
-    return tuple(
-        Snapshot(name=each.name, taken_ms=each.saved.taken_ms, size_bytes=each.saved.size_bytes, has_memory=False)
-        for each in sorted(container.snapshots, key=lambda each: each.name)
-        if each.saved
-    )
+def memory_snapshot_name(container_id: str, wish: SnapshotWish) -> str:
+    """Return the name of the snapshot that an app VM takes for one of a container's."""
+    return f"{container_id}-{wish.revision}"
+
+
+def saved_snapshots(container: VmRecord, app_vm: VmRecord) -> Iterator[Snapshot]:
+    """Yield a container's snapshots as the status of a VM has them."""
+    whole = {each.name: each for each in app_vm.status.snapshots}
+    for wish in sorted(container.spec.snapshots, key=lambda each: each.name):
+        if wish.saved:
+            point = Snapshot(name=wish.name, taken_ms=wish.saved.taken_ms, size_bytes=wish.saved.size_bytes, has_memory=False)
+            yield replace(whole.get(memory_snapshot_name(container.vm_id, wish), point), name=wish.name)
 
 
 def snapshot_point(container: VmSpec, name: str) -> PointRef:
@@ -102,6 +113,8 @@ def lone_spec(container: VmSpec, app_vm: VmSpec) -> VmSpec:
     shared = tuple(each for each in guest.shared if each.volume not in names)
     return replace(
         spec,
+        disk_gib=max(spec.disk_gib, app_vm.disk_gib),
+        is_root_growing=spec.is_root_growing or app_vm.is_root_growing,
         volumes=tuple(volumes),
         named_volumes=tuple(name for name in app_vm.named_volumes if name in names),
         guest=replace(guest, shared=shared, bound=(*bound, *(guest.bound or ())) or UNSET),

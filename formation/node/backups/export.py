@@ -57,7 +57,7 @@ class PointExports:
           UnavailableError: no holder of the point is reachable.
         """
         backups, point = readable_point(self._local, request)
-        if request.needs_older_form and (extract := await self._extracts.find(request.path["id"], point)):
+        if request.needs_older_form and (extract := await self._extracts.find(request.path["id"], point, request.permit)):
             return {"root": b64encode(extract.root_data).decode()}
         async with self._copies.stores.pin(backups.set_id, point.root):
             read = partial(trio.to_thread.run_sync, self._copies.stores.open(backups.set_id).get, point.root)
@@ -71,7 +71,7 @@ class PointExports:
     async def get_point_export(self, request: RouteRequest) -> RouteResponse:
         """Export a point: JSON lines with progress, then a line with `result`, then the file. Requires a `backup.read` permit.
 
-        With `no_image=1` the file omits the image. For a container's id, it has that service's name and image. If this node
+        With `no_image=1` the file omits the image. For a container's id, it has that service's name and image. If a node
         has the keys, it also has only that service's volumes and secrets, unless `whole=1`.
 
         Raises:
@@ -82,7 +82,7 @@ class PointExports:
         fetch = partial(self._fetch, backups, point, request.permit)
         service = self._local.state.view.service_backups(request.path["id"])
         saved = None if service is None else service.in_point(point.number)
-        extract = None if request.has_flag("whole") else await self._extracts.find(request.path["id"], point)
+        extract = None if request.has_flag("whole") else await self._extracts.find(request.path["id"], point, request.permit)
         name, image = (backups.name, point.image) if saved is None else (saved.name, saved.image)
 
         async def run(send: SendBytes) -> None:

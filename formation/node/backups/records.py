@@ -11,7 +11,7 @@ from formation.api.backups import GET_BACKUPS, LIST_BACKUPS, ShownBackups, Shown
 from formation.api.records import PointJson
 from formation.core.ids import NodeId
 from formation.core.model.copies import VOLUME_HISTORY, BackupSet, Point, PointRef
-from formation.core.spec.service_backups import saved_snapshots, snapshot_point
+from formation.core.spec.service_backups import snapshot_point
 from formation.node.backups.access import find_set
 from formation.node.backups.extracts import Extracts
 from formation.node.backups.service_records import services_in, shown_service
@@ -68,7 +68,7 @@ class BackupRecords:
                 assert backups.head is not None
                 used[backups.head].append(f"start of {backups.name}")
         for spec in (vm.spec for vm in view.vms()):
-            for snapshot in saved_snapshots(spec):
+            for snapshot in (each for each in spec.snapshots if each.saved):
                 used[snapshot_point(spec, snapshot.name)].append(f"snapshot {snapshot.name} of {spec.name}")
         return used
 

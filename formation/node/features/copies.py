@@ -76,6 +76,7 @@ def copies_feature(
     extracts = Extracts(local, copies)
     requests, exports = PointRequests(local, copies, disk_sets), PointExports(local, copies, pack, extracts)
     requests.serve()
+    extracts.serve()
     copies.transfer.allow_readers(partial(is_read_permitted, local))
     export_path = "/v1/backups/{id}/points/{number}/export"
     return Feature(

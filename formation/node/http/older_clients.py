@@ -49,7 +49,7 @@ def _is_after_0_3(record: Mapping[str, Any], name: str) -> bool:
         return isinstance(record.get("revision"), int)
     if name == "container":
         return "service_restart" in record and isinstance(record[name], Mapping)
-    return name in ("is_app_vm", "runs_in", "runs_in_id") and _is_spec(record)
+    return name in ("is_app_vm", "runs_in", "runs_in_id", "root_of", "returning", "restore_failure") and _is_spec(record)
 
 
 def _is_after_0_2(record: Mapping[str, Any], name: str) -> bool:

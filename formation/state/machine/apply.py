@@ -246,7 +246,7 @@ class State:
             self.features.has,
         )
         self.forwarding = Forwarding(self.objects, self.membership, self._vms, self.void_reason)
-        self.translation = Translation(self.objects, self.features.has, self.copy_rules.stored_point)
+        self.translation = Translation(self.objects, self.features.has, self.copy_rules)
         self.volume_rules = VolumeRules(
             self.volumes,
             self.objects,
@@ -271,7 +271,7 @@ class State:
             in_use=lambda: nodes_in_use(self.objects, self.backups.all(), self.volumes.records.values()),
         )
         self.copy_rules.on_repeat = self.volume_rules.follow_repeat
-        self.backups.pins += [self.volume_rules.pinned, self.copy_rules.snapshot_numbers]
+        self.backups.pins += [self.volume_rules.pinned, self.copy_rules.snapshot_numbers, self.copy_rules.returning_numbers]
         self.copy_rules.on_point, self._vms.void_volumes = self.volume_rules.follow_point, self.volume_rules.void_holder
         self._vms.return_volumes = self.volume_rules.return_to_point
         # Queries that callers make directly on the state.

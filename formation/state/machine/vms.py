@@ -243,7 +243,9 @@ class VmRules:
         if void or event.only_volumes is msgspec.UNSET:
             return void or self.recover(op, VmRecovered(node_id=event.node_id), fence, head=event.point)
         self.return_volumes(op, event.only_volumes, event.point)
-        self.copies.follow_return(op.object_id, event.only_volumes, revision=read_spec(cell.fields[""]).revision)
+        spec = read_spec(cell.fields[""])
+        named = (name for name in event.only_volumes if name in spec.named_volumes)
+        self.copies.follow_return(op.object_id, named, revision=spec.revision)
         return ""
 
     def recover(self, op: ValidatedOp, event: VmRecovered, fence: tuple[int, int], *, head: PointRef | None = None) -> str:

@@ -350,14 +350,17 @@ class VolumeRules:
         found = self._vm(op.object_id)
         assert found is not None
         cell, spec = found
-        for name in sorted(set(names)):
+        for name in sorted(set(names).intersection(spec.named_volumes)):
             self._detach(op, self._find_named(cell.owner, name), cell, spec)
             volume = self._find_named(cell.owner, name)
             # No file has this id, so the node uses the point.
             disk_id = release_disk_id(f"{volume.volume_id}/point", op.stamp)
             place = {"vm_id": op.object_id, "node_id": _node_of(cell, spec), "disk_id": disk_id}
             self.volumes.put(replace(volume, **place, is_returning=True, point=point, used_mib=0, written_ms=0))
-        write_spec(cell.fields[""], spec, replace(spec, revision=spec.revision + 1), op.stamp)
+        unnamed = (spec.returning or {}) | dict.fromkeys(sorted(set(names).difference(spec.named_volumes)), point)
+        write_spec(
+            cell.fields[""], spec, replace(spec, revision=spec.revision + 1, returning=unnamed or msgspec.UNSET), op.stamp
+        )
         self.objects.touch(VM, op.object_id, cell)
 
     def _create(self, op: ValidatedOp, owner: str, name: str, size_gib: int, **more: Any) -> str:
@@ -562,11 +565,8 @@ def _check_return(names: Collection[str], node_id: str, cell: ObjectState, spec:
     hint = f"restore all of its disks: formation backup restore {spec.name}"
     if not spec.is_app_vm or cell.placed is None or node_id not in ("", cell.placed[0]):
         raise ConflictError("single volumes can only be restored in an app VM, on its present node", hint=hint)
-    if others := set(names).difference(spec.named_volumes):
-        raise ConflictError(
-            f"{min(others)} is not a named volume of {spec.name}",
-            hint=f"make it one: formation volume keep {spec.name} {min(others)}; or {hint}",
-        )
+    if others := set(names).difference(volume.name for volume in spec.volumes):
+        raise NotFoundError(f"{spec.name} has no volume {min(others)!r}", hint=f"formation vm volume list {spec.name}")
 
 
 def _check_size(volume: VolumeRecord, size_gib: int) -> None:

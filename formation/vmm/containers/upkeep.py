@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import structlog
 import trio
 
 from formation.core.errors import FormationError
+from formation.core.files.atomic_write import disk_errors
 from formation.core.ids import Digest
 from formation.core.spec import Desired, VmRecord
 from formation.core.spec.architectures import running_image
 from formation.vmm.containers.app_guest import AppGuest
 from formation.vmm.containers.note import total_stop_timeout_s
-from formation.vmm.dependencies import Image, Pack
+from formation.vmm.dependencies import Pack
 from formation.vmm.devices.boot_request import boot_digest
+from formation.vmm.guest.containers import GuestContainers
 from formation.vmm.hypervisor.hardware import layer_serial_of
 
 log = structlog.get_logger(__name__)
@@ -63,11 +66,23 @@ class Upkeep:
                 await trio.sleep(RETRY_PAUSE_S)
             await trio.sleep(ROUND_PAUSE_S)
 
-    async def plug(self, digest: str, image: Image) -> tuple[str, ...]:
+    async def plug(self, digest: str, layer_paths: Sequence[Path]) -> tuple[str, ...]:
         """Give the guest the layers of an image that is in `AppGuest.starting`, and return their serial numbers."""
         async with self._lock:
-            self._serials[digest] = tuple(map(layer_serial_of, image.layer_paths))
-            return await self.guest.process.plug_layers(image.layer_paths)
+            self._serials[digest] = tuple(map(layer_serial_of, layer_paths))
+            return await self.guest.process.plug_layers(layer_paths)
+
+    async def restore_root(self, container_id: str, disk: Path) -> None:
+        """Let the guest copy a container's root from a disk, which a later round unplugs. Raises `FormationError`."""
+        # It counts as an image with one layer.
+        self.guest.starting[container_id] = serial = layer_serial_of(disk)
+        try:
+            with disk_errors(disk):
+                await trio.to_thread.run_sync(disk.chmod, 0o444)
+            await self.plug(serial, [disk])
+            await GuestContainers(self.guest.process.agent).restore(container_id, serial)
+        finally:
+            del self.guest.starting[container_id]
 
     async def tidy(self, is_stray: Callable[[str], bool]) -> None:
         """Remove the stray containers, and unplug the unused layers. Raises `FormationError`."""

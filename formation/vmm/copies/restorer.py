@@ -16,8 +16,8 @@ An attempt that cannot use the head tries earlier points only in these cases:
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -28,6 +28,7 @@ import trio
 
 from formation.backup.attachment import Attachment, decode_attachment
 from formation.backup.cipher import MissingKeyError
+from formation.backup.ext4.service_root import reduce_root
 from formation.backup.keyring import Keyring
 from formation.backup.reader import PointManifest, count_data, read_manifest, restore_disk
 from formation.backup.store import ObjectStore
@@ -42,7 +43,7 @@ from formation.core.model.restore_choice import start_points
 from formation.core.model.workload.reasons import CANNOT_RESTORE
 from formation.core.spec import DISK_GIB_MAX, ROOT_DISK, VmRecord
 from formation.core.spec.architectures import running_architecture
-from formation.core.spec.containers import containers_of
+from formation.core.spec.containers import containers_of, enclosing_vm_id
 from formation.core.units import GIB, format_size
 from formation.p2p.router.handlers import run_while
 from formation.vmm.copies.context import CopyContext
@@ -150,6 +151,17 @@ class Restorer:
         await _watched(
             job, partial(self._restore, record, source, found, folder, job, only=only, reserve=reserve), trio.sleep_forever
         )
+
+    @asynccontextmanager
+    async def root_of(self, container: VmRecord, point: PointRef) -> AsyncIterator[Path | None]:
+        """Yield a temporary disk with a container's root from a point; None if the point lacks it. Raises like `restore`."""
+        path = self._folder / f"{container.vm_id}.{point.set_id}-{point.number}" / disk_file(ROOT_DISK)
+        try:
+            await self.restore(container, point, path.parent)
+            yield path if path.exists() else None
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(_remove, path.parent)
 
     async def restore_head(self, record: VmRecord, head: PointRef, *, reserve: Callable[[int], None]) -> Restored:
         """Make one attempt to restore the head of a VM that is placed here, or a substitute. Call `finish` after using it.
@@ -269,7 +281,10 @@ class Restorer:
             except ConflictError as exc:
                 raise _NoRoomError(exc.message, hint=exc.hint) from exc
             await self._fetch(source, point, job, index_only=False)
-            write = partial(_write_disks, store, keyring, point.root, sizes, folder, job)
+            write: Callable[[], None] = partial(_write_disks, store, keyring, point.root, sizes, folder, job)
+            root_id = attachment.root_id(record) or ""
+            if ROOT_DISK in sizes and (root_id or record.spec.runs_in):
+                write = partial(_write_reduced, write, folder / disk_file(ROOT_DISK), root_id, job)
             async with self._writing:
                 await trio.to_thread.run_sync(_check_space, self._context.folder, folder, loads)
                 try:
@@ -318,11 +333,11 @@ class Restorer:
         while True:
             if (keyring := await self._keys.local(source.set_id)) is not None:
                 with suppress(MissingKeyError):
-                    return keyring, *_parse(root, keyring, needs_root_disk=not job.volume)
+                    return keyring, *_parse(root, keyring, needs_root_disk=not (job.volume or record.spec.runs_in))
             if job.has_fetched_keys:
                 break
             job.has_fetched_keys = True
-            await self._keys.fetch(source.set_id, record.vm_id)
+            await self._keys.fetch(source.set_id, enclosing_vm_id(record))
         if await self._keys.has_last_of(source, point.runner):
             raise _DamagedPointError("it does not decrypt")
         fix = f"volume recover {job.volume}" if job.volume else f"vm recover {record.spec.name}"
@@ -334,8 +349,8 @@ class Restorer:
         added = {} if own is None else own.volumes_added
         revision = attachment.spec.revision if source.set_id == record.vm_id else 0
         volumes = [volume.name for volume in record.spec.volumes if added.get(volume.name, 0) <= revision]
-        # An app VM's root disk has the files of all its services, in places where no other guest would look for them.
-        return [ROOT_DISK, *volumes] if bool(attachment.spec.is_app_vm) == bool(record.spec.is_app_vm) else volumes
+        has_root = attachment.spec.is_app_vm if record.spec.is_app_vm else attachment.root_id(record) is not None
+        return [ROOT_DISK, *volumes] if has_root else volumes
 
     def _names(self, node_ids: Sequence[str]) -> str:
         return ", ".join(node_name(self._context.state.view, node_id) for node_id in node_ids)
@@ -434,6 +449,23 @@ def _write_disks(store: ObjectStore, keyring: Keyring, root: bytes, sizes: dict[
                     raise _DamagedPointError(f"its disk {name} does not decrypt") from exc
             job.done_bytes = before_bytes + size_bytes
         sync_directory(folder)
+
+
+def _write_reduced(write: Callable[[], None], root_disk: Path, container_id: str, job: _Job) -> None:
+    """Write the disks, and leave only one service's files on the root disk. If it has none, that disk is omitted."""
+
+    def poll() -> None:
+        if job.is_cancelled:
+            raise _StoppedError
+
+    with disk_errors(root_disk), suppress(_StoppedError):
+        # An earlier attempt may have changed it.
+        root_disk.unlink(missing_ok=True)
+        write()
+        poll()
+        with root_disk.open("rb") as disk:
+            if not reduce_root(disk.fileno(), container_id, poll):
+                root_disk.unlink()
 
 
 def _drop_damaged(store: ObjectStore, root: bytes, job: _Job) -> None:

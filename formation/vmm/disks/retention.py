@@ -99,8 +99,10 @@ class Retention:
         return self.state.view.volume(record.owner, name) if name in record.spec.named_volumes else None
 
     def _taken_disks(self, record: VmRecord) -> dict[str, str]:
-        """Return the disks in a VM's spec as in `Entry.created`, except the named volumes that it has yet to take."""
-        volumes = {name: self.named_volume(record, name) for name in disks_of(record.spec)}
+        """Return the disks in a VM's spec as in `Entry.created`, except the volumes that it has yet to take."""
+        volumes = {
+            name: self.named_volume(record, name) for name in disks_of(record.spec).difference(record.spec.returning or ())
+        }
         return {name: one.volume_id if one else "" for name, one in volumes.items() if one is None or one.taken_ms}
 
     def lost_disks(self, record: VmRecord) -> set[str]:
@@ -162,7 +164,7 @@ class Retention:
         if backup_set is None or backup_set.head is None or record.placement is None or self.has_disks(record.vm_id):
             return None
         if self.catalog.get(record.vm_id).receipt == DiskReceipt(fence=record.placement.fence, point=backup_set.head, disks=()):
-            # The point has no disk for this VM, as with a container without volumes.
+            # The point has no disk for this VM, as with a deleted container without volumes.
             return None
         return None if self._set_from_same_placement(record.vm_id, record.placement) else backup_set.head
 

@@ -7,8 +7,8 @@ its report. A file that is in the way is retained, never overwritten and never t
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,7 @@ import trio
 
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
-from formation.core.event import Event
+from formation.core.event import DiskReturned, Event
 from formation.core.event.volumes import VolumePurged, VolumeReleased, VolumeTaken
 from formation.core.failover import is_declined
 from formation.core.files.atomic_write import disk_errors
@@ -43,6 +43,7 @@ log = structlog.get_logger(__name__)
 RESTORING_FOLDER = "restoring-volumes"
 LEFT_BY_VOLUME = "an earlier file of a named volume"
 IN_THE_WAY = "a named volume of the same name was attached"
+RESTORED = "its service was restored"
 # The loop is also woken by each release, so this only paces retries and removals.
 SWEEP_S = 2.0
 # With a quorum a report is final within a second.
@@ -194,7 +195,7 @@ class NamedVolumes:
             if not was_taken or self._has_file(volume.disk_id, volume):
                 await self.retention.forget_disk(vm_id, name)
                 if name in self.hypervisor.volumes(vm_id):
-                    await self._set_aside(record, name, vm)
+                    await self._set_aside(record, name, vm, reason=IN_THE_WAY)
             taken_ms = max(1, self.clock.now_ns() // NS_PER_MS)
             await self._report(VolumeTaken(volume_id=volume.volume_id, disk_id=volume.disk_id, taken_ms=taken_ms), vm_id)
             volume = self._attached(record, name)
@@ -207,12 +208,21 @@ class NamedVolumes:
             await self.on_changed()
             log.info("volume.moved_in", vm_id=vm_id, volume=name, disk_id=volume.disk_id)
         elif volume.point is not None and self._is_point_wanted(record, volume):
-            await self._take_from_point(record, name, volume.point)
+            async with self._restored(record, name, volume.point) as path:
+                await self.hypervisor.move_volume_in(vm_id, name, path)
         elif volume.disk_id and not self.retention.has_started_empty(record):
             raise NotFoundError(
                 f"the data of volume {name} is not on this node, and it has no copy; see formation disk list, or give it up "
                 f"with formation volume recover {name} --empty"
             )
+
+    async def take_back(self, record: VmRecord, name: str, point: PointRef, vm: BootedVm | None = None) -> None:
+        """Restore one of an app VM's unnamed volumes, and retain its present file. Raises `FormationError`."""
+        async with self._restored(record, name, point) as path:
+            if name in self.hypervisor.volumes(record.vm_id):
+                await self._set_aside(record, name, vm, reason=RESTORED)
+            await self.hypervisor.move_volume_in(record.vm_id, name, path)
+        await self._report(DiskReturned(name=name, point=point), record.vm_id)
 
     async def _finish_release(self, vm_id: str, name: str) -> None:
         """A restored volume returns to the VM that releases it. An open release would mistake the new file for the old one."""
@@ -234,24 +244,25 @@ class NamedVolumes:
             raise _ChangedError(f"volume {name} has been detached")
         return volume
 
-    async def _set_aside(self, record: VmRecord, name: str, vm: BootedVm | None) -> None:
+    async def _set_aside(self, record: VmRecord, name: str, vm: BootedVm | None, *, reason: str) -> None:
         if vm is not None:
             await unmount_volume(vm, name)
             await vm.remove_disk(name)
-        origin = Origin(name=name, owner=record.owner, only_on=record.spec.only_on, reason=IN_THE_WAY)
+        origin = Origin(name=name, owner=record.owner, only_on=record.spec.only_on, reason=reason)
         # The owner may have chosen this very file, by the id under which `DiskSets` lists it.
-        disk_id, volume = disk_id_of(record.vm_id, "volume", name), self._attached(record, name)
-        if volume.disk_id != disk_id or self._has_file(disk_id, volume):
+        disk_id, volume = disk_id_of(record.vm_id, "volume", name), self.retention.named_volume(record, name)
+        if volume is None or volume.disk_id != disk_id or self._has_file(disk_id, volume):
             disk_id = disk_id_of(record.vm_id, name, self.clock.now_ns())
         await self._move_out(record.vm_id, name, disk_id, origin)
         await self.on_changed()
 
-    async def _take_from_point(self, record: VmRecord, name: str, point: PointRef) -> None:
+    @asynccontextmanager
+    async def _restored(self, record: VmRecord, name: str, point: PointRef) -> AsyncIterator[Path]:
         folder = self._restoring / record.vm_id
         try:
             await trio.to_thread.run_sync(_clear, folder, True)
             await self.restore(record, point, folder, name)
-            await self.hypervisor.move_volume_in(record.vm_id, name, folder / disk_file(name))
+            yield folder / disk_file(name)
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(_clear, folder, False)

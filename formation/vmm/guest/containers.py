@@ -24,6 +24,8 @@ NOTE_SIZE_MAX_BYTES = KIB
 OUTPUT_SIZE_MAX_BYTES = MIB
 # A killed process ends when its disk I/O does, and an upper layer can have many files to remove.
 COMMAND_TIMEOUT_S = 120
+# As long as the client waits for the restore of a backup.
+RESTORE_TIMEOUT_S = 3600
 _US_PER_S = 1_000_000
 _LISTED = re.compile(r"^(\S+) (running|stopped) ((?:[0-9a-f]{2})*)$", re.MULTILINE)
 _USED = re.compile(r"^(\S+) ([0-9]{1,18}) ([0-9]{1,15})$", re.MULTILINE)
@@ -100,6 +102,10 @@ class GuestContainers:
         """Kill a container, and delete its upper layers."""
         await self._run("remove", container_id)
 
+    async def restore(self, container_id: str, serial: str) -> None:
+        """Kill a container, and replace its upper layers with those on a plugged root disk."""
+        await self._run("restore", container_id, serial, timeout_s=RESTORE_TIMEOUT_S)
+
     async def use(self) -> dict[str, ContainerUse]:
         """Return what each running container uses."""
         return {
@@ -108,9 +114,9 @@ class GuestContainers:
             if is_vm_id(container_id)
         }
 
-    async def _run(self, verb: str, *arguments: str, data: bytes = b"") -> str:
+    async def _run(self, verb: str, *arguments: str, data: bytes = b"", timeout_s: int = COMMAND_TIMEOUT_S) -> str:
         hint = f"see the app VM's log: formation vm logs {self._agent.vm_id}"
-        with trio.move_on_after(COMMAND_TIMEOUT_S):
+        with trio.move_on_after(timeout_s):
             async with self._agent.start(_program(verb, *arguments), is_for_containers=True) as program:
                 await program.send(Frame(Kind.DATA, data))
                 await program.send(Frame(Kind.END))
@@ -122,7 +128,7 @@ class GuestContainers:
             if status := frame.data[0]:
                 raise HostError(printable(bytes(output)) or f"`containers {verb}` ended with status {status}", hint=hint)
             return output.decode(errors="replace")
-        raise UnavailableError(f"the app VM did not finish `containers {verb}` within {COMMAND_TIMEOUT_S} s", hint=hint)
+        raise UnavailableError(f"the app VM did not finish `containers {verb}` within {timeout_s} s", hint=hint)
 
 
 class _Tunnel:

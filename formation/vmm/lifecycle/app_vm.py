@@ -104,7 +104,8 @@ def usable_volumes(context: LifecycleContext, record: VmRecord) -> set[str]:
     """Return the names of those of an app VM's volumes that are neither leaving, nor about to get other content."""
     retention = context.observer.retention
     named = {volume.name: retention.named_volume(record, volume.name) for volume in record.spec.volumes}
-    return {name for name, volume in named.items() if volume is None or volume.taken_ms} - retention.unreleased(record.vm_id)
+    taken = {name for name, volume in named.items() if volume is None or volume.taken_ms}
+    return taken.difference(retention.unreleased(record.vm_id), record.spec.returning or ())
 
 
 async def stop_containers(context: LifecycleContext, vm_id: str) -> None:

@@ -16,7 +16,7 @@ from formation.core.failover import failover_source, is_handed_over
 from formation.core.ids import NodeId
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.model.workload.runs import due_tick
-from formation.core.spec import Cordon, Desired, Placement, VmPhase, VmRecord, VmSpec
+from formation.core.spec import ROOT_DISK, Cordon, Desired, Placement, VmPhase, VmRecord, VmSpec
 from formation.net.service import NetService
 from formation.state.change_feed import Level
 from formation.vmm.allocator.autoscaler import Scaler
@@ -458,5 +458,7 @@ def is_restore_pending(held: LedgerEntry | None, spec: VmSpec) -> bool:
 
 def is_outdated(vm: BootedVm, spec: VmSpec) -> bool:
     """Whether the VM must be restarted to match its spec."""
+    if ROOT_DISK in (spec.returning or ()):
+        return True
     # Capped at the spec's generation, because otherwise the next process would be outdated too.
     return vm.generation < min(spec.boot_generation, spec.generation) or vm.recipe not in ("", boot_digest(spec))

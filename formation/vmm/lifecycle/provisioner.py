@@ -217,6 +217,8 @@ class Provisioner:
         for volume in spec.volumes:
             if volume.name in spec.named_volumes:
                 await self._volumes.take(record, volume.name)
+        for name, point in (spec.returning or {}).items():
+            await self._volumes.take_back(record, name, point)
         secrets = await self._secrets.find(record) if spec.secrets else None
         request = boot_request(
             record,
@@ -337,8 +339,10 @@ class Provisioner:
                 self._integrity.check_present(record, (name,))
                 if name in spec.named_volumes:
                     await self._volumes.take(record, name, vm)
+                if point := (spec.returning or {}).get(name):
+                    await self._volumes.take_back(record, name, point, vm)
                 if vm is not None:
-                    await (self._integrity.check if name in present else self._integrity.prepare)(record, (name,))
+                    await (self._integrity.check if name in present and not point else self._integrity.prepare)(record, (name,))
             except FormationError as exc:
                 if isinstance(exc, QuorumError):
                     raise

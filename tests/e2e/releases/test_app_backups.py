@@ -9,8 +9,9 @@ from tests.e2e.releases.test_releases import start_node
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
 
-SPOIL = "vm exec shop-db -- rm /data/rows /files/page"
+SPOIL = "vm exec shop-db -- rm -f /data/rows /files/page /in-root"
 TO_FILE = """
+    vm exec shop-db -- cp /data/rows /in-root
     backup create shop-db --name nightly
     backup export shop-db db.backup
 """
@@ -23,18 +24,20 @@ SNAPSHOTS = f"""
     vm snapshot create shop-web one => one is saved
     {SPOIL}
     vm restore shop-web one --yes
-    vm exec shop-web -- cat /files/page => page
+    vm exec shop-web -- test -e /files/page => exit 1
     vm clone shop-db twin --snapshot one
-    vm exec twin -- cat /data/rows => rows
+    vm exec twin -- cat /data/rows /in-root => rows
     vm exec shop-db -- test -e /data/rows => exit 1
     vm delete twin --yes
+    vm restore shop-db one --yes
+    vm exec shop-db -- cat /data/rows /in-root => rows
     vm snapshot remove shop-db one
     vm snapshot remove shop-web one
 """
 NEW_VM = """
     backup import db.backup --name saved
     backup restore shop-db nightly --as alone --yes
-    vm exec alone -- cat /data/rows => rows
+    vm exec alone -- cat /data/rows /in-root => rows
     vm delete alone --yes
 """
 WITHOUT_VOLUMES = """
@@ -70,7 +73,8 @@ def test_the_backups_of_a_release_are_restored_into_a_regrouped_app(session):
     session.new.network.stop(session.new.network.nodes)
     start_today(session)
     play(session, session.new, "" if has_targets else TO_TARGET, "app regroup shop --yes")
-    play(session, session.new, SPOIL, "backup restore shop-db nightly --yes", f"{RESTORE} --volume files", READ)
+    play(session, session.new, SPOIL, "backup restore shop-db nightly --yes", "vm exec shop-db -- cat /in-root => rows")
+    play(session, session.new, f"{RESTORE} --volume files", READ)
     play(session, session.new, "backup cp ./db.backup:/data/rows - => rows")
     assert app_vms(session)["shop-db"] == "shop--vm"
     play(session, session.new, RESTORE, READ)

@@ -7,6 +7,7 @@ from formation.core.codec import sha256
 from formation.core.event import (
     BackupSetRemoved,
     CopiesPlanned,
+    DiskReturned,
     PointNamed,
     PointRecorded,
     PointRemoved,
@@ -55,6 +56,10 @@ class CopiedShop(Shop):
         event = PointRecorded(receipts=(receipt_of(HOLDER, self.vm, root),), **fields)
         assert not self.write(event.with_disks(tuple(self[self.vm].spec.disk_sizes_gib)), self.vm)
 
+    def take_snapshot(self, vm_id):
+        assert not self.submit(SnapshotWished(name="one"), vm_id)
+        assert not self.write(SnapshotSaved(revision=self[vm_id].spec.revision, number=2), vm_id)
+
     def restore(self, vm_id, number, *, node=0, user=0, **fields):
         return self.submit(
             VmRecoveredFromPoint(node_id=node_id(node), point=PointRef(vm_id, number), **fields), vm_id, user=user
@@ -97,7 +102,9 @@ def test_services_have_their_own_names_and_cannot_remove_each_others_points(shop
     assert [each.name for each in shop.backups.points] == ["", "shop-db/nightly", "shop-web/nightly"]
     assert shop.view.service_backups(shop.web).in_point(3)
     assert "a backup of shop-db" in shop.submit(PointRemoved(number=2), shop.web)
-    assert "all services" in shop.submit(BackupSetRemoved(), shop.web)
+    assert not shop.submit(BackupSetRemoved(), shop.web)
+    assert [each.name for each in shop.backups.points] == ["", "shop-db/nightly", ""]
+    assert {each.name for each in shop.backups.containers} == {"shop-db"}
     assert "another account" in shop.submit(PointNamed(number=1, name="mine"), shop.db, user=1)
     assert not shop.submit(PointRemoved(number=2), shop.db)
 
@@ -144,8 +151,7 @@ def test_a_snapshot_keeps_its_point_and_cannot_be_given_another(shop):
 
 @pytest.mark.parametrize("is_overtaken", [False, True])
 def test_a_delayed_restore_of_a_snapshot_loses_to_a_later_request(shop, is_overtaken):
-    assert not shop.submit(SnapshotWished(name="one"), shop.db)
-    assert not shop.write(SnapshotSaved(revision=shop[shop.db].spec.revision, number=2), shop.db)
+    shop.take_snapshot(shop.db)
     restore = shop.signed(VmDesired(desired=Desired.RUNNING, generation=9, boot_generation=9, restore="one"), shop.db)
     shop.chain.height(after_ms=100)
     if is_overtaken:
@@ -175,3 +181,27 @@ def test_the_layout_outlives_the_labels_that_an_older_restore_drops(shop):
     for spec in (shop[shop.vm].spec, shop[shop.db].spec):
         restored = from_older_form(replace(to_older_form(spec), require={}))
         assert replace(restored, runs_in_id=spec.runs_in_id) == spec
+
+
+@pytest.mark.parametrize("is_point", [False, True])
+def test_a_snapshot_leaves_shared_volumes_alone(shop, is_point):
+    shop.take_snapshot(shop.db)
+    restore = VmDesired(desired=Desired.RUNNING, generation=9, boot_generation=9, restore="one")
+    assert not (shop.restore(shop.db, 2) if is_point else shop.submit(restore, shop.db))
+    assert shop.returning.keys() == {"data"}
+
+
+def test_a_point_is_kept_until_the_root_has_returned_from_it(shop):
+    assert not shop.restore(shop.db, 1, only_volumes=())
+    assert not shop.write(DiskReturned(name="root", point=PointRef(shop.vm, 2)), shop.db)
+    assert "would start from" in shop.submit(PointRemoved(number=1), shop.vm)
+    assert not shop.write(DiskReturned(name="root", point=PointRef(shop.vm, 1)), shop.db)
+    assert not shop.submit(PointRemoved(number=1), shop.vm)
+
+
+def test_the_points_go_with_the_last_service_that_has_them(shop):
+    shop.take_snapshot(shop.db)
+    for vm_id in (shop.db, shop.web):
+        assert not shop.submit(BackupSetRemoved(), vm_id)
+    assert [each.number for each in shop.backups.points] == [2]
+    assert not shop.restore(shop.db, 2)

@@ -10,7 +10,7 @@ down. crun runs the service on that root, but without the sub-guest's own mounts
 | `commands.c`, `tunnel.c` | `agent containers`, which `vmm/guest/containers.py` runs |
 | `app_vm.c`, `state.c` | the boot and shutdown of the app VM; what it knows about a container |
 | `keeper.c`, `archive.c` | the process that starts a sub-guest, and removes what it leaves |
-| `root.c`, `volumes.c`, `tmpfs.c` | a sub-guest's root and mounts |
+| `root.c`, `restore.c`, `volumes.c`, `tmpfs.c` | a sub-guest's root and mounts |
 | `crun.c`, `oci.py`, `seccomp.py` | the call of crun, and its configuration |
 | `launch.c` | `agent launch`, the first program in a container |
 | `join.c`, `hooks.c` | further programs in a running container |

@@ -6,6 +6,7 @@
  *   connect ID         a stream to its agent (tunnel.c)
  *   kill ID            kill it, and wait until it has ended
  *   remove ID          the same, and delete its upper layers
+ *   restore ID SERIAL  kill it, and replace its upper layers (restore.c)
  *   freeze ID, thaw ID
  *
  * Commands are idempotent, because the host may have missed the first response. A failure prints the reason and returns 1.
@@ -33,7 +34,7 @@ static int list(void) {
         free(note);
     }
     for (char **id = list_ids(UPPER_LAYERS); *id; id++)
-        if (access(state_path(*id, ""), F_OK)) printf("%s stopped \n", *id);
+        if (!strstr(*id, REPLACED) && access(state_path(*id, ""), F_OK)) printf("%s stopped \n", *id);
     return 0;
 }
 
@@ -55,7 +56,15 @@ static int kill_container(const char *id) {
 
 static int remove_container(const char *id) {
     if (kill_container(id)) return 1;
+    if (!remove_tree(formatted(UPPER_LAYERS "/%s" REPLACED, id))) return refuse("remove");
     return remove_tree(formatted(UPPER_LAYERS "/%s", id)) && remove_tree(formatted(STATES "/%s", id)) ? 0 : refuse("remove");
+}
+
+static int restore_container(const char *id, const char *serial) {
+    if (kill_container(id)) return 1;
+    const char *why = restore_root(id, serial);
+    if (why) puts(why);
+    return why != NULL;
 }
 
 int manage_containers(int count, char **arguments) {
@@ -73,6 +82,7 @@ int manage_containers(int count, char **arguments) {
     if (!strcmp(verb, "connect")) return run_tunnel(id);
     if (!strcmp(verb, "kill")) return kill_container(id);
     if (!strcmp(verb, "remove")) return remove_container(id);
+    if (!strcmp(verb, "restore") && count == 3) return restore_container(id, arguments[2]);
     if (!strcmp(verb, "freeze")) return set_frozen(id, true) ? 0 : refuse(verb);
     if (!strcmp(verb, "thaw")) return set_frozen(id, false) || errno == ENOENT ? 0 : refuse(verb);
     return 2;

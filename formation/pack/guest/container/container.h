@@ -8,6 +8,8 @@
 #define STATES RUNTIME "/containers"
 #define UPPER_LAYERS RUNTIME "/disk/containers"
 #define CGROUPS "/sys/fs/cgroup/containers"
+/* The suffix of the upper layers that a container had before its last restore. */
+#define REPLACED ".replaced"
 /* As in formation/core/model/workload/container.py. */
 #define SHARES "/.formation-shares"
 #define CRUN RUNTIME "/crun"
@@ -106,6 +108,8 @@ int manage_containers(int count, char **arguments);
 bool unpack_archive(void);
 /* root.c: turn this process into a sub-guest. `shm` is a detached mount for /dev/shm, or -1. A failure is printed. */
 bool enter_sub_guest(const char *id, int shm);
+/* restore.c: give a container the root on the disk with this serial. Returns NULL, or why not. */
+const char *restore_root(const char *id, const char *serial);
 /* volumes.c: mount the volumes in `vm/volumes`, and lock them through the file `locks`. Returns NULL, or why not. */
 const char *mount_container_volumes(int locks);
 /* hooks.c: run the hooks of this kind in order, until one fails. Returns its status, or 0. */

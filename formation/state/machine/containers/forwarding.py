@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 
 from msgspec import UNSET
@@ -12,6 +11,8 @@ from msgspec.structs import replace
 from formation.core.errors import ConflictError, FormationError
 from formation.core.event import (
     Event,
+    SnapshotRemoved,
+    SnapshotWished,
     VmChange,
     VmClaimed,
     VmCopiesSet,
@@ -23,13 +24,14 @@ from formation.core.event import (
 )
 from formation.core.event.pins import VmPinned
 from formation.core.event.volumes import VolumeDetached
-from formation.core.model.copies import CopyPolicy
+from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.service_backups import snapshot_point
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.containers.requests import OWN_DISK_EVENTS, Parts, divide, start_of_app_vm
-from formation.state.machine.containers.restores import restore_of_app_vm
+from formation.state.machine.containers.restores import restore_of_app_vm, with_returning_root
+from formation.state.machine.containers.snapshots import memory_restore, memory_snapshot_changes
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
 from formation.state.machine.specs.copy_policies import present_policies, satisfying_all, store_policies
@@ -56,7 +58,7 @@ class Forwarding:
     def divide(self, event: Event, container_id: str) -> Parts:
         """Divide an account's event for a container. Raises `FormationError` if it would be void."""
         app_vm_id = self.app_vm_id(container_id)
-        specs = {vm_id: read_spec(cell.fields[""]) for vm_id, cell in self.membership.containers(app_vm_id)}
+        specs = self._specs_in(app_vm_id)
         container = specs.pop(container_id)
         if isinstance(event, VmCopiesSet):
             event = VmCopiesSet(policy=satisfying_all(self._policies_after(event, container_id).values()))
@@ -74,6 +76,15 @@ class Forwarding:
 
     def apply(self, op: ValidatedOp, apply_part: Callable[[ValidatedOp], str]) -> str:
         """Apply an ordered operation on a container, and return its void reason."""
+        app_vm_id = self.app_vm_id(op.object_id)
+        void = self._apply(op, apply_part)
+        if not void and isinstance(op.event, SnapshotWished | SnapshotRemoved | VmDeleted):
+            for change in memory_snapshot_changes(op.event, op.object_id, self._spec(app_vm_id), self._specs_in(app_vm_id)):
+                # If the app VM can take no further snapshot, the container's is listed as one without memory.
+                apply_part(replace(op, object_id=app_vm_id, event=change))
+        return void
+
+    def _apply(self, op: ValidatedOp, apply_part: Callable[[ValidatedOp], str]) -> str:
         assert op.event is not None
         if isinstance(op.event, VmClaimed | VmPinned | VmFailoverConfirmed):
             return "a container has the placement of its app VM"
@@ -100,6 +111,7 @@ class Forwarding:
         if isinstance(outer, VmRecoveredFromPoint) and outer.only_volumes is not UNSET:
             if not (void := apply_part(forwarded)):
                 self._restart(op)
+                self._return_root(op, outer.point)
             return void
         if not isinstance(inner, VmChange):
             return apply_part(forwarded)
@@ -118,30 +130,53 @@ class Forwarding:
     def _policies_after(self, event: VmCopiesSet, container_id: str) -> dict[str, CopyPolicy]:
         app_vm = self.objects.find(VM, app_vm_id := self.app_vm_id(container_id))
         assert app_vm is not None
-        specs = {vm_id: read_spec(cell.fields[""]) for vm_id, cell in self.membership.containers(app_vm_id)}
-        return present_policies(app_vm, specs) | {container_id: event.policy}
+        return present_policies(app_vm, self._specs_in(app_vm_id)) | {container_id: event.policy}
 
-    def snapshot_restore(self, container_id: str, name: str) -> Event:
+    def snapshot_restore(self, container_id: str, name: str) -> VmRecoveredFromPoint:
         """Return the event for the app VM that restores a container's snapshot. Raises `FormationError`."""
         container, cell = self._spec(container_id), self.objects.find(VM, container_id)
         if cell is None or cell.placed is None:
             raise ConflictError(f"{container.runs_in} is on no node", hint=f"formation vm why {container.runs_in}")
         event = self.divide(VmRecoveredFromPoint(point=snapshot_point(container, name)), container_id).for_app_vm
-        assert event is not None
+        assert isinstance(event, VmRecoveredFromPoint)
         return event
 
     def follow_restore(self, op: ValidatedOp, event: VmDesired, apply_part: Callable[[ValidatedOp], str]) -> None:
-        """Carry out the restore that a container's final start asks for. A start cannot be void, so the API checks it."""
-        if event.restore and (app_vm_id := self.app_vm_id(op.object_id)) and self._has_won(op):
-            with suppress(FormationError):
-                apply_part(replace(op, object_id=app_vm_id, event=self.snapshot_restore(op.object_id, event.restore)))
+        """Carry out the restore that a container's final start asks for. A start cannot be void, so it fails on the node."""
+        if self.app_vm_id(op.object_id) and self._has_won(op):
+            failure = event.restore and self._restore(op, event.restore, apply_part)
+            self._write(op, replace(self._spec(op.object_id), restore_failure=failure or UNSET))
+
+    def _restore(self, op: ValidatedOp, name: str, apply_part: Callable[[ValidatedOp], str]) -> str:
+        """Begin to restore a container's snapshot, or return why that is not possible."""
+        app_vm = self.objects.find(VM, app_vm_id := self.app_vm_id(op.object_id))
+        assert app_vm is not None
+        whole = memory_restore(name, op.object_id, app_vm, self._specs_in(app_vm_id))
+        if whole is not None and self._desire(op, whole):
+            self._write(op, replace(self._spec(op.object_id), returning=UNSET))
+            return ""
+        try:
+            event = self.snapshot_restore(op.object_id, name)
+        except FormationError as exc:
+            return exc.message
+        if not (void := apply_part(replace(op, object_id=app_vm_id, event=event))):
+            self._return_root(op, event.point)
+        return void
+
+    def _return_root(self, op: ValidatedOp, point: PointRef) -> None:
+        self._write(op, with_returning_root(self._spec(op.object_id), point, self.vms.copies.of_service(op.object_id)))
 
     def _restart(self, op: ValidatedOp) -> None:
         """Give a restored container a new generation, so that nobody takes its earlier status for the result."""
+        before = self._spec(op.object_id)
+        if before.job is None and (after := started_again(before)) != before:
+            self._write(op, replace(after, boot_generation=after.generation, restore=""))
+
+    def _write(self, op: ValidatedOp, spec: VmSpec) -> None:
         cell, before = self.objects.find(VM, op.object_id), self._spec(op.object_id)
         assert cell is not None
-        if before.job is None and (after := started_again(before)) != before:
-            write_spec(cell.fields[""], before, replace(after, boot_generation=after.generation, restore=""), op.stamp)
+        if spec != before:
+            write_spec(cell.fields[""], before, spec, op.stamp)
             self.objects.touch(VM, op.object_id, cell)
 
     def follow_start(self, op: ValidatedOp, event: VmDesired) -> None:
@@ -150,15 +185,22 @@ class Forwarding:
         app_vm = self.objects.find(VM, app_vm_id)
         if app_vm is None or not self._has_won(op):
             return
-        own = app_vm.fields[""]
-        is_outdated = (own.stamp("desired") or op.stamp) > op.stamp
-        start = start_of_app_vm(event, read_spec(own), has_ended=_has_ended(app_vm))
+        start = start_of_app_vm(event, self._spec(app_vm_id), has_ended=_has_ended(app_vm))
         needs_role = self.starts_others(op.object_id)
-        if start is None or is_outdated or (needs_role and self.void_reason(replace(op, object_id=app_vm_id))):
-            return
-        for name, value in event_fields(start).items():
+        if start is not None and not (needs_role and self.void_reason(replace(op, object_id=app_vm_id))):
+            self._desire(op, start)
+
+    def _desire(self, op: ValidatedOp, event: VmDesired) -> bool:
+        """Apply an event to a container's app VM. Returns False if that VM has a later one."""
+        app_vm = self.objects.find(VM, app_vm_id := self.app_vm_id(op.object_id))
+        assert app_vm is not None
+        own = app_vm.fields[""]
+        if (own.stamp("desired") or op.stamp) > op.stamp:
+            return False
+        for name, value in event_fields(event).items():
             own.replace(name, value, op.stamp)
         self.objects.touch(VM, app_vm_id, app_vm)
+        return True
 
     def _has_won(self, op: ValidatedOp) -> bool:
         """Whether a start is the container's latest. One that a node has delayed may have been overtaken."""
@@ -171,6 +213,9 @@ class Forwarding:
             return False
         others = (vm_id for vm_id, _ in self.membership.containers(app_vm_id) if vm_id != container_id)
         return any(self._spec(vm_id).desired is not Desired.STOPPED for vm_id in others)
+
+    def _specs_in(self, app_vm_id: str) -> dict[str, VmSpec]:
+        return {vm_id: read_spec(cell.fields[""]) for vm_id, cell in self.membership.containers(app_vm_id)}
 
     def _spec(self, vm_id: str) -> VmSpec:
         cell = self.objects.find(VM, vm_id)

@@ -2,8 +2,8 @@
 
 | the request | what returns to the point |
 |---|---|
-| lists volumes | those, if the container mounts them |
-| is for the VM's own node | the volumes that no other container mounts; from a snapshot, its `restored_volumes` |
+| lists volumes | its root, and those volumes if it mounts them |
+| is for the VM's own node | its root, and the volumes that no other container mounts |
 | is for another node | the whole VM, but other services' volumes only from the newest copy, as in a failover |
 """
 
@@ -16,9 +16,10 @@ from msgspec.structs import replace
 
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event import VmRecoveredFromPoint
-from formation.core.spec import VmSpec
+from formation.core.model.copies import PointRef
+from formation.core.spec import ROOT_DISK, VmSpec
 from formation.core.spec.containers import mounted_volumes
-from formation.core.spec.service_backups import ServiceBackups, restored_volumes
+from formation.core.spec.service_backups import ServiceBackups, private_volumes
 
 
 def restore_of_app_vm(
@@ -39,17 +40,23 @@ def restore_of_app_vm(
     hint = f"use a client from version 0.4.0 on, or restore all services: formation backup restore {app_vm.name}"
     if service is None or service.backups.set_id != event.point.set_id:
         raise ConflictError(f"{name} runs in {app_vm.name}, and point {number} is another VM's", hint=hint)
-    written = restored_volumes(container, siblings)
-    is_snapshot = any(each.saved and each.saved.number == number for each in container.snapshots)
-    # An older client gives no warning, and its restore has never included a shared volume.
-    own = written if is_snapshot else mounted.difference(*map(mounted_volumes, siblings))
+    # Neither a snapshot nor an older client's restore has ever included a shared volume.
+    own = private_volumes(container, siblings)
     if node_id and event.node_id in ("", node_id):
-        saved = service.in_point(number)
-        volumes = own.intersection(saved.volumes if saved else ())
-        if written and not volumes:
-            raise ConflictError(f"point {number} has no volume that only {name} uses", hint=hint)
-        return replace(event, only_volumes=tuple(sorted(volumes)))
+        if (saved := service.in_point(number)) is None:
+            raise NotFoundError(f"{name} has no point {number}", hint=f"formation backup list {name}")
+        return replace(event, only_volumes=tuple(sorted(own.intersection(saved.volumes))))
     is_newest = not any(point.number > number and point.copy_holders for point in service.backups.points)
     if not is_newest and (others := {each.name for each in app_vm.volumes} - own):
         raise ConflictError(f"{name} runs in {app_vm.name}, so this would also restore volume {min(others)}", hint=hint)
     return event
+
+
+def with_returning_root(container: VmSpec, point: PointRef, service: ServiceBackups | None) -> VmSpec:
+    """Return the spec of a container that restarts with its root from a point. A job has a new root for each run."""
+    if container.job is not None:
+        return container
+    saved = service.in_point(point.number) if service and service.backups.set_id == point.set_id else None
+    # As in a VM, a fresh root that came with another image also applies to the restored files.
+    is_chosen = saved is None or saved.image == container.image
+    return replace(container, returning={ROOT_DISK: point}, chosen_revision=container.revision if is_chosen else 0)

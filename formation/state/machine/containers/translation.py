@@ -19,6 +19,7 @@ from formation.core.spec.older_form import from_older_form, marked_app_vm, unmar
 from formation.core.spec.service_backups import lone_spec, snapshot_point
 from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
+from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.specs.membership import app_vm_id_of
 from formation.state.machine.specs.vm_changes import read_spec
@@ -30,8 +31,7 @@ class Translation:
 
     objects: ObjectTable
     has_level: Callable[[str], bool]
-    stored_point: Callable[[PointRef], PointRef]
-    """See `CopyRules.stored_point`."""
+    copies: CopyRules
 
     def of_op(self, op: ValidatedOp) -> ValidatedOp:
         """Return an operation with its event translated, or as a void one."""
@@ -48,11 +48,12 @@ class Translation:
             return event
         match event:
             case VmRecoveredFromPoint(point=point):
-                return replace(event, point=self.stored_point(point))
+                return replace(event, point=self.copies.stored_point(point))
             case VmSubmitted() if app_vm_id_of(self.objects.find(VM, event.source.partition("/")[0])):
                 return _request_for(self._clone(event.spec))
-            case VmSubmitted(from_point=PointRef() as point) if self.stored_point(point) != point:
-                return replace(event, from_point=self.stored_point(point))
+            case VmSubmitted(from_point=PointRef() as point) if service := self.copies.of_service(point.set_id):
+                root_of = (service.in_point(point.number) or service).vm_id
+                return replace(event, from_point=self.copies.stored_point(point), root_of=root_of)
             case VmSubmitted() if marked_app_vm(event.spec):
                 return _request_for(self._in_app_vm(from_older_form(event.spec), account))
             case VmRedefined(definition=definition) if marked_app_vm(definition):
@@ -60,14 +61,16 @@ class Translation:
         return event
 
     def _clone(self, spec: VmSpec) -> VmSpec:
-        """The clone of a container is a VM with the volumes of the point that is its snapshot."""
+        """The clone of a container is a VM with its files from the point that is its snapshot."""
         source_id, _, snapshot = spec.source.partition("/")
         point = snapshot_point(self._spec(source_id), snapshot)
         app_vm = self._spec(point.set_id)
         if marked_app_vm(spec):
             spec = unmarked(spec, is_container=True)
         alone = lone_spec(replace(spec, runs_in=app_vm.name), app_vm)
-        return replace(alone, source="", from_point=point, named_volumes=(), only_on=spec.only_on, copies=spec.copies)
+        return replace(
+            alone, source="", from_point=point, root_of=source_id, named_volumes=(), only_on=spec.only_on, copies=spec.copies
+        )
 
     def _spec(self, vm_id: str) -> VmSpec:
         cell = self.objects.find(VM, vm_id)

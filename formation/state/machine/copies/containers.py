@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from formation.core.model.copies import BackupSet, SavedContainer
 from formation.core.spec import VmSpec
 from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.service_backups import ServiceBackups, naming_service
 
 # Eight kept versions of each service of the largest app. The points of earlier ones are still listed for the app VM.
 SAVED_COUNT_MAX = 512
@@ -42,6 +43,16 @@ def with_containers(backups: BackupSet, specs: Mapping[str, VmSpec], disks: Coll
             present.pop(before.name, None)
     kept = [each for each in (*saved, *present.values()) if any(each.is_in(point.number) for point in backups.points)]
     return replace(backups, containers=tuple(kept[-SAVED_COUNT_MAX:]) or UNSET)
+
+
+def without_service(service: ServiceBackups, snapshot_numbers: Collection[int]) -> BackupSet:
+    """Return the set in which a service has neither names nor points, except those that are its snapshots."""
+    backups = service.backups
+    saved = [each for each in backups.containers or () if each.vm_id != service.vm_id and each.name != service.name]
+    kept = {number: service.in_point(number) for number in sorted(snapshot_numbers)}
+    saved += [replace(own, first_number=number, last_number=number) for number, own in kept.items() if own]
+    points = tuple(replace(each, name="") if naming_service(each.name) == service.name else each for each in backups.points)
+    return replace(backups, points=points, containers=tuple(saved) or UNSET)
 
 
 def with_repeated_containers(backups: BackupSet) -> BackupSet:

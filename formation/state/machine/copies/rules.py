@@ -20,6 +20,7 @@ from formation.core.event import (
     BackupImported,
     BackupSetRemoved,
     CopiesPlanned,
+    DiskReturned,
     HoldersChosen,
     KeysSealed,
     PointNamed,
@@ -33,13 +34,14 @@ from formation.core.event.copies import BackupEvent, Receipt, box_id, import_set
 from formation.core.model.copies import IMPORTED_POINT_NAME, NO_COPIES, BackupSet, Point, PointRef, SealedKeys
 from formation.core.model.restriction import permits
 from formation.core.spec import VmSpec
+from formation.core.spec.containers import without_return
 from formation.core.spec.records import SnapshotPoint
 from formation.core.spec.service_backups import APP_BACKUP_NAME, ServiceBackups, find_saved_service, naming_service
 from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.accounts import Accounts
 from formation.state.machine.claims import Claims, Lease
-from formation.state.machine.copies.containers import with_containers, with_repeated_containers
+from formation.state.machine.copies.containers import with_containers, with_repeated_containers, without_service
 from formation.state.machine.copies.sets import BackupSets, box_charge_of, without_dangling_head
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.specs.membership import Membership, app_vm_id_of
@@ -93,6 +95,8 @@ class CopyRules:
             return self._import(op, event)
         if isinstance(event, SnapshotSaved):
             return self._save_snapshot(op, event)
+        if isinstance(event, DiskReturned):
+            return self._end_return(op, event)
         if (service := self.of_service(op.object_id)) is not None:
             return self._apply_for_service(op, event, service)
         backups = self.sets.get(op.object_id)
@@ -140,6 +144,24 @@ class CopyRules:
         fields = (cell.fields[""] for _, cell in Membership(self.objects).containers(set_id))
         return [each.saved.number for own in fields if own.get("snapshots") for each in read_spec(own).snapshots if each.saved]
 
+    def returning_numbers(self, set_id: str) -> list[int]:
+        """Return the numbers of an app VM's points from which a root or an unnamed volume is yet to be restored."""
+        cells = (self.objects.find(VM, set_id), *(cell for _, cell in Membership(self.objects).containers(set_id)))
+        fields = (cell.fields.get("") for cell in cells if cell is not None and not cell.is_deleted)
+        points = (point for own in fields if own is not None for point in (own.get("returning") or {}).values())
+        return [number for source_id, number in points if source_id == set_id]
+
+    def _end_return(self, op: ValidatedOp, event: DiskReturned) -> str:
+        cell = self.objects.find(VM, op.object_id)
+        if cell is None or not self._is_runner(app_vm_id_of(cell) or op.object_id, op.node_id):
+            return NOT_THE_RUNNER
+        before = read_spec(cell.fields[""])
+        # The owner may have chosen another point since.
+        if (before.returning or {}).get(event.name) == event.point:
+            write_spec(cell.fields[""], before, without_return(before, event.name), op.stamp)
+            self.objects.touch(VM, op.object_id, cell)
+        return ""
+
     def _save_snapshot(self, op: ValidatedOp, event: SnapshotSaved) -> str:
         cell = self.objects.find(VM, op.object_id)
         backups = self.sets.get(app_vm_id_of(cell))
@@ -179,8 +201,29 @@ class CopyRules:
                 point = backups.point(event.number)
                 if point is not None and (other := naming_service(point.name)) not in ("", service.name):
                     return f"point {point.number} is a backup of {other}"
+                if point is not None and naming_service(point.name) and point.number in self.snapshot_numbers(backups.set_id):
+                    # Nothing had changed between the backup and the snapshot.
+                    event = PointNamed(number=point.number, name="")
                 return self.apply(replace(op, object_id=backups.set_id), event)
+            case BackupSetRemoved():
+                return self._remove_service(op, service)
         return f"the points of {service.name} are those of all services in {backups.name}"
+
+    def _remove_service(self, op: ValidatedOp, service: ServiceBackups) -> str:
+        """Take a service out of its points, and remove those that no other service has."""
+        cell = self.objects.find(VM, service.vm_id)
+        snapshots = () if cell is None or cell.is_deleted else read_spec(cell.fields[""]).snapshots
+        backups = without_service(service, {each.saved.number for each in snapshots if each.saved})
+        own = (point.number for point in backups.points if service.in_point(point.number))
+        unused = {number for number in own if not any(each.is_in(number) for each in backups.containers or ())}
+        if void := self._remove(backups, unused):
+            return void
+        if (app_vm := self.objects.find(VM, app_vm_id_of(cell))) is not None:
+            # The service's next backup needs a new point, even if no disk changes.
+            before = read_spec(app_vm.fields[""])
+            write_spec(app_vm.fields[""], before, replace(before, revision=before.revision + 1), op.stamp)
+            self.objects.touch(VM, backups.set_id, app_vm)
+        return ""
 
     # ── changes of the VM ───────────────────────────────────────────────────────────────────────────────────────
 

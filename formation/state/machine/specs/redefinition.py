@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from formation.core.errors import ConflictError, UsageError
 from formation.core.model.workload.trial import Revert, Trial
-from formation.core.spec import Definition, Desired, VmSpec, definition_of, with_definition
+from formation.core.spec import ROOT_DISK, Definition, Desired, VmSpec, definition_of, with_definition
 from formation.core.spec.architectures import architecture_field, images_of, running_architecture, running_image, spec_on
+from formation.core.spec.containers import without_return
 from formation.core.spec.kept_data import keeps_data
 from formation.state.machine.specs.container_changes import reach_of, with_kept_options
 
@@ -46,7 +47,7 @@ def redefined(spec: VmSpec, definition: Definition, *, has_fresh_root: bool, tri
     if definition.image_name != spec.image_name and len(definition.image_name) > IMAGE_NAME_LENGTH_MAX:
         raise UsageError(f"image_name: more than {IMAGE_NAME_LENGTH_MAX} characters", hint="use a shorter name")
     changed = {name for name in Definition.__struct_fields__ if getattr(definition, name) != getattr(current, name)}
-    after = with_definition(spec, definition)
+    after = with_definition(without_return(spec, ROOT_DISK) if has_fresh_root else spec, definition)
     live = _LIVE_APP_VM_FIELDS if spec.is_app_vm else _LIVE_FIELDS
     needs_boot = has_fresh_root or bool(changed - live - _IMAGE_FIELDS) or running_image(after) != running_image(spec)
     new_trial = Trial(
@@ -109,7 +110,7 @@ def started_again(spec: VmSpec) -> VmSpec:
 
 
 def check_no_snapshots(spec: VmSpec, *, image: str, has_fresh_root: bool = False) -> None:
-    """Raise `ConflictError` if a change would make the VM's snapshots unusable. A container's have only volumes."""
+    """Raise `ConflictError` if a change would make the VM's snapshots unusable. A container's are points, which stay usable."""
     if spec.runs_in:
         return
     hint = f"formation vm snapshot list {spec.name}"

@@ -48,6 +48,7 @@ from formation.core.spec import (
     without_history,
 )
 from formation.core.spec.architectures import images_of, running_architecture, settled, spec_on
+from formation.core.spec.containers import without_return
 from formation.state.crdt import Fields, Stamp
 from formation.state.machine.specs.container_changes import with_kept_ceiling, with_limits, with_mount, without_mounts
 from formation.state.machine.specs.redefinition import check_may_snapshot, check_no_snapshots, redefined, started_again
@@ -180,7 +181,7 @@ def _changed(spec: VmSpec, event: VmChange) -> VmSpec:
             return msgspec.structs.replace(spec, volumes=tuple(grown if v.name == name else v for v in spec.volumes))
         case VolumeRemoved(name=name):
             _find(spec, name)
-            return msgspec.structs.replace(spec, volumes=tuple(v for v in spec.volumes if v.name != name))
+            return msgspec.structs.replace(without_return(spec, name), volumes=tuple(v for v in spec.volumes if v.name != name))
         case SnapshotWished(name=name):
             check_may_snapshot(spec)
             if any(other.name == name for other in spec.snapshots):

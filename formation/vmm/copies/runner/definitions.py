@@ -13,7 +13,7 @@ from formation.core.errors import FormationError
 from formation.core.model.secret import encode_secrets
 from formation.core.spec import Desired, VmRecord, VmSpec
 from formation.core.spec.architectures import running_architecture, spec_on
-from formation.core.spec.containers import containers_of
+from formation.core.spec.containers import containers_of, without_restores
 from formation.core.spec.definition import without_history
 from formation.vmm.copies.context import CopyContext
 
@@ -58,7 +58,5 @@ def _at_rest(spec: VmSpec) -> VmSpec:
 
     The revision stays: a restore compares it with the one that added each volume.
     """
-    spec = spec_on(without_history(spec), running_architecture(spec))
-    return msgspec.structs.replace(
-        spec, desired=Desired.RUNNING, generation=0, boot_generation=0, restore="", recovery=None, snapshots=()
-    )
+    spec = spec_on(without_restores(without_history(spec)), running_architecture(spec))
+    return msgspec.structs.replace(spec, desired=Desired.RUNNING, generation=0, boot_generation=0, recovery=None)

@@ -9,11 +9,12 @@ import trio
 from msgspec.structs import replace
 
 from formation.core.clock import NS_PER_MS
-from formation.core.errors import FormationError
-from formation.core.event import VmBooted, VmCreated, VmFitted
+from formation.core.errors import FormationError, error_from_code
+from formation.core.event import DiskReturned, VmBooted, VmCreated, VmFitted
+from formation.core.model.copies import PointRef
 from formation.core.model.workload.container import SHARES_DIRECTORY
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, ServiceRestart
-from formation.core.spec import Desired, VmPhase, VmRecord
+from formation.core.spec import ROOT_DISK, Desired, VmPhase, VmRecord
 from formation.core.spec.architectures import running_image
 from formation.core.spec.containers import enclosing_vm_id, mounted_volumes
 from formation.pack.guest.container import container_cpio
@@ -21,18 +22,19 @@ from formation.state.change_feed import Level
 from formation.vmm.containers.app_guest import AppGuest
 from formation.vmm.containers.handle import Container
 from formation.vmm.containers.note import UNKNOWN_RECIPE, note_of
-from formation.vmm.copies.runner.copier import Copier
 from formation.vmm.copies.runner.snapshots import take_snapshots
+from formation.vmm.copies.service import Copies
 from formation.vmm.devices.boot_request import guest_config
 from formation.vmm.eviction import shall_run
 from formation.vmm.lifecycle.app_vm import usable_volumes
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.observer import is_outdated
+from formation.vmm.lifecycle.provisioner import InvalidRequestError
 from formation.vmm.lifecycle.reporter import status_fields
 from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End
-from formation.vmm.machine.status import is_retrying, new_service
+from formation.vmm.machine.status import Notice, is_retrying, new_service
 from formation.vmm.machine.transition import Exited, Signal, Started
 from formation.vmm.plan import ReportedStatus
 
@@ -45,8 +47,8 @@ _UP_PHASES = (VmPhase.RUNNING, VmPhase.PAUSED)
 class ContainerSteps:
     """Runs ADOPT, BOOT and FIT for containers."""
 
-    def __init__(self, context: LifecycleContext, supervisor: ProcessSupervisor, copier: Copier) -> None:
-        self._copier = copier
+    def __init__(self, context: LifecycleContext, supervisor: ProcessSupervisor, copies: Copies) -> None:
+        self._copier, self._restorer = copies.copier, copies.restorer
         self._context, self._state, self._apps = context, context.state, context.apps
         self._observer, self._reporter, self._supervisor = context.observer, context.reporter, supervisor
 
@@ -152,6 +154,12 @@ class ContainerSteps:
         runtime, catalog = self._observer.runtime(vm_id), self._observer.retention.catalog
         image = runtime.provisions.image
         assert image is not None
+        if spec.restore and spec.restore_failure:
+            fix = f"start it with its current files: formation vm start {spec.name}"
+            raise InvalidRequestError(f"cannot restore snapshot {spec.restore}: {spec.restore_failure}; {fix}")
+        if point := (spec.returning or {}).get(ROOT_DISK):
+            await self._restore_root(record, point)
+            return
         secrets = await context.secrets.find(record)
         await catalog.put(vm_id, replace(catalog.get(vm_id).updated(record), stopped_generation=None))
         guest = self._apps.guest_of(record)
@@ -160,7 +168,7 @@ class ContainerSteps:
         runtime.provisions.is_attached = False  # Ports are checked again, even if this start fails.
         guest.starting[vm_id] = digest = running_image(spec)
         try:
-            serials = await self._apps.upkeeps[guest.vm_id].plug(digest, image)
+            serials = await self._apps.upkeeps[guest.vm_id].plug(digest, image.layer_paths)
             await self._apps.networks.prepare(guest.process, vm_id)
             config = guest_config(vm_id, spec, context.net.lease(vm_id), secrets)
             archive = container_cpio(config, image.manifest, layer_serials=serials)
@@ -177,6 +185,28 @@ class ContainerSteps:
         finally:
             del guest.starting[vm_id]
         await self._note_start(record, container)
+
+    async def _restore_root(self, record: VmRecord, point: PointRef) -> None:
+        """The next step starts the container. Until the report is final, the restore may be repeated."""
+        vm_id, spec = record.vm_id, record.spec
+        try:
+            async with self._restorer.root_of(record, point) as disk:
+                if self.vm_obstacle(record):
+                    return
+                if disk is not None:
+                    await self._apps.upkeeps[enclosing_vm_id(record)].restore_root(vm_id, disk)
+        except FormationError as exc:
+            if self.vm_obstacle(record):
+                return
+            fix = f"restore another point, or give up those files: formation vm update {spec.name} --fresh-root"
+            message = f"cannot restore its root from point {point.number}: {exc.message}; {fix}"
+            raise error_from_code(exc.code, message, exc.hint) from exc
+        await self._state.append_event(DiskReturned(name=ROOT_DISK, point=point), vm_id, level=Level.FINAL)
+        notices = self._observer.runtime(vm_id).notices
+        if disk is None:
+            notices[Notice.MEMORY] = f"point {point.number} has only its volumes, so its other files are unchanged"
+        elif spec.restore:
+            notices[Notice.MEMORY] = f"started from the files of snapshot {spec.restore}, without its memory"
 
     async def _note_start(self, record: VmRecord, container: Container) -> None:
         runtime, spec, fields = self._observer.runtime(record.vm_id), record.spec, status_fields(record)

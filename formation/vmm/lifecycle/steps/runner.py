@@ -66,7 +66,7 @@ class StepRunner:
         self.sleeper = Sleeper(context, self.provisioner, supervisor, reserved_percent=sleep_reserved_percent)
         self._handover = Handover(context, supervisor)
         self.stopper, self.restarts = Stopper(context, jobs), Restarts(context, jobs)
-        self._containers = ContainerSteps(context, supervisor, copies.copier)
+        self._containers = ContainerSteps(context, supervisor, copies)
         self._disk_restore = DiskRestore(context, copies.restorer)
         self._dependencies = DependencyGate(context, self._containers)
         self._fetching, self._booting = trio.CapacityLimiter(FETCH_CONCURRENCY_MAX), trio.CapacityLimiter(BOOT_CONCURRENCY_MAX)
