@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -30,6 +31,8 @@ POLL_S = 0.05
 LIST_WAIT_S_MAX = 10.0
 # After this long, a step that waits for the start or the replacement of a container fails, and is retried.
 SETTLE_WAIT_S_MAX = 60.0
+# A deleted container delays a shutdown by at most this, because its owner can no longer see or kill it.
+LEFTOVER_WAIT_S_MAX = 10.0
 # Each attempt to attach a volume may check or restore it, and is reported to the cluster.
 REFIT_PAUSE_S_MIN = 5.0
 REFIT_PAUSE_S_MAX = 300.0
@@ -126,7 +129,9 @@ async def _stop_in_order(context: LifecycleContext, containers: Collection[Conta
         await order.wait_turn(container.vm_id)
         container.is_interrupted = True
         with suppress(FormationError):
-            await container.stop(ask_guest=True)
+            with trio.move_on_after(LEFTOVER_WAIT_S_MAX if _is_leftover(context, container) else math.inf):
+                await container.stop(ask_guest=True)
+            await container.stop(ask_guest=False)
         order.note_end(container.vm_id)
 
     async with trio.open_nursery() as nursery:
@@ -134,6 +139,12 @@ async def _stop_in_order(context: LifecycleContext, containers: Collection[Conta
             nursery.start_soon(stop, container)
     if not all(each.has_ended for each in containers):
         raise UnavailableError("one of its containers does not stop", hint="formation vm restart")
+
+
+def _is_leftover(context: LifecycleContext, container: Container) -> bool:
+    """Whether a container without volumes has been deleted from an app VM that stays, as an update's stand-in is."""
+    view = context.state.view
+    return not container.note.volumes and view.vm_is_deleted(container.vm_id) and view.vm(container.app.vm_id) is not None
 
 
 def _is_stray(context: LifecycleContext, upkeep: Upkeep, vm_id: str) -> bool:
