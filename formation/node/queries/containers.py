@@ -22,7 +22,7 @@ def inherited_phase(container: VmRecord, app_vm: VmRecord, phase: VmPhase, reaso
     if has_ended:
         return None
     if phase in (VmPhase.PENDING, VmPhase.UNKNOWN) or parse_reason(reason) in (Reason.STALLED, Reason.LAPSED):
-        return phase, reason
+        return (container.status.phase if phase is VmPhase.RUNNING else phase), reason
     if phase is VmPhase.RUNNING or container.spec.desired is Desired.STOPPED:
         return None
     name, cause = app_vm.spec.name, f": {reason}" if reason else ""
