@@ -166,8 +166,11 @@ class DebianSuite:
             self._download(names, folder)
 
     def _download(self, names: Iterable[str], folder: Path) -> None:
+        wanted = tuple(names)
         try:
-            self._apt("download", "-q", *names, timeout_s=DOWNLOAD_TIMEOUT_S, cwd=folder)
+            # apt tries each package in turn, so an unreachable mirror shows much sooner with a single one.
+            for batch in filter(None, (wanted[:1], wanted[1:])):
+                self._apt("download", "-q", *batch, timeout_s=DOWNLOAD_TIMEOUT_S, cwd=folder)
         except HostError:
             # The mirror may have replaced a version since the last update, so the next build fetches the lists again.
             os.utime(self.lists, (0, 0))

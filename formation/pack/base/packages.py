@@ -47,8 +47,6 @@ def crun_packages(folder: Path, suite: DebianSuite, report: Callable[[str], None
     try:
         suite.refresh(report)
         report("downloading crun (5 MB, once)")
-        # apt tries each package in turn, so an unreachable mirror shows much sooner with a single one.
-        download_packages(folder.with_name("crun"), suite, crun.PACKAGES[:1])
         return download_packages(folder.with_name("crun"), suite, crun.PACKAGES)
     except HostError as exc:
         hint = f"{exc.hint}; an app that shares no volume can do without it: `x-formation: {{vm: own}}`"

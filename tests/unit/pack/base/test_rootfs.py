@@ -3,6 +3,7 @@ from __future__ import annotations
 import os
 import shutil
 import struct
+from collections import Counter
 from pathlib import Path
 
 import lz4.block
@@ -84,9 +85,8 @@ TOOLS = {
     "apt-cache": f'echo "Depends: linux-image-6.1.0-1-cloud-{NATIVE} (= 1)"',
     "apt-get": """
 [ $1 = download ] || exit 0
-echo run >>"$HOME/downloads"
 shift 2
-for name; do echo $name >${name}_1_amd64.deb; done""",
+for name; do echo $name >${name}_1_amd64.deb; echo $name >>"$HOME/downloads"; done""",
     "musl-gcc": 'exec cc "$@"',
     "cc": """
 case $1 in
@@ -119,6 +119,11 @@ esac""",
 }
 
 
+def download_counts(home: Path) -> set[int]:
+    """Return how often the packages were each downloaded."""
+    return set(Counter((home / "downloads").read_text().split()).values())
+
+
 @pytest.fixture
 def tools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A directory of fake Debian tools, placed first in PATH."""
@@ -139,7 +144,7 @@ def test_packages_are_downloaded_once(tmp_path: Path, tools: Path) -> None:
     first = prepare_base(tmp_path / "cache", report=said.append)
     second = prepare_base(tmp_path / "cache", report=said.append)
     assert (first.cached, second.cached) == (False, True)
-    assert (tmp_path / "downloads").read_text() == "run\n"
+    assert download_counts(tmp_path) == {1}
     assert len(said) == 3
     entries = {e.name: e for e in read_cpio(first.initramfs_path.read_bytes())}
     assert entries["lib/modules/6.1/modules.dep"].data == b"failover.ko:\nvirtio_net.ko: failover.ko\n"
@@ -154,7 +159,7 @@ def test_a_removed_cache_is_downloaded_again(tmp_path: Path, tools: Path, name: 
     before = prepare_base(tmp_path / "cache", report=print).initramfs_path.read_bytes()
     shutil.rmtree(tmp_path / name)
     assert prepare_base(tmp_path / "cache", report=print).initramfs_path.read_bytes() == before
-    assert (tmp_path / "downloads").read_text() == "run\nrun\n"
+    assert download_counts(tmp_path) == {2}
 
 
 @pytest.mark.parametrize("name", ["vmlinux", "initramfs.cpio", "sums.json"])
@@ -180,9 +185,9 @@ def test_the_cache_of_an_older_version_gets_crun_only_when_it_is_needed(tmp_path
     archive.write_bytes(b"damaged")
     next(tmp_path.glob("cache/packages/crun_*")).unlink()
     base = prepare_base(tmp_path / "cache", report=print)
-    assert (base.cached, (tmp_path / "downloads").read_text()) == (True, "run\n")
+    assert (base.cached, download_counts(tmp_path)) == (True, {1})
     assert base.prepare_crun().read_bytes() == content
-    assert (tmp_path / "downloads").read_text() == "run\n" * 3
+    assert download_counts(tmp_path) == {1, 2}
 
 
 def test_a_mirror_that_lacks_crun_is_asked_for_one_package_only(tmp_path: Path, tools: Path) -> None:
