@@ -1,6 +1,7 @@
 """Two services of a Compose file run as containers in one VM, through updates, sleep, a snapshot, a move and a power cut."""
 
 import os
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -89,6 +90,23 @@ def test_services_change_alone_and_return_after_a_power_cut(shop: Shop) -> None:
     assert cli.json("vm", "show", "shop-web")["status"]["exit_status"] == 128 + signal.SIGTERM
     cli("down", "-p", "shop", "--yes")
     wait_for(lambda: not list(network.folder.glob("*/vms/containers/*")), what="nothing of the containers is left")
+
+
+def test_each_service_shows_its_own_use(shop: Shop) -> None:
+    """`top` and the dashboard show the figures of the list of VMs."""
+    load = "head -c 40000000 /dev/zero >/dev/shm/large; setsid yes >/dev/null 2>&1 &"
+    shop.cli("vm", "exec", "shop-web", "--", "sh", "-c", load)
+
+    def is_shown() -> bool:
+        listed = {vm["spec"]["name"]: vm["use"] for vm in shop.cli.network.nodes[0].client.rows("/v1/vms", "vms")}
+        whole, web, db = (listed[name] for name in ("shop--vm", "shop-web", "shop-db"))
+        return bool(whole and web and db) and (
+            whole["memory_bytes"] > web["memory_bytes"] > 40_000_000 > 4 * db["memory_bytes"] > 0
+            and web["cpu_percent"] > 2 * db["cpu_percent"]
+        )
+
+    wait_for(is_shown, what="the load is measured", timeout_s=60)
+    assert re.search(r"web .* \d+% +(3[89]|4\d)\b", shop.cli("app", "show", "shop").stdout)
 
 
 @pytest.mark.parametrize("shop", [2], indirect=True)
