@@ -108,8 +108,12 @@ static bool choose_ipc_namespace(int *shm) {
     const char *name = read_setting(id, "ipc_of", &(size_t){0});
     if (!name) return create_namespace(CLONE_NEWIPC);
     const char *owner = await_owner(name);
+    if (!owner) return false;
+    /* The restart of one must not remove what the other uses. */
+    write_text(state_path(owner, "runtime/formation/shares_ipc"), "");
+    write_text(state_path(id, "runtime/formation/shares_ipc"), "");
     int own = open("/proc/self/ns/mnt", O_RDONLY | O_CLOEXEC);
-    if (!owner || !enter_namespace(owner, "ipc") || !enter_namespace(owner, "mnt")) return false;
+    if (!enter_namespace(owner, "ipc") || !enter_namespace(owner, "mnt")) return false;
     *shm = syscall(SYS_OPEN_TREE, AT_FDCWD, CONTAINER_ROOT "/dev/shm", CLONE_TREE | O_CLOEXEC);
     if (*shm >= 0 && !setns(own, CLONE_NEWNS)) return !close(own);
     puts(failure_of("cannot share /dev/shm with", name));
