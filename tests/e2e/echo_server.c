@@ -1,8 +1,10 @@
 /* Answers TCP port 80 and UDP port 5300 with the client's address. The UDP socket is bound to the wildcard and unconnected.
- * A datagram "to ADDRESS PORT" makes it send "hello" there from the same socket. With an argument, it listens only on IPv4. */
+ * A datagram "to ADDRESS PORT" makes it send "hello" there from the same socket. With an argument, it listens only on IPv4.
+ * The variable ADDRESS replaces the wildcard. `ask HOST` prints what such a server answers to a connected UDP socket. */
 #include <netdb.h>
 #include <poll.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
 #include <unistd.h>
@@ -16,15 +18,25 @@ static struct addrinfo *parse(const char *host, const char *port) {
 }
 
 static int bound(int kind, const char *port) {
-    struct addrinfo *own = parse(NULL, port);
+    struct addrinfo *own = parse(getenv("ADDRESS"), port);
     int fd = socket(family, kind, 0);
     bind(fd, own->ai_addr, own->ai_addrlen);
     listen(fd, 64);
     return fd;
 }
 
+static int ask(const char *host) {
+    char data[128];
+    struct addrinfo *to = parse(host, "5300");
+    int fd = socket(family, SOCK_DGRAM, 0);
+    if (connect(fd, to->ai_addr, to->ai_addrlen) || send(fd, "?", 1, 0) < 0) return 1;
+    ssize_t size = poll(&(struct pollfd){fd, POLLIN}, 1, 5000) ? recv(fd, data, sizeof data, 0) : -1;
+    return size < 0 || write(1, data, size) < 0;
+}
+
 int main(int count, char **arguments) {
     family = count > 1 ? AF_INET : AF_INET6;
+    if (count > 2) return ask(arguments[2]);
     int udp = bound(SOCK_DGRAM, "5300"), tcp = bound(SOCK_STREAM, "80");
     for (struct pollfd both[] = {{udp, POLLIN}, {tcp, POLLIN}}; poll(both, 2, -1);) {
         struct sockaddr_storage storage;

@@ -213,18 +213,22 @@ def test_an_app_runs_on_a_node_without_root(tmp_path: Path, mesh: str) -> None:
         assert list(hypervisors_of(vm_id)) == [process]
 
 
-def test_a_server_on_one_address_of_its_container_serves_the_other_too(tmp_path: Path) -> None:
+@pytest.mark.parametrize("vm", ["shared", "own"])
+def test_a_server_on_one_address_of_its_service_serves_the_other_too(tmp_path: Path, vm: str) -> None:
     """Some servers bind their first interface, and others their hostname. One on the loopback address stays private."""
     script = """
         first=$$(ip -4 -o addr show eth0 | grep -o '10[.0-9]*' | head -1); mkdir -p /www; echo $$first >/www/index.html
-        httpd -h /www -p $$first:81; httpd -h /www -p $$(hostname -i):82; httpd -h /www -p 127.0.0.1:83; exec /server
+        httpd -h /www -p $$first:81; httpd -h /www -p $$(hostname -i):82; httpd -h /www -p 127.0.0.1:83
+        export ADDRESS=$$first; /server ipv4; exec /server
     """
     with built_shop(tmp_path, mesh="auto", node_count=1) as shop:
-        shop.services = {"web": {}, "db": {"entrypoint": ["sh", "-c", script], "ports": [f"127.0.0.1:{LOCAL_PORT}:82"]}}
+        db = {"entrypoint": ["sh", "-c", script], "ports": [f"127.0.0.1:{LOCAL_PORT}:82"], "x-formation": {"vm": vm}}
+        shop.services = {"web": {}, "db": db}
         shop.up()
         first = shop.sh("shop-db", "cat /www/index.html")
         assert first.startswith("10.0.2.")
-        for host in ("db", first):
+        hosts = ("db", first) if vm == "shared" else ("db",)
+        for host in hosts:
             assert shop.sh("shop-web", f"wget -qO- {host}:81 {host}:82").split() == [first, first]
             assert "refused" in shop.sh("shop-web", f"wget -qO- {host}:83")
         assert "listens on port 81/tcp" in shop.formation("net", "why", "shop-web", "shop-db", "81").stdout
@@ -233,6 +237,13 @@ def test_a_server_on_one_address_of_its_container_serves_the_other_too(tmp_path:
             client.connect(("127.0.0.1", LOCAL_PORT))
             client.sendall(b"GET / HTTP/1.0\r\n\r\n")
             assert response.read().split()[-1] == first
+
+        answer = f"{shop.sh('shop-web', 'hostname -i')} 1"
+        assert shop.sh("shop-web", "/server ask db") == answer
+        assert all(shop.sh("shop-web", f"/server ask {host}") for host in hosts)
+        # The next server binds long after the service became ready, and with an IPv6 socket, as Java does.
+        shop.sh("shop-db", "killall server")
+        wait_for(lambda: shop.sh("shop-web", "/server ask db") == f"::ffff:{answer}", what="the new socket is served")
 
 
 def test_the_mesh_treats_each_container_as_a_vm(tmp_path: Path) -> None:

@@ -167,7 +167,7 @@ def check_guest(vm: Vm) -> None:
     assert not sh(vm, "grep web_1 /etc/hosts").startswith("10.0.2.15")
     wait_for(
         lambda: page in vm.run("wget", "-qO-", "http://10.0.2.15:8080/").output.decode(),
-        what="the relay serves the port",
+        what="the first interface serves the port",
         timeout_s=120,
     )
     with urlopen(f"http://{vm.address}:{port.host_port}/", timeout=60) as response:

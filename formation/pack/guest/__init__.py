@@ -12,7 +12,7 @@
 | `setup/options.c`, `setup/files.c` | `agent options`: sysctls, tmpfs, private files and a read-only root |
 | `setup/copied.c`, `setup/copied_tree.c` | `agent copied`: files from the owner's machine, mounted over the image's |
 | `setup/bound.c` | finds or creates the part of a volume that `agent copied` mounts at another path |
-| `net/relay.c` | passes published ports on to a service that listens only on the mesh address |
+| `net/shared_addresses.c` | lets an app's service that binds one of its two addresses serve both |
 | `net/backlog.c`, `net/handshake.c` | keep the user-mode network from losing requests in a burst |
 | `net/interfaces.c` | `agent network`: the loopback interface, the first interface and the default route |
 | `mesh.c` | the addresses, routes and routing rules of the mesh interface |
@@ -185,7 +185,7 @@ class VmGuestConfig:
     is_hostname_on_mesh: bool = False
     """Whether the guest's hostname resolves to `mesh_ipv4` instead of `address`. Some services bind to their hostname."""
     relayed_ports: tuple[int, ...] = ()
-    """Published TCP ports. With any, the hostname resolves to `mesh_ipv4` too, and `net/relay.c` keeps them reachable."""
+    """Published TCP ports. With any, the hostname resolves to `mesh_ipv4` too, and the guest keeps them reachable."""
     mesh_udp: tuple[int, ...] = ()
     """The published UDP ports, whose IPv6 replies leave through the mesh interface."""
     expose: tuple[tuple[int, str], ...] | None = None
@@ -392,7 +392,7 @@ def _vm_values(config: VmGuestConfig) -> dict[str, bytes]:
             if config.is_hostname_on_mesh:
                 values["hostname_address"] = f"{config.mesh_ipv4[0]}\n".encode()
             elif config.relayed_ports:
-                # A runtime without the relay does not know this file, and keeps the hostname on the first interface.
+                # The runtime of 0.1.0 does not know this file, and keeps the hostname on the first interface.
                 values["relay"] = "".join(f"{line}\n" for line in (config.mesh_ipv4[0], *config.relayed_ports)).encode()
         if config.mesh_udp:
             values["mesh_udp"] = b"".join(b"%d\n" % port for port in config.mesh_udp)

@@ -260,9 +260,7 @@ int manage_copied(const char *verb);
 int mount_shares(void);
 /* setup/options.c: `agent options HOME early|late` applies the options that come before or after the volumes. */
 int apply_options(const char *stage);
-/* net/relay.c: start the relay of published ports in the background, if the VM has one. */
-void start_relay(void);
-/* net/backlog.c: raise the listeners' backlogs if that is due or was requested. Returns the milliseconds until the next call. */
+/* net/backlog.c: scan the service's sockets if that is due or was requested. Returns the milliseconds until the next call. */
 int keep_backlogs(void);
 void request_backlog_scan(void);
 /* net/interfaces.c: `agent network HOME` configures all network interfaces. */

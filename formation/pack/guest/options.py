@@ -9,7 +9,7 @@
 | `vm/options` | for each step: its stage, its kind and two arguments | `setup/options.c` |
 | `vm/files` | for each private file: its path, uid and gid; an empty id is the service's | `setup/files.c` |
 | `private/N` | the content of file number N | `setup/files.c` |
-| `vm/relay` | lines: the mesh address, then the published TCP ports | `net/relay.c` |
+| `vm/relay` | lines: the mesh address, then the TCP ports that a runtime before 0.4.0 relays | `setup/prepare.c` |
 """
 
 from __future__ import annotations

@@ -151,7 +151,6 @@ int await_ready(void) {
     while (!port_count && !has_booted()) usleep(SLOW_POLL_US);
     bool has_problem = wait_for_ports();
     if (has_problem && listening_count()) report("problem "), has_problem = false;
-    start_relay();
     report_ready();
     if (!has_problem) return 0;
     for (int64_t since_ms = now_ms(); !listening_count();)

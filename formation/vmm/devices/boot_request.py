@@ -78,7 +78,7 @@ def guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secret
     mesh = nic.mesh if nic is not None else None
     known, private = (secrets.named, secrets.private) if secrets is not None else ((), PrivateConfig())
     ports = spec.host_ports
-    # The relay handles only TCP and hides the client's address, so a VM outside an app keeps its hostname on that interface.
+    # Only an app's guest passes traffic from its first interface to a server on its mesh address, and only TCP.
     is_relayed = spec.app is not None and all(port.transport == "tcp" for port in ports)
     published = ((port.guest_port, port.transport) for port in ports)
     volumes = tuple((volume.name, volume.path, volume.is_read_only) for volume in spec.volumes)

@@ -26,7 +26,7 @@ enum {
     FROM_DESCRIPTOR = 4,
 };
 
-#define DISK_FULL "the app VM's root disk is full; free space on its node, or grow it with formation vm resize --disk"
+#define DISK_FULL "the app VM's root disk is full; free space in its services or on its node, or use formation vm resize --disk"
 
 /* overlayfs becomes read-only if it cannot create its work directory. */
 static const char *write_failure(const char *path) {
@@ -37,19 +37,12 @@ static bool bind_mount(const char *source, const char *path) { return !mount(sou
 
 /* ---- in the unpacked archive, which becomes /run/formation */
 
-/* A server may bind the address of its hostname, or that of its first interface. In Docker, those are the same. */
-static bool join_addresses(const char *id) {
-    uint32_t private = configured_address("/vm/address"), named = configured_address("/vm/hostname_address");
-    return private == named || share_listeners(formatted(CGROUPS "/%s", id), private, named);
-}
-
 static const char *isolate(const char *id) {
     const char *runtime = strdup(state_path(id, "runtime"));
     home = formatted("%s/formation", runtime);
     if (!write_text(formatted(CGROUPS "/%s/runtime/cgroup.procs", id), "0")) return failure_of("cannot enter", "its cgroup");
     const char *why = enter_container_network(id);
     if (why) return why;
-    if (!join_addresses(id)) return failure_of("cannot join", "its two addresses");
     bool is_isolated = !unshare(CLONE_NEWNS | CLONE_NEWUTS) && !mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL);
     return is_isolated && bind_mount(runtime, runtime) && !chdir(runtime) ? NULL : failure_of("cannot create", "its namespaces");
 }
@@ -168,6 +161,7 @@ static const char *set_names(void) {
     sethostname(name, strcspn(name, "\n"));
     mkdir("/etc", 0755);
     prepare_root();
+    if (!share_listeners()) return failure_of("cannot join", "its two addresses");
     const char *failure = copy_setting("/vm/hostname", "/etc/hostname");
     return failure ? failure : copy_setting("/vm/dns", "/etc/resolv.conf");
 }

@@ -6,6 +6,7 @@
  *
  * Calling listen(2) on a copy of a listening socket only changes its backlog. This is done whenever the service has become
  * ready. A later listener is found once the kernel has counted a drop, because polling the socket tables costs too much.
+ * The UDP sockets of shared_addresses.c are checked at the same times.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -18,7 +19,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "../agent.h"
+#include "router.h"
 
 enum {
     /* libslirp repeats a SYN after 6 s. */
@@ -32,13 +33,17 @@ enum {
 
 static bool is_requested;
 
-static int socket_option(int fd, int name) {
+int socket_option(int fd, int name) {
     int value = 0;
     getsockopt(fd, SOL_SOCKET, name, &value, &(socklen_t){sizeof value});
     return value;
 }
 
-static void raise_in_process(pid_t pid) {
+static void raise_backlog(int fd) {
+    if (socket_option(fd, SO_ACCEPTCONN) && socket_option(fd, SO_PROTOCOL) == IPPROTO_TCP) listen(fd, INT_MAX);
+}
+
+static void visit_process(pid_t pid, void (*visit)(int fd)) {
     char path[32], kind[sizeof "socket:" - 1];
     snprintf(path, sizeof path, "/proc/%d/fd", pid);
     DIR *directory = opendir(path);
@@ -50,20 +55,20 @@ static void raise_in_process(pid_t pid) {
         if (memcmp(kind, "socket:", sizeof kind)) continue;
         socket_count++;
         int copy = syscall(SYS_PIDFD_GETFD, process, atoi(entry->d_name), 0);
-        if (socket_option(copy, SO_ACCEPTCONN) && socket_option(copy, SO_PROTOCOL) == IPPROTO_TCP) listen(copy, INT_MAX);
+        visit(copy);
         close(copy);
     }
     close(process);
     closedir(directory);
 }
 
-static void raise_all(void) {
+void visit_sockets(void (*visit)(int fd)) {
     DIR *directory = opendir("/proc");
     if (!directory) return;
     for (struct dirent *entry; (entry = readdir(directory));) {
         pid_t pid = atoi(entry->d_name);
         /* Kernel threads, which are most of the list, have no session. */
-        if (pid > 0 && getsid(pid) > 0) raise_in_process(pid);
+        if (pid > 0 && getsid(pid) > 0) visit_process(pid, visit);
     }
     closedir(directory);
 }
@@ -88,9 +93,11 @@ int keep_backlogs(void) {
     int64_t at_ms = now_ms();
     if (is_requested || at_ms >= check_at_ms) {
         /* A container without published ports has no client on the user-mode path. */
-        if (!access(in_home("vm/unpublished"), F_OK)) return -1;
-        unsigned long drop_count = read_drop_count();
-        if (is_requested || drop_count != known_drop_count) raise_all();
+        bool is_published = access(in_home("vm/unpublished"), F_OK);
+        if (!is_published && !shared_address()) return -1;
+        unsigned long drop_count = is_published ? read_drop_count() : 0;
+        if (is_published && (is_requested || drop_count != known_drop_count)) visit_sockets(raise_backlog);
+        share_udp_sockets();
         is_requested = false;
         known_drop_count = drop_count;
         check_at_ms = now_ms() + CHECK_INTERVAL_MS;

@@ -5,29 +5,12 @@
  * This link loses no packets, so a socket operations program sets that timeout to its maximum.
  */
 #define _GNU_SOURCE
-#include <fcntl.h>
-#include <sys/mount.h>
-
 #include "bpf.h"
 #include "router.h"
 
-enum { ALLOW_MULTI = 2, TIMEOUT_INIT = 1 };
+enum { TIMEOUT_INIT = 1 };
 /* TCP_RTO_MAX, at the 250 Hz of Debian's kernels. */
 enum { TIMEOUT_JIFFIES = 120 * 250 };
-
-/* Any unused directory. /sys/fs/cgroup may be the service's. */
-#define CGROUPS "/sys/fs/bpf"
-#define MOUNTED_CGROUPS RUNTIME "/formation/cgroup"
-
-static int open_root_cgroup(void) {
-    /* A further mount would reset the options with which an app VM has mounted the cgroups. */
-    if (!access(MOUNTED_CGROUPS "/cgroup.procs", F_OK)) return open(MOUNTED_CGROUPS, O_RDONLY | O_CLOEXEC);
-    /* The program stays attached to the root cgroup without the mount. */
-    if (mount("cgroup2", CGROUPS, "cgroup2", 0, NULL)) return -1;
-    int root = open(CGROUPS, O_RDONLY | O_CLOEXEC);
-    umount2(CGROUPS, MNT_DETACH);
-    return root;
-}
 
 bool send_syn_ack_once(uint32_t address, uint32_t mask) {
     const struct instruction program[] = {
@@ -50,7 +33,5 @@ bool send_syn_ack_once(uint32_t address, uint32_t mask) {
         {MOVE_CONSTANT, 0, 0, 0, 1},
         {EXIT, 0, 0, 0, 0},
     };
-    int root = open_root_cgroup();
-    uint32_t attach[] = {root, load_bpf(PROG_TYPE_SOCK_OPS, ATTACH_SOCK_OPS, program, sizeof program), ATTACH_SOCK_OPS, ALLOW_MULTI};
-    return !syscall(SYS_bpf, PROG_ATTACH, attach, sizeof attach);
+    return attach_to_guest(PROG_TYPE_SOCK_OPS, ATTACH_SOCK_OPS, program, sizeof program);
 }

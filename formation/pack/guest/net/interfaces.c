@@ -47,7 +47,7 @@ static bool connect_user_mode(void) {
     struct sockaddr own = read_address("/vm/address");
     struct sockaddr_in ipv4;
     memcpy(&ipv4, &own, sizeof ipv4);
-    return configure_eth0() && send_syn_ack_once(ipv4.sin_addr.s_addr, UINT32_MAX);
+    return configure_eth0() && send_syn_ack_once(ipv4.sin_addr.s_addr, UINT32_MAX) && share_listeners();
 }
 
 int configure_network(void) {

@@ -1,7 +1,7 @@
 /* Lists the guest's listening sockets for `formation net why`: the line `listeners`, and then for each socket
  *   listener TRANSPORT PORT ADDRESS
- * An IPv6 socket on `::` that also accepts IPv4 is listed a second time, with `0.0.0.0`. So is a container's TCP socket on its
- * private address, with the mesh address that it serves too.
+ * An IPv6 socket on `::` that also accepts IPv4 is listed a second time, with `0.0.0.0`. So is a service's socket on its
+ * first interface, with the mesh address that it serves too.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -35,9 +35,9 @@ static bool accepts_ipv4(int type, unsigned port) {
 
 static bool is_mapped(const uint32_t address[4]) { return !address[0] && !address[1] && address[2] == htonl(0xFFFF); }
 
-static void print_shared(unsigned port, uint32_t address) {
-    if (is_sub_guest() && address == configured_address("/vm/address"))
-        printf("listener tcp %u %s\n", port, inet_ntoa((struct in_addr){configured_address("/vm/hostname_address")}));
+static void print_shared(const char *transport, unsigned port, uint32_t address) {
+    if (shared_address() && address == configured_address("/vm/address"))
+        printf("listener %s %u %s\n", transport, port, inet_ntoa((struct in_addr){shared_address()}));
 }
 
 static void print_table(const char *path, int family, int type) {
@@ -54,7 +54,7 @@ static void print_table(const char *path, int family, int type) {
         sscanf(digits, "%8x%8x%8x%8x", address, address + 1, address + 2, address + 3);
         printf("listener %s %u %s\n", transport, port, inet_ntop(family, address, text, sizeof text));
         if (!strcmp(text, "::") && accepts_ipv4(type, port)) printf("listener %s %u 0.0.0.0\n", transport, port);
-        if (type == SOCK_STREAM) print_shared(port, address[is_mapped(address) ? 3 : 0]);
+        print_shared(transport, port, address[is_mapped(address) ? 3 : 0]);
         left--;
     }
     if (file) fclose(file);
@@ -66,6 +66,24 @@ void print_listeners(void) {
     print_table("/proc/net/tcp6", AF_INET6, SOCK_STREAM);
     print_table("/proc/net/udp", AF_INET, SOCK_DGRAM);
     print_table("/proc/net/udp6", AF_INET6, SOCK_DGRAM);
+}
+
+static unsigned long sum_inodes(const char *path, uint32_t wanted) {
+    char line[256], digits[33];
+    unsigned long inode, sum = 0;
+    FILE *file = fopen(path, "re");
+    for (unsigned state, left = LISTENER_COUNT_MAX; file && left && fgets(line, sizeof line, file); left--) {
+        uint32_t address[4] = {0};
+        if (sscanf(line, " %*d: %32[0-9A-F]:%*x %*s %x %*s %*s %*s %*s %*s %lu", digits, &state, &inode) != 3) continue;
+        sscanf(digits, "%8x%8x%8x%8x", address, address + 1, address + 2, address + 3);
+        if (state == UDP_UNCONNECTED_STATE && address[is_mapped(address) ? 3 : 0] == wanted) sum += inode;
+    }
+    if (file) fclose(file);
+    return sum;
+}
+
+unsigned long identify_udp_sockets(uint32_t address) {
+    return sum_inodes("/proc/net/udp", address) + sum_inodes("/proc/net/udp6", address);
 }
 
 static void find_clients_in(const char *path, int family, void (*found)(const char *address)) {

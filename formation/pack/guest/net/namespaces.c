@@ -7,7 +7,6 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <ftw.h>
 #include <limits.h>
 #include <net/if.h>
 #include <sched.h>
@@ -17,6 +16,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mount.h>
+#include <sys/stat.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -27,7 +27,6 @@
 /* From linux/if_link.h and linux/veth.h. */
 enum { LINK_MAC = 1, LINK_NAME = 3, LINK_MTU = 4, LINK_INFO = 18, LINK_NAMESPACE = 28, LINK_SEND_QUEUES = 31, LINK_RECEIVE_QUEUES = 32 };
 enum { INFO_KIND = 1, INFO_DATA = 2, VETH_PEER = 1 };
-enum { WALK_DESCRIPTOR_COUNT = 4 };
 
 #define NAMESPACE_FILE "namespace"
 
@@ -45,8 +44,6 @@ static const char *const SETTINGS[][2] = {
     /* A new namespace inherits the VM's forwarding. */
     {"/proc/sys/net/ipv4/ip_forward", "0"},
     {"/proc/sys/net/ipv6/conf/default/addr_gen_mode", "1"},
-    /* Go listens with Multipath TCP if it can, and `share_listeners` cannot take such a socket. */
-    {"/proc/sys/net/mptcp/enabled", "0"},
     /* As in Docker. */
     {"/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"},
     {"/proc/sys/net/ipv4/ping_group_range", "0 2147483647"},
@@ -189,8 +186,6 @@ bool create_namespace(unsigned number, const char *node) {
     return !errno;
 }
 
-static int remove_entry(const char *path, const struct stat *status, int kind, struct FTW *place) { return remove(path); }
-
 void destroy_namespace(unsigned number) {
     home = directory_of(number);
     if (access(home, F_OK)) return;
@@ -206,7 +201,7 @@ void destroy_namespace(unsigned number) {
     }
     netlink.is_deleting = false;
     umount2(in_home(NAMESPACE_FILE), MNT_DETACH);
-    nftw(home, remove_entry, WALK_DESCRIPTOR_COUNT, FTW_DEPTH | FTW_PHYS);
+    remove_tree(home);
 }
 
 /* ---- a container's side */
@@ -214,7 +209,8 @@ void destroy_namespace(unsigned number) {
 /* `words` has the hostname's address, and then the published TCP ports. */
 static bool write_settings(unsigned number, char *words) {
     const char *hostname_address = strsep(&words, " ");
-    unlink(in_home("vm/relay"));
+    const char *mesh = read_file(directory_of(number), "/vm/mesh_ipv4", &(size_t){0});
+    if (!replace_value("vm/mesh_ipv4", mesh ? mesh : "")) return false;
     if (!words && !replace_value("vm/unpublished", "")) return false;
     return write_private_address(number) && replace_value("vm/hostname_address", hostname_address)
            && replace_value("vm/dns", "nameserver " RESOLVER_ADDRESS "\n");

@@ -7,6 +7,7 @@
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <string.h>
+#include <sys/mount.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -14,38 +15,51 @@
 #include "dns.h"
 #include "router.h"
 
-enum { MAP_TYPE_SOCKMAP = 15, MAP_TYPE_SOCKHASH = 18, PROG_TYPE_SK_LOOKUP = 30, ATTACH_SK_LOOKUP = 36 };
-enum { PSEUDO_MAP_FD = 1, SK_PASS = 1, TCP_LISTEN_CB = 11 };
-enum { MAP_LOOKUP_ELEM = 1, SOCK_HASH_UPDATE = 70, SK_RELEASE = 86, SK_ASSIGN = 124 };
-/* Offsets in `struct bpf_sk_lookup`. */
-enum { PROTOCOL = 12, LOCAL_IP4 = 40, LOCAL_PORT = 60 };
-enum {
-    /* The instructions that the last one of a condition skips to leave a packet alone. */
-    ASSIGNMENT_LENGTH = 16,
-    /* Further ports of a container accept connections only on the address that they are bound to. */
-    LISTENER_COUNT_MAX = 1024,
-};
+enum { PROG_TYPE_SK_LOOKUP = 30, ATTACH_SK_LOOKUP = 36, SK_PASS = 1, ALLOW_MULTI = 2 };
+enum { MAP_LOOKUP_ELEM = 1, SK_RELEASE = 86, SK_ASSIGN = 124 };
 
-static int create_socket_map(uint32_t type, uint32_t count_max) {
+/* Any unused directory. /sys/fs/cgroup may be the service's. */
+#define CGROUPS "/sys/fs/bpf"
+#define MOUNTED_CGROUPS RUNTIME "/formation/cgroup"
+
+static int open_root_cgroup(void) {
+    /* A further mount would reset the options with which an app VM has mounted the cgroups. */
+    if (!access(MOUNTED_CGROUPS "/cgroup.procs", F_OK)) return open(MOUNTED_CGROUPS, O_RDONLY | O_CLOEXEC);
+    /* The program stays attached to the root cgroup without the mount. */
+    if (mount("cgroup2", CGROUPS, "cgroup2", 0, NULL)) return -1;
+    int root = open(CGROUPS, O_RDONLY | O_CLOEXEC);
+    umount2(CGROUPS, MNT_DETACH);
+    return root;
+}
+
+bool attach_to_guest(uint32_t type, uint32_t attach_type, const struct instruction *program, size_t size) {
+    int root = open_root_cgroup(), loaded = load_bpf(type, attach_type, program, size);
+    uint32_t attach[] = {root, loaded, attach_type, ALLOW_MULTI};
+    bool is_attached = loaded >= 0 && !syscall(SYS_bpf, PROG_ATTACH, attach, sizeof attach);
+    shut(&root);
+    shut(&loaded);
+    return is_attached;
+}
+
+int create_socket_map(uint32_t type, uint32_t count_max) {
     uint32_t create[] = {type, sizeof(uint32_t), sizeof(uint64_t), count_max};
     return syscall(SYS_bpf, MAP_CREATE, create, sizeof create);
 }
 
-static bool add_socket(int map, uint32_t protocol, uint64_t fd) {
-    uint64_t update[] = {map, (uintptr_t)&protocol, (uintptr_t)&fd, 0};
+bool add_socket(int map, uint32_t key, uint64_t fd, enum existing existing) {
+    uint64_t update[] = {map, (uintptr_t)&key, (uintptr_t)&fd, existing};
     return !syscall(SYS_bpf, MAP_UPDATE_ELEM, update, sizeof update);
 }
 
-static bool attach(int program, const char *path, uint32_t attach_type) {
-    int target = program < 0 ? -1 : open(path, O_RDONLY | O_CLOEXEC);
-    uint32_t link[] = {program, target, attach_type, 0};
-    bool is_attached = target >= 0 && syscall(SYS_bpf, LINK_CREATE, link, sizeof link) >= 0;
+static int attach_to_namespace(int program) {
+    int target = program < 0 ? -1 : open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC);
+    uint32_t create[] = {program, target, ATTACH_SK_LOOKUP, 0};
+    int link = target < 0 ? -1 : syscall(SYS_bpf, LINK_CREATE, create, sizeof create);
     shut(&target);
-    return is_attached;
+    return link;
 }
 
-/* Give the packets that pass a condition to the socket whose key is the field at `key_offset`. */
-static bool redirect(const struct instruction *condition, size_t size, int map, int key_offset) {
+int redirect(const struct instruction *condition, size_t size, int map, int key_offset) {
     const struct instruction assignment[] = {
         /* if ((socket = map[lookup->key])) */
         {MOVE, 6, 1, 0, 0},
@@ -71,7 +85,7 @@ static bool redirect(const struct instruction *condition, size_t size, int map, 
     };
     struct instruction program[(size + sizeof assignment) / sizeof *assignment];
     memcpy(mempcpy(program, condition, size), assignment, sizeof assignment);
-    return attach(load_bpf(PROG_TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP, program, sizeof program), "/proc/self/ns/net", ATTACH_SK_LOOKUP);
+    return attach_to_namespace(load_bpf(PROG_TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP, program, sizeof program));
 }
 
 bool redirect_port(in_addr_t address, int port, int udp, int tcp) {
@@ -83,44 +97,6 @@ bool redirect_port(in_addr_t address, int port, int udp, int tcp) {
         {SKIP_IF_UNEQUAL_32, 2, 0, ASSIGNMENT_LENGTH, address},
     };
     int map = create_socket_map(MAP_TYPE_SOCKMAP, IPPROTO_UDP + 1);
-    if (map < 0 || !add_socket(map, IPPROTO_UDP, udp) || !add_socket(map, IPPROTO_TCP, tcp)) return false;
-    return redirect(condition, sizeof condition, map, PROTOCOL);
-}
-
-/* The kernel removes a socket from the map when it closes. */
-static bool record_listeners(const char *cgroup, int map, uint32_t first, uint32_t second) {
-    const struct instruction program[] = {
-        /* if (ops->op == TCP_LISTEN_CB && (ops->local_ip4 == first || ops->local_ip4 == second)) */
-        {LOAD_32, 2, 1, OPS_OPERATION, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 11, TCP_LISTEN_CB},
-        {LOAD_32, 2, 1, OPS_LOCAL_IP4, 0},
-        {SKIP_IF_EQUAL_32, 2, 0, 1, first},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 8, second},
-        /* map[ops->local_port] = the socket; */
-        {LOAD_32, 2, 1, OPS_LOCAL_PORT, 0},
-        {STORE_32, 10, 2, -4, 0},
-        {LOAD_CONSTANT_64, 2, PSEUDO_MAP_FD, 0, map},
-        {0, 0, 0, 0, 0},
-        {MOVE, 3, 10, 0, 0},
-        {ADD_CONSTANT, 3, 0, 0, -4},
-        {MOVE_CONSTANT, 4, 0, 0, 0},
-        {CALL, 0, 0, 0, SOCK_HASH_UPDATE},
-        /* return 1; */
-        {MOVE_CONSTANT, 0, 0, 0, 1},
-        {EXIT, 0, 0, 0, 0},
-    };
-    return attach(load_bpf(PROG_TYPE_SOCK_OPS, ATTACH_SOCK_OPS, program, sizeof program), cgroup, ATTACH_SOCK_OPS);
-}
-
-bool share_listeners(const char *cgroup, uint32_t first, uint32_t second) {
-    const struct instruction condition[] = {
-        /* if (lookup->protocol == IPPROTO_TCP && (lookup->local_ip4 == first || lookup->local_ip4 == second)) */
-        {LOAD_32, 2, 1, PROTOCOL, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 3 + ASSIGNMENT_LENGTH, IPPROTO_TCP},
-        {LOAD_32, 2, 1, LOCAL_IP4, 0},
-        {SKIP_IF_EQUAL_32, 2, 0, 1, first},
-        {SKIP_IF_UNEQUAL_32, 2, 0, ASSIGNMENT_LENGTH, second},
-    };
-    int map = create_socket_map(MAP_TYPE_SOCKHASH, LISTENER_COUNT_MAX);
-    return map >= 0 && record_listeners(cgroup, map, first, second) && redirect(condition, sizeof condition, map, LOCAL_PORT);
+    if (map < 0 || !add_socket(map, IPPROTO_UDP, udp, REPLACE) || !add_socket(map, IPPROTO_TCP, tcp, REPLACE)) return false;
+    return redirect(condition, sizeof condition, map, PROTOCOL) >= 0;
 }

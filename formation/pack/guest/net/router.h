@@ -52,7 +52,16 @@ void add_mesh_udp_port(long port);
 /* Undo what `answer_ports` has added. */
 void remove_udp_rules(void);
 
-/* ---- interfaces.c, handshake.c, redirect.c, resolver.c, listeners.c */
+/* ---- shared_addresses.c */
+
+/* The mesh address that this guest's servers on the first interface serve too; 0 if they do not. */
+uint32_t shared_address(void);
+/* Set that up for TCP, before the service starts. In a container, it lasts while this process or a child lives. */
+bool share_listeners(void);
+/* Set it up for the UDP sockets that exist now, for as long as this process lives. */
+void share_udp_sockets(void);
+
+/* ---- interfaces.c, handshake.c, resolver.c, listeners.c, backlog.c */
 
 /* The IPv4 address in a file of the VM's configuration; 0.0.0.0 if the file is missing. */
 uint32_t configured_address(const char *name);
@@ -60,11 +69,14 @@ uint32_t configured_address(const char *name);
 bool configure_eth0(void);
 /* Keep the kernel from repeating a SYN-ACK from this range to an address outside it. */
 bool send_syn_ack_once(uint32_t address, uint32_t mask);
-/* Have a cgroup's TCP servers that bind one of two IPv4 addresses serve both, while this process or a child lives. */
-bool share_listeners(const char *cgroup, uint32_t first, uint32_t second);
 /* Start the name server of the present namespace in the background. Returns its process group, or -1. */
 pid_t start_container_resolver(unsigned number, const char *node);
 /* Pass on the remote address of each open TCP connection to a listener, except on the loopback interface. */
 void find_clients(void (*found)(const char *address));
+/* A number that changes with the unconnected UDP sockets on this address; 0 if there are none. */
+unsigned long identify_udp_sockets(uint32_t address);
+/* Pass on a copy of each socket of each process. */
+void visit_sockets(void (*visit)(int fd));
+int socket_option(int fd, int name);
 
 #endif
