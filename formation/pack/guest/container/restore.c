@@ -21,7 +21,7 @@
 #define SOURCE CONTAINER_ROOT
 
 /* RENAME_EXCHANGE of linux/fs.h, and XATTR_SIZE_MAX of linux/limits.h. */
-enum { EXCHANGE = 2, ATTRIBUTES_SIZE_MAX = 65536, OPEN_DIRECTORY_COUNT_MAX = 64 };
+enum { EXCHANGE = 2, ATTRIBUTES_SIZE_MAX = 65536 };
 
 /* BusyBox omits extended attributes, which have a file's capabilities and mark the directories that hide the image's. */
 static int copy_attributes(const char *path, const struct stat *status, int kind, struct FTW *place) {
@@ -46,7 +46,7 @@ static bool mount_source(const char *serial) {
 
 static bool copy_source(const char *target) {
     return !mkdir(target, 0755) && !chdir(target) && run_busybox((char *[]){"cp", "-a", SOURCE "/.", ".", NULL})
-           && !nftw(SOURCE, copy_attributes, OPEN_DIRECTORY_COUNT_MAX, FTW_PHYS);
+           && !nftw(SOURCE, copy_attributes, WALK_DEPTH_MAX, FTW_PHYS);
 }
 
 const char *restore_root(const char *id, const char *serial) {
