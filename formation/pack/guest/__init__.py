@@ -221,6 +221,8 @@ class VmGuestConfig:
     pre_stop: tuple[Hook, ...] = ()
     stops_before: tuple[str, ...] = ()
     """The names of the containers that keep running until this one has ended, when their app VM shuts down."""
+    dependency_names: tuple[str, ...] = ()
+    """The names that mean this container there. A replica also has that of its service."""
 
 
 def kernel_arguments(architecture: Architecture) -> str:

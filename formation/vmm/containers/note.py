@@ -10,6 +10,7 @@ import msgspec
 from formation.core.model.process import stop_timeout_s
 from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.containers import mounted_volumes
+from formation.net.dns.index import targets_of
 from formation.vmm.devices.boot_request import boot_digest
 from formation.vmm.machine.start_order import LEVEL_COUNT_MAX
 
@@ -58,12 +59,10 @@ def parse_note(data: bytes) -> Note:
 
 def total_stop_timeout_s(specs: Iterable[VmSpec]) -> int:
     """Return how long containers may take to stop, if each waits for those that depend on it."""
-    by_name, total_s = {spec.name: spec for spec in specs}, dict[str, int]()
+    named, total_s = [(name, spec) for spec in specs for name in targets_of(spec)], dict[str, int]()
     for _ in range(LEVEL_COUNT_MAX):
-        total_s = {
-            name: stop_timeout_s(spec.process)
-            + LEVEL_MARGIN_S
-            + max((total_s.get(each.name, 0) for each in spec.depends_on), default=0)
-            for name, spec in by_name.items()
-        }
+        below_s, total_s = total_s, {}
+        for name, spec in named:
+            rest_s = max((below_s.get(each.name, 0) for each in spec.depends_on), default=0)
+            total_s[name] = max(total_s.get(name, 0), stop_timeout_s(spec.process) + LEVEL_MARGIN_S + rest_s)
     return min(max(total_s.values(), default=0), STOP_TIMEOUT_S_MAX)

@@ -9,6 +9,7 @@ from formation.core.model.workload.guest import ServiceRestart
 from formation.core.model.workload.private import PrivateConfig, private_process
 from formation.core.spec import GROWING_DISK_GIB, VmRecord, VmSpec, VolumeSpec
 from formation.core.spec.architectures import running_image
+from formation.net.dns.index import targets_of
 from formation.net.lease import NicLease
 from formation.pack.guest import NAME_SERVER, VmGuestConfig, vm_config_cpio
 from formation.vmm.dependencies import Image
@@ -117,6 +118,7 @@ def guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secret
         is_app_vm=bool(spec.is_app_vm),
         post_start=private.post_start or (),
         pre_stop=private.pre_stop or (),
+        dependency_names=targets_of(spec),
         stops_before=tuple(each.name for each in spec.depends_on if spec.runs_in and each.name != spec.runs_in),
     )
 

@@ -20,7 +20,8 @@ Besides the files of a plain guest, the archive has these below `/formation/cont
 
 | file | content |
 |---|---|
-| `name`, `stops_before`, `pid_of`, `ipc_of` | the container's name, and those of others |
+| `name`, `pid_of`, `ipc_of` | the container's name, and those of others |
+| `dependency_names`, `stops_before` | the names by which others depend on it, and those on which it depends |
 | `sources` | the app VM's mount points that the container uses |
 | `oci`, `oci_process`, `oci_linux` | the members of crun's configuration that the host knows |
 | `capabilities`, `seccomp`, `no_new_privileges` | the same restrictions for `join.c` |
@@ -79,6 +80,7 @@ def _container_values(config: VmGuestConfig, options: GuestOptions, container: C
     sources |= {f"{SHARES_DIRECTORY}/{name}" for name, _, _ in config.shares}
     values = {
         "name": config.hostname.encode(),
+        "dependency_names": encode_list(config.dependency_names),
         "stops_before": encode_list(config.stops_before),
         "sources": encode_list(sorted(sources)),
     }

@@ -16,9 +16,9 @@ enum {
 };
 
 struct container {
-    const char *id, *name;
-    char *dependencies;
-    size_t dependencies_size;
+    const char *id;
+    char *names, *dependencies;
+    size_t names_size, dependencies_size;
     pid_t keeper; /* 0: it has ended */
     int64_t kill_at_ms; /* 0: it has not been asked to stop */
 };
@@ -61,16 +61,22 @@ static struct container *find_containers(void) {
     for (size_t i = 0; i < count; i++) {
         all[i].id = ids[i];
         all[i].keeper = lock_holder(ids[i], KEEPER_LOCK);
-        all[i].name = read_setting(ids[i], "name", &(size_t){0});
+        all[i].names = read_setting(ids[i], "dependency_names", &all[i].names_size);
         all[i].dependencies = read_setting(ids[i], "stops_before", &all[i].dependencies_size);
     }
     return all;
 }
 
+static bool has_name(const struct container *container, const char *name) {
+    for (char *list = container->names, *end = list + container->names_size; list < end;)
+        if (!strcmp(next_string(&list), name)) return true;
+    return false;
+}
+
 static bool is_needed(const struct container *container, const struct container *all) {
-    for (const struct container *other = all; container->name && other->id; other++)
+    for (const struct container *other = all; other->id; other++)
         for (char *list = other->dependencies, *end = list + other->dependencies_size; other->keeper && list < end;)
-            if (!strcmp(next_string(&list), container->name)) return true;
+            if (has_name(container, next_string(&list))) return true;
     return false;
 }
 

@@ -97,7 +97,7 @@ void drain_terminal(int master, int log);
 
 /* `options` has the mount flags as a number, a space, and the options of the file system. */
 bool mount_container_tmpfs(const char *path, const char *options);
-/* Empty what this process has so mounted. */
+/* Empty what this process has so mounted, and the IPC namespace unless it is shared. */
 void empty_container_tmpfs(void);
 
 /* ---- one function per file */

@@ -6,9 +6,12 @@ import msgspec
 
 from formation.core.codec import encode, sha256
 from formation.core.model.process import ProcessSpec
-from formation.core.model.workload.member import AppMember
+from formation.core.model.workload.member import AppMember, Dependency
+from formation.core.scaling import Scaling
 from formation.core.spec import PortMap
+from formation.vmm.containers.note import LEVEL_MARGIN_S, total_stop_timeout_s
 from formation.vmm.devices.boot_request import boot_digest, guest_config
+from tests.unit.net.containers.values import container
 from tests.unit.vmm.fakes import record
 
 
@@ -27,3 +30,12 @@ def test_a_service_of_an_app_is_ready_only_once_it_listens() -> None:
     assert guest_config("vm", spec, None, None).expose is None
     spec = msgspec.structs.replace(spec, app=AppMember(app="shop", service="web"))
     assert guest_config("vm", spec, None, None).expose == ((8000, "tcp"), (9000, "tcp"))
+
+
+def test_a_shutdown_waits_for_the_dependents_of_a_replica() -> None:
+    scaling = Scaling(service="shop-api", replicas_min=2, replicas_max=2)
+    api = container("a", "api-1", scaling=scaling, replica=1, process=ProcessSpec(stop_timeout_s=60)).spec
+    web = container("b", "web", depends_on=(Dependency(name="shop-api"),), process=ProcessSpec(stop_timeout_s=30)).spec
+    assert total_stop_timeout_s([web, api]) == 90 + 2 * LEVEL_MARGIN_S
+    (name,) = guest_config("vm", web, None, None).stops_before
+    assert name in guest_config("vm", api, None, None).dependency_names

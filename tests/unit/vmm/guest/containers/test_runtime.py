@@ -258,7 +258,8 @@ async def check_a_full_root_disk(app):
 async def check_shutdown_order(app):
     for name, pause_s, dependencies in (("db", 0, ()), ("api", 1, ("db",)), ("proxy", 9999, ("api",))):
         script = f"trap 'echo {name} >>/data/order; sleep {pause_s}; echo ended >>/data/order; exit' TERM; sleep 9999 & wait"
-        last = await app.run(name, script, options=DATA, stops_before=dependencies, stop_timeout_s=3)
+        order = {"dependency_names": (f"{name}-1", name), "stops_before": dependencies}
+        last = await app.run(f"{name}-1", script, options=DATA, stop_timeout_s=3, **order)
     await app.vm.stop(ask_guest=True)
     assert last.words[-1] == "stopped 137"
     await app.boot()
