@@ -20,6 +20,7 @@ from formation.vmm.hypervisor.detect import choose_hypervisor
 from formation.vmm.hypervisor.hardware import Size, Volume
 from formation.vmm.hypervisor.host_shutdown import shut_down_guests
 from formation.vmm.hypervisor.interface import BootRequest, StopHow
+from tests.unit.vmm.guest.containers import test_runtime
 from tests.unit.vmm.machines import VM
 from tests.unit.vmm.real_guest import test_changes
 from tests.unit.vmm.real_guest.test_changes import GUEST_ENV, ask, running, until
@@ -113,7 +114,16 @@ async def test_node_of_another_architecture_keeps_the_guest_and_presses_its_powe
     "name", ["changes", "clones", "clock", "capture", "migration", "shares", "mesh_addresses", "seen_from_inside"]
 )
 def test_other_real_guest_tests_pass_with_arm64_guests(name: str, tmp_path: Path) -> None:
-    file = Path(test_changes.__file__).with_name(f"test_{name}.py")
+    run_with_arm64_guests(Path(test_changes.__file__).with_name(f"test_{name}.py"), tmp_path)
+
+
+@deep
+@pytest.mark.timeout(900)
+def test_containers_run_in_an_arm64_guest(tmp_path: Path) -> None:
+    run_with_arm64_guests(Path(test_runtime.__file__), tmp_path)
+
+
+def run_with_arm64_guests(file: Path, tmp_path: Path) -> None:
     command = (sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path}/t", "-k", "not clones_work", file)
     done = subprocess.run(command, env=os.environ | {GUEST_ENV: ARM64.name}, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
