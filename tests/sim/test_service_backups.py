@@ -432,3 +432,22 @@ def test_an_unnamed_volume_is_restored_and_all_points_are_removed_by_the_name_of
         assert (shop.rows, shop.world.retained_rows()) == (({1}, {2, 4}), {1, 3})
 
     play(story)
+
+
+@deep
+def test_an_older_client_sees_one_service_through_a_node_without_the_keys(monkeypatch):
+    async def story(shop):
+        await shop.up()
+        await shop.back_up(DB)
+        monkeypatch.setattr("formation.client.transport.__version__", "0.3.0")
+
+        def read(cloud):
+            backups = cloud.backups.get(DB)
+            del backups["app_vm"]
+            source = backups, backups["points"][-1]
+            file = cloud.backups.read_point(*source, has_image=False, key=None, on_progress=None)
+            return cloud.backups.contents(*source)[1].spec.name, file.attachment.spec.name
+
+        assert await shop.do(read, 1 - shop.world.processes("db")[0].index) == (DB, DB)
+
+    play(story, node_count=2)

@@ -298,7 +298,7 @@ def _open_newest(
     if newer is not None:
         return open_choice(cli, stack, *newer, source, path, key, is_volume=options.is_volume)
     with shown_progress(cli, f"read {point_text(backups, point)}") as on_progress:
-        file = backups_of(cli).read_point(backups, point, has_image=False, key=key, on_progress=on_progress)
+        file = backups_of(cli).read_point(backups, point, has_image=False, key=key, on_progress=on_progress, is_whole=True)
         return stack.enter_context(open_files(file, volume=volume, on_progress=on_progress))
 
 

@@ -10,7 +10,7 @@ import typer
 
 from formation.api.disks import LIST_DISKS, REMOVE_DISKS, STALL_S_MAX, RetainedDisks
 from formation.cli.actions.lookup import find_vm
-from formation.cli.actions.vm_columns import note_whole_vm, since_text
+from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import Yes, command, root_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
@@ -157,5 +157,4 @@ def _locate(cli: Cli, source: str) -> tuple[str, str]:
         return row["id"], row["node_id"]
     if not vm["placement"]:
         raise NotFoundError(f"{source} is not placed on a node, so it has no disks", hint="formation disk list")
-    note_whole_vm(cli, vm)
     return vm["vm_id"], vm["placement"]["node_id"]

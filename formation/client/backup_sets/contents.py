@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from formation.api.backups import GET_POINT_ROOT, ShownBackups, ShownPoint
 from formation.backup.attachment import Attachment, decode_attachment
+from formation.backup.extract import extract_service
 from formation.backup.keyring import Keyring, open_keyring
 from formation.backup.objects import object_id
 from formation.backup.reader import PointManifest, read_manifest
@@ -20,13 +21,15 @@ from formation.core.model.copies import SealedKeys
 
 
 def point_contents(
-    account: Account, backups: ShownBackups, point: ShownPoint, key: KeyPair
+    account: Account, backups: ShownBackups, point: ShownPoint, key: KeyPair, *, is_whole: bool = True
 ) -> tuple[PointManifest, Attachment]:
     """Decrypt a point's list of disks, and the configuration and secrets that its runner stored in it."""
     what = f"point {point['number']} of {backups['name']}"
     keyring = unseal(set_of(backups).sealed_keys, key, what=what)
     root = read_root(account, backups, point)
     with invalid_content(what):
+        if "app_vm" in backups and not is_whole:
+            root = extract_service(root, keyring, name=backups["name"], image=point["image"]).root_data
         manifest = read_manifest(root, keyring)
         return manifest, decode_attachment(manifest.attachment)
 

@@ -193,12 +193,13 @@ class Backups:
         return True
 
     def contents(
-        self, backups: ShownBackups, point: ShownPoint, *, key: KeyPair | None = None
+        self, backups: ShownBackups, point: ShownPoint, *, key: KeyPair | None = None, is_whole: bool = False
     ) -> tuple[PointManifest, Attachment]:
-        """Decrypt a point's list of disks, and the configuration and secrets that its runner stored in it."""
+        """Decrypt a point's list of disks, and the configuration and secrets that its runner stored in it. See `read_point`."""
         from formation.client.backup_sets.contents import point_contents
 
-        return point_contents(Account(self._api, self._find_signer), backups, point, key or self._find_signer().key)
+        account = Account(self._api, self._find_signer)
+        return point_contents(account, backups, point, key or self._find_signer().key, is_whole=is_whole)
 
     def plan(
         self,
@@ -220,7 +221,7 @@ class Backups:
         from formation.client.backups.lone_service import find_service, plan_lone_service
         from formation.client.backups.new_vm import Surroundings, plan_new_vm
 
-        _, attachment = self.contents(backups, point, key=key)
+        _, attachment = self.contents(backups, point, key=key, is_whole=True)
         around = Surroundings(
             nodes=self._api.fetch(LIST_NODES),
             vms=self._api.fetch(LIST_VMS),
@@ -304,7 +305,7 @@ class Backups:
         from formation.core.files.atomic_write import write_stream
 
         backups, found = self.point(vm, point)
-        file = self.read_point(backups, found, has_image=has_image, key=key, on_progress=on_progress, is_whole=False)
+        file = self.read_point(backups, found, has_image=has_image, key=key, on_progress=on_progress)
         pieces = (chunk for chunk, _ in file.read("exporting", on_progress or no_progress))
         size_bytes = write_stream(pieces, target) if isinstance(target, Path) else _write_all(pieces, target)
         return {"set_id": backups["set_id"], "vm": backups["name"], "point": found, "size_bytes": size_bytes}
@@ -317,7 +318,7 @@ class Backups:
         has_image: bool,
         key: KeyPair | None,
         on_progress: OnProgress | None,
-        is_whole: bool = True,
+        is_whole: bool = False,
     ) -> VerifiedFile:
         """Begin to download a point in the format of an exported file. Raises as `export` does.
 

@@ -197,7 +197,7 @@ class DiskApi:
     def _locate(self, object_id: str) -> LocatedDiskSet:
         if not is_vm_id(object_id):
             return self._disk_sets.find(object_id)
-        return self._disk_sets.of_vm(self._local.enclosing_vm(self._local.find_vm(object_id)))
+        return self._disk_sets.of_vm(self._local.find_vm(object_id))
 
     def _authorize(self, raw: bytes) -> LocatedDiskSet:
         """Return the disks that a permit names, after checking that its signer may access them."""

@@ -10,8 +10,9 @@ from __future__ import annotations
 import shutil
 import subprocess
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 import trio
@@ -22,10 +23,12 @@ from formation.core.linux.packages import install_hint
 from formation.core.model.sharing import UnusedDisk
 from formation.core.model.volume import VolumeRecord
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import enclosing_vm_id
 from formation.core.units import MIB
 from formation.vmm.dependencies import State
 from formation.vmm.disks.retained import UNKNOWN_VM, DiskSet, Origin, describe, disk_id_of, members_of
 from formation.vmm.disks.retention import NOT_IN_SPEC, Retention
+from formation.vmm.disks.service_export import OpenCapture, copy_service_disks
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.disk_check import replayed_copies
@@ -56,6 +59,8 @@ class LocatedDiskSet:
     """If either is set, only that member of the directory is meant."""
     is_evicted: bool = False
     """Whether these are the current disks of an evicted VM."""
+    container: VmRecord | None = None
+    """If set, only that service's part of an app VM's disks is meant."""
 
     def members(self) -> tuple[Path, ...]:
         """Return the set's files and directories. Blocks."""
@@ -74,6 +79,7 @@ class DiskSets:
     data_dir: Path
     is_running: Callable[[str], bool]
     """Whether a VM has, or is about to get, a process on this node."""
+    open_capture: OpenCapture
     evicted: Callable[[], Collection[str]]
     """Returns the ids of the evicted VMs."""
     on_discarded: Callable[[str], Awaitable[None]]
@@ -129,14 +135,17 @@ class DiskSets:
 
     def of_vm(self, record: VmRecord) -> LocatedDiskSet:
         """Locate the disks that a VM uses. Raises `NotFoundError` if they are not on this node."""
-        folder = self.data_dir / record.vm_id
+        folder = self.data_dir / (vm_id := enclosing_vm_id(record))
         if not members_of(folder):
             raise NotFoundError(f"{record.spec.name} has no disks on this node", hint=f"formation vm show {record.spec.name}")
-        return LocatedDiskSet(id=record.vm_id, origin=self.retention.origin_of(record.vm_id, ""), folder=folder)
+        container = record if record.spec.runs_in else None
+        return LocatedDiskSet(id=record.vm_id, origin=self.retention.origin_of(vm_id, ""), folder=folder, container=container)
 
     def check_idle(self, located: LocatedDiskSet) -> None:
         """Raise `ConflictError` if a guest may be writing to the disks."""
         vm_id, name = located.origin.vm_id, located.origin.name
+        if located.container is not None:
+            vm_id, name = located.container.vm_id, located.container.spec.name
         if located.id in self.retention.origins or located.snapshot or not self.is_running(vm_id):
             return
         if located.volume not in self.retention.catalog.get(vm_id).detached:
@@ -156,6 +165,16 @@ class DiskSets:
           HostError: the files cannot be read, or changed meanwhile.
         """
         self.check_idle(located)
+        if located.container is None:
+            await self._export_files(located, send)
+            return
+        with host_errors("cannot copy the service's disks"):
+            self._scratch.mkdir(mode=0o700, exist_ok=True)
+            with TemporaryDirectory(dir=self._scratch) as folder:
+                await copy_service_disks(located.container, self.open_capture, Path(folder))
+                await self._export_files(replace(located, folder=Path(folder)), send)
+
+    async def _export_files(self, located: LocatedDiskSet, send: Callable[[bytes], Awaitable[None]]) -> None:
         command = ["tar", "--create", "--sparse", "--owner=0", "--group=0"]
         members = await trio.to_thread.run_sync(located.members)
         async with replayed_copies(located.folder, members, self._scratch) as copies:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 from formation.core.crypto.keys import KeyPair
@@ -9,6 +10,7 @@ from formation.core.model.copies import PointRef, is_automatic
 from formation.core.spec import VmRecord
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.copies.context import COPIES_FOLDER, CopyContext, StoreContext
+from formation.vmm.copies.runner.captures import Participant
 from formation.vmm.copies.service import Copies
 from formation.vmm.copies.stores import Stores
 from formation.vmm.disks.catalog import disks_of
@@ -16,6 +18,7 @@ from formation.vmm.disks.integrity import DiskIntegrity
 from formation.vmm.disks.retention import Retention
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.disks.volumes import NamedVolumes
+from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.lifecycle.admission import Admission
 from formation.vmm.service.basis import Basis
 from formation.vmm.service.capacity import Capacity
@@ -43,6 +46,7 @@ class Storage:
             retention=self.retention,
             data_dir=basis.data_dir,
             is_running=self.users.uses_disks,
+            open_capture=self._capture,
             evicted=basis.sharing.evicted,
             on_discarded=self.users.report_discarded,
         )
@@ -123,6 +127,9 @@ class Storage:
             copy_now=self._copy_last,
             on_changed=self.capacity.count_unused_disks,
         )
+
+    def _capture(self, vm_id: str) -> AbstractAsyncContextManager[Capture]:
+        return self.copies.copier.captures.for_backup(vm_id, Participant(), "")
 
     async def _check_disks(self, record: VmRecord) -> None:
         await self.integrity.check(record, disks_of(record.spec))

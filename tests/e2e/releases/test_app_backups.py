@@ -1,5 +1,9 @@
 """The clients of releases without app VMs back up and restore an app that has one, and their backups outlive a regrouping."""
 
+import subprocess
+import sys
+import tarfile
+
 import pytest
 
 from tests.e2e.releases.test_app_vms import READ, app_vms, deploy, play, start_today, with_apps, with_compose
@@ -48,6 +52,46 @@ WITHOUT_VOLUMES = """
     backup restore shop-web --yes
     vm clone shop-web bare
 """
+STORAGE = """
+    vm volume add shop-db own 1GiB --path /own
+    vm wait shop-db
+    vm volume grow shop-db own 2GiB
+    vm exec shop-db -- sh -c 'echo first | tee /own/row /in-root'
+    backup create shop-db --name one
+    backup list shop-db => one
+    backup cp shop-db:/own/row - => first
+    vm exec shop-db -- rm /own/row /in-root
+    vm recover shop-db --point one --yes
+    vm exec shop-db -- cat /own/row /in-root => first
+    vm stop shop-db
+    disk export shop-db db.tar
+    vm volume remove shop-db own --yes
+    vm volume add shop-db kept 1GiB
+    vm start shop-db
+    volume keep shop-db kept
+    volume grow kept 2GiB
+    volume show kept => shop-db
+    backup remove shop-db one --yes
+    backup remove shop-db --yes
+"""
+PROGRAM = """
+from pathlib import Path
+import formation.client
+
+with formation.client.connect() as cloud:
+    db, backups = cloud.vms.get("shop-db"), cloud.backups
+    assert backups.create(db.id, name="two")["set_id"] == backups.get_own("shop-db")["set_id"] == db.id
+    source = backups.point("shop-db", "two")
+    manifest, attachment = backups.contents(*source)
+    assert attachment.spec.name == "shop-db" and {"root", "shop-data"} <= dict(manifest.disks).keys()
+    assert backups.read_point(*source, has_image=False, key=None, on_progress=None).attachment == attachment
+    assert backups.plan(*source, name="other").request.image == db.record["spec"]["image"]
+    assert backups.export("shop-db", Path("two.backup"), has_image=False)["vm"] == "shop-db"
+    db.run("rm", "/in-root")
+    assert db.recover(point="two").wait_ready().run("cat", "/in-root").output == b"first\\n"
+    assert cloud.volumes.get("shop-data").vm_id == db.id
+    assert backups.remove("shop-db")
+"""
 RESTORE = "app restore shop --from usb --yes"
 
 
@@ -55,6 +99,15 @@ RESTORE = "app restore shop --from usb --yes"
 def test_a_release_restores_single_services(grouped):
     play(grouped, grouped.old, TO_FILE, SNAPSHOTS, NEW_VM)
     play(grouped, grouped.new, WITHOUT_VOLUMES)
+
+
+@with_compose
+def test_a_release_manages_the_storage_of_a_service(grouped):
+    play(grouped, grouped.old, STORAGE)
+    with tarfile.open("db.tar") as archive:
+        assert {"disk.raw", "volume-own.raw", "volume-shop-data.raw"} <= set(archive.getnames())
+    for commands in (grouped.old, grouped.new):
+        subprocess.run([sys.executable, "-c", PROGRAM], env=commands.network.env, timeout=600, check=True)
 
 
 @with_compose

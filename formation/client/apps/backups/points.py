@@ -75,7 +75,7 @@ class ClusterPoints:
 
         for backups, point in sorted(self._points(name), key=order, reverse=True):
             if until_ms is None or point["taken_ms"] <= until_ms or order((backups, point))[0]:
-                manifest, attachment = self._backups.contents(backups, point, key=self._key)
+                manifest, attachment = self._backups.contents(backups, point, key=self._key, is_whole=True)
                 volumes, typed = {each.name: each for each in attachment.spec.volumes}, set_of(backups)
                 if name in dict(manifest.disks).keys() & volumes.keys() & set(attachment.spec.named_volumes):
                     return SavedVolume.of(volumes[name], typed, typed.points[backups["points"].index(point)])
