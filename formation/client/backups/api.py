@@ -195,7 +195,7 @@ class Backups:
     def contents(
         self, backups: ShownBackups, point: ShownPoint, *, key: KeyPair | None = None, is_whole: bool = False
     ) -> tuple[PointManifest, Attachment]:
-        """Decrypt a point's list of disks, and the configuration and secrets that its runner stored in it. See `read_point`."""
+        """Decrypt a point's list of disks, and its stored configuration and secrets. `is_whole` is as in `read_point`."""
         from formation.client.backup_sets.contents import point_contents
 
         account = Account(self._api, self._find_signer)
