@@ -171,6 +171,7 @@ class Forwarding:
         before = self._spec(op.object_id)
         if before.job is None and (after := started_again(before)) != before:
             self._write(op, replace(after, boot_generation=after.generation, restore=""))
+            self._start_app_vm(op, VmDesired(desired=after.desired, generation=after.generation))
 
     def _write(self, op: ValidatedOp, spec: VmSpec) -> None:
         cell, before = self.objects.find(VM, op.object_id), self._spec(op.object_id)
@@ -181,9 +182,13 @@ class Forwarding:
 
     def follow_start(self, op: ValidatedOp, event: VmDesired) -> None:
         """Start a container's app VM with it. Call it when the event is final."""
+        if self.app_vm_id(op.object_id) and self._has_won(op):
+            self._start_app_vm(op, event)
+
+    def _start_app_vm(self, op: ValidatedOp, event: VmDesired) -> None:
         app_vm_id = self.app_vm_id(op.object_id)
         app_vm = self.objects.find(VM, app_vm_id)
-        if app_vm is None or not self._has_won(op):
+        if app_vm is None:
             return
         start = start_of_app_vm(event, self._spec(app_vm_id), has_ended=_has_ended(app_vm))
         needs_role = self.starts_others(op.object_id)
