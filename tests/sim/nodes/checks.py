@@ -130,8 +130,10 @@ class Checks:
         service = process.model.service
         if self._spare_stops.pop((process.vm, process.vm_id), None) == (process.recipe, process.generation):
             self.fail("alone", f"{process} was restarted in its running app VM, but had not changed or failed")
-        if self._data[service].rows and not (has_volume or self._data[service].may_be_empty):
-            self.fail("empty", f"{process} booted empty, but its service has {len(self._data[service].rows)} rows")
+        data = self._data[service]
+        # Its owner may have restored a point from before the first write.
+        if data.rows and not (has_volume or data.may_be_empty or frozenset() in data.chosen):
+            self.fail("empty", f"{process} booted empty, but its service has {len(data.rows)} rows")
         if DAMAGE.intersection(process.rows):
             self.fail("empty", f"{process} booted with a damaged volume")
         if process.model.is_job and (record := self._own_record(process)):
