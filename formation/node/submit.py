@@ -119,8 +119,11 @@ class IntentSubmitter:
         self._forward_rate = Rate(count_max=FORWARDED_PER_MINUTE_MAX, per_key_max=FORWARDED_PER_NODE_MAX)
         local.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=INTENT_SIZE_MAX_BYTES)
 
-    async def submit(self, raw: bytes) -> Accepted:
+    async def submit(self, raw: bytes, *, is_skipped: Callable[[SignedIntent], bool] | None = None) -> Accepted:
         """Validate a signed intent, write or forward it, and wait until it takes effect.
+
+        Args:
+          is_skipped: tells whether the intent succeeds without a write. Its token is then empty.
 
         Raises:
           UsageError: the intent is malformed.
@@ -134,6 +137,8 @@ class IntentSubmitter:
             raise UsageError(f"invalid intent: {exc.message}", hint="schemas/core.cddl defines the intent format") from exc
         now_ms = self._local.now_ms()
         check_intent(verify_ed25519, signed, network_id=self._local.manifest.network_id, now_ms=now_ms)
+        if is_skipped is not None and is_skipped(signed):
+            return Accepted(object_id=signed.intent.object_id, trace_id=trace_id_of(signed.digest), lane="", seq=0)
 
         await self._state.clocks.follow_step()
 
@@ -262,7 +267,7 @@ class IntentSubmitter:
             except DecodeError as exc:
                 raise UsageError(exc.message, hint=CLIENT_VERSION_HINT) from exc
             check_content(content)
-            check_layout(content)
+            check_layout(self._local, event, owner)
 
     def _check_verb(self, vm: VmRecord, event: VmDesired) -> None:
         """Reject a start, stop or pause that is invalid in the VM's phase. A resubmitted intent passes, since it

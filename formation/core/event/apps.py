@@ -75,6 +75,13 @@ class AppReleased(AppEvent, frozen=True, kw_only=True):
     volumes: Annotated[tuple[VolumeName, ...], msgspec.Meta(max_length=RELEASE_VOLUME_COUNT_MAX)] = ()
     """The named volumes that belong to the app."""
     rollback_of: Number = 0
+    sets_layout: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the content says which services are containers. Otherwise those that are in an app VM stay there."""
+
+    @property
+    def container_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (self.sets_layout,)
 
     @property
     def content(self) -> ReleaseContent:

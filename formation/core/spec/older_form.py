@@ -68,9 +68,14 @@ def unmarked(defined: _Defined, *, is_container: bool) -> _Defined:
     return replace(defined, env=env, require=require, guest=guest)
 
 
+def options_text(options: ContainerOptions) -> str:
+    """Return the value of `OPTIONS_VARIABLE`."""
+    return msgspec.json.encode(options, order="deterministic").decode()
+
+
 def _marked(defined: _Defined, app_vm_name: str) -> _Defined:
     env, guest = defined.env | {APP_VM_VARIABLE: app_vm_name}, defined.guest
     if guest and guest.container not in (UNSET, ContainerOptions()):
-        env = env | {OPTIONS_VARIABLE: msgspec.json.encode(guest.container, order="deterministic").decode()}
+        env = env | {OPTIONS_VARIABLE: options_text(guest.container)}
     require = defined.require | {APP_VM_LABEL: app_vm_name}
     return replace(defined, env=env, require=require, guest=guest and replace(guest, container=UNSET))

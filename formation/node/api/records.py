@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from functools import partial
+
 import msgspec
 
 from formation.api.node import LIST_ACCOUNTS, LIST_NODES, SUBMIT_INTENT, Accepted, ShownNode
@@ -12,8 +15,11 @@ from formation.core.intent import parse_intent
 from formation.core.model.activity import restore_key
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
 from formation.core.spec import VmRecord, VmSpec
+from formation.core.spec.containers import enclosing_vm_id
 from formation.core.spec.older_form import to_older_form
 from formation.net.dns.zone import Zone
+from formation.node.apps.older_steps import is_needless
+from formation.node.apps.separate_view import separate_view
 from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
 from formation.node.queries.members import show_node
@@ -71,9 +77,18 @@ class RecordsApi:
         """List the VMs of all accounts."""
         records, views = self._local.state.view.vms(), self._vm_views
         if request.needs_older_form:
-            return [views.show(each) | {"spec": msgspec.to_builtins(self._older_spec(each))} for each in records]
+            return list(self._older_rows(records))
         # The planners of all releases compare this list with their files. They must not find a volume in two VMs.
         return list(map(views.show if request.is_own_client else views.show_as_vm, records))
+
+    def _older_rows(self, records: Sequence[VmRecord]) -> Iterator[ShownVm]:
+        views = filter(None, (separate_view(self._local, app) for app in self._local.state.view.apps()))
+        by_app_vm = {view.app_vm.vm_id: view for view in views}
+        for vm in records:
+            if view := by_app_vm.get(enclosing_vm_id(vm)):
+                yield from view.rows(vm, self._vm_views.show(vm))
+            else:
+                yield self._vm_views.show(vm) | {"spec": msgspec.to_builtins(self._older_spec(vm))}
 
     def _older_spec(self, vm: VmRecord) -> VmSpec:
         """An older `app restore` drops the label of the older form, and fails if the VMs that it creates have it."""
@@ -100,7 +115,8 @@ class RecordsApi:
           QuorumError: the intent was stored, but no quorum confirmed it in time.
           UnavailableError: this node cannot write and cannot reach a voter.
         """
-        accepted = await self._submitter.submit(request.body)
+        is_skipped = partial(is_needless, self._local) if request.needs_older_form else None
+        accepted = await self._submitter.submit(request.body, is_skipped=is_skipped)
         if request.is_local:
             await self._local.household.note_use(parse_intent(request.body).account_id)
         return {

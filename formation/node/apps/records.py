@@ -7,8 +7,10 @@ from msgspec.structs import replace
 
 from formation.api.apps import GET_APP, LIST_APPS, ShownApp
 from formation.api.records import AppRecordJson
-from formation.core.app import AppRecord, to_older_service
+from formation.core.app import AppRecord, AppRelease, is_file_server, to_older_service
 from formation.core.errors import ConflictError, NotFoundError
+from formation.core.spec import VOLUME_COUNT_MAX
+from formation.node.apps.separate_view import separate_view, separated_release
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
 
@@ -28,7 +30,7 @@ class AppRecords:
 
     async def get_apps(self, request: RouteRequest) -> list[ShownApp]:
         """List the apps of one account or of all, with their releases."""
-        return [_shown(app, request) for app in self._of_owner(request)]
+        return [self._shown(app, request) for app in self._of_owner(request)]
 
     async def get_app(self, request: RouteRequest) -> ShownApp:
         """Get an app with its releases.
@@ -43,15 +45,23 @@ class AppRecords:
             raise NotFoundError(f"there is no app named {name[:64]!r}", hint="formation app list")
         if len(found) > 1:
             raise ConflictError(f"{len(found)} accounts have an app named {name!r}", hint="add ?owner=ACCOUNT_ID")
-        return _shown(found[0], request)
+        return self._shown(found[0], request)
 
     def _of_owner(self, request: RouteRequest) -> list[AppRecord]:
         return [app for app in self._local.state.view.apps() if request.query.get("owner", "") in ("", app.owner)]
 
+    def _shown(self, app: AppRecord, request: RouteRequest) -> ShownApp:
+        if request.needs_older_form:
+            view = separate_view(self._local, app)
+            app = replace(app, releases=view.releases if view else tuple(_repeatable(app.name, each) for each in app.releases))
+        record: AppRecordJson = msgspec.to_builtins(app)
+        return {**record, "app_id": f"{app.owner}/{app.name}"}
 
-def _shown(app: AppRecord, request: RouteRequest) -> ShownApp:
-    if request.needs_older_form:
-        releases = (replace(each, services=tuple(map(to_older_service, each.services))) for each in app.releases)
-        app = replace(app, releases=tuple(releases))
-    record: AppRecordJson = msgspec.to_builtins(app)
-    return {**record, "app_id": f"{app.owner}/{app.name}"}
+
+def _repeatable(app: str, release: AppRelease) -> AppRelease:
+    """An older client refuses to create a VM with many volumes. It can give each service a VM, unless that needs NFS."""
+    if any(len(each.spec.volumes) > VOLUME_COUNT_MAX for each in release.services):
+        separate = separated_release(app, release)
+        if not any(is_file_server(each.spec) for each in separate.services):
+            return separate
+    return replace(release, services=tuple(map(to_older_service, release.services)))

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import RecordKind, VmDesired
-from formation.core.event.apps import ReleaseContent
+from formation.core.event.apps import AppReleased
 from formation.core.grants import Role
 from formation.core.spec import Desired, VmRecord, VmSpec
+from formation.core.spec.containers import without_containers
 from formation.core.spec.service_backups import snapshot_point
 from formation.node.queries.local import LocalNode
 from formation.releases import Capability
@@ -60,8 +61,21 @@ def check_new_member(local: LocalNode, spec: VmSpec, owner: str) -> None:
             raise ConflictError(f"cannot create {spec.name}: {void}", hint="formation up")
 
 
-def check_layout(release: ReleaseContent) -> None:
-    """Raise `ConflictError` if an older client deploys some containers as VMs, while their app VM keeps their volumes."""
+def check_layout(local: LocalNode, event: AppReleased, owner: str) -> None:
+    """Raise `ConflictError` if an older client's release has a VM that needs a volume of the app VM."""
+    release = event.content
+    if (layout := local.state.replica.state.apps.layout_for(event, owner)) and not any(
+        each.spec.is_app_vm for each in release.services
+    ):
+        own_vms = {vm.spec.app for vm in without_containers(local.state.view.vms()) if vm.owner == owner}
+        for service in release.services:
+            spec, mounts = layout.fitted(service.spec), service.spec.guest.shared if service.spec.guest else ()
+            if mounts and (spec.app in own_vms or not spec.runs_in or any(each.is_copied for each in mounts)):
+                raise ConflictError(
+                    f"{service.name} would need a file server for volume {mounts[0].volume}, which this client cannot add "
+                    f"beside {layout.app_vm.name}; nothing was changed",
+                    hint=f"upgrade the client to {Capability.APP_VMS.since}, or first run: formation down -p {event.name}",
+                )
     held = {name for each in release.services if each.spec.is_app_vm for name in each.spec.named_volumes}
     for service in release.services:
         if not service.spec.is_app_vm and (names := held.intersection(service.spec.named_volumes)):

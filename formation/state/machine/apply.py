@@ -204,7 +204,8 @@ class State:
         self.approvals = Approvals(committee, writers)
         self.volumes = Volumes()
         self.backups = BackupSets(self.quotas, self.volumes)
-        self.apps = Apps(self.quotas, self.volumes)
+        self.membership = Membership(self.objects)
+        self.apps = Apps(self.quotas, self.volumes, self.membership.layout)
         self._sections = (
             self.accounts,
             self.intents,
@@ -231,7 +232,6 @@ class State:
             verify=verify,
             has_level=self.features.has,
         )
-        self.membership = Membership(self.objects)
         self._vms = VmRules(
             self.objects,
             self.claims,
@@ -246,7 +246,7 @@ class State:
             self.features.has,
         )
         self.forwarding = Forwarding(self.objects, self.membership, self._vms, self.void_reason)
-        self.translation = Translation(self.objects, self.features.has, self.copy_rules)
+        self.translation = Translation(self.objects, self.membership, self.apps, self.features.has, self.copy_rules)
         self.volume_rules = VolumeRules(
             self.volumes,
             self.objects,
@@ -437,10 +437,13 @@ class State:
     def apply(self, op: ValidatedOp, *, index: int) -> str:
         """Apply one operation at this height; return its void reason, or ""."""
         self.op_count += 1
-        op = self.translation.of_op(op)
+        sent, op = op, self.translation.of_op(op)
         void = self.void_reason(op)
         if not void and op.digest:
             void = self.intents.check(op.digest, op.expires_ms, self._intent_ms)
+        if op is not sent:
+            for part in self.translation.preparations(sent, op):
+                void = void or self.void_reason(part) or self._apply_ordered(part, (self.height, index))
         if not void:
             void = self._take_effect(op, index)
         if not void and op.digest:

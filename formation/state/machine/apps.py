@@ -5,6 +5,7 @@
    void by rule 1.
 3. A release is concluded once. Only `removed` may follow another outcome.
 4. The newest `RELEASE_COUNT_MAX` releases are kept. If the last one that was applied is older, it replaces the oldest of them.
+5. A release of a client before version 0.4.0 is stored with the app's layout, and is read as it runs in that.
 
 `check` raises errors with hints, for the node that accepts an intent. The same checks give the void reasons.
 """
@@ -15,9 +16,11 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from formation.core.app import APP_VOLUME_COUNT_MAX, REASON_LENGTH_MAX, RELEASE_COUNT_MAX, AppRecord, AppRelease, Outcome
+from formation.core.codec import encode
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError, UsageError
 from formation.core.event.apps import (
     AppConcluded,
@@ -25,10 +28,12 @@ from formation.core.event.apps import (
     AppReleased,
     AppRemoved,
     ReleaseContent,
+    check_content,
     check_volume_names,
     unpack_content,
 )
 from formation.core.ids import check_label
+from formation.core.spec.layout import Layout
 from formation.state.machine.quota import Quotas
 from formation.state.machine.volumes import Volumes
 
@@ -48,6 +53,7 @@ class _Release(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     rollback_of: int
     outcome: Outcome = Outcome.APPLYING
     reason: str = ""
+    layout: Layout | UnsetType = UNSET
 
 
 class _App(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -55,6 +61,8 @@ class _App(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     releases: tuple[_Release, ...]
     volumes: tuple[str, ...]
+    former_layout: Layout | UnsetType = UNSET
+    """That before the app was taken down. An older client's restore deletes only the containers, and creates them again."""
 
 
 class Apps:
@@ -62,9 +70,9 @@ class Apps:
 
     name = "app"
 
-    def __init__(self, quotas: Quotas, volumes: Volumes) -> None:
+    def __init__(self, quotas: Quotas, volumes: Volumes, find_layout: Callable[[str, str], Layout | None]) -> None:
         self.dirty: set[str] = set()
-        self._quotas, self._volumes = quotas, volumes
+        self._quotas, self._volumes, self._find_layout = quotas, volumes, find_layout
         self._apps: dict[str, _App] = {}
         self._records: dict[str, AppRecord] = {}
         """The apps that have been decoded since they last changed."""
@@ -78,10 +86,30 @@ class Apps:
         """Return all apps, sorted by owner and name."""
         return tuple(map(self._record, sorted(self._apps)))
 
+    def older_releases(self, owner: str, name: str) -> dict[int, AppRelease]:
+        """Return the releases of an existing app to which rule 5 applies, as they were sent, by number."""
+        releases = map(_decode_release, (each for each in self._apps[f"{owner}/{name}"].releases if each.layout))
+        return {each.number: each for each in releases if not _has_app_vm(each)}
+
+    def applying_layout(self, owner: str, name: str) -> Layout | None:
+        """Return the layout in which an older client is applying a release."""
+        app = self._apps.get(f"{owner}/{name}")
+        return (app.releases[-1].layout or None) if app and app.releases[-1].outcome is Outcome.APPLYING else None
+
+    def layout_for(self, event: AppReleased, owner: str) -> Layout | None:
+        """Return the layout with which a release would be stored."""
+        app, layout = (
+            self._apps.get(f"{owner}/{event.name}"),
+            None if event.sets_layout else self._find_layout(owner, event.name),
+        )
+        if layout and app and app.former_layout:
+            return replace(layout, containers=app.former_layout.containers | layout.containers)
+        return layout
+
     def _record(self, app_id: str) -> AppRecord:
         if app_id not in self._records:
             app, (owner, _, name) = self._apps[app_id], app_id.partition("/")
-            releases = tuple(map(_decode_release, app.releases))
+            releases = tuple(map(_as_it_runs, app.releases))
             self._records[app_id] = AppRecord(owner=owner, name=name, releases=releases, volumes=app.volumes)
         return self._records[app_id]
 
@@ -120,12 +148,14 @@ class Apps:
         app_id = f"{owner}/{event.name}"
         before, after = self._apps.get(app_id), None
         if isinstance(event, AppReleased):
-            releases = _with_release(() if before is None else before.releases, event, now_ms)
+            releases = _with_release(() if before is None else before.releases, event, now_ms, self.layout_for(event, owner))
             after = _App(releases=releases, volumes=self._volumes_after(before, event, owner))
         elif isinstance(event, AppConcluded):
             assert before is not None
             concluded = replace(before.releases[-1], outcome=event.outcome, reason=event.reason)
             after = replace(before, releases=(*before.releases[:-1], concluded))
+            if event.outcome is Outcome.REMOVED:
+                after = replace(after, former_layout=self._find_layout(owner, event.name) or UNSET)
         objects = 0
         if after is not None:
             objects += 1
@@ -168,7 +198,9 @@ def _check_outcome(name: str, release: _Release, outcome: Outcome) -> None:
         )
 
 
-def _with_release(releases: tuple[_Release, ...], event: AppReleased, now_ms: int) -> tuple[_Release, ...]:
+def _with_release(
+    releases: tuple[_Release, ...], event: AppReleased, now_ms: int, layout: Layout | None
+) -> tuple[_Release, ...]:
     number = event.after + 1
     kept = [
         replace(each, outcome=Outcome.FAILED, reason=f"interrupted, and superseded by release {number}")
@@ -180,7 +212,12 @@ def _with_release(releases: tuple[_Release, ...], event: AppReleased, now_ms: in
         applied = [each.number for each in kept if each.outcome is Outcome.APPLIED]
         del kept[1 if applied == [kept[0].number] else 0]
     added = _Release(
-        number=number, created_ms=now_ms, packed=event.packed, size_bytes=event.size_bytes, rollback_of=event.rollback_of
+        number=number,
+        created_ms=now_ms,
+        packed=event.packed,
+        size_bytes=event.size_bytes,
+        rollback_of=event.rollback_of,
+        layout=layout or UNSET,
     )
     return (*kept, added)
 
@@ -189,7 +226,26 @@ def _charge_of(app: _App | None) -> int:
     if app is None:
         return 0
     releases = sum(_RELEASE_CHARGE_BYTES + len(each.packed) + each.size_bytes for each in app.releases)
+    releases += sum(len(encode(each.layout)) for each in app.releases if each.layout)
     return _APP_CHARGE_BYTES + releases + _VOLUME_CHARGE_BYTES * len(app.volumes)
+
+
+def _has_app_vm(release: AppRelease) -> bool:
+    return any(each.spec.is_app_vm for each in release.services)
+
+
+def _as_it_runs(stored: _Release) -> AppRelease:
+    release = _decode_release(stored)
+    if not stored.layout or _has_app_vm(release):
+        return release
+    # No replicated rule depends on the result. Few nodes ever need the planner, which takes long to import.
+    from formation.client.apps.planning.older_releases import gathered
+
+    try:
+        check_content(ReleaseContent(services=release.services))
+        return replace(release, services=tuple(gathered(release.services, stored.layout)))
+    except UsageError as exc:
+        return replace(release, services=(), reason=exc.message)
 
 
 def _decode_release(release: _Release) -> AppRelease:

@@ -1,5 +1,6 @@
 """The clients of releases without app VMs manage an app that has one, and their own apps can be regrouped."""
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -112,10 +113,13 @@ COMPOSE_VERBS = """
     compose logs web
     compose top web => httpd
     compose exec -T web cat /files/page => page
+    compose run --rm -T --entrypoint cat web /files/page => page
+    compose run --rm -T --entrypoint cat db /data/rows => rows
     compose restart web
     compose kill -s CONT web
     compose kill web
     compose ps -a web => Exited
+    compose run --rm -T --entrypoint cat web /files/page => page
     compose stop
     compose start --wait
 """
@@ -150,12 +154,16 @@ def grouped(session):
     return session
 
 
+def start_of_db(commands):
+    script = "cut -d' ' -f22 /proc/1/stat; cat /proc/sys/kernel/random/boot_id"
+    return commands("vm", "exec", "shop-db", "--", "sh", "-c", script).stdout
+
+
 def manage_one_service(session, commands):
-    started = ("vm", "exec", "shop-db", "--", "sh", "-c", "cut -d' ' -f22 /proc/1/stat; cat /proc/sys/kernel/random/boot_id")
-    before = commands(*started).stdout
+    before = start_of_db(commands)
     play(session, commands, ONE_SERVICE)
     subprocess.run([sys.executable, "-c", PROGRAM], env=commands.network.env, timeout=600, check=True)
-    assert commands(*started).stdout == before
+    assert start_of_db(commands) == before
 
 
 @with_apps
@@ -170,7 +178,6 @@ def test_a_release_reaches_the_whole_vm_through_a_service(grouped):
 
 @with_compose
 def test_the_same_scripts_work_with_today(grouped):
-    play(grouped, grouped.new, "compose run --rm -T web cat /files/page => page")
     manage_one_service(grouped, grouped.new)
     play(grouped, grouped.new, WHOLE_VM, COMPOSE_VERBS, READ)
     assert [each["name"] for each in grouped.new.json("app", "show")["services"]] == ["db", "web"]
@@ -186,12 +193,54 @@ def test_the_compose_verbs_of_a_release_keep_the_data(grouped):
 
 
 @with_apps
-def test_up_of_a_release_separates_the_services_and_its_rollback_gathers_them(grouped):
-    before = app_vms(grouped)
+def test_up_of_a_release_updates_single_services_in_the_app_vm(grouped):
+    layout, started = app_vms(grouped), start_of_db(grouped.new)
+    Path("compose.yaml").write_text(COMPOSE.replace("    ports:", "    environment: [EDITION=two]\n    ports:"))
+    play(grouped, grouped.old, "up web", "vm exec shop-web -- env => EDITION=two")
+    assert start_of_db(grouped.new) == started
     play(grouped, grouped.old, "up", READ)
-    assert not any(app_vms(grouped).values())
-    play(grouped, grouped.old, "app rollback shop", READ)
-    assert app_vms(grouped) == before
+    assert not grouped.old.json("plan")["has_changes"]
+    play(grouped, grouped.new, "up", READ)
+    assert app_vms(grouped) == layout
+    # Version 0.2.0 gives each service another size.
+    assert grouped.release == "0.2.0" or start_of_db(grouped.new) == started
+
+
+@with_compose
+def test_up_of_a_release_changes_the_mounts_in_the_app_vm(grouped):
+    worker = "  worker: {image: hello, stop_grace_period: 1s, volumes: [files:/files, /own]}\n"
+    folder = Path("host").absolute()
+    folder.mkdir()
+    (folder / "song").write_text("tune")
+    mount = f"[{folder}:/music]\n    x-formation: {{mounts: {{/music: host}}}}"
+    Path("compose.yaml").write_text(COMPOSE.replace("[files:/files]\n", f"{mount}\n{worker}"))
+    script = """
+        up --yes --wait-timeout 60s
+        vm exec shop-db -- cat /data/rows => rows
+        vm exec shop-worker -- cat /files/page => page
+        vm exec shop-worker -- cat /proc/mounts => /own
+        vm exec shop-web -- cat /music/song => tune
+        vm exec shop-web -- test -e /files/page => exit 1
+    """
+    play(grouped, grouped.old, script)
+    assert app_vms(grouped)["shop-worker"] == "shop--vm"
+
+
+@with_compose
+def test_a_release_backs_up_and_rolls_back_an_app_vm_with_many_volumes(session):
+    start_today(session)
+    for edition in ("one", "two"):
+        service = {"image": "hello", "stop_grace_period": "1s", "environment": {"EDITION": edition}}
+        stateful = service | {"volumes": [f"/{name}" for name in "abcde"]}
+        Path("compose.yaml").write_text(
+            json.dumps({"name": "shop", "services": {"db": stateful, "cache": stateful, "web": service}})
+        )
+        play(session, session.new, "image build {hello}", "up", f"vm exec shop-db -- touch /e/{edition}")
+    layout = app_vms(session)
+    assert not session.old.json("plan")["has_changes"]
+    play(session, session.old, "app rollback shop", "backup list shop-db => before-release-3")
+    play(session, session.old, "vm exec shop-db -- env => EDITION=one", "vm exec shop-db -- ls /e => two")
+    assert app_vms(session) == layout
 
 
 @with_apps
@@ -211,7 +260,7 @@ def test_a_release_rolls_back_within_the_app_vm_and_handles_a_services_volume(gr
 
 
 @with_compose
-def test_a_role_on_a_service_copies_files_and_a_release_cannot_split_the_layout(session):
+def test_a_role_on_a_service_copies_files_and_a_release_finds_nothing_to_change(session):
     key, (node,) = KeyPair.generate(), session.new.network.nodes
     write_key_file(Path("friend.key"), key)
     with (node.folder / "config.toml").open("a") as config:
@@ -226,7 +275,7 @@ def test_a_role_on_a_service_copies_files_and_a_release_cannot_split_the_layout(
     play(session, session.new, sees_runtime)
     play(session, friend, f"vm cp compose.yaml {db}:/data/copy", f"vm cp {db}:/data/copy back", f"{sees_runtime} => exit 1")
     assert Path("back").read_text() == Path("compose.yaml").read_text()
-    play(session, session.old, "compose up -d db => exit 1", "vm wait shop-db")
+    play(session, session.old, "compose up -d db", "up", "vm wait shop-db")
     assert len(session.new.json("app", "history")) == 1
 
 

@@ -22,46 +22,18 @@ from formation.core.model.workload.member import Condition, Dependency
 from formation.core.model.workload.sizing import MILLIS_PER_CPU, Sizing
 from formation.core.share import NODE_ID_LABEL
 from formation.core.spec import FAILOVER_S_DEFAULT, MEMORY_MIB_MAX, VCPUS_MAX, VmSpec, VolumeSpec, WhenCutOff, cpu_millis_of
-from formation.core.spec.architectures import architecture_of, image_fields, images_of
+from formation.core.spec.architectures import architecture_of
 from formation.core.spec.checks import why_cannot_sleep
+from formation.core.spec.layout import container_spec, options_of
 
 # The guest also holds crun, its libraries and further kernel modules in memory.
 _MEMORY_MIB_MIN = 256
 
 
 def as_container(service: ServiceRelease, app_vm: VmSpec, options: ContainerOptions) -> ServiceRelease:
-    """Return a service as a container. Its volumes, and those of a file server, become mounts of the app VM's."""
-    spec, guest, sizing = service.spec, service.spec.guest or GuestOptions(), service.spec.effective_sizing
-    servers, copied = {each.server for each in guest.shared}, {each.volume for each in guest.copied}
-    mounts = [replace(each, server=app_vm.name) for each in guest.shared]
-    mounts += [
-        SharedMount(
-            server=app_vm.name, volume=each.name, path=each.path, is_read_only=each.is_read_only, is_copied=each.name in copied
-        )
-        for each in spec.volumes
-    ]
-    if not sizing.is_cpu_unlimited:
-        sizing = replace(sizing, cpu_limit_millis=sizing.cpu_limit_millis or spec.vcpus * MILLIS_PER_CPU)
-    architecture = architecture_of(app_vm)
-    container = replace(
-        spec,
-        **image_fields({architecture: images_of(spec)[architecture]}),
-        runs_in=app_vm.name,
-        guest=replace(guest, shared=tuple(mounts), container=options),
-        depends_on=(Dependency(name=app_vm.name), *(each for each in spec.depends_on if each.name not in servers)),
-        sizing=sizing,
-        only_on=app_vm.only_on,
-        volumes=(),
-        named_volumes=(),
-        copies=None,
-        failover_s=0,
-        when_cut_off=None,
-        sleep_after_s=0,
-        apart="",
-        spread=spec.scaling.service if spec.scaling else "",
-    )
-    base_image = service.base_image and service.bases[architecture]
-    return replace(service, spec=container, base_image=base_image, other_base_images=UNSET)
+    """Return a service as a container."""
+    base_image = service.base_image and service.bases[architecture_of(app_vm)]
+    return replace(service, spec=container_spec(service.spec, app_vm, options), base_image=base_image, other_base_images=UNSET)
 
 
 def as_separate_vm(service: ServiceRelease, app_vm: VmSpec, *, server: VmSpec | None = None) -> ServiceRelease:
@@ -144,7 +116,7 @@ def named_disks(specs: Iterable[VmSpec]) -> dict[str, VolumeSpec]:
 
 def namespace_owners(spec: VmSpec) -> set[str]:
     """Return the names of the containers whose namespaces this one joins."""
-    options = (spec.guest and spec.guest.container) or ContainerOptions()
+    options = options_of(spec)
     return {options.network_of, options.pid_of, options.ipc_of} - {""}
 
 

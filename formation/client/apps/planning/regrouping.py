@@ -16,15 +16,24 @@ from formation.client.apps.planning.grouping import as_container, as_separate_vm
 from formation.client.apps.planning.obstacles import OWN_INIT, why_cannot_join
 from formation.client.apps.planning.release import replicas_of
 from formation.compose.graph import connected
+from formation.compose.mapping import file_server
 from formation.compose.mapping.grouping.container import with_former_rights
 from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, merged
 from formation.compose.mapping.machine import COPY_FIELDS
+from formation.compose.mapping.size import RESERVED_CPU_MILLIS
 from formation.core.app import ServiceRelease, is_auxiliary, is_file_server, volume_paths
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.workload.container import ContainerOptions
+from formation.core.model.workload.sizing import Sizing
 from formation.core.share import NODE_ID_LABEL, is_folder
 from formation.core.spec import MEMORY_MIB_MIN, VOLUME_COUNT_MAX, VmSpec
 from formation.core.spec.architectures import architecture_of, images_of
+
+SERVER_SIZE = {
+    "vcpus": 1,
+    "memory_mib": file_server.MEMORY_MIB_DEFAULT,
+    "sizing": Sizing(reserved_cpu_millis=RESERVED_CPU_MILLIS, is_cpu_unlimited=True),
+}
 
 NewVm = Callable[[str], ServiceRelease]
 """Returns an app VM or a file server without volumes, for an architecture."""
@@ -77,7 +86,7 @@ class Regrouping:
         outer = self._app_vm.spec
         if _shared_volumes(moving):
             server = self._server or new_server(architecture_of(outer))
-            spec = _with_policies(server.spec, [outer, *([server.spec] if self._server else [])])
+            spec = with_policies(server.spec, [outer, *([server.spec] if self._server else [])])
             self._server = replace(server, spec=replace(spec, named_volumes=tuple(served)))
         server_spec = self._server.spec if self._server else None
         self._own |= {each.name: as_separate_vm(each, outer, server=server_spec) for each in moving}
@@ -121,7 +130,7 @@ class Regrouping:
         sleeps_s = [spec.sleep_after_s for spec in specs if spec.job is None]
         if self._server and any(spec.guest and spec.guest.shared for spec in specs):
             specs.append(self._server.spec)
-        outer = replace(_with_policies(app_vm.spec, specs), sleep_after_s=max(sleeps_s, default=0) if all(sleeps_s) else 0)
+        outer = replace(with_policies(app_vm.spec, specs), sleep_after_s=max(sleeps_s, default=0) if all(sleeps_s) else 0)
         self._app_vm = replace(app_vm, spec=outer)
         self.notes += [
             f"the data of {spec.name} no longer fails over; set failover in the top-level x-formation for the whole app"
@@ -154,7 +163,7 @@ def _placement_of(spec: VmSpec) -> tuple[list[str], list[tuple[str, str]]]:
     return sorted(spec.only_on), sorted(each for each in spec.require.items() if each[0] != NODE_ID_LABEL)
 
 
-def _with_policies(holder: VmSpec, specs: Sequence[VmSpec]) -> VmSpec:
+def with_policies(holder: VmSpec, specs: Sequence[VmSpec]) -> VmSpec:
     """Return a VM with the strictest placement and protection of those whose data it gets."""
     deciding = [spec for spec in specs if spec.volumes or spec.shares] or specs
     failover_s, copies = min(spec.failover_s for spec in deciding), None

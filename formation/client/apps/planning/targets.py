@@ -159,7 +159,7 @@ def needs_release(target: Target, plan: Plan, observed: Observed) -> bool:
 
 def event_of(target: Target, observed: Observed, key: KeyPair, *, origin: str, rollback_of: int = 0) -> AppReleased:
     """Return the event that records a target as the next release. Raises UsageError if it is too large."""
-    return release_event(
+    event = release_event(
         name=observed.name,
         after=observed.number,
         services=seal_services(target.services, key, observed.sealed_app),
@@ -169,6 +169,7 @@ def event_of(target: Target, observed: Observed, key: KeyPair, *, origin: str, r
         networks=sorted({*own_networks(observed), *missing_networks(target, observed)}),
         external_volumes=target.external_volumes,
     )
+    return event if observed.app_vm is None else replace(event, sets_layout=True)
 
 
 def takeover_questions(plan: Plan, observed: Observed, *, origin: str, may_remove_all: bool) -> Iterator[str]:

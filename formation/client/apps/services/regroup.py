@@ -16,7 +16,7 @@ from formation.client.apps.operations import loss_questions
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.lifecycle import dependencies_of
 from formation.client.apps.planning.observed import service_of
-from formation.client.apps.planning.regrouping import Regrouping
+from formation.client.apps.planning.regrouping import SERVER_SIZE, Regrouping
 from formation.client.apps.planning.release import release_service
 from formation.client.apps.planning.steps import Target
 from formation.client.apps.planning.targets import event_of, target_of_release
@@ -30,10 +30,8 @@ from formation.compose.definition import AppDefinition, Location, Platforms, Ser
 from formation.compose.graph import reachable
 from formation.compose.mapping import file_server
 from formation.compose.mapping.grouping.app_vm import app_vm_service
-from formation.compose.mapping.size import RESERVED_CPU_MILLIS
 from formation.core.app import Outcome, ServiceRelease, is_auxiliary, volume_paths
 from formation.core.errors import ConflictError, NotFoundError
-from formation.core.model.workload.sizing import Sizing
 from formation.core.spec import Desired
 from formation.core.spec.architectures import architecture_of
 from formation.releases import Capability
@@ -42,11 +40,6 @@ _PRIVILEGES_NOTE = (
     "privileged and cap_add apply from the next formation up; if a service cannot start without them, "
     "first deploy it with `x-formation: {vm: shared}`"
 )
-_SERVER_SIZE = {
-    "vcpus": 1,
-    "memory_mib": file_server.MEMORY_MIB_DEFAULT,
-    "sizing": Sizing(reserved_cpu_millis=RESERVED_CPU_MILLIS, is_cpu_unlimited=True),
-}
 
 
 class Regroup:
@@ -156,7 +149,7 @@ class Regroup:
         return self._built(app_vm_service(self._session.name, self._location, {}, taken=self._before), architecture)
 
     def _new_server(self, architecture: str) -> ServiceRelease:
-        return self._built(file_server.server_service(self._session.name, self._location, _SERVER_SIZE), architecture)
+        return self._built(file_server.server_service(self._session.name, self._location, SERVER_SIZE), architecture)
 
     def _built(self, service: ServiceDefinition, architecture: str) -> ServiceRelease:
         service = dataclasses.replace(service, platforms=Platforms(allowed=(architecture,), origin="the app's services"))

@@ -67,19 +67,21 @@ class Forwarding:
             event = restore_of_app_vm(
                 event,
                 container=container,
-                app_vm=self._spec(app_vm_id),
+                app_vm=self.membership.spec(app_vm_id),
                 siblings=list(specs.values()),
                 node_id=cell.placed[0] if cell and cell.placed else "",
                 service=copies.of_service(container_id),
             )
-        return divide(event, container, self._spec(app_vm_id), list(specs.values()))
+        return divide(event, container, self.membership.spec(app_vm_id), list(specs.values()))
 
     def apply(self, op: ValidatedOp, apply_part: Callable[[ValidatedOp], str]) -> str:
         """Apply an ordered operation on a container, and return its void reason."""
         app_vm_id = self.app_vm_id(op.object_id)
         void = self._apply(op, apply_part)
         if not void and isinstance(op.event, SnapshotWished | SnapshotRemoved | VmDeleted):
-            for change in memory_snapshot_changes(op.event, op.object_id, self._spec(app_vm_id), self._specs_in(app_vm_id)):
+            for change in memory_snapshot_changes(
+                op.event, op.object_id, self.membership.spec(app_vm_id), self._specs_in(app_vm_id)
+            ):
                 # If the app VM can take no further snapshot, the container's is listed as one without memory.
                 apply_part(replace(op, object_id=app_vm_id, event=change))
         return void
@@ -100,7 +102,7 @@ class Forwarding:
             return apply_part(op)
         forwarded = replace(op, object_id=self.app_vm_id(op.object_id), event=outer or op.event)
         if not isinstance(op.event, OWN_DISK_EVENTS) and (void := self.void_reason(forwarded)):
-            return f"this changes all of {self._spec(forwarded.object_id).name}: {void}"
+            return f"this changes all of {self.membership.spec(forwarded.object_id).name}: {void}"
         if isinstance(op.event, VmCopiesSet):
             policies, app_vm = self._policies_after(op.event, op.object_id), self.objects.find(VM, forwarded.object_id)
             assert app_vm is not None
@@ -119,11 +121,11 @@ class Forwarding:
 
     def _delete(self, op: ValidatedOp, apply_part: Callable[[ValidatedOp], str]) -> str:
         """Delete a container. As with a VM, that detaches its named volumes, unless another container mounts them."""
-        app_vm_id, mounted = self.app_vm_id(op.object_id), mounted_volumes(self._spec(op.object_id))
+        app_vm_id, mounted = self.app_vm_id(op.object_id), mounted_volumes(self.membership.spec(op.object_id))
         if void := apply_part(op):
             return void
-        others = (mounted_volumes(self._spec(vm_id)) for vm_id, _ in self.membership.containers(app_vm_id))
-        for name in sorted(mounted.difference(*others).intersection(self._spec(app_vm_id).named_volumes)):
+        others = (mounted_volumes(self.membership.spec(vm_id)) for vm_id, _ in self.membership.containers(app_vm_id))
+        for name in sorted(mounted.difference(*others).intersection(self.membership.spec(app_vm_id).named_volumes)):
             apply_part(replace(op, object_id=app_vm_id, event=VolumeDetached(name=name)))
         return ""
 
@@ -134,7 +136,7 @@ class Forwarding:
 
     def snapshot_restore(self, container_id: str, name: str) -> VmRecoveredFromPoint:
         """Return the event for the app VM that restores a container's snapshot. Raises `FormationError`."""
-        container, cell = self._spec(container_id), self.objects.find(VM, container_id)
+        container, cell = self.membership.spec(container_id), self.objects.find(VM, container_id)
         if cell is None or cell.placed is None:
             raise ConflictError(f"{container.runs_in} is on no node", hint=f"formation vm why {container.runs_in}")
         event = self.divide(VmRecoveredFromPoint(point=snapshot_point(container, name)), container_id).for_app_vm
@@ -145,7 +147,7 @@ class Forwarding:
         """Carry out the restore that a container's final start asks for. A start cannot be void, so it fails on the node."""
         if self.app_vm_id(op.object_id) and self._has_won(op):
             failure = event.restore and self._restore(op, event.restore, apply_part)
-            self._write(op, replace(self._spec(op.object_id), restore_failure=failure or UNSET))
+            self._write(op, replace(self.membership.spec(op.object_id), restore_failure=failure or UNSET))
 
     def _restore(self, op: ValidatedOp, name: str, apply_part: Callable[[ValidatedOp], str]) -> str:
         """Begin to restore a container's snapshot, or return why that is not possible."""
@@ -153,7 +155,7 @@ class Forwarding:
         assert app_vm is not None
         whole = memory_restore(name, op.object_id, app_vm, self._specs_in(app_vm_id))
         if whole is not None and self._desire(op, whole):
-            self._write(op, replace(self._spec(op.object_id), returning=UNSET))
+            self._write(op, replace(self.membership.spec(op.object_id), returning=UNSET))
             return ""
         try:
             event = self.snapshot_restore(op.object_id, name)
@@ -164,17 +166,19 @@ class Forwarding:
         return void
 
     def _return_root(self, op: ValidatedOp, point: PointRef) -> None:
-        self._write(op, with_returning_root(self._spec(op.object_id), point, self.vms.copies.of_service(op.object_id)))
+        self._write(
+            op, with_returning_root(self.membership.spec(op.object_id), point, self.vms.copies.of_service(op.object_id))
+        )
 
     def _restart(self, op: ValidatedOp) -> None:
         """Give a restored container a new generation, so that nobody takes its earlier status for the result."""
-        before = self._spec(op.object_id)
+        before = self.membership.spec(op.object_id)
         if before.job is None and (after := started_again(before)) != before:
             self._write(op, replace(after, boot_generation=after.generation, restore=""))
             self._start_app_vm(op, VmDesired(desired=after.desired, generation=after.generation))
 
     def _write(self, op: ValidatedOp, spec: VmSpec) -> None:
-        cell, before = self.objects.find(VM, op.object_id), self._spec(op.object_id)
+        cell, before = self.objects.find(VM, op.object_id), self.membership.spec(op.object_id)
         assert cell is not None
         if spec != before:
             write_spec(cell.fields[""], before, spec, op.stamp)
@@ -190,7 +194,7 @@ class Forwarding:
         app_vm = self.objects.find(VM, app_vm_id)
         if app_vm is None:
             return
-        start = start_of_app_vm(event, self._spec(app_vm_id), has_ended=_has_ended(app_vm))
+        start = start_of_app_vm(event, self.membership.spec(app_vm_id), has_ended=_has_ended(app_vm))
         needs_role = self.starts_others(op.object_id)
         if start is not None and not (needs_role and self.void_reason(replace(op, object_id=app_vm_id))):
             self._desire(op, start)
@@ -214,18 +218,13 @@ class Forwarding:
 
     def starts_others(self, container_id: str) -> bool:
         """Whether a container's start would also start services that were stopped or paused through their app VM."""
-        if not (app_vm_id := self.app_vm_id(container_id)) or self._spec(app_vm_id).desired is Desired.RUNNING:
+        if not (app_vm_id := self.app_vm_id(container_id)) or self.membership.spec(app_vm_id).desired is Desired.RUNNING:
             return False
         others = (vm_id for vm_id, _ in self.membership.containers(app_vm_id) if vm_id != container_id)
-        return any(self._spec(vm_id).desired is not Desired.STOPPED for vm_id in others)
+        return any(self.membership.spec(vm_id).desired is not Desired.STOPPED for vm_id in others)
 
     def _specs_in(self, app_vm_id: str) -> dict[str, VmSpec]:
         return {vm_id: read_spec(cell.fields[""]) for vm_id, cell in self.membership.containers(app_vm_id)}
-
-    def _spec(self, vm_id: str) -> VmSpec:
-        cell = self.objects.find(VM, vm_id)
-        assert cell is not None
-        return read_spec(cell.fields[""])
 
 
 def _has_ended(cell: ObjectState) -> bool:

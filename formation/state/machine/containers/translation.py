@@ -1,11 +1,12 @@
 """Reads the requests of older clients, which cannot name app VMs and containers, as what they mean. Pure.
 
-No node can change a signed request, so every replica does this when it applies one. See `core.spec.older_form`.
+No node can change a signed request, so every replica does this when it applies one. See `older_form` and `layout` in
+`core.spec`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET
@@ -13,16 +14,21 @@ from msgspec.structs import replace
 
 from formation.core.errors import FormationError
 from formation.core.event import Event, VmRecoveredFromPoint, VmRedefined, VmSubmitted
+from formation.core.event.volumes import VolumeAttached
 from formation.core.model.copies import PointRef
-from formation.core.spec import VmSpec, check_vm_spec
+from formation.core.model.workload.container import SHARES_DIRECTORY
+from formation.core.model.workload.guest import EXPORTS_DIRECTORY
+from formation.core.model.workload.member import AppMember
+from formation.core.spec import Definition, VmSpec, VolumeSpec, check_vm_spec, definition_of
+from formation.core.spec.layout import contained_definition
 from formation.core.spec.older_form import from_older_form, marked_app_vm, unmarked
 from formation.core.spec.service_backups import lone_spec, snapshot_point
 from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
+from formation.state.machine.apps import Apps
 from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.object_table import VM, ObjectTable
-from formation.state.machine.specs.membership import app_vm_id_of
-from formation.state.machine.specs.vm_changes import read_spec
+from formation.state.machine.specs.membership import Membership, app_vm_id_of
 
 
 @dataclass(eq=False)
@@ -30,6 +36,8 @@ class Translation:
     """Translates by the final state. The methods accept any event."""
 
     objects: ObjectTable
+    membership: Membership
+    apps: Apps
     has_level: Callable[[str], bool]
     copies: CopyRules
 
@@ -58,24 +66,41 @@ class Translation:
                 return _request_for(self._in_app_vm(from_older_form(event.spec), account))
             case VmRedefined(definition=definition) if marked_app_vm(definition):
                 return replace(event, definition=unmarked(definition, is_container=not self._app_vm_name(object_id)))
+            case VmSubmitted(app=AppMember(app=app)) if not (event.runs_in or event.is_app_vm):
+                if layout := self.apps.applying_layout(account, app):
+                    return _request_for(self._in_app_vm(layout.fitted(event.spec), account))
+            case VmRedefined(definition=definition) if app_vm_id := app_vm_id_of(self.objects.find(VM, object_id)):
+                container, app_vm = self.membership.spec(object_id), self.membership.spec(app_vm_id)
+                if _depends_on(container, app_vm) and not _depends_on(definition, app_vm):
+                    return replace(event, definition=contained_definition(definition, container, app_vm))
         return event
+
+    def preparations(self, sent: ValidatedOp, op: ValidatedOp) -> Iterator[ValidatedOp]:
+        """Yield the operations that give an app VM the volumes and shares which an older client has asked for a container."""
+        wanted: VmSpec | Definition
+        if op.event is sent.event:
+            return
+        if isinstance(sent.event, VmSubmitted) and isinstance(op.event, VmSubmitted):
+            app_vm_id, wanted, volumes = op.event.runs_in_id or "", op.event.spec, sent.event.volumes
+        elif isinstance(op.event, VmRedefined):
+            app_vm_id, wanted, volumes = app_vm_id_of(self.objects.find(VM, op.object_id)), op.event.definition, ()
+        else:
+            return
+        if self._app_vm_name(app_vm_id):
+            events = _additions(self.membership.spec(app_vm_id), wanted, volumes)
+            yield from (replace(op, object_id=app_vm_id, event=event) for event in events)
 
     def _clone(self, spec: VmSpec) -> VmSpec:
         """The clone of a container is a VM with its files from the point that is its snapshot."""
         source_id, _, snapshot = spec.source.partition("/")
-        point = snapshot_point(self._spec(source_id), snapshot)
-        app_vm = self._spec(point.set_id)
+        point = snapshot_point(self.membership.spec(source_id), snapshot)
+        app_vm = self.membership.spec(point.set_id)
         if marked_app_vm(spec):
             spec = unmarked(spec, is_container=True)
         alone = lone_spec(replace(spec, runs_in=app_vm.name), app_vm)
         return replace(
             alone, source="", from_point=point, root_of=source_id, named_volumes=(), only_on=spec.only_on, copies=spec.copies
         )
-
-    def _spec(self, vm_id: str) -> VmSpec:
-        cell = self.objects.find(VM, vm_id)
-        assert cell is not None
-        return read_spec(cell.fields[""])
 
     def _in_app_vm(self, spec: VmSpec, owner: str) -> VmSpec:
         if not spec.runs_in:
@@ -89,6 +114,22 @@ class Translation:
         cell = self.objects.find(VM, vm_id)
         own = None if cell is None or cell.is_deleted else cell.fields.get("")
         return str(own.get("name")) if own is not None and own.get("is_app_vm") else ""
+
+
+def _depends_on(defined: VmSpec | Definition, app_vm: VmSpec) -> bool:
+    return any(each.name == app_vm.name for each in defined.depends_on)
+
+
+def _additions(app_vm: VmSpec, container: VmSpec | Definition, volumes: Sequence[VolumeSpec]) -> Iterator[Event]:
+    for volume in (each for each in volumes if each.name not in app_vm.named_volumes):
+        yield VolumeAttached(volume=replace(volume, path=f"{EXPORTS_DIRECTORY}/{volume.name}", is_read_only=False))
+    shares = {each.name: each for each in app_vm.shares}
+    for share in container.shares:
+        if share.name not in shares or (shares[share.name].is_read_only and not share.is_read_only):
+            shares[share.name] = replace(share, path=f"{SHARES_DIRECTORY}/{share.name}")
+    if set(shares.values()) != set(app_vm.shares):
+        ordered = tuple(shares[name] for name in sorted(shares))
+        yield VmRedefined(definition=replace(definition_of(app_vm), shares=ordered, require=app_vm.require | container.require))
 
 
 def _request_for(spec: VmSpec) -> VmSubmitted:

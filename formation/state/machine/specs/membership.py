@@ -18,6 +18,7 @@ from formation.core.model.workload.container import CONTAINER_COUNT_MAX
 from formation.core.spec import VmPhase, VmSpec
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.containers import as_own_vm
+from formation.core.spec.layout import Layout, layout_of
 from formation.state.crdt import Fields, Stamp
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import CONTAINERS_WRITER, ObjectState
@@ -63,6 +64,20 @@ class Membership:
     """Keeps these rules in the final state. The methods accept the id of any VM."""
 
     objects: ObjectTable
+
+    def spec(self, vm_id: str) -> VmSpec:
+        """Return the spec of an existing VM."""
+        cell = self.objects.find(VM, vm_id)
+        assert cell is not None
+        return read_spec(cell.fields[""])
+
+    def layout(self, owner: str, app: str) -> Layout | None:
+        """Return an app's present layout, if older clients can deploy into it."""
+        cells = filter(None, (self.objects.find(VM, vm_id) for vm_id in sorted(self.objects.cells[VM])))
+        specs = (
+            read_spec(cell.fields[""]) for cell in cells if cell.owner == owner and not cell.is_deleted and "" in cell.fields
+        )
+        return layout_of([spec for spec in specs if spec.app and spec.app.app == app])
 
     def containers(self, vm_id: str) -> Iterator[tuple[str, ObjectState]]:
         """Yield the containers of an app VM with their ids."""
