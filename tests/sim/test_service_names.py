@@ -13,10 +13,10 @@ import trio
 from formation.cli.app import make_command
 from formation.client.vms.handle import Vm
 from formation.core.errors import FormationError
-from tests.sim import test_app_backups
+from tests.sim import test_app_backups, test_service_backups
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.plan import APP
-from tests.unit.node.nodes import OTHER, USER
+from tests.unit.node.nodes import OTHER, USER, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.deep("releases")]
 
@@ -31,6 +31,9 @@ SCRIPTS = {
         vm events shop-db => vm.ready
         vm volume list shop-db => /data
         volume show shop-data => shop-db at /data
+        api GET /v1/vms/shop-db => /data
+        api GET /v1/vms/shop-db/logs
+        events --vm shop-db --since 1h => vm.ready
         api GET /v1/vms/shop-db/why => n0
         api GET /v1/vms/shop-db/grants
         api GET /v1/vms/shop-db/routing
@@ -103,6 +106,31 @@ SCRIPTS = {
         py [vm.name for vm in cloud.vms.list()] => []
         up --yes
     """,
+    "options": f"""
+        vm update shop-db --failover 90s --when-cut-off run
+        py db.record["spec"]["when_cut_off"] => run
+        vm update shop-db --copies 0 --copy-every 5m --keep-hourly 3 --keep-deleted 3d
+        py db.record["spec"]["copies"]["hourly"] => 3
+        vm update shop-db --user 1 --entrypoint sh --stop-timeout 3s --secret key=@compose.yaml --revert-after 1m
+        vm rollback shop-db --fresh-root
+        vm logs shop-db --timestamps --since 1h --tail 5
+        vm stop shop-db shop-web
+        vm resize shop-db --memory 200MiB
+        vm volume grow shop-db shop-data 30GiB
+        vm start shop-web shop-db
+        vm restart shop-web shop-db
+        vm recover --all --yes
+        py cloud.volumes.get("shop-data").node, bool(db.address), bool(web.ports) => n0', True, True
+        grant give shop-db {OTHER.account_id} operator
+        friend vm pause shop-db
+        friend vm resume shop-db
+        friend vm restart shop-db
+        friend vm logs shop-db
+        grant give shop-db {OTHER.account_id} manager
+        friend vm recover shop-db --to n0 --empty --yes
+        friend vm rename shop-db store
+        friend vm delete store --yes
+    """,
     "jobs": """
         job list => shop-cron
         job run shop-cron
@@ -140,6 +168,33 @@ SCRIPTS = {
         py web.phase => stopped
         grant revoke shop-db {OTHER.account_id}
     """,
+    "grants on all": f"""
+        grant give shop-db {OTHER.account_id} manager
+        grant give shop-web {OTHER.account_id} manager
+        grant give shop-cron {OTHER.account_id} manager
+        friend vm sleep shop-db => sleeping
+        friend vm wake shop-db
+        friend vm migrate shop-db => running
+        friend vm update shop-db --failover 90s --sleep-after 2h
+    """,
+    "transfer": f"""
+        vm update shop-web --env SERVICE=web --env VERSION=0 --env START_S=0 --no-revert
+        vm transfer shop-web {OTHER.account_id} --yes
+        friend vm accept shop-web --yes
+        friend vm wait shop-web
+        friend vm restart shop-web => running
+        py web.owner, db.phase => {OTHER.account_id}', 'running
+        friend vm delete shop-web --yes
+        up
+    """,
+    "recovery": """
+        vm volume add shop-web extra 1GiB
+        backup create shop-db
+        vm recover shop-db --to n0 --yes => running
+        vm recover shop-db --to n0 --empty --yes => running
+        py db.recover(to="n0", empty=True).wait_ready()
+        disk list => shop-d
+    """,
     "moves": """
         vm migrate shop-db => running
         py db.phase => running
@@ -166,8 +221,6 @@ SCRIPTS = {
 }
 # These need a stream or a real disk, and run in tests/e2e/releases.
 END_TO_END = {"vm exec", "vm cp", "vm ssh", "vm console", "vm top", "backup ls"}
-# A service must leave its app VM first, because two accounts never share one.
-REFUSED = {"vm transfer", "vm accept"}
 
 
 def compose_file(layout, web):
@@ -202,8 +255,8 @@ def play(script, layout, monkeypatch, *, node_count=1, **web):
         await trio.Path("compose.yaml").write_text(compose_file(layout, web))
         for line in ("up", *map(str.strip, script.strip().splitlines())):
             command, _, expected = line.partition(" => ")
-            if "db.recover(" in command:
-                world.checks.allow_recovery("db", world.processes("db")[0].vm_id, is_empty=False)
+            if "recover" in command:
+                world.checks.allow_recovery("db", world.processes("db")[0].vm_id, is_empty="empty" in command)
             if command.startswith("py "):
                 status, out, err = await do(lambda cloud, command=command: evaluate(command.removeprefix("py "), cloud))
             else:
@@ -223,7 +276,7 @@ def play(script, layout, monkeypatch, *, node_count=1, **web):
 @pytest.mark.parametrize("layout", ["shared", "own"])
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_script_works_with_either_layout(monkeypatch, name, layout):
-    play(SCRIPTS[name], layout, monkeypatch, node_count=2 if name == "moves" else 1)
+    play(SCRIPTS[name], layout, monkeypatch, node_count=2 if name in ("moves", "grants on all") else 1)
 
 
 def test_replicas_in_an_app_vm_are_scaled(monkeypatch):
@@ -271,6 +324,25 @@ def test_the_scripts_have_every_command_and_method_that_takes_a_vm():
     text = "".join(SCRIPTS.values())
     names = set(commands_with_a_vm(make_command()))
     assert "vm volume add" in names
-    assert {name for name in names if f" {name} " not in text} <= END_TO_END | REFUSED
+    assert {name for name in names if f" {name} " not in text} <= END_TO_END
     methods = {name for name, each in vars(Vm).items() if callable(each) and not name.startswith("_")}
     assert methods - set(re.findall(r"\.(\w+)\(", text)) == {"run"}
+
+
+def test_one_service_is_recovered_with_empty_disks_and_the_others_with_their_data():
+    async def story(shop):
+        await shop.up()
+        await shop.move_to_second_node()
+        for node, rows in (("n1", {2}), ("", {2, 4})):
+            shop.write()
+            await shop.do(lambda cloud: cloud.backups.create(cloud.vms.get("shop-db").id))
+            shop.world.checks.allow_recovery("db", shop.world.processes("db")[0].vm_id, is_empty=True)
+            if not node:
+                await shop.world.cut_power(1)
+                await trio.sleep(60)
+            await shop.recover("shop-db", empty=True, to=node)
+            assert not shop.rows[0]
+            await eventually(lambda rows=rows: shop.rows == (set(), rows))
+        await shop.recover("shop-web")
+
+    test_service_backups.play(story, node_count=2)

@@ -88,6 +88,9 @@ def transfer(cli: Cli, vm_: Name, account: Account, yes: Yes = False) -> int:
 
 
 def _warn_of_backups(cli: Cli, vm: ShownVm) -> None:
+    if app_vm := vm["spec"].get("runs_in"):
+        cli.out.warn(f"{vm['spec']['name']} will leave {app_vm} and its backups, and restart from its image in a VM of its own")
+        return
     try:
         points = cli.client.fetch(GET_BACKUPS, vm["vm_id"])["points"]
     except NotFoundError:

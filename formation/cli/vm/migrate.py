@@ -54,15 +54,15 @@ def migrate_vm(
 
     timeout_s, found = parse_duration_s(timeout, what="--timeout"), find_vm(cli, vm)
     note_whole_vm(cli, found)
-    named_id = found["vm_id"]
+    named, named_id = found, found["vm_id"]
     if "app_vm" in found:
         found = find_vm(cli, found["app_vm"]["vm_id"])
     label, vm_id = label_of(found), found["vm_id"]
     if not found["placement"]:
         raise ConflictError(f"{label} has not been placed on a node yet", hint=f"formation vm why {label}")
-    permit = cli.permit("vm.migrate", vm_id, from_node=node_id_of(found), to_node=find_node_id(cli, to))
+    permit = cli.permit("vm.migrate", named_id, from_node=node_id_of(found), to_node=find_node_id(cli, to))
     is_stopped, began_s = found["spec"]["desired"] == "stopped", time.monotonic()
-    target = _wait(cli, found, {"to": to, "permit": urlsafe_b64encode(permit).decode()}, timeout_s=timeout_s)
+    target = _wait(cli, named, {"to": to, "permit": urlsafe_b64encode(permit).decode()}, timeout_s=timeout_s)
     # The target of a stopped VM still has to write the disks, if the VM has any.
     left_s = began_s + timeout_s - time.monotonic() if is_stopped and found["status"]["has"] else 0.0
     for moved in watch_vm(cli.client, vm_id, timeout_s=max(left_s, _REPORT_TIMEOUT_S), interval_s=SHORT_INTERVAL_S):

@@ -68,7 +68,15 @@ def recover_vm(
     current disks are retained. If its node is only cut off, the old instance keeps running until that node reconnects.
     """
     from formation.client.backup_sets.resolver import Resolver
-    from formation.client.vms.recovery import check_needs_recovery, fitting_nodes, prepare_recovery, vm_to_recover
+    from formation.client.vms.recovery import (
+        check_needs_recovery,
+        fitting_nodes,
+        is_back_with_app_vm,
+        is_reachable,
+        prepare_empty_start,
+        prepare_recovery,
+        vm_to_recover,
+    )
     from formation.core.event import VmRecovered
 
     if is_all:
@@ -89,18 +97,23 @@ def recover_vm(
     if len(given_sources) > 1:
         raise UsageError("--disk, --point and --empty exclude each other", hint="give one of them")
     if not (disk or to or point):
+        if not empty and is_back_with_app_vm(cli.client, found):
+            cli.out.remark(f"{label} was recovered with {found['spec']['runs_in']}.")
+            return _start(cli, found, no_wait=no_wait, timeout_s=timeout_s)
         check_needs_recovery(cli.client, found)
-    if "runs_in" in found["spec"]:
-        if point:
-            chosen, key = resolver.point(resolver.history(found["vm_id"]), point), cli.signer().key
-            return restore_service(
-                cli, found, chosen, key, to=find_node_id(cli, to), yes=yes, no_wait=no_wait, timeout_s=timeout_s
-            )
-        found = vm_to_recover(cli.client, found, is_empty=empty)
-        cli.out.warn(f"{label} runs in {label_of(found)}, so this recovers all services there")
+    node_id, disk_id = find_node_id(cli, to), ""
+    if (app_vm_name := found["spec"].get("runs_in")) and not point:
+        found = vm_to_recover(cli.client, found, to=node_id, is_empty=empty, has_disk=bool(disk))
+        if "runs_in" not in found["spec"]:
+            cli.out.warn(f"{label} runs in {app_vm_name}, so this recovers all services there")
+        elif not is_reachable(cli.client, found):
+            cli.out.warn(f"{label} runs in {app_vm_name}, whose other services start from their newest copy")
         label = label_of(found)
-    node_id, disk_id = _retained(cli, found, disk) if disk else (find_node_id(cli, to), "")
+    if disk:
+        node_id, disk_id = _retained(cli, found, disk)
     source = None if disk or empty else resolver.start_point(found, point)
+    if source and "runs_in" in found["spec"]:
+        return restore_service(cli, found, source, cli.signer().key, to=node_id, yes=yes, no_wait=no_wait, timeout_s=timeout_s)
     fitting_nodes(cli.client, found, to=node_id, disk_id=disk_id)
     if source and source[0]["newest_disks"] and source[1]["number"] == source[0]["last_number"]:
         _warn_of_absent(cli, found, source[0]["newest_disks"], source=f"point {source[1]['number']}")
@@ -109,9 +122,12 @@ def recover_vm(
     question = f"{label} would start {start}. Its current disks are retained. Continue?"
     if not yes and not is_confirmed(cli, question, refusal=refusal):
         return 1
-    if source is None:
-        return start_recovered(cli, found, VmRecovered(node_id=node_id, disk_id=disk_id), no_wait=no_wait, timeout_s=timeout_s)
     key = cli.signer().key
+    if source is None:
+        fresh = (
+            VmRecovered(node_id=node_id, disk_id=disk_id) if disk else prepare_empty_start(cli.client, found, key, to=node_id)
+        )
+        return start_recovered(cli, found, fresh, no_wait=no_wait, timeout_s=timeout_s)
     event = prepare_recovery(cli.client, found, source, key, to=node_id)
     if not point:
         # A guest that still runs may have produced a newer point, and the retention rule may drop this one.
@@ -153,12 +169,14 @@ def restore_service(
 
 def start_recovered(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout_s: float) -> int:
     """Stop a VM, submit its recovery and start it, without asking. Return the exit status."""
+    _stop(cli, vm, timeout_s=timeout_s)
+    cli.account.submit(event, vm["vm_id"])
+    return _start(cli, find_vm(cli, vm["vm_id"]), no_wait=no_wait, timeout_s=timeout_s)
+
+
+def _start(cli: Cli, vm: ShownVm, *, no_wait: bool, timeout_s: float) -> int:
     from formation.client.vms.recovery import check_has_image
 
-    vm_id = vm["vm_id"]
-    _stop(cli, vm, timeout_s=timeout_s)
-    cli.account.submit(event, vm_id)
-    vm = find_vm(cli, vm_id)
     if not no_wait:
         check_has_image(vm)
     if vm["spec"]["desired"] != "running":
@@ -166,7 +184,7 @@ def start_recovered(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeo
     # A node may have claimed the VM already, and a start would then be rejected.
     if not no_wait:
         wait_until(cli, vm, "ready", timeout_s=timeout_s)
-    print_vm(cli, find_vm(cli, vm_id), f"{label_of(vm)} {'accepted' if no_wait else 'is running'}")
+    print_vm(cli, find_vm(cli, vm["vm_id"]), f"{label_of(vm)} {'accepted' if no_wait else 'is running'}")
     return EXIT_PENDING if no_wait else 0
 
 

@@ -28,7 +28,9 @@ from formation.client.vms.private import change_secrets, named_secrets
 from formation.client.vms.recovery import (
     check_needs_recovery,
     fitting_nodes,
+    is_back_with_app_vm,
     plan_service_restore,
+    prepare_empty_start,
     prepare_recovery,
     prepare_service_restore,
     vm_to_recover,
@@ -37,7 +39,7 @@ from formation.client.vms.restriction import resolve_only_on
 from formation.client.vms.sleep import SleepAction, request_sleep_action
 from formation.client.vms.waiting import await_phase
 from formation.core.errors import ConflictError, NotFoundError, UsageError
-from formation.core.event import Event, VmCopiesSet, VmDeleted, VmRecovered, VmRestricted, VmSleepSet
+from formation.core.event import Event, VmCopiesSet, VmDeleted, VmRestricted, VmSleepSet
 from formation.core.model.guest_exec import Program
 from formation.core.model.workload.runs import JobRun
 from formation.core.model.workload.sleep import check_sleep_after
@@ -270,7 +272,7 @@ class Vm(VmFacts):
         """Give up the VM's current disks, which are retained, and start it from its newest copy that a reachable node holds.
 
         A VM without points starts with empty disks. `wait_ready` waits for the boot.
-        For a container, `point` restores only its volumes. Without one, its whole app VM is recovered.
+        For a container, `point` and `empty` apply only to its own files. A lost app VM is recovered with all its services.
 
         Args:
           point: the number or name of another point.
@@ -288,14 +290,17 @@ class Vm(VmFacts):
         api, record = self._cloud.api, self.refresh().record
         node_id = resolve_only_on(api, (to,))[0] if to else ""
         if point is None and not to:
+            if not empty and is_back_with_app_vm(api, record):
+                return self._running()
             check_needs_recovery(api, record)
+        if point is None:
+            record = vm_to_recover(api, record, to=node_id, is_empty=empty)
         source = None if empty else Resolver(api, record["owner"]).start_point(record, "" if point is None else str(point))
-        if source is not None and point is not None and "runs_in" in record["spec"]:
+        if source is not None and "runs_in" in record["spec"]:
             return self._restore_volumes(record, source, node_id)
-        record = vm_to_recover(api, record, is_empty=empty)
-        event: Event = VmRecovered(node_id=node_id, disk_id="")
         if source is None:
             fitting_nodes(api, record, to=node_id)
+            event: Event = prepare_empty_start(api, record, self._cloud.signer.key, to=node_id)
         else:
             event = prepare_recovery(api, record, source, self._cloud.signer.key, to=node_id)
         self._cloud.submit(event, record["vm_id"])

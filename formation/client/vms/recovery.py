@@ -13,14 +13,14 @@ from formation.client.backup_sets import set_of
 from formation.client.backup_sets.history import named_volumes_of
 from formation.client.backup_sets.lookup import is_reachable as is_held
 from formation.client.backup_sets.lookup import stored_id
-from formation.client.backup_sets.resolver import Source
+from formation.client.backup_sets.resolver import Resolver, Source
 from formation.client.intents import Account
 from formation.client.node import Client
 from formation.client.vms.condition import app_of, node_id_of
 from formation.client.vms.updates import spec_of
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, DeniedError
-from formation.core.event import VmRecoveredFromPoint
+from formation.core.event import VmRecovered, VmRecoveredFromPoint
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_unusable_disk
 from formation.core.spec import ROOT_DISK
@@ -42,17 +42,38 @@ def check_needs_recovery(api: Client, vm: ShownVm) -> None:
         )
 
 
-def vm_to_recover(api: Client, vm: ShownVm, *, is_empty: bool) -> ShownVm:
-    """Return the VM itself, or a container's app VM. Raises `ConflictError` if other services would lose usable data."""
+def is_back_with_app_vm(api: Client, vm: ShownVm) -> bool:
+    """Whether a container's app VM has been recovered, as when a script recovers each service in turn."""
+    app_vm = api.fetch(GET_VM, vm["spec"]["runs_in_id"]) if "runs_in_id" in vm["spec"] else None
+    return app_vm is not None and bool(app_vm["spec"].get("recovery")) and not _needs_recovery(api, app_vm)
+
+
+def vm_to_recover(api: Client, vm: ShownVm, *, to: str, is_empty: bool, has_disk: bool = False) -> ShownVm:
+    """Return the VM or container itself, or else its app VM. Raises `ConflictError` if other services would lose data."""
     if "runs_in_id" not in (spec := vm["spec"]):
         return vm
     app_vm = api.fetch(GET_VM, spec["runs_in_id"])
-    if is_empty or not _needs_recovery(api, app_vm):
+    own = private_volumes(spec_of(vm), [spec_of(each) for each in restore_scope(api, vm).others])
+    has_other_data, stays = len(app_vm["spec"]["volumes"]) > len(own), to in ("", node_id_of(vm)) and not has_disk
+    if _needs_recovery(api, app_vm):
+        return vm if is_empty and has_other_data else app_vm
+    if has_other_data and not stays:
         raise ConflictError(
             f"{spec['name']} runs in {spec['runs_in']}, so this would replace the disks of all services there",
             hint=f"if you mean that, run it for {spec['runs_in']}; for its volumes: formation backup restore {spec['name']}",
         )
-    return app_vm
+    return vm if stays else app_vm
+
+
+def prepare_empty_start(api: Client, vm: ShownVm, key: KeyPair, *, to: str) -> VmRecovered:
+    """Return the event that gives a VM or a container empty disks. A lost app VM's other volumes come from its copy."""
+    if "runs_in_id" not in vm["spec"]:
+        return VmRecovered(node_id=to)
+    if is_reachable(api, vm):
+        return VmRecovered(node_id=to or node_id_of(vm))
+    app_vm = api.fetch(GET_VM, vm["spec"]["runs_in_id"])
+    source = Resolver(api, vm["owner"]).start_point(app_vm)
+    return VmRecovered(node_id=prepare_recovery(api, app_vm, source, key, to=to).node_id if source else to)
 
 
 def _needs_recovery(api: Client, vm: ShownVm) -> bool:

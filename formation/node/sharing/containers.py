@@ -7,7 +7,7 @@ from formation.core.event import RecordKind, VmDesired
 from formation.core.event.apps import AppReleased
 from formation.core.grants import Role
 from formation.core.spec import Desired, VmRecord, VmSpec
-from formation.core.spec.containers import without_containers
+from formation.core.spec.containers import enclosing_vm_id, without_containers
 from formation.core.spec.service_backups import snapshot_point
 from formation.node.queries.local import LocalNode
 from formation.releases import Capability
@@ -16,19 +16,24 @@ from formation.state.machine.specs.membership import void_container
 
 def may_operate_app_vm(local: LocalNode, vm: VmRecord, account_id: str) -> bool:
     """Whether an account is an operator of a container's app VM. True for any other record."""
-    if not vm.spec.runs_in_id:
-        return True
-    role = local.state.view.role(vm.spec.runs_in_id, account_id)
-    return role is not None and role >= Role.OPERATOR
+    return not vm.spec.runs_in_id or _is_operator(local, vm.spec.runs_in_id, account_id)
 
 
 def check_may_operate_app_vm(local: LocalNode, vm: VmRecord, account_id: str, *, action: str) -> None:
-    """Raise `DeniedError` if a role on a container is all that an account has for an action on the whole VM."""
-    if not may_operate_app_vm(local, vm, account_id):
+    """Raise `DeniedError` if an action on a container's whole VM would reach a service that the account may not operate."""
+    if may_operate_app_vm(local, vm, account_id):
+        return
+    service_ids = local.state.replica.state.membership.service_ids(enclosing_vm_id(vm))
+    if not all(_is_operator(local, vm_id, account_id) for vm_id in service_ids):
         raise DeniedError(
-            f"{vm.spec.name} runs in {vm.spec.runs_in}, and only an operator of that VM may {action}",
-            hint=f"ask its owner to do that, or to grant you the operator role on {vm.spec.runs_in}",
+            f"{vm.spec.name} runs in {vm.spec.runs_in}, and only an operator of all services there may {action}",
+            hint=f"ask its owner to do that, or to grant you the operator role on them or on {vm.spec.runs_in}",
         )
+
+
+def _is_operator(local: LocalNode, vm_id: str, account_id: str) -> bool:
+    role = local.state.view.role(vm_id, account_id)
+    return role is not None and role >= Role.OPERATOR
 
 
 def check_app_vm_follows(local: LocalNode, vm: VmRecord, event: VmDesired, account_id: str) -> None:

@@ -92,7 +92,7 @@ class VmRules:
     def __post_init__(self) -> None:
         self.void_volumes: Callable[[str, str, bool], str] = lambda _vm_id, _node_id, _is_transfer: ""
         """Returns why a VM's named volumes keep a node from getting its placement."""
-        self.return_volumes: Callable[[ValidatedOp, Collection[str], PointRef], None] = lambda _op, _names, _point: None
+        self.return_volumes: Callable[[ValidatedOp, Collection[str], PointRef | None], None] = lambda _op, _names, _point: None
         """Returns some of a VM's named volumes to a point."""
 
     def placement(self, vm_id: str) -> Lease | None:
@@ -242,11 +242,14 @@ class VmRules:
         void = self.copies.sets.void_source(event.point, owner=cell.owner, only_on=read_spec(cell.fields[""]).only_on)
         if void or event.only_volumes is msgspec.UNSET:
             return void or self.recover(op, VmRecovered(node_id=event.node_id), fence, head=event.point)
-        self.return_volumes(op, event.only_volumes, event.point)
-        spec = read_spec(cell.fields[""])
-        named = (name for name in event.only_volumes if name in spec.named_volumes)
-        self.copies.follow_return(op.object_id, named, revision=spec.revision)
+        self.replace_volumes(op, event.only_volumes, event.point)
         return ""
+
+    def replace_volumes(self, op: ValidatedOp, names: Collection[str], point: PointRef | None) -> None:
+        """Give some of an app VM's volumes the data of a point, or none. Their present files are retained."""
+        self.return_volumes(op, names, point)
+        spec = self.membership.spec(op.object_id)
+        self.copies.follow_return(op.object_id, (name for name in names if name in spec.named_volumes), revision=spec.revision)
 
     def recover(self, op: ValidatedOp, event: VmRecovered, fence: tuple[int, int], *, head: PointRef | None = None) -> str:
         """Apply the owner's recovery of a VM, which ends its placement and replaces the head of its backup set."""
@@ -388,7 +391,9 @@ class VmRules:
         raise AssertionError(f"no handler for the claim operation {op.verb}")
 
     def hand_over(self, op: ValidatedOp, held: ObjectState) -> None:
-        """Update the spec of a VM that has a new owner."""
+        """Update the spec of a VM that has a new owner. Two accounts never share a VM, so a container gets its own."""
+        if app_vm_id_of(held):
+            self.membership.separate(op.object_id, held, op.stamp)
         if own := held.fields.get(""):
             spec = read_spec(own)
             after = with_default_policy(spec, handed_over(spec), is_upgraded=self.is_upgraded)

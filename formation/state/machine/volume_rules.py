@@ -345,8 +345,11 @@ class VolumeRules:
             self.volumes.put(replace(volume, **changes))
         return ""
 
-    def return_to_point(self, op: ValidatedOp, names: Collection[str], point: PointRef) -> None:
-        """Let an app VM release the files of some volumes, which are retained, and take them again from a checked point."""
+    def return_to_point(self, op: ValidatedOp, names: Collection[str], point: PointRef | None) -> None:
+        """Let an app VM release the files of some volumes, which are retained, and take them again from a checked point.
+
+        Without a point, they must be named ones, and become empty.
+        """
         found = self._vm(op.object_id)
         assert found is not None
         cell, spec = found
@@ -354,10 +357,10 @@ class VolumeRules:
             self._detach(op, self._find_named(cell.owner, name), cell, spec)
             volume = self._find_named(cell.owner, name)
             # No file has this id, so the node uses the point.
-            disk_id = release_disk_id(f"{volume.volume_id}/point", op.stamp)
+            disk_id = release_disk_id(f"{volume.volume_id}/point", op.stamp) if point else ""
             place = {"vm_id": op.object_id, "node_id": _node_of(cell, spec), "disk_id": disk_id}
             self.volumes.put(replace(volume, **place, is_returning=True, point=point, used_mib=0, written_ms=0))
-        unnamed = (spec.returning or {}) | dict.fromkeys(sorted(set(names).difference(spec.named_volumes)), point)
+        unnamed = (spec.returning or {}) | {name: point for name in sorted(names) if point and name not in spec.named_volumes}
         write_spec(
             cell.fields[""], spec, replace(spec, revision=spec.revision + 1, returning=unnamed or msgspec.UNSET), op.stamp
         )

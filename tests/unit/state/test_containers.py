@@ -42,6 +42,7 @@ from formation.core.grants import Role
 from formation.core.ids import vm_id_of
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions, SharedMount
+from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.spec import Desired, FailoverPolicy, VmPhase, VolumeSpec, WhenCutOff, check_vm_spec, definition_of
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.older_form import OPTIONS_VARIABLE, to_older_form
@@ -90,6 +91,14 @@ class Shop:
     @property
     def at_ms(self):
         return max(1, self.state.time_ms - NOW_MS)
+
+    def reload(self):
+        loaded = Chain()
+        items = self.chain.items()
+        loaded.tree.update(items)
+        loaded.state.load_items((*item, value) for item, value in items.items())
+        loaded.state.features.recorded = self.state.features.recorded
+        self.chain, self.state, self.view = loaded, loaded.state, View(loaded.state, None)
 
     def signed(self, event, object_id="", *, user=0):
         intent = make_signed_intent(event, object_id, user=user, at_ms=self.at_ms)
@@ -292,6 +301,28 @@ def test_a_repeated_release_has_its_containers_and_no_stand_in_for_a_writer():
     assert event.content.services == (replace(service, may_start_first=False),)
 
 
+def test_an_older_clients_release_stays_in_the_app_vm(shop):
+    def member(service):
+        return AppMember(app="blog", service=service)
+
+    outer = shop.create(request("blog--vm", is_app_vm=True, app=member("app-vm")))
+    inner = {"runs_in": "blog--vm", "depends_on": (Dependency(name="blog--vm"),)}
+    first = shop.create(container("blog-db-next", outer, app=member("db"), **inner))
+    db = request("blog-db", app=member("db"), volumes=(DATA,), named_volumes=("data",))
+    event = release_event(name="blog", after=0, services=[ServiceRelease(name="db", spec=db.spec)])
+    assert not shop.submit(event, OWNER) + shop.submit(VolumeCreated(name="data", size_gib=1), OWNER)
+    assert not shop.submit(VmDeleted(), first)
+    shop.reload()
+    app_vm, service = shop.view.app(OWNER, "blog").releases[-1].services
+    vm_id = shop.create(db)
+    assert shop[outer].spec.volumes == app_vm.spec.volumes != ()
+    assert shop[vm_id].spec == replace(service.spec, runs_in_id=outer)
+    assert not shop.submit(VmRedefined(definition=replace(definition_of(db.spec), env={"A": "b"})), vm_id)
+    assert (mounted_volumes(shop[vm_id].spec), shop[vm_id].spec.guest.container) == ({"data"}, OPTIONS.container)
+    assert not shop.submit(replace(event, after=1, sets_layout=True), OWNER)
+    assert shop.view.app(OWNER, "blog").releases[-1].services == event.content.services
+
+
 @pytest.mark.parametrize("keeps_volumes", [UNSET, True])
 def test_a_named_volume_is_detached_with_its_last_container(shop, keeps_volumes):
     assert not shop.submit(VolumeCreated(name="data", size_gib=1), OWNER)
@@ -317,16 +348,39 @@ def test_a_manager_changes_the_disks_of_its_service_only(shop):
 
 def test_an_app_vm_keeps_its_name_and_owner(shop):
     assert "cannot rename" in shop.submit(VmRenamed(name="other"), shop.vm)
-    for vm_id in (shop.vm, shop.web):
-        assert "regroup --separate" in shop.submit(OwnershipTransferred(to=FRIEND), vm_id)
+    assert "share this vm" in shop.submit(OwnershipTransferred(to=FRIEND), shop.vm)
+
+
+def test_a_transferred_container_leaves_its_app_vm_and_takes_no_volume(shop):
+    offer = OwnershipTransferred(to=FRIEND)
+    assert not shop.submit(VolumeAdded(volume=DATA), shop.db)
+    assert "stays with its owner" in shop.submit(offer, shop.db)
+    assert not shop.submit(offer, shop.web)
+    assert shop[shop.web].spec.runs_in
+    assert not shop.submit(offer, shop.web, user=1)
+    assert (shop[shop.web].owner, check_vm_spec(shop[shop.web].spec).runs_in, shop[shop.web].placement) == (FRIEND, UNSET, None)
+
+
+def test_roles_on_all_services_reach_the_whole_vm_until_another_one_joins(shop):
+    event = VmSleepSet(sleep_after_s=60)
+    assert not shop.submit(GrantGiven(account=FRIEND, level=Role.MANAGER), shop.web)
+    for role in (Role.OPERATOR, Role.MANAGER):
+        assert shop.submit(event, shop.web, user=1)
+        assert not shop.submit(GrantGiven(account=FRIEND, level=role), shop.db)
+    assert not shop.submit(event, shop.web, user=1)
+    assert shop.submit(VmDeleted(), shop.vm, user=1)
+    shop.create(container("shop-new", shop.vm))
+    assert shop.submit(event, shop.web, user=1)
+
+
+def test_a_recovery_by_one_name_never_empties_another_services_volume(shop):
+    assert not shop.submit(VolumeAdded(volume=DATA), shop.db)
+    assert "would also empty volume data" in shop.submit(VmRecovered(), shop.web)
+    assert not shop.submit(VmRecovered(), shop.db)
 
 
 def test_deletions_after_a_checkpoint(shop):
-    loaded = Chain()
-    items = shop.chain.items()
-    loaded.tree.update(items)
-    loaded.state.load_items((*item, value) for item, value in items.items())
-    shop.chain, shop.state, shop.view = loaded, loaded.state, View(loaded.state, None)
+    shop.reload()
     assert not shop.submit(VmDeleted(), shop.db)
     assert (shop.view.deleted_at(node_id(0)), shop[shop.web].placement.expires_ms > 0) == ((shop.db,), True)
     assert not shop.submit(VmDeleted(), shop.vm)

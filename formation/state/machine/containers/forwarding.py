@@ -19,6 +19,7 @@ from formation.core.event import (
     VmDeleted,
     VmDesired,
     VmFailoverConfirmed,
+    VmRecovered,
     VmRecoveredFromPoint,
     event_fields,
 )
@@ -27,9 +28,9 @@ from formation.core.event.volumes import VolumeDetached
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
-from formation.core.spec.service_backups import snapshot_point
+from formation.core.spec.service_backups import private_volumes, snapshot_point
 from formation.state.log.block import ValidatedOp
-from formation.state.machine.containers.requests import OWN_DISK_EVENTS, Parts, divide, start_of_app_vm
+from formation.state.machine.containers.requests import OWN_DISK_EVENTS, Parts, divide, divide_emptying, start_of_app_vm
 from formation.state.machine.containers.restores import restore_of_app_vm, with_returning_root
 from formation.state.machine.containers.snapshots import memory_restore, memory_snapshot_changes
 from formation.state.machine.object_table import VM, ObjectTable
@@ -62,6 +63,16 @@ class Forwarding:
         container = specs.pop(container_id)
         if isinstance(event, VmCopiesSet):
             event = VmCopiesSet(policy=satisfying_all(self._policies_after(event, container_id).values()))
+        if isinstance(event, VmRecovered) and not event.disk_id:
+            cell, backups = self.objects.find(VM, app_vm_id), self.vms.copies.sets.get(app_vm_id)
+            return divide_emptying(
+                event,
+                container=container,
+                app_vm=self.membership.spec(app_vm_id),
+                siblings=list(specs.values()),
+                stays=bool(cell and cell.placed and cell.placed[0] == event.node_id),
+                head=backups.head if backups else None,
+            )
         if isinstance(event, VmRecoveredFromPoint):
             copies, cell = self.vms.copies, self.objects.find(VM, app_vm_id)
             event = restore_of_app_vm(
@@ -101,7 +112,7 @@ class Forwarding:
         if outer is None and inner is op.event:
             return apply_part(op)
         forwarded = replace(op, object_id=self.app_vm_id(op.object_id), event=outer or op.event)
-        if not isinstance(op.event, OWN_DISK_EVENTS) and (void := self.void_reason(forwarded)):
+        if not self._is_own_matter(op, outer) and (void := self._void_for_all(forwarded)):
             return f"this changes all of {self.membership.spec(forwarded.object_id).name}: {void}"
         if isinstance(op.event, VmCopiesSet):
             policies, app_vm = self._policies_after(op.event, op.object_id), self.objects.find(VM, forwarded.object_id)
@@ -117,7 +128,25 @@ class Forwarding:
             return void
         if not isinstance(inner, VmChange):
             return apply_part(forwarded)
-        return self.vms.change(op, inner, together_with=lambda: "" if outer is None else apply_part(forwarded))
+        void = self.vms.change(op, inner, together_with=lambda: "" if outer is None else apply_part(forwarded))
+        if not void and isinstance(op.event, VmRecovered):
+            self.vms.replace_volumes(forwarded, self._private_volumes(op.object_id), None)
+        return void
+
+    def _is_own_matter(self, op: ValidatedOp, outer: Event | None) -> bool:
+        """Whether a request takes nothing from the other services."""
+        if isinstance(outer, VmRecoveredFromPoint) and outer.only_volumes is not UNSET:
+            return self._private_volumes(op.object_id).issuperset(outer.only_volumes)
+        return isinstance(op.event, OWN_DISK_EVENTS) or (isinstance(op.event, VmRecovered) and outer is None)
+
+    def _void_for_all(self, op: ValidatedOp) -> str:
+        """Return why the signer may not write an operation for an app VM. Its role on all the services counts too."""
+        services = (replace(op, object_id=vm_id) for vm_id in self.membership.service_ids(op.object_id))
+        return self.void_reason(op) if any(map(self.void_reason, services)) else ""
+
+    def _private_volumes(self, container_id: str) -> frozenset[str]:
+        specs = self._specs_in(self.app_vm_id(container_id))
+        return private_volumes(specs.pop(container_id), list(specs.values()))
 
     def _delete(self, op: ValidatedOp, apply_part: Callable[[ValidatedOp], str]) -> str:
         """Delete a container. As with a VM, that detaches its named volumes, unless another container mounts them."""
@@ -196,7 +225,7 @@ class Forwarding:
             return
         start = start_of_app_vm(event, self.membership.spec(app_vm_id), has_ended=_has_ended(app_vm))
         needs_role = self.starts_others(op.object_id)
-        if start is not None and not (needs_role and self.void_reason(replace(op, object_id=app_vm_id))):
+        if start is not None and not (needs_role and self._void_for_all(replace(op, object_id=app_vm_id))):
             self._desire(op, start)
 
     def _desire(self, op: ValidatedOp, event: VmDesired) -> bool:

@@ -1,7 +1,8 @@
 """Divides an account's request for a container between the container and its app VM. Pure.
 
 Scripts and older clients know a service as a VM, and sign their requests with its id. No node can change a signed request, so
-the state machine passes on what only a whole VM can do. If that reaches other services, the signer needs its role on both.
+the state machine passes on what only a whole VM can do. If that reaches other services, the signer needs its role on
+them too, or on the app VM.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ from msgspec.structs import replace
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event import (
     Event,
+    OwnershipTransferred,
     VmCopiesSet,
     VmDesired,
     VmFailoverSet,
     VmRecovered,
     VmRecoveredFromPoint,
+    VmRedefined,
     VmResized,
     VmRestricted,
     VmSleepSet,
@@ -27,9 +30,11 @@ from formation.core.event import (
     VolumeRemoved,
 )
 from formation.core.event.volumes import VolumeAttached, VolumeDetached, VolumeKept
+from formation.core.model.copies import PointRef
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
-from formation.core.spec import Desired, VmSpec
+from formation.core.spec import Desired, VmSpec, definition_of
 from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.service_backups import private_volumes
 from formation.state.machine.specs.redefinition import started_again
 
 WHOLE_VM_EVENTS = (
@@ -61,9 +66,42 @@ def divide(event: Event, container: VmSpec, app_vm: VmSpec, siblings: Sequence[V
             return Parts(None if users else event, VolumeRemoved(name=name))
         case VolumeGrown(name=name) | VolumeKept(name=name) if name not in mounted_volumes(container):
             raise NotFoundError(f"{container.name} has no volume {name!r}", hint=f"formation vm volume list {container.name}")
+        case OwnershipTransferred() if own := private_volumes(container, siblings):
+            raise ConflictError(
+                f"{container.name} uses volume {min(own)}, which stays with its owner",
+                hint=f"detach it first: formation volume detach {min(own)}",
+            )
+        case OwnershipTransferred() if container.snapshots:
+            raise ConflictError(
+                f"the snapshots of {container.name} are part of {app_vm.name}, which stays with its owner",
+                hint=f"remove them first, or transfer a clone: formation vm clone {container.name} NAME",
+            )
         case VmResized() if (growth := _growth(event, app_vm)) != VmResized():
             return Parts(growth, event)
     return Parts(event, None) if isinstance(event, WHOLE_VM_EVENTS) else Parts(None, event)
+
+
+def divide_emptying(
+    event: VmRecovered, *, container: VmSpec, app_vm: VmSpec, siblings: Sequence[VmSpec], stays: bool, head: PointRef | None
+) -> Parts:
+    """Divide a recovery with empty disks. Those are the container's root and its `private_volumes`. Raises `ConflictError`.
+
+    Args:
+      stays: it is for the app VM's own node. Otherwise the other volumes come from the point `head`, as in a failover.
+    """
+    own, hint = private_volumes(container, siblings), f"to empty all services: formation vm recover {app_vm.name} --empty"
+    others = {volume.name for volume in app_vm.volumes} - own
+    if not (stays or others):
+        return Parts(event, None)
+    if unnamed := own.difference(app_vm.named_volumes):
+        keep = f"formation volume keep {container.name} {min(unnamed)}"
+        raise ConflictError(f"only a named volume can be emptied alone, and {min(unnamed)} is none", hint=f"{keep}; or {hint}")
+    fresh = VmRedefined(definition=definition_of(container), has_fresh_root=True)
+    if stays:
+        return Parts(None, fresh)
+    if head is None:
+        raise ConflictError(f"{app_vm.name} has no copy, so this would also empty volume {min(others)}", hint=hint)
+    return Parts(VmRecoveredFromPoint(node_id=event.node_id, point=head), fresh)
 
 
 def _growth(event: VmResized, app_vm: VmSpec) -> VmResized:

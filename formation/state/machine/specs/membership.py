@@ -2,8 +2,7 @@
 
 1. A container belongs to an app VM of its owner and its architecture.
 2. It has that VM's placement, lease and restriction. They change in the same operation, so its addresses follow a move at once.
-3. If the app VM is deleted first, the container becomes an unplaced VM. A client of version 0.3.0 takes the app VM for a file
-   server that its files do not need, and then defines the services again.
+3. If it gets another owner, or the app VM is deleted first, the container becomes an unplaced VM.
 """
 
 from __future__ import annotations
@@ -55,8 +54,7 @@ def void_container(spec: VmSpec, owner: str, app_vm: ObjectState | None) -> str:
 def void_transfer(cell: ObjectState | None) -> str:
     """Return why an object cannot get another owner, or "". Two accounts never share a VM."""
     own = None if cell is None else cell.fields.get("")
-    is_bound = own is not None and (own.get("is_app_vm") or own.get("runs_in"))
-    return "an app's services share this vm; separate them first with formation app regroup --separate" if is_bound else ""
+    return "an app's services share this vm; transfer them one by one" if own is not None and own.get("is_app_vm") else ""
 
 
 @dataclass(eq=False)
@@ -86,6 +84,10 @@ class Membership:
             assert cell is not None
             yield container_id, cell
 
+    def service_ids(self, vm_id: str) -> list[str]:
+        """Return the ids of an app VM's containers without the stand-ins, or else its own. Roles on all of them add up."""
+        return [each for each, cell in self.containers(vm_id) if not cell.fields[""].get("stands_in_for")] or [vm_id]
+
     def follow_creation(self, vm_id: str, stamp: Stamp) -> None:
         """Add a container that `void_container` has passed to its app VM."""
         app_vm_id = app_vm_id_of(self.objects.find(VM, vm_id))
@@ -109,13 +111,17 @@ class Membership:
     def follow_deletion(self, vm_id: str, stamp: Stamp) -> None:
         """End the memberships of a container or an app VM that is about to be deleted."""
         for container_id, cell in list(self.containers(vm_id)):
-            self._remove(container_id)
-            before = read_spec(cell.fields[""])
-            write_spec(cell.fields[""], before, as_own_vm(before), stamp)
-            cell.placed = None
-            keep_status_of(cell, "")
-            self.objects.touch(VM, container_id, cell)
+            self.separate(container_id, cell, stamp)
         self._remove(vm_id)
+
+    def separate(self, container_id: str, cell: ObjectState, stamp: Stamp) -> None:
+        """Make an unplaced VM of a container."""
+        self._remove(container_id)
+        before = read_spec(cell.fields[""])
+        write_spec(cell.fields[""], before, as_own_vm(before), stamp)
+        cell.placed = None
+        keep_status_of(cell, "")
+        self.objects.touch(VM, container_id, cell)
 
     def _remove(self, container_id: str) -> None:
         app_vm_id = app_vm_id_of(self.objects.find(VM, container_id))
