@@ -1,14 +1,15 @@
 """Events of apps. All are ordered, so that two people cannot overwrite each other's release.
 
 The specs of 40 services do not fit in one operation, so a release's content is compressed JSON. The state machine stores those
-bytes without reading them. Consensus therefore depends neither on zlib nor on the fields that `VmSpec` has in some version.
+bytes. It reads only the names of volumes, and only if an older client deploys into an app VM. Consensus therefore does not
+depend on the fields that `VmSpec` has in some version.
 """
 
 from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
 
@@ -46,6 +47,24 @@ class ReleaseContent(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     origin: str = ""
     networks: tuple[str, ...] = ()
     external_volumes: tuple[str, ...] = ()
+
+
+class _VolumeUser(msgspec.Struct, frozen=True):
+    named_volumes: tuple[str, ...] = ()
+
+
+class _ServiceOutline(msgspec.Struct, frozen=True):
+    name: str
+    spec: _VolumeUser
+
+
+class _Outline(msgspec.Struct, frozen=True):
+    """What the state machine reads of an older client's content. It ignores other fields, so that all versions agree."""
+
+    services: Annotated[tuple[_ServiceOutline, ...], msgspec.Meta(max_length=SERVICE_COUNT_MAX)] = ()
+
+
+_Content = TypeVar("_Content", ReleaseContent, _Outline)
 
 
 class AppEvent(Event, frozen=True, kw_only=True):
@@ -87,6 +106,14 @@ class AppReleased(AppEvent, frozen=True, kw_only=True):
     def content(self) -> ReleaseContent:
         """The content, not yet validated. Raises `DecodeError`."""
         return unpack_content(self.packed, self.size_bytes)
+
+    @property
+    def volumes_by_service(self) -> dict[str, tuple[str, ...]]:
+        """The named volumes of each service's own VM; empty if the content is invalid."""
+        try:
+            return {each.name: each.spec.named_volumes for each in _unpack(self.packed, self.size_bytes, _Outline).services}
+        except DecodeError:
+            return {}
 
 
 class AppConcluded(AppEvent, frozen=True, kw_only=True):
@@ -150,14 +177,21 @@ def release_event(
 
 def unpack_content(packed: bytes, size_bytes: int) -> ReleaseContent:
     """Decode untrusted content, of which at most `size_bytes` are decompressed. Raises `DecodeError`."""
+    content = _unpack(packed, size_bytes, ReleaseContent)
+    try:
+        return msgspec.structs.replace(content, services=tuple(map(from_older_service, content.services)))
+    except UsageError as exc:
+        raise DecodeError(f"cannot decode the content of the release: {exc.message}") from exc
+
+
+def _unpack(packed: bytes, size_bytes: int, kind: type[_Content]) -> _Content:
     inflater = zlib.decompressobj()
     try:
         text = inflater.decompress(packed, size_bytes + 1)
         if len(text) != size_bytes or not inflater.eof or inflater.unused_data:
             raise DecodeError("the content of the release does not have the declared size")
-        content = msgspec.json.decode(text, type=ReleaseContent)
-        return msgspec.structs.replace(content, services=tuple(map(from_older_service, content.services)))
-    except (UsageError, zlib.error, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
+        return msgspec.json.decode(text, type=kind)
+    except (zlib.error, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
         raise DecodeError(f"cannot decode the content of the release: {str(exc)[:120]}") from exc
 
 

@@ -5,7 +5,7 @@ A client before version 0.4.0 describes every service as a VM. The `Layout` that
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 from msgspec import UNSET
@@ -20,6 +20,7 @@ from formation.core.spec.containers import why_needs_vm
 from formation.core.spec.definition import definition_of, with_definition
 from formation.core.spec.older_form import OPTIONS_VARIABLE, unmarked
 from formation.core.spec.records import Definition, VmSpec
+from formation.core.spec.service_backups import private_volumes
 
 
 class KeptOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -50,6 +51,15 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     app_vm: VmSpec
     containers: dict[str, KeptOptions]
+    disks: dict[str, tuple[str, ...]]
+    """By service, the volumes that it has to itself before the release or in it. The client attaches and detaches those."""
+
+    def with_disks(self, added: Mapping[str, Sequence[str]]) -> Layout:
+        """Return the layout with further `disks`."""
+        services = sorted({*self.disks, *added})
+        return replace(
+            self, disks={each: tuple(sorted({*self.disks.get(each, ()), *added.get(each, ())})) for each in services}
+        )
 
     def fitted(self, spec: VmSpec) -> VmSpec:
         """Return an older client's spec as a container if its service is one, or shares a volume. Raises `UsageError`."""
@@ -73,7 +83,13 @@ def layout_of(members: Sequence[VmSpec]) -> Layout | None:
         for name in (*Definition.__struct_fields__, "name", "app", "disk_gib", "networks", "only_on")
     }
     containers = {each.app.service: KeptOptions.of(each) for each in members if each.runs_in and each.app}
-    return Layout(app_vm=VmSpec(**fields, is_app_vm=True), containers=containers)
+    disks = {each.app.service: tuple(sorted(unshared_volumes(each, members))) for each in members if each.runs_in and each.app}
+    return Layout(app_vm=VmSpec(**fields, is_app_vm=True), containers=containers, disks=disks)
+
+
+def unshared_volumes(container: VmSpec, members: Sequence[VmSpec]) -> frozenset[str]:
+    """Return the volumes that a container mounts, and no other service."""
+    return private_volumes(container, [each for each in members if each.app != container.app])
 
 
 def container_spec(spec: VmSpec, app_vm: VmSpec, options: ContainerOptions) -> VmSpec:
@@ -109,14 +125,14 @@ def container_spec(spec: VmSpec, app_vm: VmSpec, options: ContainerOptions) -> V
     )
 
 
-def contained_definition(definition: Definition, container: VmSpec, app_vm: VmSpec) -> Definition:
-    """Return a VM's definition as a container's. It lists no disks, so the mounts of those stay. Raises `UsageError`."""
+def contained_definition(definition: Definition, container: VmSpec, app_vm: VmSpec, disks: Collection[str]) -> Definition:
+    """Return a VM's definition as a container's. It omits its `disks`, so the mounts of those stay. Raises `UsageError`."""
     if architecture_of(app_vm) not in images_of(definition):
         return definition
     guest, present = definition.guest or GuestOptions(), container.guest or GuestOptions()
     served, copied = {each.volume for each in guest.shared}, {each.volume for each in guest.copied}
-    disks = (replace(each, is_copied=each.volume in copied) for each in present.shared if each.volume not in served)
-    spec = with_definition(container, replace(definition, guest=replace(guest, shared=(*guest.shared, *disks))))
+    kept = (replace(each, is_copied=each.volume in copied) for each in present.shared if each.volume in set(disks) - served)
+    spec = with_definition(container, replace(definition, guest=replace(guest, shared=(*guest.shared, *kept))))
     return definition_of(KeptOptions.of(container).applied_to(spec, app_vm))
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 
 import msgspec
 
@@ -18,7 +17,7 @@ from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.containers import enclosing_vm_id
 from formation.core.spec.older_form import to_older_form
 from formation.net.dns.zone import Zone
-from formation.node.apps.older_steps import is_needless
+from formation.node.apps.older_steps import OlderSteps
 from formation.node.apps.separate_view import separate_view
 from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
@@ -47,6 +46,7 @@ class RecordsApi:
         self._secret_store = secret_store
         self._zone = zone
         self._submitter = submitter
+        self._older_steps = OlderSteps(local)
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -86,7 +86,7 @@ class RecordsApi:
         by_app_vm = {view.app_vm.vm_id: view for view in views}
         for vm in records:
             if view := by_app_vm.get(enclosing_vm_id(vm)):
-                yield from view.rows(vm, self._vm_views.show(vm))
+                yield from view.rows(vm, self._vm_views.show(vm), self._older_steps.asked(vm.vm_id, view))
             else:
                 yield self._vm_views.show(vm) | {"spec": msgspec.to_builtins(self._older_spec(vm))}
 
@@ -115,7 +115,7 @@ class RecordsApi:
           QuorumError: the intent was stored, but no quorum confirmed it in time.
           UnavailableError: this node cannot write and cannot reach a voter.
         """
-        is_skipped = partial(is_needless, self._local) if request.needs_older_form else None
+        is_skipped = self._older_steps.is_needless if request.needs_older_form else None
         accepted = await self._submitter.submit(request.body, is_skipped=is_skipped)
         if request.is_local:
             await self._local.household.note_use(parse_intent(request.body).account_id)

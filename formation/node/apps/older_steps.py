@@ -13,6 +13,7 @@ from formation.core.event import (
     Event,
     VmCopiesSet,
     VmDeleted,
+    VmDesired,
     VmFailoverSet,
     VmRedefined,
     VmResized,
@@ -24,41 +25,59 @@ from formation.core.event import (
 from formation.core.event.volumes import VolumeAttached, VolumeDetached
 from formation.core.failover import policy_of
 from formation.core.intent import SignedIntent
-from formation.core.spec import VmSpec, definition_of
+from formation.core.spec import Definition, Desired, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.node.apps.separate_view import SeparateView, separate_view
 from formation.node.queries.local import LocalNode
 
 
-def is_needless(local: LocalNode, signed: SignedIntent) -> bool:
-    """Whether a step of a release would change only what its client was shown. Raises `FormationError`."""
-    view, owner = local.state.view, signed.account_id
-    try:
-        event = parse_event(signed.intent.verb, signed.intent.body)
-    except DecodeError:
-        return False
-    vm = view.vm(signed.intent.object_id)
-    spec = event.spec if isinstance(event, VmSubmitted) else vm.spec if vm and vm.owner == owner else None
-    app = view.app(owner, spec.app.app) if spec and spec.app else None
-    shown = app and separate_view(local, app)
-    if spec is None or not shown or not shown.is_applying:
-        return False
-    if isinstance(event, VmSubmitted):
-        _check_released(local, shown, spec.named_volumes)
-        if is_file_server(spec) and (absent := set(spec.named_volumes).difference(shown.app_vm.spec.named_volumes)):
-            raise ConflictError(f"{shown.app_vm.spec.name} lacks volume {min(absent)}", hint="run the command again")
-        return is_file_server(spec)
-    if isinstance(event, VolumeAttached):
-        _check_released(local, shown, [event.volume.name])
-    if spec.is_app_vm:
-        return _is_needless_for_server(event, shown)
-    return bool(spec.runs_in) and _is_needless_for_container(event, spec, shown)
+class OlderSteps:
+    """Follows the releases that older clients apply through this node."""
+
+    def __init__(self, local: LocalNode) -> None:
+        self._local = local
+        self._asked: dict[str, tuple[int, Definition]] = {}
+        """For each existing VM, the last definition that a release has asked for, with that release's number."""
+
+    def asked(self, vm_id: str, shown: SeparateView) -> Definition | None:
+        """Return the definition for which a client may be waiting. Nothing else shows that it is reverting its release."""
+        number, definition = self._asked.get(vm_id, (0, None))
+        return definition if shown.is_applying and number == shown.app.releases[-1].number else None
+
+    def is_needless(self, signed: SignedIntent) -> bool:
+        """Whether a step of a release would change only what its client was shown. Raises `FormationError`."""
+        local, view, owner = self._local, self._local.state.view, signed.account_id
+        try:
+            event = parse_event(signed.intent.verb, signed.intent.body)
+        except DecodeError:
+            return False
+        vm = view.vm(signed.intent.object_id)
+        spec = event.spec if isinstance(event, VmSubmitted) else vm.spec if vm and vm.owner == owner else None
+        app = view.app(owner, spec.app.app) if spec and spec.app else None
+        shown = app and separate_view(local, app)
+        if spec is None or not shown or not shown.is_applying:
+            return False
+        if isinstance(event, VmSubmitted):
+            _check_released(local, shown, spec.named_volumes)
+            if is_file_server(spec) and (absent := set(spec.named_volumes).difference(shown.app_vm.spec.named_volumes)):
+                raise ConflictError(f"{shown.app_vm.spec.name} lacks volume {min(absent)}", hint="run the command again")
+            return is_file_server(spec)
+        if isinstance(event, VolumeAttached):
+            _check_released(local, shown, [event.volume.name])
+        if isinstance(event, VmRedefined):
+            self._asked = {vm_id: each for vm_id, each in self._asked.items() if view.vm(vm_id)}
+            self._asked[signed.intent.object_id] = shown.app.releases[-1].number, event.definition
+        if spec.is_app_vm:
+            return _is_needless_for_server(event, shown)
+        return bool(spec.runs_in) and _is_needless_for_container(event, spec, shown)
 
 
 def _is_needless_for_server(event: Event, shown: SeparateView) -> bool:
     match event:
         case VmRedefined() | VmResized() | VmDeleted():
             return True
+        case VmDesired(desired=Desired.STOPPED):
+            return not shown.app_vm.spec.is_in_maintenance
         case VolumeAttached(volume=volume):
             return volume.name in shown.app_vm.spec.named_volumes
         case VolumeDetached(name=name):
@@ -75,10 +94,6 @@ def _is_needless_for_container(event: Event, container: VmSpec, shown: SeparateV
             return volume_paths(container).get(volume.name) == volume.path
         case VolumeDetached(name=name) if wanted:
             return name in volume_paths(wanted) and name not in wanted.named_volumes
-        case VmRedefined(definition=definition) if wanted and definition == definition_of(wanted):
-            # No definition removes a mount. The next plan takes the volume for the service's own, and detaches it.
-            if left := mounted_volumes(container).intersection(shown.app_vm.spec.named_volumes) - volume_paths(wanted).keys():
-                raise ConflictError(f"{container.name} still mounts volume {min(left)}", hint="run the command again")
     return _is_overruled(event, shown)
 
 

@@ -22,7 +22,8 @@ from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, i
 from formation.core.errors import UsageError
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.spec import Definition, VmPhase, VmRecord, VmSpec, definition_of, with_definition, without_history
-from formation.core.spec.layout import contained_definition, layout_of, options_of
+from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.layout import contained_definition, layout_of, options_of, unshared_volumes
 from formation.core.spec.older_form import OPTIONS_VARIABLE, options_text, to_older_form
 from formation.node.queries.local import LocalNode
 
@@ -88,35 +89,39 @@ class SeparateView:
     def _latest_first(self) -> list[AppRelease]:
         return sorted(self.releases, key=lambda each: (was_reverted(each), -each.number))
 
-    @property
-    def server(self) -> VmSpec | None:
-        """The file server of the release in use."""
-        return next((each.spec for each in self._latest_first[0].services if is_file_server(each.spec)), None)
+    def _server(self) -> VmSpec | None:
+        """Return the file server of the release in use, or else of the one to which a failure would go back."""
+        applied = [each for each in self._latest_first if self.is_applying and each.outcome is Outcome.APPLIED]
+        specs = (each.spec for release in (self._latest_first[0], *applied[:1]) for each in release.services)
+        return next(filter(is_file_server, specs), None)
 
-    def rows(self, vm: VmRecord, shown: ShownVm) -> Iterator[ShownVm]:
-        """Yield the row of the app VM or of a container in the list of VMs, if it has one."""
+    def rows(self, vm: VmRecord, shown: ShownVm, asked: Definition | None) -> Iterator[ShownVm]:
+        """Yield the row of the app VM or of a container in the list of VMs, if it has one. See `OlderSteps.asked`."""
         if vm.spec.runs_in:
-            spec = self._as_vm(vm.spec, msgspec.convert(with_inherited(shown)["spec"], VmSpec))
+            spec = self._as_vm(vm.spec, msgspec.convert(with_inherited(shown)["spec"], VmSpec), asked)
             # The client takes a backup only of a VM that has disks.
             shown["status"]["has"] = msgspec.to_builtins((self.app_vm if spec.volumes else vm).status.has)
-            yield shown | {"spec": msgspec.to_builtins(spec)}
-        elif server := self.server:
-            yield shown | {
-                "spec": msgspec.to_builtins(_as_server(vm.spec, server)),
-                "serving": shown["phase"] == VmPhase.RUNNING,
-            }
+        elif server := self._server():
+            spec = _as_server(vm.spec, with_definition(server, asked) if asked else server)
+            shown["serving"] = shown["phase"] == VmPhase.RUNNING
+            if self.is_applying:
+                # Its stop is skipped, and the client does not wait for that of an unplaced VM.
+                shown["placement"] = None
+        else:
+            return
+        yield shown | {"spec": msgspec.to_builtins(spec)}
 
-    def _as_vm(self, container: VmSpec, inherited: VmSpec) -> VmSpec:
+    def _as_vm(self, container: VmSpec, inherited: VmSpec, asked: Definition | None) -> VmSpec:
         """Each field is that of the closest release, unless the container really differs in it."""
-        actual = definition_of(container)
-        versions = (each.spec for release in self._latest_first for each in release.services if each.spec.app == container.app)
+        actual, unshared = definition_of(container), unshared_volumes(container, [vm.spec for vm in self.members])
+        versions = [each.spec for release in self._latest_first for each in release.services if each.spec.app == container.app]
         compared = []
-        for each in versions:
+        for each in [with_definition(versions[0], asked), *versions] if asked and versions else versions:
+            disks = mounted_volumes(container) if definition_of(each) == asked else unshared.union(each.named_volumes)
             # One account's invalid release must not break the list for all.
             with suppress(UsageError):
-                compared.append(
-                    (each, _differences(actual, contained_definition(definition_of(each), container, self.app_vm.spec)))
-                )
+                expected = contained_definition(definition_of(each), container, self.app_vm.spec, disks)
+                compared.append((each, _differences(actual, expected)))
         if not compared:
             return to_older_form(container)
         closest, differences = min(compared, key=lambda pair: len(pair[1]))

@@ -98,13 +98,11 @@ class Apps:
 
     def layout_for(self, event: AppReleased, owner: str) -> Layout | None:
         """Return the layout with which a release would be stored."""
-        app, layout = (
-            self._apps.get(f"{owner}/{event.name}"),
-            None if event.sets_layout else self._find_layout(owner, event.name),
-        )
-        if layout and app and app.former_layout:
-            return replace(layout, containers=app.former_layout.containers | layout.containers)
-        return layout
+        if event.sets_layout or (layout := self._find_layout(owner, event.name)) is None:
+            return None
+        if (app := self._apps.get(f"{owner}/{event.name}")) and app.former_layout:
+            layout = replace(layout, containers=app.former_layout.containers | layout.containers)
+        return layout.with_disks(event.volumes_by_service)
 
     def _record(self, app_id: str) -> AppRecord:
         if app_id not in self._records:

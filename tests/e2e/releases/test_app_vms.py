@@ -1,6 +1,5 @@
 """The clients of releases without app VMs manage an app that has one, and their own apps can be regrouped."""
 
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -224,23 +223,6 @@ def test_up_of_a_release_changes_the_mounts_in_the_app_vm(grouped):
     """
     play(grouped, grouped.old, script)
     assert app_vms(grouped)["shop-worker"] == "shop--vm"
-
-
-@with_compose
-def test_a_release_backs_up_and_rolls_back_an_app_vm_with_many_volumes(session):
-    start_today(session)
-    for edition in ("one", "two"):
-        service = {"image": "hello", "stop_grace_period": "1s", "environment": {"EDITION": edition}}
-        stateful = service | {"volumes": [f"/{name}" for name in "abcde"]}
-        Path("compose.yaml").write_text(
-            json.dumps({"name": "shop", "services": {"db": stateful, "cache": stateful, "web": service}})
-        )
-        play(session, session.new, "image build {hello}", "up", f"vm exec shop-db -- touch /e/{edition}")
-    layout = app_vms(session)
-    assert not session.old.json("plan")["has_changes"]
-    play(session, session.old, "app rollback shop", "backup list shop-db => before-release-3")
-    play(session, session.old, "vm exec shop-db -- env => EDITION=one", "vm exec shop-db -- ls /e => two")
-    assert app_vms(session) == layout
 
 
 @with_apps

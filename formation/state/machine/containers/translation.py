@@ -6,7 +6,7 @@ No node can change a signed request, so every replica does this when it applies 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET
@@ -20,6 +20,7 @@ from formation.core.model.workload.container import SHARES_DIRECTORY
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import Definition, VmSpec, VolumeSpec, check_vm_spec, definition_of
+from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.layout import contained_definition
 from formation.core.spec.older_form import from_older_form, marked_app_vm, unmarked
 from formation.core.spec.service_backups import lone_spec, snapshot_point
@@ -72,8 +73,15 @@ class Translation:
             case VmRedefined(definition=definition) if app_vm_id := app_vm_id_of(self.objects.find(VM, object_id)):
                 container, app_vm = self.membership.spec(object_id), self.membership.spec(app_vm_id)
                 if _depends_on(container, app_vm) and not _depends_on(definition, app_vm):
-                    return replace(event, definition=contained_definition(definition, container, app_vm))
+                    disks = self._disks_of(container, account)
+                    return replace(event, definition=contained_definition(definition, container, app_vm, disks))
         return event
+
+    def _disks_of(self, container: VmSpec, owner: str) -> Collection[str]:
+        """Only a release takes a shared volume from a service."""
+        if container.app and (layout := self.apps.applying_layout(owner, container.app.app)):
+            return layout.disks.get(container.app.service, ())
+        return mounted_volumes(container)
 
     def preparations(self, sent: ValidatedOp, op: ValidatedOp) -> Iterator[ValidatedOp]:
         """Yield the operations that give an app VM the volumes and shares which an older client has asked for a container."""
