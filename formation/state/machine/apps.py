@@ -237,7 +237,7 @@ def _as_it_runs(stored: _Release) -> AppRelease:
     if not stored.layout or _has_app_vm(release):
         return release
     # No replicated rule depends on the result. Few nodes ever need the planner, which takes long to import.
-    from formation.client.apps.planning.older_releases import gathered
+    from formation.client.apps.services.older_releases import gathered
 
     try:
         check_content(ReleaseContent(services=release.services))

@@ -206,6 +206,19 @@ def test_up_of_a_release_updates_single_services_in_the_app_vm(grouped):
 
 
 @with_compose
+def test_up_of_a_release_starts_a_stand_in_first(session):
+    start_today(session)
+    for commands, edition, expected in (
+        (session.new, "one", "release 1"),
+        (session.old, "two", "starts the new version first"),
+    ):
+        Path("compose.yaml").write_text(COMPOSE.replace("volumes: [files:/files]", f"environment: [EDITION={edition}]"))
+        play(session, commands, "image build {hello}" if edition == "one" else "", f"up --wait-timeout 90s => {expected}")
+    play(session, session.old, "vm exec shop-web -- env => EDITION=two")
+    assert app_vms(session) == {"shop--vm": None, "shop-db": "shop--vm", "shop-web": "shop--vm"}
+
+
+@with_compose
 def test_up_of_a_release_changes_the_mounts_in_the_app_vm(grouped):
     worker = "  worker: {image: hello, stop_grace_period: 1s, volumes: [files:/files, /own]}\n"
     folder = Path("host").absolute()

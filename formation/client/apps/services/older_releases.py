@@ -1,4 +1,4 @@
-"""Converts between a release with an app VM, and the one that a client before version 0.4.0 would make. It does no I/O."""
+"""Converts between a release with an app VM, and the one that a client before version 0.4.0 would make."""
 
 from __future__ import annotations
 
