@@ -68,10 +68,8 @@ def check_new_member(local: LocalNode, spec: VmSpec, owner: str) -> None:
 
 def check_layout(local: LocalNode, event: AppReleased, owner: str) -> None:
     """Raise `ConflictError` if an older client's release has a VM that needs a volume of the app VM."""
-    release = event.content
-    if (layout := local.state.replica.state.apps.layout_for(event, owner)) and not any(
-        each.spec.is_app_vm for each in release.services
-    ):
+    release, layout = event.content, local.state.replica.state.apps.layout_for(event, owner)
+    if layout and not any(each.spec.is_app_vm for each in release.services):
         own_vms = {vm.spec.app for vm in without_containers(local.state.view.vms()) if vm.owner == owner}
         for service in release.services:
             spec, mounts = layout.fitted(service.spec), service.spec.guest.shared if service.spec.guest else ()

@@ -136,7 +136,11 @@ class Forwarding:
     def _is_own_matter(self, op: ValidatedOp, outer: Event | None) -> bool:
         """Whether a request takes nothing from the other services."""
         if isinstance(outer, VmRecoveredFromPoint) and outer.only_volumes is not UNSET:
-            return self._private_volumes(op.object_id).issuperset(outer.only_volumes)
+            # In the point, a volume of the same name may be another service's.
+            service = self.vms.copies.of_service(op.object_id)
+            saved = service.in_point(outer.point.number) if service else None
+            own = self._private_volumes(op.object_id).intersection(saved.volumes if saved else ())
+            return saved is not None and saved.vm_id == op.object_id and own.issuperset(outer.only_volumes)
         return isinstance(op.event, OWN_DISK_EVENTS) or (isinstance(op.event, VmRecovered) and outer is None)
 
     def _void_for_all(self, op: ValidatedOp) -> str:
