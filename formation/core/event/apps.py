@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
@@ -32,6 +33,8 @@ from formation.core.spec import VOLUME_COUNT_MAX, VOLUME_NAME_LENGTH_MAX, check_
 PACKED_SIZE_MAX_BYTES = 48 * 1024
 # Every node keeps the content in memory. A typical service takes 2 KiB.
 CONTENT_SIZE_MAX_BYTES = 512 * 1024
+# The decoder's own limit depends on the interpreter and its stack, so replicas would disagree about deeper content.
+CONTENT_DEPTH_MAX = 32
 RELEASE_VOLUME_COUNT_MAX = SERVICE_COUNT_MAX * VOLUME_COUNT_MAX
 assert RELEASE_VOLUME_COUNT_MAX <= APP_VOLUME_COUNT_MAX
 
@@ -190,9 +193,18 @@ def _unpack(packed: bytes, size_bytes: int, kind: type[_Content]) -> _Content:
         text = inflater.decompress(packed, size_bytes + 1)
         if len(text) != size_bytes or not inflater.eof or inflater.unused_data:
             raise DecodeError("the content of the release does not have the declared size")
+        if _depth_of(text) > CONTENT_DEPTH_MAX:
+            raise DecodeError("the content of the release is nested too deeply")
         return msgspec.json.decode(text, type=kind)
-    except (zlib.error, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
+    except (zlib.error, msgspec.DecodeError, UnicodeDecodeError) as exc:
         raise DecodeError(f"cannot decode the content of the release: {str(exc)[:120]}") from exc
+
+
+def _depth_of(text: bytes) -> int:
+    """Return how deeply JSON's arrays and objects are nested."""
+    without_escapes = text.replace(rb"\\", b"").replace(rb"\"", b"")
+    without_strings = b"".join(without_escapes.split(b'"')[::2])
+    return max(accumulate(1 if byte in b"[{" else -1 for byte in without_strings if byte in b"[]{}"), default=0)
 
 
 def check_content(content: ReleaseContent) -> None:

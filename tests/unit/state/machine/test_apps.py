@@ -13,6 +13,7 @@ from formation.core.app import RELEASE_COUNT_MAX, SERVICE_COUNT_MAX, Outcome, Ro
 from formation.core.codec import encode
 from formation.core.errors import DecodeError, UsageError
 from formation.core.event.apps import (
+    CONTENT_DEPTH_MAX,
     CONTENT_SIZE_MAX_BYTES,
     PACKED_SIZE_MAX_BYTES,
     RELEASE_VOLUME_COUNT_MAX,
@@ -201,3 +202,11 @@ def test_damaged_content_raises_only_decode_errors(noise, at, is_inside):
 def test_content_is_not_decompressed_beyond_its_declared_size():
     with pytest.raises(DecodeError, match="declared size"):
         unpack_content(zlib.compress(b"{}" + b" " * 1_000_000), 2)
+
+
+@given(st.text('[]{}"\\x'), st.sampled_from([1, CONTENT_DEPTH_MAX - 1, CONTENT_DEPTH_MAX, 500, 100_000]))
+def test_the_state_machine_reads_content_only_up_to_a_fixed_depth(origin, depth):
+    services = [{"name": "db", "spec": {"named_volumes": ["data"]}}]
+    text = msgspec.json.encode({"origin": origin, "unknown": msgspec.Raw(b"[" * depth + b"]" * depth), "services": services})
+    event = AppReleased(name="shop", after=0, packed=zlib.compress(text), size_bytes=len(text))
+    assert event.volumes_by_service == ({"db": ("data",)} if depth < CONTENT_DEPTH_MAX else {})
