@@ -31,6 +31,8 @@ services:
     <<: *service
     environment: {NAME: %s}
     ports: ["80"]
+    post_start: [{command: [sh, -c, "echo after $$NAME >>/data/hooks"]}]
+    pre_stop: [{command: [sh, -c, "echo before $$NAME >>/data/hooks"]}]
     depends_on: {db: {condition: service_healthy}}
 volumes: {data: {}}
 """
@@ -80,6 +82,7 @@ def test_services_change_alone_and_return_after_a_power_cut(shop: Shop) -> None:
     wait_for(lambda: cli("vm", "exec", "shop-web", "--", "sync", status=None).returncode == 0, what="web is adopted")
     assert shop.starts() == ["db", "web", "web2"]
     assert cli("vm", "logs", "shop-db").stdout.count("started") == 1
+    assert cli("vm", "exec", "shop-db", "--", "cat", "/data/hooks").stdout == "after web\nbefore web\nafter web2\n"
 
     network.kill(network.nodes[0])
     os.kill(process, signal.SIGKILL)

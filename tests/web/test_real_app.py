@@ -93,12 +93,13 @@ def test_the_first_screen_follows_an_app(tmp_path: Path, monkeypatch: pytest.Mon
         time.sleep(HISTORY_S)
         see(window, ".headline", "No problems found")
         see(window, ".graphs b", "MiB")
+        see(window, ".services .container", "MiB")
         check_layout(window, "healthy")
         window.resize(1100, 670)
         save_screenshot(window, os.environ.get("FORMATION_SCREENSHOTS", ""), "readme")
         monkeypatch.setenv("FORMATION_CONFIG", formation.network.env["FORMATION_CONFIG"])
         with terminal("top") as seen:
-            for text in ("2 of 2 apps running", url, "ago, at usb"):
+            for text in ("2 of 2 apps running", url, "ago, at usb", "in total"):
                 seen.see(text)
 
         formation("vm", "exec", "media-web", "--", "touch", "/broken")
