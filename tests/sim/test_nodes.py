@@ -32,6 +32,7 @@ REGRESSIONS = {
     "a member that advertises an old version needs to hear of a full disk": 5710973,
     "a starved node times health checks out": 15800056,
     "a job is due while a full disk has paused its app VM": 15800347,
+    "a link flaps after each side has reported the loss of the other": 15800793,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -49,6 +49,8 @@ class Reporter:
     name: str
     nodes: Collection[str]
     reachable: Collection[str]
+    briefly_away: Collection[str] = ()
+    """Nodes that were reachable within a problem's quiet period. They may still see their problems, so no other ends those."""
 
     @property
     def is_leader(self) -> bool:
@@ -86,7 +88,7 @@ class Reporter:
         """End the notices whose problems are not `recent`, and drop those whose end every destination knows."""
         result, keys = dict(notices), set(map(self.key_of, recent))
         for key, notice in notices.items():
-            if not self.handles(notice):
+            if not self.handles(notice) or notice.node_id in self.briefly_away:
                 continue
             can_judge = notice.is_shared or notice.node_id == self.node_id or notice.node_id not in self.nodes
             if notice.has_ended and set(destinations) <= set(notice.delivered):

@@ -17,7 +17,7 @@ from formation.core.codec import decode, encode, sha256
 from formation.core.errors import ConflictError, DecodeError, NotFoundError, UsageError
 from formation.core.ids import NodeId
 from formation.node.owner.notices import Notice, Reporter, compose
-from formation.node.owner.problem import Problem, Problems
+from formation.node.owner.problem import QUIET_S_MIN, Problem, Problems
 from formation.node.owner.sender import Call, send
 from formation.node.owner.settings import OwnerSettings
 from formation.supervision import supervise
@@ -78,6 +78,8 @@ class Notifier:
         self._owners, self._problems, self._is_live = owners, problems, is_live
         self._deliveries: dict[tuple[str, str], _Delivery] = {}
         self._requests = trio.Lock()
+        self._reached_s: dict[NodeId, float] = {}
+        """When each of the owners' nodes was last reachable, if that was recently."""
 
     def destinations(self, account: str) -> dict[str, Destination]:
         """Return an owner's destinations by name."""
@@ -230,8 +232,11 @@ class Notifier:
 
     def _reporter(self, account: str) -> Reporter:
         nodes = self._owners.nodes(account)
-        reachable = list(filter(self._is_live, nodes))
-        return Reporter(node_id=self._node_id, name=self._name, nodes=nodes, reachable=reachable)
+        reachable, now_s = list(filter(self._is_live, nodes)), trio.current_time()
+        recent = {node_id: at_s for node_id, at_s in self._reached_s.items() if now_s - at_s < QUIET_S_MIN}
+        self._reached_s = recent | dict.fromkeys(reachable, now_s)
+        away = recent.keys() - reachable
+        return Reporter(node_id=self._node_id, name=self._name, nodes=nodes, reachable=reachable, briefly_away=away)
 
     def _read(self, account: str, kind: str, type_: type[T]) -> dict[str, T]:
         found = {}
