@@ -93,6 +93,10 @@ def test_a_guest_sees_its_ceiling_and_a_limit_is_exact(app):
     assert "as needed" in app.formation("vm", "show", "shop-hog").stdout
 
 
+def test_the_runtime_takes_no_huge_page(app):
+    assert app.run("other", "grep AnonHugePages /proc/meminfo").split()[1:] == ["0", "kB"]
+
+
 def test_clones_of_one_template_start_with_different_randomness(app):
     assert len({app.run(name, "cat /dev/shm/first").strip() for name in ("hog", "other")} - {""}) == 2
     assert len(list(app.formation.network.nodes[0].folder.glob("vms/templates/*/base"))) == 2

@@ -1,11 +1,22 @@
 /* The agent's subcommands. One static program holds them all, because an image may contain nothing else. */
+#define _GNU_SOURCE
 #include <string.h>
+#include <sys/mman.h>
+#include <unistd.h>
 
 #include "agent.h"
 #include "container/container.h"
 #include "net/router.h"
 
+/* The static buffers are large and mostly unused, so a variable between them would cost each process a page of 2 MiB. */
+static void avoid_huge_pages(void) {
+    extern char edata[], end[];
+    uintptr_t start = (uintptr_t)edata / getpagesize() * getpagesize();
+    madvise((void *)start, (uintptr_t)end - start, MADV_NOHUGEPAGE);
+}
+
 int main(int count, char **arguments) {
+    avoid_huge_pages();
     if (count < 2) return 2;
     const char *command = arguments[1];
     home = RUNTIME "/formation";
