@@ -15,7 +15,8 @@ pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.ma
 PATIENCE_S = 300
 # Like a database image, it imports only into an empty directory. In each boot, its first two starts fail.
 SERVICE = """
-echo >>/dev/shm/starts; [ $$(wc -l </dev/shm/starts) -ge 3 ] || exit 1
+starts=/starts-$$(cat /proc/sys/kernel/random/boot_id)
+echo >>$$starts; [ $$(wc -l <$$starts) -ge 3 ] || exit 1
 httpd -h /data
 if mkdir /data/db; then
     until [ -e /dev/shm/finish ]; do sleep 1; done
