@@ -94,7 +94,8 @@ async def test_a_stage_is_built_with_its_settings(context: Path, tmp_path: Path,
 
 
 def test_a_failed_step_is_quoted(context: Path) -> None:
-    build = Build(context=context, dockerfile_inline="FROM test-shell:1\nRUN echo no $((6 * 7)) && exit 3\n")
+    # On a loaded machine, buildah can lose what a step prints just before it fails.
+    build = Build(context=context, dockerfile_inline="FROM test-shell:1\nRUN echo no $((6 * 7)) && sleep 1 && exit 3\n")
     with pytest.raises(FormationError, match=r"(?s)^buildah .* failed to build the image.*\nno 42\n"), built_layout(build):
         pass
 
