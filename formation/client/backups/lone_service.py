@@ -11,8 +11,8 @@ from formation.api.backups import ShownBackups, ShownPoint
 from formation.backup.attachment import Attachment, StoredContainer
 from formation.client.backups.new_vm import NewVm
 from formation.core.errors import NotFoundError
-from formation.core.model.workload.container import ContainerOptions
 from formation.core.spec import VmSpec
+from formation.core.spec.layout import options_of
 from formation.core.spec.service_backups import lone_spec
 
 
@@ -40,6 +40,6 @@ def plan_lone_service(container: StoredContainer, attachment: Attachment, plan: 
 def _differences(container: StoredContainer) -> Iterator[str]:
     if not container.vm_id:
         yield "its container was already deleted, so it gets its volumes, but not its changes to the image's files"
-    options = (container.spec.guest and container.spec.guest.container) or ContainerOptions()
+    options = options_of(container.spec)
     for other in sorted({options.network_of, options.pid_of, options.ipc_of} - {""}):
         yield f"it no longer shares a namespace with {other}"

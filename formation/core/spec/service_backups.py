@@ -78,18 +78,20 @@ def _written_volumes(spec: VmSpec) -> set[str]:
     return {mount.volume for mount in guest.shared if replace(guest, shared=(mount,)).writes_to_shared}
 
 
-def memory_snapshot_name(container_id: str, wish: SnapshotWish) -> str:
+def memory_snapshot_name(container_id: str, request: SnapshotWish) -> str:
     """Return the name of the snapshot that an app VM takes for one of a container's."""
-    return f"{container_id}-{wish.revision}"
+    return f"{container_id}-{request.revision}"
 
 
 def saved_snapshots(container: VmRecord, app_vm: VmRecord) -> Iterator[Snapshot]:
     """Yield a container's snapshots as the status of a VM has them."""
     whole = {each.name: each for each in app_vm.status.snapshots}
-    for wish in sorted(container.spec.snapshots, key=lambda each: each.name):
-        if wish.saved:
-            point = Snapshot(name=wish.name, taken_ms=wish.saved.taken_ms, size_bytes=wish.saved.size_bytes, has_memory=False)
-            yield replace(whole.get(memory_snapshot_name(container.vm_id, wish), point), name=wish.name)
+    for request in sorted(container.spec.snapshots, key=lambda each: each.name):
+        if request.saved:
+            point = Snapshot(
+                name=request.name, taken_ms=request.saved.taken_ms, size_bytes=request.saved.size_bytes, has_memory=False
+            )
+            yield replace(whole.get(memory_snapshot_name(container.vm_id, request), point), name=request.name)
 
 
 def snapshot_point(container: VmSpec, name: str) -> PointRef:

@@ -35,11 +35,11 @@ def memory_restore(name: str, vm_id: str, cell: ObjectState, containers: Mapping
     """Return the event with which the app VM in `cell` resumes a container's snapshot; None if only its point is of use."""
     app_vm, container = read_spec(cell.fields[""]), containers[vm_id]
     status = cell.fields.get(cell.placed[0]) if cell.placed else None
-    wish = next((each for each in container.snapshots if each.name == name), None)
-    if status is None or wish is None or wish.revision < container.root_revision or not _is_whole_app(app_vm, containers):
+    request = next((each for each in container.snapshots if each.name == name), None)
+    if status is None or request is None or request.revision < container.root_revision or not _is_whole_app(app_vm, containers):
         return None
     present = {each.name for each in msgspec.convert(status.get("snapshots") or (), tuple[Snapshot, ...])}
-    if (whole := memory_snapshot_name(vm_id, wish)) not in present.intersection(each.name for each in app_vm.snapshots):
+    if (whole := memory_snapshot_name(vm_id, request)) not in present.intersection(each.name for each in app_vm.snapshots):
         return None
     generation = started_again(replace(app_vm, desired=Desired.RUNNING)).generation
     return VmDesired(desired=Desired.RUNNING, generation=generation, boot_generation=generation, restore=whole)
