@@ -244,7 +244,7 @@ def show_history(cli: Cli, app: App = None) -> None:
 
     The last ten are kept. formation app rollback applies an earlier one again.
     """
-    from formation.client.apps.heartbeat import resume_command
+    from formation.client.apps.engine.heartbeat import resume_command
     from formation.client.apps.status import app_history, find_app
 
     record = find_app(cli.client, own_id(cli), find_app_name(app))

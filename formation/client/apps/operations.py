@@ -12,7 +12,8 @@ from formation.client.apps.data.history import as_deployed
 from formation.client.apps.data.orphans import orphan_questions
 from formation.client.apps.data.renaming import find_renaming, release_origin
 from formation.client.apps.data.request import Request, wanted_by
-from formation.client.apps.deployer import SupersededError
+from formation.client.apps.engine.deployer import SupersededError
+from formation.client.apps.engine.rollout import Rollout
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders, replaceable_folders
 from formation.client.apps.planning import targets
@@ -22,7 +23,6 @@ from formation.client.apps.planning.steps import Plan
 from formation.client.apps.progress import OnProgress, Reporter
 from formation.client.apps.proposal import AppPlan
 from formation.client.apps.records import list_apps
-from formation.client.apps.rollout import Rollout
 from formation.client.apps.session import Session
 from formation.client.apps.sources import Sources
 from formation.client.images.session import ImageSession

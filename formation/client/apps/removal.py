@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from formation.client.apps.data.history import path_volumes
-from formation.client.apps.deployer import Deployer
+from formation.client.apps.engine.deployer import Deployer
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_removal
 from formation.client.apps.planning.targets import deletable_volumes

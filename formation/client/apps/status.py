@@ -11,7 +11,7 @@ import msgspec
 from formation.api.records import CopySummaryJson, VmUseJson
 from formation.api.vms import LIST_VMS, FullDisk, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
-from formation.client.apps.heartbeat import resume_command
+from formation.client.apps.engine.heartbeat import resume_command
 from formation.client.apps.records import get_app, list_apps
 from formation.client.vms.condition import (
     STARTING_PHASES,

@@ -10,7 +10,7 @@ import trio
 
 from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
 from formation.backup.folders.choice import include_command, mounted_folders
-from formation.client.apps.heartbeat import resume_command_from
+from formation.client.apps.engine.heartbeat import resume_command_from
 from formation.client.apps.status import members_of, summarise
 from formation.client.apps.urls import NodeUrls
 from formation.core.app import AppRecord, release_in_use

@@ -18,13 +18,13 @@ from formation.client.apps.backups.folders import place_folders, plan_folder_res
 from formation.client.apps.backups.partial import container_stops, kept_app_vms
 from formation.client.apps.backups.plan import TARGET_FAILURES, RestorePlan
 from formation.client.apps.backups.platform import converted, is_pulled, with_dependents
-from formation.client.apps.deployer import Deployer, SupersededError
+from formation.client.apps.engine.deployer import Deployer, SupersededError
+from formation.client.apps.engine.rollout import Rollout
 from formation.client.apps.planning.containers import detach_volumes
 from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Plan
 from formation.client.apps.progress import Reporter
 from formation.client.apps.removal import mark_removed
-from formation.client.apps.rollout import Rollout
 from formation.client.apps.session import Session
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import get_set

@@ -6,7 +6,7 @@ import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 
-from formation.client.apps.deployer import Deployer
+from formation.client.apps.engine.deployer import Deployer
 from formation.client.apps.planning.lifecycle import plan_start, plan_stop, selected
 from formation.client.apps.planning.observed import ObservedVm, service_of
 from formation.client.apps.progress import Reporter

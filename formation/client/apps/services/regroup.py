@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from formation.client.apps.copied import add_layer, prepare_copied
 from formation.client.apps.data.history import has_run
 from formation.client.apps.data.sharing import sharing_questions
-from formation.client.apps.heartbeat import left_stopped
+from formation.client.apps.engine.heartbeat import left_stopped
 from formation.client.apps.operations import loss_questions
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.lifecycle import dependencies_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from formation.client.apps.deployer import Deployer
+from formation.client.apps.engine.deployer import Deployer
 from formation.client.apps.planning.lifecycle import plan_service_removal
 from formation.client.apps.planning.observed import service_of
 from formation.client.apps.progress import Reporter

@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 
-from formation.client.apps.deployer import Deployer, SupersededError
-from formation.client.apps.heartbeat import Heartbeat
+from formation.client.apps.engine.deployer import Deployer, SupersededError
+from formation.client.apps.engine.heartbeat import Heartbeat
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.observed import Observed, service_of
 from formation.client.apps.planning.service_planner import lost_with
