@@ -37,6 +37,8 @@ class WantedVolume(msgspec.Struct, frozen=True, kw_only=True):
     """With these keys, a damaged volume is repaired."""
     data_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 56)] | None = None
     """The part of `size_bytes` that is this volume's."""
+    stored_as: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9-]{0,63}\Z")] = ""
+    """The volume of a clone that the retained disk is for. Empty: it is for `name`."""
 
 
 class FetchBackup(ReadTarget, frozen=True, kw_only=True):

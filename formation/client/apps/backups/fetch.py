@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from base64 import b64decode
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
 
 from formation.api.restores import FETCH_APP_BACKUP, DamagedFile, FetchBackupLine
 from formation.backup.target.record import SavedVolume
@@ -18,6 +19,7 @@ from formation.client.backups.files import sealed_to
 from formation.client.backups.jobs import await_line
 from formation.client.backups.targets import Targets
 from formation.core.codec import decode
+from formation.core.errors import NotFoundError
 from formation.core.event.copies import BackupImported, PointNamed, Receipt, import_set_id
 from formation.core.event.volumes import RestoredVolume
 from formation.core.model.copies import PointRef
@@ -26,9 +28,16 @@ from formation.core.units import format_size
 
 
 class Fetch:
-    """One request for the backup of a plan."""
+    """One request for the backup of a plan.
 
-    def __init__(self, session: Session, plan: RestorePlan, report: Reporter) -> None:
+    Args:
+      stored_as: the name that each volume has in a clone. Those for the connected node then all become disks.
+    """
+
+    def __init__(
+        self, session: Session, plan: RestorePlan, report: Reporter, stored_as: Mapping[str, str] | None = None
+    ) -> None:
+        self._stored_as = stored_as or {}
         self.damaged_files: list[DamagedFile] = []
         self.damaged_images: set[str] = set()
         self._session, self._plan, self._report = session, plan, report
@@ -74,8 +83,9 @@ class Fetch:
             root=volume.root,
             size_bytes=volume.size_bytes,
             data_bytes=volume.data_bytes,
-            keyring=keyring if is_mounted and plan.homes[volume.name] == here else b"",
+            keyring=keyring if (is_mounted or self._stored_as) and plan.homes[volume.name] == here else b"",
             salvage_keyring=keyring if may_repair else b"",
+            stored_as=self._stored_as.get(volume.name, ""),
         )
 
     def _noting_damage(self, lines: Iterator[FetchBackupLine]) -> Iterator[FetchBackupLine]:
@@ -108,3 +118,17 @@ class Fetch:
         # Without its name it expires, once the volume has a newer point.
         session.submit(PointNamed(number=1, name=""), set_id)
         return PointRef(set_id, 1)
+
+
+def from_cluster(session: Session, plan: RestorePlan, kept: ExitStack | None = None) -> list[RestoredVolume]:
+    """Return the points of a backup that is within the cluster. They are not pruned until `kept` is closed."""
+    client, restored = Backups(session.api, lambda: session.signer), []
+    for volume in plan.volumes:
+        backups = client.get(volume.set_id)
+        point = next((each for each in backups["points"] if b64decode(each["root"]) == volume.root and each["holders"]), None)
+        if point is None:
+            raise NotFoundError(f"the point of volume {volume.name} was pruned meanwhile", hint="run the command again")
+        if kept is not None:
+            kept.enter_context(client.keeping(backups, point))
+        restored.append(plan.restored(volume, point=PointRef(volume.set_id, point["number"])))
+    return restored

@@ -208,7 +208,7 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
     found, key, observed, questions = plan.found, plan.key, plan.observed, list(plan.questions)
     backup, secrets = found.backup, dict[str, bytes]()
     recorded = open_services(open_services(backup.release.services, key), session.signer.key)
-    services = [_fitted(service, _restriction(service, recorded, observed), observed, here, questions) for service in recorded]
+    services = [fitted(service, _restriction(service, recorded, observed), observed, here, questions) for service in recorded]
     try:
         folders = plan_folder_restore(session, found, services, observed, mode=plan.folder_mode, salvages=plan.salvages)
     except TARGET_FAILURES as exc:
@@ -229,7 +229,7 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
         [each for each in services if each.name not in conversion.waiting], Observed(name=session.name, node_labels=live)
     )
     if found.source is not None:
-        services = [_with_secrets(service, found, key, session.owner, secrets) for service in services]
+        services = [with_secrets(service, found, key, session.owner, secrets) for service in services]
     used = {name for service in services for name in service.spec.named_volumes}
     volumes = {each.name: each for each in backup.volumes if each.name in used or each.name not in observed.volumes}
     target = target_of_release(
@@ -281,7 +281,7 @@ def _restriction(service: ServiceRelease, services: Sequence[ServiceRelease], ob
     )
 
 
-def _fitted(
+def fitted(
     service: ServiceRelease, wanted: tuple[str, ...], observed: Observed, here: str, questions: list[str]
 ) -> ServiceRelease:
     """Replace the constraints that named the machines of another cluster. `wanted` is the service's restriction."""
@@ -302,7 +302,7 @@ def _fitted(
     return replace(service, spec=replace(spec, only_on=only_on, require=require))
 
 
-def _with_secrets(service: ServiceRelease, found: Found, key: KeyPair, owner: str, secrets: dict[str, bytes]) -> ServiceRelease:
+def with_secrets(service: ServiceRelease, found: Found, key: KeyPair, owner: str, secrets: dict[str, bytes]) -> ServiceRelease:
     """Add a service's secrets to `secrets`. They name their account, which may be another one now."""
     if not service.spec.secrets:
         return service

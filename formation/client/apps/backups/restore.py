@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from base64 import b64decode
 from contextlib import ExitStack, suppress
 
 from formation.api.restores import DamagedFile
 from formation.backup.target.location import Access
 from formation.client.apps.backups.choice import remember
-from formation.client.apps.backups.fetch import Fetch
+from formation.client.apps.backups.fetch import Fetch, from_cluster
 from formation.client.apps.backups.folders import place_folders, plan_folder_restore, stage_folders
 from formation.client.apps.backups.partial import container_stops, kept_app_vms
 from formation.client.apps.backups.plan import TARGET_FAILURES, RestorePlan
@@ -29,7 +28,6 @@ from formation.client.apps.session import Session
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import get_set
 from formation.client.backup_sets.lookup import time_text
-from formation.client.backups.api import Backups
 from formation.client.images.dockerfile import build_image
 from formation.client.images.names import unique_name
 from formation.client.images.operations import pull_image
@@ -41,7 +39,6 @@ from formation.client.volumes import Volumes
 from formation.compose.mapping.grouping.app_vm import APP_VM_BUILD
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
-from formation.core.model.copies import PointRef
 
 
 class Restore:
@@ -49,7 +46,6 @@ class Restore:
 
     def __init__(self, session: Session, plan: RestorePlan, report: Reporter, timeout_s: float | None) -> None:
         self._session, self.plan, self._report, self._timeout_s = session, plan, report, timeout_s
-        self._backups = Backups(session.api, lambda: session.signer)
         self.damaged_files: list[DamagedFile] = []
 
     def run(self) -> int:
@@ -81,7 +77,7 @@ class Restore:
     def _apply(self) -> int:
         session, plan = self._session, self.plan
         with ExitStack() as kept:
-            restored = self._fetch() if plan.found.source is not None else self._from_cluster(kept)
+            restored = self._fetch() if plan.found.source is not None else from_cluster(session, plan, kept)
             # Before the app stops, this proves that the nodes accept them. They expire if they are not used soon.
             self._send_keys(restored)
             self._delete_vms()
@@ -201,19 +197,6 @@ class Restore:
             conversion=dataclasses.replace(plan.conversion, waiting=waiting),
             target=dataclasses.replace(plan.target, untouched=plan.target.untouched | waiting),
         )
-
-    def _from_cluster(self, kept: ExitStack) -> list[RestoredVolume]:
-        restored = []
-        for volume in self.plan.volumes:
-            backups = self._backups.get(volume.set_id)
-            point = next(
-                (each for each in backups["points"] if b64decode(each["root"]) == volume.root and each["holders"]), None
-            )
-            if point is None:
-                raise NotFoundError(f"the point of volume {volume.name} was pruned meanwhile", hint="run the command again")
-            kept.enter_context(self._backups.keeping(backups, point))
-            restored.append(self.plan.restored(volume, point=PointRef(volume.set_id, point["number"])))
-        return restored
 
     def _send_keys(self, restored: list[RestoredVolume]) -> None:
         session, plan = self._session, self.plan

@@ -97,7 +97,7 @@ class Download:
                     await self.imports.add_image(digest, scratch / "image")
 
     async def _stage_disk(self, connection: Connection, reader: PackReader, volume: WantedVolume) -> None:
-        disks, is_written = self.disk_sets, False
+        disks, name, is_written = self.disk_sets, volume.stored_as or volume.name, False
 
         async def write(path: Path) -> None:
             nonlocal is_written
@@ -106,9 +106,9 @@ class Download:
 
         # A salvaged disk must never pass for a whole one, and only writing it again tells what it has lost.
         identity = volume.root + b"salvaged" if volume.salvage_keyring else volume.root
-        disk_id, used_bytes = await disks.stage_volume(self.owner, volume.name, identity, write)
+        disk_id, used_bytes = await disks.stage_volume(self.owner, name, identity, write)
         if volume.salvage_keyring and not is_written:
-            await write(disks.retention.folders.path(disk_id) / disk_file(volume.name))
+            await write(disks.retention.folders.path(disk_id) / disk_file(name))
         await self.send({"disk": {"disk_id": disk_id, "used_mib": -(-used_bytes // MIB)}})
 
     async def _write_disk(self, connection: Connection, reader: PackReader, volume: WantedVolume, path: Path) -> None:
