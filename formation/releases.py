@@ -53,6 +53,7 @@ class Capability(Enum):
     LASTING_RECOVERY = "0.4.0", "A volume keeps the point chosen for its VM, if it leaves before that VM is placed."
     MOVE_PREFLIGHT = "0.4.0", "A node says whether it can take a running guest, and reserves capacity for a move."
     SALVAGE = "0.4.0", "A node restores what is intact of a damaged backup."
+    SEALING = "0.4.0", "A node blocks the connections of sealed clones and of services in internal networks."
     TARGET_BROWSING = "0.4.0", "A node serves single objects of its targets."
     VOLUME_HISTORY = "0.4.0", "A volume's points keep their retention after it has left its VM."
 

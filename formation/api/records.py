@@ -126,6 +126,7 @@ class GuestOptionsJson(TypedDict):
     bound: NotRequired[list[BoundMountJson]]
     ulimits: NotRequired[list[tuple[str, int, int]]]
     container: NotRequired[ContainerOptionsJson]
+    is_offline: NotRequired[bool]
 
 
 class JobSpecJson(TypedDict):
@@ -280,6 +281,8 @@ class VmSpecJson(TypedDict):
     root_of: NotRequired[str]
     returning: NotRequired[dict[str, tuple[str, int]]]
     restore_failure: NotRequired[str]
+    clone_of: NotRequired[str]
+    is_sealed: NotRequired[bool]
 
 
 class RouteJson(TypedDict):

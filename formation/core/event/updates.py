@@ -30,7 +30,7 @@ class VmRedefined(VmChange, frozen=True, kw_only=True):
     @property
     def container_fields(self) -> tuple[object, ...]:
         """See `Event`."""
-        return (self.definition.guest.container,) if self.definition.guest else ()
+        return self.definition.guest.container_fields if self.definition.guest else ()
 
     @property
     def later_fields(self) -> tuple[object, ...]:

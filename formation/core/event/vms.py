@@ -121,6 +121,8 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
     runs_in: Name | msgspec.UnsetType = msgspec.UNSET
     runs_in_id: Name | msgspec.UnsetType = msgspec.UNSET
     root_of: Name | msgspec.UnsetType = msgspec.UNSET
+    clone_of: Name | msgspec.UnsetType = msgspec.UNSET
+    is_sealed: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def container_fields(self) -> tuple[object, ...]:
@@ -130,7 +132,9 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
             self.runs_in,
             self.runs_in_id,
             self.root_of,
-            self.guest.container if self.guest else msgspec.UNSET,
+            self.clone_of,
+            self.is_sealed,
+            *(self.guest.container_fields if self.guest else ()),
         )
 
     @property

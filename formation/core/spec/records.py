@@ -374,6 +374,10 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """A container's root, or an app VM's unnamed volumes, with the points from which the node has yet to restore them."""
     restore_failure: str | UnsetType = UNSET
     """Why the state machine could not begin a container's `restore`. That start then fails."""
+    clone_of: str | UnsetType = UNSET
+    """The app of which this VM's app is a clone. The VM gets only the memory and disk space that no other VM needs."""
+    is_sealed: bool | UnsetType = UNSET
+    """Whether its node keeps it from affecting anything outside its app; see `core.spec.sealing`. No update changes this."""
 
     @property
     def is_in_maintenance(self) -> bool:

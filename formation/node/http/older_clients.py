@@ -9,6 +9,7 @@ from formation.releases import Capability
 
 VERSION_HEADER = "Formation-Version"
 _GROWTH_FIELDS = ("is_growing", "is_root_growing")
+_SPEC_FIELDS_OF_0_4 = ("is_app_vm", "runs_in", "runs_in_id", "root_of", "returning", "restore_failure", "clone_of", "is_sealed")
 # Each field that version 0.3.0 has added, with an older one that identifies its record among the keys that users choose.
 _LATER_FIELDS = {
     "sizing": "memory_mib",
@@ -49,7 +50,9 @@ def _is_after_0_3(record: Mapping[str, Any], name: str) -> bool:
         return isinstance(record.get("revision"), int)
     if name == "container":
         return "service_restart" in record and isinstance(record[name], Mapping)
-    return name in ("is_app_vm", "runs_in", "runs_in_id", "root_of", "returning", "restore_failure") and _is_spec(record)
+    if name == "is_offline":
+        return "service_restart" in record and isinstance(record[name], bool)
+    return name in _SPEC_FIELDS_OF_0_4 and _is_spec(record)
 
 
 def _is_after_0_2(record: Mapping[str, Any], name: str) -> bool:

@@ -121,6 +121,8 @@ class GuestOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """(name, soft limit, hard limit) for the service and for commands; -1: unlimited."""
     container: ContainerOptions | msgspec.UnsetType = msgspec.UNSET
     """Set if and only if the service runs in an app VM."""
+    is_offline: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the service can connect only to the members of its networks, as in Docker's internal networks."""
 
     @property
     def writes_to_shared(self) -> bool:
@@ -136,6 +138,11 @@ class GuestOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     def later_fields(self) -> tuple[object, ...]:
         """The values of the fields that version 0.3.0 has added."""
         return (self.bound, self.ulimits)
+
+    @property
+    def container_fields(self) -> tuple[object, ...]:
+        """The same for the fields that came with app VMs."""
+        return (self.container, self.is_offline)
 
 
 def check_guest_options(options: GuestOptions) -> None:

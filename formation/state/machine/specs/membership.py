@@ -46,6 +46,8 @@ def void_container(spec: VmSpec, owner: str, app_vm: ObjectState | None) -> str:
         return f"{outer.name} is not the app VM {spec.runs_in}"
     if architecture_of(outer) != architecture_of(spec):
         return f"{outer.name} is {architecture_of(outer)}, and the image of {spec.name} is for {architecture_of(spec)}"
+    if bool(outer.is_sealed) != bool(spec.is_sealed):
+        return f"only one of {outer.name} and its container {spec.name} is sealed"
     if len(container_ids_of(app_vm)) >= CONTAINER_COUNT_MAX:
         return f"{outer.name} already has the maximum of {CONTAINER_COUNT_MAX} containers"
     return ""

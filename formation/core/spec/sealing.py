@@ -1,0 +1,41 @@
+"""The marks of a clone's VMs. Pure, and part of the replicated rules.
+
+Whatever else a sealed VM's spec says, its node enforces these rules:
+
+1. It is *offline*: it connects to nothing outside the mesh, and resolves no public name. It answers on its published ports.
+2. On the mesh, it communicates only with the sealed VMs of its own app.
+3. Its shared directories are read-only on the host. The guest keeps its changes to them until its next boot.
+4. Its schedule does not fire.
+"""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from formation.core.spec.records import PortMap, VmSpec
+
+
+def as_clone(spec: VmSpec, *, of: str, is_sealed: bool = True) -> VmSpec:
+    """Mark a spec as part of a clone of the app `of`, and let its node choose its host ports."""
+    return replace(
+        spec,
+        clone_of=of,
+        is_sealed=is_sealed or UNSET,
+        publish=_on_free_ports(spec.publish),
+        local_ports=_on_free_ports(spec.local_ports),
+    )
+
+
+def is_sealed_clone(spec: VmSpec) -> bool:
+    """Whether a VM can neither affect anything outside its app, nor take another VM's resources or ports."""
+    return bool(spec.clone_of and spec.is_sealed) and not any(port.host_port for port in spec.host_ports)
+
+
+def is_offline(spec: VmSpec) -> bool:
+    """Whether a VM or container may connect only over the mesh."""
+    return bool(spec.is_sealed or (spec.guest and spec.guest.is_offline))
+
+
+def _on_free_ports(ports: tuple[PortMap, ...]) -> tuple[PortMap, ...]:
+    return tuple(dict.fromkeys(replace(port, host_port=0) for port in ports))
