@@ -56,6 +56,7 @@ class Capability(Enum):
     SEALING = "0.4.0", "A node blocks the connections of sealed clones and of services in internal networks."
     TARGET_BROWSING = "0.4.0", "A node serves single objects of its targets."
     VOLUME_HISTORY = "0.4.0", "A volume's points keep their retention after it has left its VM."
+    WORKFLOWS = "0.4.0", "Nodes carry out releases and other changes that an owner has signed once."
 
     def __init__(self, since: str, _meaning: str) -> None:
         self.since = since

@@ -29,6 +29,7 @@ from formation.core.model.copies import BackupSet, CopyPolicy, Point
 from formation.core.model.images.tag import KEY_PREFIX, LIST_KEY_PREFIX, ImageTag, read_tag
 from formation.core.model.sharing import NO_SHARING, Sharing
 from formation.core.model.volume import VolumeRecord
+from formation.core.model.workload.workflow import Workflow
 from formation.core.spec import (
     AccountRecord,
     ImageRecord,
@@ -335,6 +336,14 @@ class View:
     def check_app(self, event: AppEvent, account: str) -> None:
         """Raise `FormationError` if the rules of apps would void an account's event now."""
         self._state.apps.check(event, account)
+
+    def workflows(self) -> tuple[Workflow, ...]:
+        """Return all workflows from the final state, sorted. The same tuple is returned until one changes."""
+        return self._state.workflows.all()
+
+    def workflow(self, owner: str, name: str) -> Workflow | None:
+        """Return an account's workflow."""
+        return self._state.workflows.get(owner, name)
 
     def account_keys(self, account: str) -> tuple[bytes, ...]:
         """Return an account's signing key, followed by its recovery key if it has one."""

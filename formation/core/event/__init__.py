@@ -131,6 +131,7 @@ from formation.core.event.vms import (
 )
 from formation.core.event.volumes import VOLUME_EVENT_TYPES
 from formation.core.event.voters import LevelRaised, NodeLeft, VoterApproved
+from formation.core.event.workflows import WORKFLOW_EVENT_TYPES
 
 # Larger data belongs in a blob.
 BODY_SIZE_MAX_BYTES = 64 * 1024
@@ -237,6 +238,7 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     VmSlept,
     *JOB_EVENT_TYPES,
     *VOLUME_EVENT_TYPES,
+    *WORKFLOW_EVENT_TYPES,
 )
 for _cls in EVENT_TYPES:
     _cls.record_key = _cls.record.value

@@ -113,8 +113,12 @@ def _signed_permit(local: LocalNode, raw: bytes) -> SignedIntent:
 
 
 def _check_key_in_force(local: LocalNode, permit: SignedIntent) -> None:
-    """Anyone can sign a permit that names any account."""
-    if permit.intent.key != local.state.replica.state.accounts.key_in_force(permit.account_id):
+    """Anyone can sign a permit that names any account. The key of a workflow's turn counts inside its scope."""
+    state, intent = local.state.replica.state, permit.intent
+    if (workflow := state.workflows.of_key(permit.account_id, intent.key)) is not None:
+        if void := state.authority.void_permit(workflow, intent.verb, intent.object_id):
+            raise DeniedError(void, hint="sign the permit with the account's key")
+    elif intent.key != state.accounts.key_in_force(permit.account_id):
         raise DeniedError(
             "the permit is not signed with the account's current key", hint="formation account show prints the current key"
         )

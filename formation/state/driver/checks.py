@@ -18,6 +18,7 @@ from formation.core.errors import (
 )
 from formation.core.event import Event, Topic, ValuePut, VmDeleted, VmDesired, VmRequested, event_fields, parse_event
 from formation.core.event.copies import BackupEvent
+from formation.core.event.workflows import WorkflowEvent
 from formation.core.ids import NodeId
 from formation.core.intent import SignedIntent, check_intent, is_timely, parse_intent
 from formation.core.spec import VmSpec, check_vm_spec
@@ -26,9 +27,10 @@ from formation.state.change_feed import Level
 from formation.state.driver.clocks import CLOCK_HINT
 from formation.state.log.op import PlainOp, delegated_op, event_op, intent_op
 from formation.state.log.validate import account_of, check_event, object_id_of, validate_intent
-from formation.state.machine.accounts import Actor
+from formation.state.machine.accounts import NOT_CURRENT_KEY, Actor
 from formation.state.machine.apply import NO_SUCH_OBJECT
 from formation.state.machine.objects import ObjectState
+from formation.state.machine.workflows.authority import OUT_OF_SCOPE
 from formation.state.replica.pending_writes import WriteRequest
 from formation.state.replica.replica import Replica
 
@@ -73,6 +75,8 @@ class WriteChecks:
 
     def _check_target(self, replica: Replica, signed: SignedIntent, event: Event, object_id: str) -> None:
         state, account = replica.state, signed.account_id
+        actor = Actor(node_id=self._node_id, account_id=account, key=signed.intent.key)
+        void = state.authorise(actor, event, object_id)
         if isinstance(event, VmRequested):
             check_vm_spec(msgspec.convert(event_fields(event), VmSpec))
             same = [vm for vm in replica.view.vms(Level.OBSERVED) if vm.owner == account and vm.spec.name == event.name]
@@ -81,7 +85,6 @@ class WriteChecks:
                     f"you already have a vm named {event.name!r}",
                     hint=f"choose another name, or run: formation vm delete {event.name}",
                 )
-        actor = Actor(node_id=self._node_id, account_id=account, key=signed.intent.key)
         # A backup set has the id of its VM, but outlives it.
         is_about_vm = object_id.startswith("vm-") and not isinstance(event, VmRequested | BackupEvent)
         if is_about_vm:
@@ -92,16 +95,19 @@ class WriteChecks:
                 return
             if owner is None or is_deleted:
                 raise NotFoundError(f"vm {object_id} not found", hint="formation vm list")
-        void = state.accounts.authorise(actor, event, object_id, state.time_ms)
         if void == NO_SUCH_OBJECT and is_about_vm and owner == account:
             # The account owns the VM, but its creation is not final yet.
             return
-        if void and is_about_vm:
+        if void.startswith(OUT_OF_SCOPE):
+            raise DeniedError(void, hint="run the command again, so that it plans with the app as it is now")
+        if void and void != NOT_CURRENT_KEY and is_about_vm:
             raise DeniedError(
                 f"vm {object_id} belongs to another account: {void}", hint="formation key list shows your accounts"
             )
         if void:
             raise DeniedError(f"{event.verb}: {void}", hint="formation account show lists the account's current key")
+        if isinstance(event, WorkflowEvent) and not state.intents.check(signed.digest, signed.intent.expires_ms, 0):
+            state.workflows.changed(event, account, actor)
 
     def check_request(self, replica: Replica, request: WriteRequest) -> tuple[Topic, PlainOp]:
         """Validate and authorise a client's write; return its topic and operation."""

@@ -68,6 +68,7 @@ _KEY_CACHE_COUNT_MAX = 8_192
 ALREADY_APPLIED = "the intent took effect already"
 """Void reason for a duplicate intent. Callers treat it as success."""
 FULL = "the cluster's storage limit for keys, delegations and roles is reached"
+NOT_CURRENT_KEY = "signed by a key that is not the account's current key"
 OTHER_OBJECTS = "the delegation does not cover this object"
 # Enum members are looked up once, not per operation.
 _ACCOUNT, _ANY, _SELF, _VOTER = Writer.ACCOUNT, Writer.ANY, Writer.SELF, Writer.VOTER
@@ -128,7 +129,7 @@ class Accounts:
     Ids are `account/ACCOUNT_ID` and `object/OBJECT_ID`. Mutating methods return a void reason, or "" on success.
     """
 
-    __slots__ = ("_accounts", "_is_voter", "_kept_bytes", "_objects", "dirty")
+    __slots__ = ("_accounts", "_is_voter", "_kept_bytes", "_objects", "dirty", "on_new_key")
 
     name = "account"
 
@@ -136,6 +137,8 @@ class Accounts:
         """`is_voter` tells whether a node is in the current committee, according to the same final state."""
         self.dirty: set[str] = set()
         """Ids changed since the caller last cleared this set."""
+        self.on_new_key: Callable[[str], None] = lambda _account_id: None
+        """Ends whatever else an account's former signing key has authorised."""
         self._is_voter = is_voter
         self._accounts: dict[str, _Account] = {}
         self._kept_bytes = 0
@@ -282,6 +285,7 @@ class Accounts:
         account = self._account(account_id)
         account.key = new_key
         account.delegations.clear()
+        self.on_new_key(account_id)
         self._settle(account_id, account)
         return ""
 
@@ -309,6 +313,7 @@ class Accounts:
         key = key or _first_key(account_id)
         if account.key != key:
             account.delegations.clear()
+            self.on_new_key(account_id)
         account.key, account.recovery_key = key, recovery_key
         self._settle(account_id, account)
 
@@ -557,7 +562,7 @@ def _void_key(account: _Account | None, account_id: str, key: bytes, event: Even
         if verb in (AccountKeyRotated.verb, AccountRecoverySet.verb):
             return ""
         return "the recovery key may only rotate the signing key or replace itself"
-    return "signed by a key that is not the account's current key"
+    return NOT_CURRENT_KEY
 
 
 @lru_cache(_KEY_CACHE_COUNT_MAX)

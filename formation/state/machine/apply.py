@@ -67,6 +67,7 @@ from formation.core.event.pins import VmPinned
 from formation.core.event.state import AccountEvent, CellEvent, ClaimEvent
 from formation.core.event.volumes import VolumeEvent
 from formation.core.event.voters import LevelRaised, NodeLeft, VoterApproved
+from formation.core.event.workflows import WorkflowEvent
 from formation.core.ids import NetworkId, public_key_of_node
 from formation.core.intent import LIFETIME_MS
 from formation.core.manifest import VOTER_COUNT_MAX
@@ -83,7 +84,7 @@ from formation.state.log.block import (
     lane_key,
 )
 from formation.state.log.op import cell_name
-from formation.state.machine.accounts import OTHER_OBJECTS, Accounts, Actor, Intents
+from formation.state.machine.accounts import NOT_CURRENT_KEY, OTHER_OBJECTS, Accounts, Actor, Intents
 from formation.state.machine.addresses import Addresses
 from formation.state.machine.apps import Apps
 from formation.state.machine.cells.directory import NetworkCells
@@ -114,6 +115,8 @@ from formation.state.machine.time_steps import GAP_MS_MAX, Steps, redated, rewin
 from formation.state.machine.vms import VmRules
 from formation.state.machine.volume_rules import VolumeRules
 from formation.state.machine.volumes import Volumes
+from formation.state.machine.workflows.authority import Authority
+from formation.state.machine.workflows.records import Workflows
 from formation.state.machine.writers import ADMITTED_COUNT_MAX, Writers
 
 NO_SUCH_OBJECT = "no such object"
@@ -206,6 +209,8 @@ class State:
         self.backups = BackupSets(self.quotas, self.volumes)
         self.membership = Membership(self.objects)
         self.apps = Apps(self.quotas, self.volumes, self.membership.layout)
+        self.workflows = Workflows(self.quotas, self.accounts, self.apps)
+        self.authority = Authority(self.objects)
         self._sections = (
             self.accounts,
             self.intents,
@@ -221,6 +226,7 @@ class State:
             self.volumes,
             self.backups,
             self.apps,
+            self.workflows,
         )
         self.copy_rules = CopyRules(
             self.backups,
@@ -270,6 +276,7 @@ class State:
             assign_address=self.addresses.assign_node,
             in_use=lambda: nodes_in_use(self.objects, self.backups.all(), self.volumes.records.values()),
         )
+        self.accounts.on_new_key = lambda account_id: self.workflows.revoke(account_id, now_ms=self.time_ms)
         self.copy_rules.on_repeat = self.volume_rules.follow_repeat
         self.backups.pins += [self.volume_rules.pinned, self.copy_rules.snapshot_numbers, self.copy_rules.returning_numbers]
         self.copy_rules.on_point, self._vms.void_volumes = self.volume_rules.follow_point, self.volume_rules.void_holder
@@ -362,10 +369,19 @@ class State:
         ):
             # The actor is cached, because consecutive operations usually share it.
             actor = self._actor = Actor(node_id=op.node_id, account_id=op.account, key=op.key, is_delegated=is_delegated)
-        void = self.accounts.authorise(actor, event, op.object_id, self.time_ms)
+        void = self.authorise(actor, event, op.object_id)
         if void == NO_SUCH_OBJECT and owner == op.account:
             return ""
         return void
+
+    def authorise(self, actor: Actor, event: Event, object_id: str) -> str:
+        """Return why the actor may not write this event, or "". Inside its scope, a turn's key counts as the account's."""
+        void = self.accounts.authorise(actor, event, object_id, self.time_ms)
+        if void != NOT_CURRENT_KEY or (workflow := self.workflows.of_key(actor.account_id, actor.key)) is None:
+            return void
+        owner = Actor(node_id=actor.node_id, account_id=workflow.owner, key=self.accounts.key_in_force(workflow.owner))
+        void = self.authority.void_reason(workflow, event, object_id)
+        return void or self.accounts.authorise(owner, event, object_id, self.time_ms)
 
     def apply_block(
         self, block_hash: bytes, ops: Sequence[ValidatedOp], *, index: int, is_time_current: bool = False
@@ -582,7 +598,10 @@ class State:
             case VolumeEvent():
                 return self.volume_rules.apply(op, event)
             case AppEvent():
-                return self.apps.apply(event, op.account, now_ms=self.time_ms, is_upgraded=self._is_upgraded)
+                return self._apply_app(op, event)
+            case WorkflowEvent():
+                actor = Actor(node_id=op.node_id, account_id=op.account, key=op.key)
+                return self.workflows.apply(event, op.object_id, actor, now_ms=self.time_ms)
             case ClaimEvent():
                 return self._vms.claim(op, event, fence)
             case AccountEvent():
@@ -607,6 +626,12 @@ class State:
             case Ipv4Configured():
                 return self.addresses.report(op, event)
         raise AssertionError(f"no handler for the ordered operation {op.verb}")
+
+    def _apply_app(self, op: ValidatedOp, event: AppEvent) -> str:
+        void = self.apps.apply(event, op.account, now_ms=self.time_ms, is_upgraded=self._is_upgraded)
+        if not void:
+            self.workflows.follow_app(event, op.account, op.key, now_ms=self.time_ms)
+        return void
 
     def _want_checkpoint(self) -> str:
         since_ms = self.time_ms - self.checkpoint_time_ms
@@ -711,6 +736,7 @@ class State:
         self.addresses.sweep()
         self.invitations.sweep(self.time_ms)
         self.approvals.sweep(self.time_ms)
+        self.workflows.sweep(self.time_ms)
         self.volume_rules.sweep()
         self.backups.sweep(self.time_ms)
         self.checkpoint_op_count, self.checkpoint_time_ms = self.op_count, self.time_ms

@@ -119,12 +119,10 @@ class Apps:
         known = event.number if isinstance(event, AppConcluded) else event.after
         if app is None and not isinstance(event, AppReleased):
             raise NotFoundError(f"there is no app named {name!r}", hint="formation app list")
-        if known != (newest := 0 if app is None else app.releases[-1].number):
-            what = f"its newest release is now {newest}" if newest else "it was removed"
-            raise ConflictError(f"another command has changed app {name}: {what}", hint=f"formation app history {name}")
+        self.check_newest(owner, name, known)
         if isinstance(event, AppReleased):
             check_volume_names(event.volumes)
-            if event.rollback_of > newest:
+            if event.rollback_of > known:
                 raise NotFoundError(f"app {name} has no release {event.rollback_of}", hint=f"formation app history {name}")
             if len(self._volumes_after(app, event, owner)) > APP_VOLUME_COUNT_MAX:
                 raise ConflictError(
@@ -134,6 +132,13 @@ class Apps:
         elif isinstance(event, AppConcluded):
             assert app is not None
             _check_outcome(name, app.releases[-1], event.outcome)
+
+    def check_newest(self, owner: str, name: str, known: int) -> None:
+        """Raise `ConflictError` unless this is the number of an app's newest release, or 0 for an app that does not exist."""
+        app = self._apps.get(f"{owner}/{name}")
+        if known != (newest := 0 if app is None else app.releases[-1].number):
+            what = f"its newest release is now {newest}" if newest else "it was removed"
+            raise ConflictError(f"another command has changed app {name}: {what}", hint=f"formation app history {name}")
 
     def apply(self, event: AppEvent, owner: str, *, now_ms: int, is_upgraded: Callable[[], bool]) -> str:
         """Apply an account's event, and return the void reason."""

@@ -20,6 +20,9 @@ SIZE_BYTES_MAX = 16 * 1024 * 1024
 ACCOUNTS_SIZE_BYTES_MAX = 192 * 1024 * 1024
 # Enough for 30,000 images, or the records of far more nodes than a cluster admits.
 NODES_SIZE_BYTES_MAX = 64 * 1024 * 1024
+# Beyond these limits, for the workflows that take apps down: a few of the largest for each owner.
+RESERVE_BYTES = 256 * 1024
+CLUSTER_RESERVE_BYTES = 16 * 1024 * 1024
 FULL = "the cluster's state has reached its size limit"
 _ACCOUNT_PREFIX = "did:key:"
 
@@ -53,14 +56,15 @@ class Quotas:
         """Return the owner's (objects, bytes)."""
         return self._used.get(owner, (0, 0))
 
-    def charge(self, owner: str, *, objects: int, size_bytes: int) -> str:
+    def charge(self, owner: str, *, objects: int, size_bytes: int, uses_reserve: bool = False) -> str:
         """Charge for a new object (objects = 1) or a size change (objects = 0). Shrinking always succeeds."""
         count, size = self._used.get(owner, (0, 0))
+        own_reserve, cluster_reserve = (RESERVE_BYTES, CLUSTER_RESERVE_BYTES) if uses_reserve else (0, 0)
         if objects > 0 and count + objects > self._count_max:
             return f"the quota of {self._count_max} objects is used up"
-        if size_bytes > 0 and size + size_bytes > self._size_bytes_max:
+        if size_bytes > 0 and size + size_bytes > self._size_bytes_max + own_reserve:
             return f"the quota of {self._size_bytes_max} bytes is used up"
-        if size_bytes > 0 and size_bytes > self._left_bytes[owner.startswith(_ACCOUNT_PREFIX)]:
+        if size_bytes > 0 and size_bytes > self._left_bytes[owner.startswith(_ACCOUNT_PREFIX)] + cluster_reserve:
             return FULL
         self.set(owner, count + objects, size + size_bytes)
         return ""

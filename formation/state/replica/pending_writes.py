@@ -11,12 +11,12 @@ from dataclasses import dataclass
 
 import msgspec
 
-from formation.core.errors import ConflictError, FormationError, UnavailableError, UsageError
+from formation.core.errors import ConflictError, DeniedError, FormationError, UnavailableError, UsageError
 from formation.core.event import Topic
 from formation.state.change_feed import Level
 from formation.state.log.block import BLOCK_OP_COUNT_MAX, LaneId
 from formation.state.log.op import OP_SIZE_MAX_BYTES, PlainOp, estimated_size_bytes
-from formation.state.machine.accounts import ALREADY_APPLIED
+from formation.state.machine.accounts import ALREADY_APPLIED, NOT_CURRENT_KEY
 
 # Writes waiting for a block: a few seconds at full speed. Further callers get a retryable error.
 WRITE_COUNT_MAX = 8192
@@ -140,7 +140,8 @@ class Writes:
     def _end(self, write: Write, lane: LaneId | None, *, void: str = "") -> None:
         self._done_count += 1
         if void and void != ALREADY_APPLIED:
-            write.done(ConflictError(void, hint="formation op show reports the operation's status"))
+            kind = DeniedError if void == NOT_CURRENT_KEY else ConflictError
+            write.done(kind(void, hint="formation op show reports the operation's status"))
         else:
             write.done(Token(lane="" if lane is None else lane.hex(), seq=write.seq))
 

@@ -1,0 +1,1 @@
+"""Workflows in the final state, and the authority of their runners."""
