@@ -1,6 +1,6 @@
 """Apps, their ports and host folders, and whether traffic reaches their VMs."""
 
-from typing import TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 from formation.api import Operation
 from formation.api.backups import BackupProgress
@@ -117,6 +117,46 @@ class FolderTaskLine(BackupProgress, total=False):
     result: FolderFindings
 
 
+class ShownWorkflows(TypedDict):
+    """The workflows of one account or of all. See docs/internals/workflows.md."""
+
+    node_id: str
+    is_available: bool
+    """Whether all members have a version with workflows."""
+    may_run: bool
+    """Whether this node is a member, and so can be a runner."""
+    workflows: list[dict[str, Any]]
+
+
+class WorkflowReport(TypedDict):
+    """One line of progress. Its text may come from a guest."""
+
+    kind: Literal["done", "failed", "waiting", "output", "note", "warning"]
+    service: str
+    text: str
+    elapsed_s: float
+
+
+class WorkflowFailure(TypedDict):
+    """Why a workflow has failed or is stalled."""
+
+    code: str
+    message: str
+    hint: str
+
+
+class WorkflowProgress(TypedDict):
+    """What a workflow has reported since a cursor."""
+
+    state: Literal["running", "stalled", "done", "failed", "cancelled"]
+    """One that is stalled goes on by itself. A standing one is done until it is due again."""
+    cursor: str
+    """Pass this as `after`."""
+    reports: list[WorkflowReport]
+    result: NotRequired[Any]
+    error: NotRequired[WorkflowFailure]
+
+
 LIST_APPS = Operation("GET", "/v1/apps", list[ShownApp])
 GET_APP = Operation("GET", "/v1/apps/{name}", ShownApp)
 GET_NODE_PORTS = Operation("GET", "/v1/net/ports", NodePorts)
@@ -126,3 +166,6 @@ LIST_FOLDERS = Operation("GET", "/v1/folders", ShownFolders)
 OFFER_FOLDER = Operation("POST", "/v1/folders", OfferResult)
 RUN_FOLDER_TASK = Operation("POST", "/v1/folders/tasks", FolderTaskLine)
 WITHDRAW_FOLDER = Operation("POST", "/v1/folders/withdrawals", list[ShownFolder])
+LIST_WORKFLOWS = Operation("GET", "/v1/workflows", ShownWorkflows)
+# The node waits for news, and may have to ask the runner.
+GET_WORKFLOW_PROGRESS = Operation("GET", "/v1/workflows/{ref}/progress", WorkflowProgress, timeout_s=30.0)

@@ -79,6 +79,7 @@ class Client:
         timeout_s: float = RESPONSE_TIMEOUT_S,
         trace: Callable[[str], None] | None = None,
         may_ask: bool = True,
+        transport: NodeTransport | None = None,
     ) -> None:
         """Create a client without connecting yet.
 
@@ -88,6 +89,7 @@ class Client:
           timeout_s: timeout for ordinary requests.
           trace: called with one line per request and one per response, without headers or bodies.
           may_ask: whether ssh may prompt for a password or a host key.
+          transport: carries the requests in place of a connection to `host`.
 
         Raises:
           UsageError: `host` is invalid.
@@ -101,7 +103,7 @@ class Client:
         self._address = parse_address(host)
         if self._address.host and not self._address.node_id:
             raise UsageError(f"host: {host} lacks the node id (#NODE_ID)", hint=f"formation context add NAME {host}")
-        self._transport = NodeTransport(self._address, may_ask=may_ask)
+        self._transport = transport or NodeTransport(self._address, may_ask=may_ask)
         with _mapped_errors(host):
             self._http = http_client(self._address, self._transport)
         self._prefix = ""

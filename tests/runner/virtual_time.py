@@ -39,7 +39,7 @@ def virtual_time(seed):
         patch.setattr(random, "_urandom", entropy.randbytes)
         patch.setattr(trio.to_thread, "run_sync", _run_in_greenlet)
         patch.setattr(trio.from_thread, "run", _await_in_task)
-        patch.setattr(trio.from_thread, "run_sync", lambda call, *args: call(*args))
+        patch.setattr(trio.from_thread, "run_sync", lambda call, *args, **_: call(*args))
         patch.setattr(trio.from_thread, "check_cancelled", partial(_await_in_task, trio.lowlevel.checkpoint_if_cancelled))
         yield clock
 
@@ -55,7 +55,7 @@ async def _run_in_greenlet(call, *args, limiter=None, **_):
         return result
 
 
-def _await_in_task(call, *args):
+def _await_in_task(call, *args, **_):
     return greenlet.getcurrent().parent.switch(partial(call, *args)).unwrap()
 
 

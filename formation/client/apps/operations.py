@@ -13,7 +13,10 @@ from formation.client.apps.data.orphans import orphan_questions
 from formation.client.apps.data.renaming import find_renaming, release_origin
 from formation.client.apps.data.request import Request, wanted_by
 from formation.client.apps.engine.deployer import SupersededError
-from formation.client.apps.engine.rollout import Rollout
+from formation.client.apps.engine.releases import join_release, running_rollback, start_release
+from formation.client.apps.engine.request import release_request
+from formation.client.apps.engine.rollout import LocalFiles
+from formation.client.apps.engine.workflows import await_update
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders, replaceable_folders
 from formation.client.apps.planning import targets
@@ -26,6 +29,7 @@ from formation.client.apps.records import list_apps
 from formation.client.apps.session import Session
 from formation.client.apps.sources import Sources
 from formation.client.images.session import ImageSession
+from formation.client.trees.sealed_paths import seal_command
 from formation.client.vms.private import send_secrets
 from formation.client.vms.updates import nodes_without_trials
 from formation.compose.definition import AppDefinition
@@ -123,7 +127,7 @@ def plan_files(
 def plan_rollback(session: Session, number: int | None) -> AppPlan:
     """Plan the return to an earlier release."""
     observed = session.observe()
-    release = targets.rollback_release(observed, number)
+    release = targets.rollback_release(observed, running_rollback(session, observed) if number is None else number)
     target = targets.target_of_release(release, observed)
     plan, placement = plan_with_placement(session, target, observed)
     notes = [f"job {name} has succeeded, and does not run again" for name in sorted(target.untouched | target.succeeded)]
@@ -154,6 +158,7 @@ def apply_plan(
             report("note", "", note)
         revised = dataclasses.replace(revised, command=shown.command, observed=shown.observed)
         return apply_plan(session, revised, yes=yes, needs_backups=needs_backups, timeout_s=timeout_s, on_progress=on_progress)
+    await_update(session, report)
     # The images are known only now, and the plan may have waited for a long build or for an answer.
     observed = session.observe(shown.definition)
     if observed.number != shown.observed.number:
@@ -170,6 +175,8 @@ def apply_plan(
     if shown.folders is not None and (shown.folders.offers or shown.folders.backed_up):
         offer_folders(session, shown.folders)
         observed = dataclasses.replace(observed, node_labels=session.observe().node_labels)
+    if number := join_release(session, report, target, timeout_s=timeout_s, needs_backups=needs_backups):
+        return number, True
     plan, _ = plan_with_placement(session, target, observed)
     dataclasses.replace(shown, plan=plan).check()
     if unseen := set(plan.losses) - set(shown.plan.losses):
@@ -180,20 +187,21 @@ def apply_plan(
     if shown.sources is not None and (is_release or plan.steps):
         for source in shown.sources.by_service.values():
             send_secrets(session.api, source.secrets, source.only_on)
-    rollout = Rollout(
-        session,
-        report,
-        target,
-        confirmed_losses=shown.plan.losses,
-        timeout_s=timeout_s,
-        needs_backups=needs_backups,
-        command=shown.command,
-        directory=shown.definition.directory if shown.definition else None,
-    )
+    if is_release or plan.steps:
+        key = session.signer.key
+        request = release_request(
+            target,
+            observed,
+            targets.event_of(target, observed, key, origin=shown.origin, rollback_of=shown.rollback_of) if is_release else None,
+            confirmed_losses=shown.plan.losses,
+            timeout_s=timeout_s,
+            needs_backups=needs_backups,
+            command=seal_command(shown.command, key),
+        )
+        files = LocalFiles(target, shown.definition.directory if shown.definition else None)
+        start_release(session, report, request, observed, files)
     if is_release:
-        return rollout.release(plan, observed, origin=shown.origin, rollback_of=shown.rollback_of), True
-    if plan.steps:
-        rollout.repair(plan, observed)
+        return observed.number + 1, True
     assert observed.applied is not None
     return observed.applied.number, bool(plan.steps)
 

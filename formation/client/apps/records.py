@@ -1,4 +1,4 @@
-"""Reads apps and their releases from a node."""
+"""Reads apps, their releases and their workflows from a node."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from formation.api.apps import GET_APP, LIST_APPS, ShownApp
+from formation.api.apps import GET_APP, LIST_APPS, LIST_WORKFLOWS, ShownApp
 from formation.core.app import AppRecord
 from formation.core.errors import NotFoundError, UnavailableError
+from formation.core.model.workload.workflow import Workflow
 
 if TYPE_CHECKING:
     from formation.client.node import Client
@@ -27,11 +28,30 @@ def get_app(api: Client, owner: str, name: str) -> AppRecord | None:
         return None
 
 
+def list_workflows(api: Client, owner: str) -> tuple[Workflow, ...]:
+    """Return an account's workflows. A node before version 0.4.0 has none."""
+    try:
+        return msgspec.convert(api.fetch(LIST_WORKFLOWS, query={"owner": owner})["workflows"], tuple[Workflow, ...])
+    except NotFoundError:
+        return ()
+    except msgspec.ValidationError as exc:
+        raise _unreadable(api, "a workflow", exc) from exc
+
+
+def get_workflow(api: Client, owner: str, name: str) -> Workflow | None:
+    """Return an account's workflow, or None if it has none of that name."""
+    return next((each for each in list_workflows(api, owner) if each.name == name), None)
+
+
 def _record_of(api: Client, row: ShownApp) -> AppRecord:
     try:
         return msgspec.convert({key: value for key, value in row.items() if key in AppRecord.__struct_fields__}, AppRecord)
     except (msgspec.ValidationError, AttributeError) as exc:
-        raise UnavailableError(
-            f"{api.host} returned an app that this client cannot read: {str(exc)[:120]}",
-            hint="check that the client and the node run the same version",
-        ) from exc
+        raise _unreadable(api, "an app", exc) from exc
+
+
+def _unreadable(api: Client, what: str, cause: Exception) -> UnavailableError:
+    return UnavailableError(
+        f"{api.host} returned {what} that this client cannot read: {str(cause)[:120]}",
+        hint="check that the client and the node run the same version",
+    )

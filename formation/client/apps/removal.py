@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+
+import msgspec
 
 from formation.client.apps.data.history import path_volumes
 from formation.client.apps.engine.deployer import Deployer
+from formation.client.apps.engine.scopes import change_scope
+from formation.client.apps.engine.turn import Turn
+from formation.client.apps.engine.workflows import attach, carry_out, restriction_of, running_change
+from formation.client.apps.planning.lifecycle import plan_service_removal
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_removal
+from formation.client.apps.planning.steps import Plan
 from formation.client.apps.planning.targets import deletable_volumes
 from formation.client.apps.progress import OnProgress, Reporter
 from formation.client.apps.records import list_apps
@@ -18,6 +25,8 @@ from formation.core.app import NOT_REVERTED, REASON_LENGTH_MAX, Outcome
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event.apps import AppConcluded, AppRemoved
 from formation.core.model.activity import release_key
+
+KIND = "removal"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +43,19 @@ class Removal:
     paths: Mapping[str, str] = field(default_factory=dict)
     """The volumes of bind mounts, which stay as they do in Docker, with their paths if those are known."""
     observed: Observed = field(repr=False)
+
+
+class RemovalRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """What the owner asks of a removal's runner. The fields are as in `Removal`."""
+
+    number: int
+    """The app's newest release."""
+    services: frozenset[str] | None = None
+    """Only these go, and the app's release, routes and networks stay. None: the whole app."""
+    deleted_volumes: tuple[str, ...] = ()
+    losses: tuple[str, ...] = ()
+    forgets_history: bool = False
+    timeout_s: float | None = None
 
 
 def prepare_removal(session: Session, *, volumes: bool, named: Collection[str] = ()) -> Removal:
@@ -65,24 +87,72 @@ def remove(
     """Take an app down. Repeating an interrupted removal completes it."""
     if removal.losses and not yes:
         raise UsageError(f"this would delete {', '.join(removal.losses)}; nothing was changed", hint="confirm it with yes=True")
-    observed, report = removal.observed, Reporter(on_progress)
-    number = observed.number
-    mark_removed(session, observed)
-    deployer = Deployer(session, report, number=number, timeout_s=timeout_s, is_removal=True)
-    # The second pass finds a VM that such an `up` was just creating.
-    for _ in range(2):
-        plan = plan_removal(session.observe())
-        if unseen := set(plan.losses) - set(removal.losses):
-            raise ConflictError(f"this would now also delete {min(unseen)}", hint="run the command again")
-        deployer.apply(plan)
-    session.put(release_key(session.name), None)
-    for name in removal.deleted_volumes:
+    start_removal(session, Reporter(on_progress), removal_request(removal, timeout_s), removal.observed)
+    return removal
+
+
+def removal_request(
+    removal: Removal, timeout_s: float | None = None, *, services: frozenset[str] | None = None
+) -> RemovalRequest:
+    """Describe a confirmed removal for its runner."""
+    return RemovalRequest(
+        number=removal.observed.number,
+        services=services,
+        deleted_volumes=removal.deleted_volumes,
+        losses=removal.losses,
+        forgets_history=removal.forgets_history,
+        timeout_s=timeout_s,
+    )
+
+
+def start_removal(session: Session, report: Reporter, request: RemovalRequest, observed: Observed) -> None:
+    """Sign a removal, unless the nodes are carrying it out already, and follow it to its end."""
+    if (running := running_change(session, KIND, RemovalRequest)) and running[1] == request:
+        attach(session, report, running[0])
+        return
+    events = [AppRemoved(name=session.name, after=request.number)] if request.forgets_history else []
+    carry_out(
+        session,
+        report,
+        run_removal,
+        kind=KIND,
+        request=request,
+        scope=change_scope(observed, None, events=events, deleted_volumes=request.deleted_volumes),
+        after=request.number,
+        only_on=restriction_of([vm.spec for vm in observed.members()]),
+    )
+
+
+def run_removal(turn: Turn) -> None:
+    """Handle the workflow of a removal."""
+    take_down(turn.session, turn.report, turn.request(RemovalRequest), beat=turn.beat)
+
+
+def take_down(session: Session, report: Reporter, request: RemovalRequest, *, beat: Callable[[], None] = lambda: None) -> None:
+    """Carry out what remains of a removal."""
+    deployer = Deployer(session, report, number=request.number, timeout_s=request.timeout_s, is_removal=True, beat=beat)
+    observed = session.observe()
+    deployer.check_is_newest()
+    if request.services is not None:
+        deployer.apply(_confirmed(plan_service_removal(observed, request.services), request))
+    else:
+        mark_removed(session, observed)
+        # The second pass finds a VM that an older client's `up` was just creating.
+        for _ in range(2):
+            deployer.apply(_confirmed(plan_removal(session.observe()), request))
+        session.put(release_key(session.name), None)
+    for name in (each for each in request.deleted_volumes if each in observed.volumes):
         deployer.check_is_newest()
         with report.task("", f"deleted volume {name}"):
             Volumes(session.api, lambda: session.signer).remove(name)
-    if removal.forgets_history and observed.app is not None:
-        session.submit(AppRemoved(name=session.name, after=number), session.owner)
-    return removal
+    if request.forgets_history and observed.app is not None:
+        session.submit(AppRemoved(name=session.name, after=request.number), session.owner)
+
+
+def _confirmed(plan: Plan, request: RemovalRequest) -> Plan:
+    if unseen := set(plan.losses) - set(request.losses):
+        raise ConflictError(f"this would now also delete {min(unseen)}", hint="run the command again")
+    return plan
 
 
 def mark_removed(session: Session, observed: Observed) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import posixpath
 import stat
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -129,9 +129,18 @@ class GuestTree:
             return self._summary(local, self._compare(channel, local, prefer))
 
     def send(
-        self, local: LocalTree, *, prefer: Prefer | None = None, may_delete: bool = False, on_progress: OnProgress | None = None
+        self,
+        local: LocalTree,
+        *,
+        prefer: Prefer | None = None,
+        may_delete: bool = False,
+        on_progress: OnProgress | None = None,
+        on_edit: Callable[[], None] = lambda: None,
     ) -> Merge:
         """Merge the local tree into the guest's, completely or not at all. A repeated call continues an interrupted one.
+
+        Args:
+          on_edit: called before a later send changes any file.
 
         Raises:
           ConflictError: there are conflicts, or deletions without `may_delete`, or a local file is being written.
@@ -145,6 +154,8 @@ class GuestTree:
                     f"you have deleted {merge.names(merge.deleted)}, which the service still has",
                     hint="confirm the deletion, or keep the files with --prefer service",
                 )
+            if merge.has_changes and not merge.is_first:
+                on_edit()
             if comparison is not None and merge.is_record_stale:
                 self._send(channel, local, comparison)
             return merge

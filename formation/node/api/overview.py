@@ -10,7 +10,7 @@ import trio
 
 from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
 from formation.backup.folders.choice import include_command, mounted_folders
-from formation.client.apps.engine.heartbeat import resume_command_from
+from formation.client.apps.engine.heartbeat import has_runner, resume_command_from
 from formation.client.apps.status import members_of, summarise
 from formation.client.apps.urls import NodeUrls
 from formation.core.app import AppRecord, release_in_use
@@ -102,6 +102,8 @@ class OverviewApi:
     def _app(self, urls: NodeUrls, app: AppRecord, targets: _Targets, members: list[VmRecord], now_ms: int) -> AppOverview:
         vms = [self._vm_views.show(vm) for vm in members]
         resume = resume_command_from(partial(StateQueries(self._local).value, app.owner, level=Level.CERTIFIED), app, now_ms)
+        if has_runner(app, self._local.state.view.workflows()):
+            resume = ""
         summary = summarise(app, vms, resume=resume)
         states = {vm["vm_id"]: state_finding(vm["state"], vm["reason"]) for vm in members_of(summary)}
         state = state_finding(summary["state"], resume)

@@ -41,6 +41,10 @@ class Household:
         owners = self._owners.accounts()
         return not owners or account in owners or account in self._operators or account in self._used
 
+    def has_local_access(self, account: str) -> bool:
+        """Whether an account owns this node, or has been used on its unix socket."""
+        return account in self._owners.accounts() or account in self._used
+
     def shows(self, problem: Problem, viewer: str) -> bool:
         """Whether to show a problem to an account, or to this node's operator if `viewer` is empty."""
         if not problem.account:

@@ -10,6 +10,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.manifest import Manifest
 from formation.core.spec import Resources
 from formation.node.api.diagnostics import Diagnostics
+from formation.node.apps.workflows.runner import WorkflowRunner
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.cluster.advertise import Advertiser
 from formation.node.dispatch import Dispatch
@@ -126,6 +127,7 @@ def assemble(
     diagnostics = Diagnostics(problems, notifier, local.household)
     vm_views = VmViews(local=local, why=vmm.why, conditions=vmm.conditions, guests=vmm.guests, uses=vmm.uses, names=names)
     survey = Survey(p2p=p2p, routes=routes, state=state, mesh=network.mesh, is_ingress=settings.ingress.is_on)
+    submitter = IntentSubmitter(local, vm_views, vmm.why, vmm.conditions, vmm.reservations, pack)
     node = Node(
         settings=settings,
         key=key,
@@ -142,12 +144,13 @@ def assemble(
         survey=survey,
         dial_backs=DialBacks(p2p, routes, is_member=local.is_member),
         advertiser=Advertiser(local, vmm, network.mesh),
-        submitter=IntentSubmitter(local, vm_views, vmm.why, vmm.conditions, vmm.reservations, pack),
+        submitter=submitter,
         attach=Attach(local, vm_views, vmm.guests, vmm.jobs),
         forward=RequestForwarder(local),
         relay=ImageRelay(local, owners),
         targets=BackupTargets(local, vmm.copies, vmm.disks, vmm.folders, pack),
         owners=owners,
+        workflows=WorkflowRunner(local, owners, submitter),
         notifier=notifier,
         diagnostics=diagnostics,
         status=StatusReport(

@@ -28,6 +28,7 @@ from formation.node.features.sleep import sleep_feature
 from formation.node.features.state import state_feature
 from formation.node.features.storage import storage_feature
 from formation.node.features.vms import vms_feature
+from formation.node.features.workflows import workflows_feature
 from formation.node.observability.doctor import examine_host
 from formation.node.observability.network.evidence import PortTests
 from formation.node.wiring.node import Node
@@ -62,6 +63,7 @@ def list_features(node: Node) -> list[Feature]:
         sharing_feature(local, vmm, advertiser),
         ingress_feature(local, ingress, ingress_api, network.rotation),
         apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests),
+        workflows_feature(local, node.workflows),
         notifications_feature(local, owners, node.notifier),
         dashboard_feature(local, node.dashboard, overview, vmm.uses),
     ]

@@ -8,6 +8,7 @@ from functools import partial
 from formation.core.crypto.keys import KeyPair
 from formation.node.api.app import Application, make_api, serve_forwarded
 from formation.node.api.diagnostics import Diagnostics
+from formation.node.apps.workflows.runner import WorkflowRunner
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.cluster.advertise import Advertiser
 from formation.node.dashboard.server import Dashboard
@@ -60,6 +61,7 @@ class Node:
     relay: ImageRelay
     targets: BackupTargets
     owners: OwnerSettings
+    workflows: WorkflowRunner
     notifier: Notifier
     diagnostics: Diagnostics
     status: StatusReport
@@ -85,9 +87,10 @@ class Node:
         return own + [task for feature in self.features for task in feature.port_tasks]
 
     def make_api(self) -> Application:
-        """Build the application that serves the features' routes, also to the dashboard and to forwarding nodes."""
+        """Build the application that serves the features' routes, also to the dashboard, forwarding nodes and workflows."""
         routes = [route for feature in self.features for route in feature.routes]
         api = make_api(routes, self.state.catch_up, self.submitter.latest)
         self.forward.serve_with(partial(serve_forwarded, api))
         self.dashboard.serve_with(api)
+        self.workflows.serve_with(api)
         return api

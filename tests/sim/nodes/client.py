@@ -1,17 +1,14 @@
 """Runs the real, synchronous client in virtual time: in a greenlet whose requests and sleeps its trio task carries out."""
 
-import importlib
 import math
-import pkgutil
 import time
 from contextvars import copy_context
-from functools import cache, partial
+from functools import partial
 from types import SimpleNamespace
 
 import httpx
 import trio
 
-import formation.client
 from formation.client import node
 from formation.client.apps import copied, logs, sources
 from formation.client.apps.data import guest_trees, renaming
@@ -23,20 +20,12 @@ from formation.client.vms import ports
 from formation.client.vms.updates import spec_of
 from tests.sim.nodes.system import RUNNING_AS
 from tests.sim.nodes.world import IMAGES
+from tests.unit.client.apps.bridge import modules_with_time
+from tests.unit.client.apps.interruption import Interruption
 from tests.unit.node.nodes import USER
 
 # Polling is most of what a long wait costs, so the client oversleeps by a share of the time since its last write.
 OVERSLEEP_SHARE, OVERSLEEP_S_MAX = 0.4, 5.0
-
-
-class Interrupted(BaseException):
-    """Ends the client as SIGKILL would."""
-
-
-@cache
-def _modules_with_time():
-    names = (each.name for each in pkgutil.walk_packages(formation.client.__path__, "formation.client."))
-    return [module for module in map(importlib.import_module, names) if getattr(module, "time", None) is time]
 
 
 class Tree:
@@ -50,9 +39,12 @@ class Tree:
         sent = self._digests.get(self._place)
         return Merge(source=local.source, is_first=sent is None, has_changes=sent != local.digest)
 
-    def send(self, local, **_):
+    def send(self, local, on_edit=lambda: None, **_):
         assert not self._has_writer(), "the service could write meanwhile"
-        merge, self._digests[self._place] = self.compare(local), local.digest
+        merge = self.compare(local)
+        if merge.has_changes and not merge.is_first:
+            on_edit()
+        self._digests[self._place] = local.digest
         return merge
 
     def _has_writer(self):
@@ -81,9 +73,9 @@ class Terminal:
     link = None
 
     def __init__(self, world, patch):
-        self._world, self._index, self._written_s, self._intents_left = world, 0, 0.0, math.inf
+        self._world, self._index, self.interruption = world, 0, Interruption(patch)
         self._apis = {}
-        for module in _modules_with_time():
+        for module in modules_with_time():
             patch.setattr(module, "time", self)
         patch.setattr(node, "NodeTransport", lambda _, **__: self)
         for name in ("pull_image", "build_image"):
@@ -96,29 +88,30 @@ class Terminal:
         patch.setattr(ports, "run_program", self._run_program)
         patch.setattr(guest_trees, "GuestTree", partial(Tree, world, {}))
 
-    async def run(self, command, index, *, intent_count_max=math.inf):
-        """Call `command` with a `Cloud`."""
-        self._index, self._written_s, self._intents_left = index, trio.current_time(), intent_count_max
-        return await trio.to_thread.run_sync(command, Cloud(node.Client("/unused"), lambda: Signer(USER.account_id, USER)))
+    async def run(self, command, index, *, intent_count_max=math.inf, kills=False):
+        """Call `command` with a `Cloud`. The options are those of `Interruption.plan`."""
+        self._index, self.interruption.stepped_s = index, trio.current_time()
+        self.interruption.plan(intent_count_max, kills=kills)
+        try:
+            return await trio.to_thread.run_sync(command, Cloud(node.Client("/unused"), lambda: Signer(USER.account_id, USER)))
+        finally:
+            self.interruption.plan(math.inf)
 
     def time_ns(self):
-        return self._world.hypervisors[self._index].clock.now_ns()
+        """A workflow's runner has the clock of its own machine."""
+        return (RUNNING_AS.get() or self._world.hypervisors[self._index]).clock.now_ns()
 
     def time(self):
         return self.time_ns() / 1e9
 
     def sleep(self, duration_s):
-        late_s = min(OVERSLEEP_SHARE * (trio.current_time() - self._written_s), OVERSLEEP_S_MAX)
+        late_s = min(OVERSLEEP_SHARE * (trio.current_time() - self.interruption.stepped_s), OVERSLEEP_S_MAX)
         trio.from_thread.run(trio.sleep, duration_s + late_s)
 
     def handle_request(self, request):
-        if self._intents_left <= 0:
-            raise Interrupted
+        self.interruption.check()
         if self._index not in self._world.running:
             raise ConnectionRefusedError
-        if request.url.path == "/v1/intents" and b"activity/" not in request.read():
-            self._written_s = trio.current_time()
-            self._intents_left -= 1
         response = trio.from_thread.run(self._send, request)
         return httpx.Response(response.status, headers=response.headers, stream=httpx.ByteStream(response.body))
 

@@ -10,8 +10,9 @@ import trio
 
 from formation.core.errors import FormationError
 from formation.core.event import VmRecovered
-from tests.sim.nodes.client import Interrupted, Terminal
+from tests.sim.nodes.client import Terminal
 from tests.sim.nodes.plan import APP
+from tests.unit.client.apps.interruption import Interrupted
 
 TIMEOUT_S = 40
 DRAIN_S = 20
@@ -28,13 +29,13 @@ class User:
         (self._directory / "site").mkdir(parents=True)
         (self._directory / "site/index.html").write_text("hello")
 
-    async def _run(self, title, command, *, at=None, intent_count_max=math.inf):
+    async def _run(self, title, command, *, at=None, **interruption):
         """Run a command, by default on a random machine that is up, and return whether it succeeded."""
         world = self._world
         at = self._rng.choice(sorted(world.running) or [0]) if at is None else at
         world.trace(f"USER on n{at}: {title}")
         try:
-            await self._terminal.run(command, at, intent_count_max=intent_count_max)
+            await self._terminal.run(command, at, **interruption)
         except (FormationError, Interrupted) as exc:
             world.trace(f"USER: {title} failed: {exc!r}")
             self.last_error = str(exc)
@@ -79,7 +80,7 @@ class User:
         del definition["environment"]["DEFECT"]
 
     async def interrupt_up(self, service):
-        await self.update(service, intent_count_max=self._rng.randint(1, 5))
+        await self.update(service, intent_count_max=self._rng.randint(1, 5), kills=self._rng.random() < 0.5)
         if self._rng.random() < 0.5:
             await self.up()
 

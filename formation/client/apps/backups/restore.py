@@ -18,10 +18,13 @@ from formation.client.apps.backups.partial import container_stops, kept_app_vms
 from formation.client.apps.backups.plan import TARGET_FAILURES, RestorePlan
 from formation.client.apps.backups.platform import converted, is_pulled, with_dependents
 from formation.client.apps.engine.deployer import Deployer, SupersededError
+from formation.client.apps.engine.request import release_request
 from formation.client.apps.engine.rollout import Rollout
+from formation.client.apps.engine.turn import Turn
 from formation.client.apps.planning.containers import detach_volumes
 from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Plan
+from formation.client.apps.planning.targets import event_of
 from formation.client.apps.progress import Reporter
 from formation.client.apps.removal import mark_removed
 from formation.client.apps.session import Session
@@ -95,19 +98,10 @@ class Restore:
         steps = plan_release(plan.target, observed)
         if steps.problems:
             raise ConflictError(f"its volumes are restored, but {steps.problems[0].message}", hint=steps.problems[0].hint)
-        rollout = Rollout(
-            session,
-            self._report,
-            plan.target,
-            confirmed_losses=(),
-            timeout_s=self._timeout_s,
-            needs_backups=False,
-            command=self._repeating_command(),
-        )
-        if plan.is_partial:
-            rollout.repair(steps, observed)
-            return observed.number
-        return rollout.release(steps, observed, origin=observed.releases[-1].origin if observed.releases else "", rollback_of=0)
+        origin = observed.releases[-1].origin if observed.releases else ""
+        event = None if plan.is_partial else event_of(plan.target, observed, session.signer.key, origin=origin)
+        request = release_request(plan.target, observed, event, timeout_s=self._timeout_s, command=self._repeating_command())
+        return Rollout(Turn(session, self._report, b""), request).run()
 
     def _command(self, at_ms: int) -> str:
         volumes = [f"--volume {name}" for name in self.plan.homes] if self.plan.is_partial else []

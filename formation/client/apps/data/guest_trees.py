@@ -5,8 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
+from formation.client.apps.data.effects import Effects
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of
 from formation.client.apps.planning.steps import FetchData, SendData
 from formation.client.apps.progress import Reporter
@@ -42,32 +44,31 @@ def _tree(session: Session, vm: ObservedVm, volume: str, subpath: str) -> GuestT
 class DataSteps:
     """Transfers data. A VM other than an app VM boots without its service for that, and later steps start or stop it."""
 
-    def __init__(self, session: Session, waiter: Waiter, report: Reporter, beat: Callable[[], None]) -> None:
+    def __init__(self, session: Session, waiter: Waiter, report: Reporter, beat: Callable[[], None], effects: Effects) -> None:
         self._session, self._waiter, self._report, self._beat = session, waiter, report, beat
-        self.edited: list[SendData] = []
-        """The steps that have changed files which a service already had."""
-        self._sent: set[BindMount] = set()
+        self._effects = effects
+        if effects.edits:
+            waiter.stable_s = STABLE_S
 
     def send(self, step: SendData) -> Wait:
         """Merge the local files into a volume, or take back such a merge."""
         started_s, source = time.monotonic(), step.mount.source
         yield from self._open(step.name, step.mount.volume)
-        if step.container and step.mount in self._sent:
+        if step.container and step.mount in self._effects.transferred:
             return None
         vm = self._waiter.vms[step.name]
         service = step.container or service_of(vm.spec)
         with self._transfer(vm, source, started_s) as on_progress:
             tree = _tree(self._session, vm, step.mount.volume, step.mount.subpath)
-            if step.is_undo:
-                tree.undo(step.local.digest)
-                self._sent.add(step.mount)
+            if step.local is None:
+                tree.undo(step.undoes)
+                self._effects.transferred.append(step.mount)
                 return self._report("done", service, f"took back the edits of {source}", since_s=started_s)
-            merge = tree.send(step.local, prefer=step.prefer, may_delete=step.may_delete, on_progress=on_progress)
-        self._sent.add(step.mount)
-        if merge.has_changes and not merge.is_first:
-            self.edited.append(step)
-            # An edit is an update, but its node knows of no new definition to put on trial.
-            self._waiter.stable_s = STABLE_S
+            on_edit = partial(self._note_edit, step.mount, step.local.digest)
+            merge = tree.send(
+                step.local, prefer=step.prefer, may_delete=step.may_delete, on_progress=on_progress, on_edit=on_edit
+            )
+        self._effects.transferred.append(step.mount)
         done = f"received {source} ({format_count(len(merge.sent), 'file')}, {format_size(merge.size_bytes)})"
         if merge.is_first:
             done = f"received {source} ({format_count(step.local.file_count, 'file')}, {format_size(step.local.size_bytes)})"
@@ -84,7 +85,14 @@ class DataSteps:
         with self._transfer(vm, source, started_s) as on_progress:
             tree = _tree(self._session, vm, step.mount.volume, step.mount.subpath)
             tree.fetch(Path(step.destination), excluded=step.excluded, prefer=step.prefer, on_progress=on_progress)
+        self._effects.transferred.append(step.mount)
         self._report("done", service_of(vm.spec), f"wrote its changes to {source}", since_s=started_s)
+
+    def _note_edit(self, mount: BindMount, digest: bytes) -> None:
+        self._effects.edits.append((mount, digest))
+        self._beat()
+        # An edit is an update, but its node knows of no new definition to put on trial.
+        self._waiter.stable_s = STABLE_S
 
     def _open(self, name: str, volume: str) -> Wait:
         return self._await_mount(name, volume) if self._vm(name).spec.is_app_vm else self._boot_without_service(name)

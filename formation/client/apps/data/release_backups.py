@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from formation.api.backups import GET_BACKUPS
+from formation.client.apps.data.effects import Effects
 from formation.client.apps.data.points import take_points
 from formation.client.apps.planning.observed import ObservedVm, service_of
 from formation.client.apps.progress import Reporter
@@ -38,8 +39,7 @@ class ReleaseBackups:
     report: Reporter
     number: int
     beat: Callable[[], None]
-    restore_options: str = ""
-    """The options of `app restore` for the first backup that a target took in place of a point."""
+    effects: Effects
     _companions: dict[str, int] | None = None
     """The numbers of the other VMs' points from the moment of the first named point, by VM id; None before that moment."""
 
@@ -72,7 +72,8 @@ class ReleaseBackups:
                     self.report("warning", service, warning)
                 done = f"backed up {session.name} to {row['target']} at {time_text(row['taken_ms'])}"
                 self.report("done", service, done, since_s=started_s)
-                self.restore_options = self.restore_options or f"--from {row['target']} --at {time_text(row['taken_ms'])}"
+                if not self.effects.restore_options:
+                    self.effects.restore_options = f"--from {row['target']} --at {time_text(row['taken_ms'])}"
                 return True
         return False
 

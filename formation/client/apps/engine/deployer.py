@@ -10,11 +10,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 
 import msgspec
 from msgspec import UNSET
 
+from formation.client.apps.data.effects import Effects
 from formation.client.apps.data.guest_trees import DataSteps
 from formation.client.apps.data.release_backups import ReleaseBackups
 from formation.client.apps.planning import steps
@@ -51,6 +52,18 @@ class SupersededError(ConflictError):
     """Someone else has deployed or removed the app meanwhile."""
 
 
+def check_is_newest(session: Session, number: int, *, is_removal: bool = False) -> None:
+    """Raise `SupersededError` if the app has another newest release, or has been taken down."""
+    name = session.name
+    app = get_app(session.api, session.owner, name)
+    newest, outcome = (app.releases[-1].number, app.releases[-1].outcome) if app else (0, Outcome.REMOVED)
+    if newest > number or (newest < number and app is not None):
+        message = f"release {newest} of {name} was started elsewhere and has taken over, so this command stopped"
+        raise SupersededError(message, hint=f"formation app history {name}")
+    if outcome is Outcome.REMOVED and not is_removal:
+        raise SupersededError(f"{name} was taken down meanwhile, so this command stopped", hint=f"formation app history {name}")
+
+
 @dataclass(eq=False)
 class Deployer:
     """Applies plans on behalf of one release.
@@ -70,19 +83,16 @@ class Deployer:
     is_first: bool = False
     needs_backups: bool = False
     beat: Callable[[], None] = lambda: None
+    effects: Effects = field(default_factory=Effects)
 
     def __post_init__(self) -> None:
         self._waiter = Waiter(self.session, self.report, self.timeout_s)
-        self.data = DataSteps(self.session, self._waiter, self.report, self.beat)
-        self.backups = ReleaseBackups(self.session, self.report, self.number, self.beat)
+        self._data = DataSteps(self.session, self._waiter, self.report, self.beat, self.effects)
+        self._backups = ReleaseBackups(self.session, self.report, self.number, self.beat, self.effects)
         self.skipped: list[str] = []
         """The services of a first release that were neither changed nor left to their nodes."""
         self.backed_up: set[str] = set()
         """The VMs of which it has taken any point."""
-        self.points: dict[str, str] = {}
-        """For each VM, the name of the point that was taken before this release changed it."""
-        self.containers: dict[str, set[str]] = {}
-        """For an app VM among `points`, the containers whose data may have changed since."""
 
     def apply(self, plan: Plan) -> None:
         """Apply a plan. If a service fails, no further one begins, and those that have begun are finished first.
@@ -99,16 +109,7 @@ class Deployer:
 
     def check_is_newest(self) -> None:
         """Raise `SupersededError` if the app has a newer release, or has been taken down."""
-        name = self.session.name
-        app = get_app(self.session.api, self.session.owner, name)
-        number, outcome = (app.releases[-1].number, app.releases[-1].outcome) if app else (0, Outcome.REMOVED)
-        if number > self.number or (number < self.number and app is not None):
-            message = f"release {number} of {name} was started elsewhere and has taken over, so this command stopped"
-            raise SupersededError(message, hint=f"formation app history {name}")
-        if outcome is Outcome.REMOVED and not self.is_removal:
-            raise SupersededError(
-                f"{name} was taken down meanwhile, so this command stopped", hint=f"formation app history {name}"
-            )
+        check_is_newest(self.session, self.number, is_removal=self.is_removal)
 
     def _run(self, services: Sequence[ServicePlan], *, is_serial: bool) -> None:
         waiting, running = list(services), dict[str, Iterator[str]]()
@@ -205,9 +206,9 @@ class Deployer:
             case steps.RedefineVm():
                 self._redefine(step)
             case steps.SendData():
-                return self.data.send(step)
+                return self._data.send(step)
             case steps.FetchData():
-                return self.data.fetch(step)
+                return self._data.fetch(step)
             case steps.StopVm():
                 return self._stop(step.name)
             case steps.StartVm():
@@ -305,14 +306,14 @@ class Deployer:
     def _take_point(self, step: steps.TakePoint) -> None:
         vm = self._waiter.vms.get(step.name)
         if step.container:
-            self.containers.setdefault(step.name, set()).add(step.container)
-        if vm is None or (step.is_kept and step.name in self.points):
+            self.effects.containers.setdefault(step.name, set()).add(step.container)
+        if vm is None or (step.is_kept and step.name in self.effects.points):
             return
         is_required = step.is_required and self.needs_backups
         for attempts_left in reversed(range(POINT_ATTEMPT_COUNT if is_required else 1)):
             try:
-                if name := self.backups.take_point(vm, is_kept=step.is_kept):
-                    self.points[step.name] = name
+                if name := self._backups.take_point(vm, is_kept=step.is_kept):
+                    self.effects.points[step.name] = name
                 self.backed_up.add(step.name)
                 return
             except FormationError as exc:
@@ -322,7 +323,7 @@ class Deployer:
                 elif attempts_left:
                     time.sleep(POINT_PAUSE_S)
                     self._poll(is_checked=True)
-                elif not self.backups.send_to_targets(vm):
+                elif not self._backups.send_to_targets(vm):
                     raise FormationError(message, hint=f"{exc.hint}; {_BACKUP_HINT}".removeprefix("; ")) from exc
 
     def _delete(self, name: str) -> None:

@@ -1,8 +1,8 @@
-"""Tells a release that is in progress from one whose client is gone. Both are recorded as `applying`."""
+"""Tells a release that is in progress from one that nothing carries out. Both are recorded as `applying`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from formation.api.accounts import GET_VALUE, ShownValue
+from formation.client.apps.records import list_workflows
 from formation.client.intents import now_ms
-from formation.client.trees.sealed_paths import open_command, seal_command
+from formation.client.trees.sealed_paths import open_command
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, QuorumError
 from formation.core.model.activity import Activity, parse_activity, release_key
+from formation.core.model.workload.workflow import Workflow, change_name
 
 if TYPE_CHECKING:
     from formation.client.apps.session import Session
@@ -27,11 +29,11 @@ LIFETIME_MS = 30_000
 
 
 class Heartbeat:
-    """Keeps the activity of a release alive. `command` resumes the release."""
+    """Keeps the activity of a release alive. `command` resumes the release, and has its paths sealed."""
 
     def __init__(self, session: Session, command: str, *, stopped: Collection[str]) -> None:
         self._session, self._key = session, release_key(session.name)
-        self._activity = Activity(command=seal_command(command, session.signer.key), stopped=tuple(sorted(stopped)))
+        self._activity = Activity(command=command, stopped=tuple(sorted(stopped)))
         self._renewed_ms = 0
 
     def beat(self) -> None:
@@ -40,11 +42,6 @@ class Heartbeat:
             with suppress(ConflictError, DeniedError, QuorumError):
                 self._write(now_ms() + LIFETIME_MS)
             self._renewed_ms = now_ms()
-
-    def abandon(self) -> None:
-        """Show the release as interrupted at once."""
-        with suppress(FormationError):
-            self._write(0)
 
     def end(self) -> None:
         """Remove the activity of a release that is concluded."""
@@ -55,6 +52,14 @@ class Heartbeat:
         self._session.put(self._key, msgspec.json.encode(msgspec.structs.replace(self._activity, until_ms=until_ms)))
 
 
+def abandon(session: Session) -> None:
+    """Show an app's unfinished release as interrupted at once."""
+    with suppress(FormationError):
+        activity = _activity_of(session.name, partial(_read_value, session.api, session.owner))
+        if activity.until_ms:
+            session.put(release_key(session.name), msgspec.json.encode(msgspec.structs.replace(activity, until_ms=0)))
+
+
 def left_stopped(session: Session) -> tuple[str, ...]:
     """Return the services that an app's unfinished release was to leave stopped."""
     return _activity_of(session.name, partial(_read_value, session.api, session.owner)).stopped
@@ -62,7 +67,14 @@ def left_stopped(session: Session) -> tuple[str, ...]:
 
 def resume_command(api: Client, app: AppRecord) -> str:
     """Return the command that resumes an app's newest release; empty unless that was interrupted."""
-    return resume_command_from(partial(_read_value, api, app.owner), app, now_ms(), find_key=lambda: api.signer().key)
+    command = resume_command_from(partial(_read_value, api, app.owner), app, now_ms(), find_key=lambda: api.signer().key)
+    return "" if command and has_runner(app, list_workflows(api, app.owner)) else command
+
+
+def has_runner(app: AppRecord, workflows: Iterable[Workflow]) -> bool:
+    """Whether the nodes are to finish the app's newest release, even if none is at work right now."""
+    own = (each for each in workflows if (each.owner, each.app) == (app.owner, app.name) and each.is_active)
+    return any(each.is_changing or each.name == change_name(app.name) for each in own)
 
 
 def resume_command_from(

@@ -1,182 +1,302 @@
-"""Carries out a release: records it, applies it, and concludes it or goes back to the last one that was applied."""
+"""Carries out a release: records it, applies it, and concludes it or goes back to the last one that was applied.
+
+A later turn plans again from what exists. The journal has only what no record shows: the effects on data, and a failure.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from formation.client.apps.engine.deployer import Deployer, SupersededError
-from formation.client.apps.engine.heartbeat import Heartbeat
+import msgspec
+
+from formation.client.apps.data.effects import Effects
+from formation.client.apps.engine.deployer import Deployer, SupersededError, check_is_newest
+from formation.client.apps.engine.heartbeat import Heartbeat, abandon
+from formation.client.apps.engine.journal import Journal
+from formation.client.apps.engine.request import ReleaseRequest
+from formation.client.apps.engine.turn import TRANSIENT_ERRORS, Turn
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.observed import Observed, service_of
+from formation.client.apps.planning.planner import plan_release
 from formation.client.apps.planning.service_planner import lost_with
-from formation.client.apps.planning.steps import DeleteVm, Plan, Target
-from formation.client.apps.planning.targets import event_of, target_of_release, working_release
-from formation.client.apps.progress import Reporter
+from formation.client.apps.planning.steps import AwaitVm, DeleteVm, Plan, RedefineVm, SendData, StartVm, Step, TakePoint, Target
+from formation.client.apps.planning.targets import target_of_release
 from formation.client.apps.session import Session
 from formation.client.apps.waiting import LateError
+from formation.client.polling import poll
 from formation.client.trees.sealed_paths import without_paths
 from formation.core.app import REASON_LENGTH_MAX, AppRelease, Outcome
-from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError
+from formation.core.errors import ConflictError, FormationError, NotFoundError, error_from_code
 from formation.core.event.apps import AppConcluded
 from formation.core.spec import VmPhase
 
 # Lets the last step of a command that was superseded take effect.
 TAKEOVER_PAUSE_S = 1.0
+# The machine of a lost runner often has the app's data too. It gets this long to reboot, or its VMs to fail over.
+RETURN_WAIT_S = 900.0
+# The same if it has the whole app, so that going back could bring up nothing.
+WHOLE_RETURN_WAIT_S = 30 * 24 * 3600.0
+RETURN_POLL_S = 5.0
 
 
-@dataclass(eq=False)
-class Rollout:
-    """One attempt to bring an app to a target. It deletes no data except `confirmed_losses`."""
+@dataclass(frozen=True, slots=True)
+class LocalFiles:
+    """What only the client has: the target with its transfers, and the directory that no recorded reason may name."""
 
-    session: Session
-    report: Reporter
     target: Target
-    _: KW_ONLY
-    confirmed_losses: Collection[str]
-    timeout_s: float | None
-    needs_backups: bool
-    command: str
-    directory: Path | None = None
-    """The project's directory, which the recorded reason of a failure must not name."""
+    directory: Path | None
 
-    def __post_init__(self) -> None:
-        self._heartbeat = Heartbeat(self.session, self.command, stopped=self.target.stopped)
 
-    def repair(self, plan: Plan, observed: Observed) -> None:
-        """Apply a plan that only restores the current release."""
-        deployer = Deployer(
-            self.session, self.report, number=observed.number, timeout_s=self.timeout_s, needs_backups=self.needs_backups
+class _Failure(msgspec.Struct, frozen=True, kw_only=True):
+    code: str
+    reason: str
+
+
+def run_release(turn: Turn, files: LocalFiles | None = None) -> int:
+    """Handle the workflow of a release."""
+    return Rollout(turn, turn.request(ReleaseRequest), files=files).run()
+
+
+class Rollout:
+    """One turn's part of a release.
+
+    Args:
+      session, journal: those of the turn, unless the release is only a part of its workflow.
+      verify: called once the services are healthy. Its error fails the release.
+    """
+
+    def __init__(
+        self,
+        turn: Turn,
+        request: ReleaseRequest,
+        *,
+        session: Session | None = None,
+        journal: Journal | None = None,
+        verify: Callable[[], object] | None = None,
+        files: LocalFiles | None = None,
+    ) -> None:
+        self._turn, self._request, self._verify, self._files = turn, request, verify, files
+        self._session, self._journal, self._report = session or turn.session, journal or turn.journal, turn.report
+        self._heartbeat = Heartbeat(self._session, request.command, stopped=request.options.stopped)
+        self._effects = self._journal.load("effects", Effects) or Effects()
+        self._deployer = Deployer(
+            self._session,
+            self._report,
+            number=request.number,
+            timeout_s=request.timeout_s,
+            is_first=request.event is not None and not request.working,
+            needs_backups=request.needs_backups,
+            beat=self._beat,
+            effects=self._effects,
         )
-        self._converge(deployer, plan)
 
-    def release(self, plan: Plan, observed: Observed, *, origin: str, rollback_of: int) -> int:
-        """Record and apply a release, and return its number.
+    def run(self) -> int:
+        """Carry out what remains of the request, and return the number of its release.
 
         Raises:
-          ConflictError: another release was recorded since `observed`, or during this one.
+          ConflictError: another release was recorded since the request was made.
           UnavailableError, QuorumError: the release is unfinished, and can be resumed.
           FormationError: it failed. The message says whether it was reverted.
         """
-        self._heartbeat.beat()
+        session, request = self._session, self._request
+        if request.event is None:
+            self._converge(session.observe())
+            return request.number
         try:
-            event = event_of(self.target, observed, self.session.signer.key, origin=origin, rollback_of=rollback_of)
-            self.session.submit(event, self.session.owner)
-            return self._apply(plan, observed)
+            self._release()
         except KeyboardInterrupt:
-            self._heartbeat.abandon()
+            abandon(session)
             raise
+        except TRANSIENT_ERRORS as exc:
+            message = f"release {request.number} of {session.name} is unfinished: {exc.message}"
+            resume = "it goes on as soon as it can" if self._turn.is_durable else "run the command again to resume"
+            raise type(exc)(message, hint=f"{resume}; {exc.hint}".removesuffix("; ")) from exc
+        return request.number
 
-    def _apply(self, plan: Plan, observed: Observed) -> int:
-        session, number, applied = self.session, observed.number + 1, working_release(observed)
-        deployer = Deployer(
-            session,
-            self.report,
-            number=number,
-            timeout_s=self.timeout_s,
-            is_first=applied is None,
-            needs_backups=self.needs_backups,
-            beat=self._heartbeat.beat,
-        )
+    def _release(self) -> None:
+        observed, request = self._record(), self._request
+        failure, newest = self._journal.load("failure", _Failure), observed.releases[-1:]
+        if newest and (newest[0].number, newest[0].outcome) == (request.number, Outcome.APPLIED):
+            self._heartbeat.end()
+            return
+        if failure is not None:
+            raise self._fail(error_from_code(failure.code, failure.reason, f"formation app logs {observed.name}"), failure)
         try:
-            if observed.releases and observed.releases[-1].outcome is Outcome.APPLYING:
-                self.report("note", "", f"taking over from release {observed.number}, which is unfinished")
-                time.sleep(TAKEOVER_PAUSE_S)
-                plan = self._plan_again(self.target)
-            self._converge(deployer, plan)
+            self._converge(observed)
+            if self._verify is not None:
+                self._verify()
         except SupersededError:
             raise
-        except (UnavailableError, QuorumError) as exc:
-            message = f"release {number} of {session.name} is unfinished: {exc.message}"
-            raise type(exc)(message, hint=f"run the command again to resume; {exc.hint}".removesuffix("; ")) from exc
         except FormationError as exc:
-            running = {service_of(vm.spec) for vm in observed.members() if not vm.needs_start}
-            raise self._fail(deployer, number, exc, applied, stopped=self.target.stopped - running) from exc
-        self._conclude(number, Outcome.APPLIED)
-        return number
+            if exc.retryable and (self._turn.may_retry or not request.reverts):
+                raise
+            error = FormationError(exc.message, hint=exc.hint) if exc.retryable else exc
+            # Not the log, which may contain secrets.
+            reason = error.message.partition("\n")[0]
+            if self._files is not None:
+                reason = without_paths(reason, self._files.target.services, self._files.directory)
+            failure = _Failure(code=error.code, reason=reason[:REASON_LENGTH_MAX])
+            self._beat()
+            self._journal.save("failure", failure)
+            raise self._fail(error, failure) from exc
+        self._conclude(Outcome.APPLIED)
 
-    def _converge(self, deployer: Deployer, plan: Plan) -> None:
+    def _record(self) -> Observed:
+        """Record the release, unless an earlier turn has, and return the app to plan from."""
+        session, request, observed = self._session, self._request, self._session.observe()
+        assert request.event is not None
+        self._heartbeat.beat()
+        if self._turn.is_resumed and observed.number == request.number and self._is_own(observed.releases[-1]):
+            check_is_newest(session, request.number)
+            return observed
+        session.submit(request.event, session.owner)
+        if not request.takes_over:
+            return observed
+        self._report("note", "", f"taking over from release {request.number - 1}, which is unfinished")
+        time.sleep(TAKEOVER_PAUSE_S)
+        return session.observe()
+
+    def _is_own(self, release: AppRelease) -> bool:
+        return [each.spec for each in release.services] == [each.spec for each in self._request.target().services]
+
+    def _beat(self) -> None:
+        self._turn.beat()
+        if self._effects != Effects():
+            self._journal.save("effects", self._effects)
+        if self._request.event is not None:
+            self._heartbeat.beat()
+
+    def _converge(self, observed: Observed) -> None:
+        observed = self._await_machines(observed)
         try:
-            deployer.apply(plan)
+            self._deployer.apply(self._plan(self._remaining(observed), observed))
         except SupersededError:
             raise
         except (ConflictError, NotFoundError):
-            # Something may have changed since the plan was made. A further pass does not recreate anything again.
-            deployer.check_is_newest()
-            deployer.apply(self._plan_again(replace(self.target, recreated=frozenset())))
+            # Something may have changed since the plan was made.
+            self._deployer.check_is_newest()
+            observed = self._session.observe()
+            self._deployer.apply(self._plan(self._remaining(observed), observed))
+        for vm in self._request.missed_restarts(self._session.observe()) if self._turn.is_resumed else ():
+            self._deployer.apply(Plan(last=(StartVm(vm.spec.name, is_restart=True), AwaitVm(vm.spec))))
 
-    def _plan_again(self, target: Target, *, is_revert: bool = False) -> Plan:
-        plan, _ = plan_with_placement(self.session, target, self.session.observe(), is_revert=is_revert)
+    def _remaining(self, observed: Observed) -> Target:
+        target = self._request.remaining(observed)
+        if self._files is not None:
+            return replace(target, sends=self._files.target.sends, fetches=self._files.target.fetches)
+        if missing := [each.source for each in self._request.transfers if each not in self._effects.transferred]:
+            raise FormationError(f"its command ended before it had transferred {missing[0]}", hint="run the command again")
+        return target
+
+    def _await_machines(self, observed: Observed) -> Observed:
+        """Give the machines with the app's data time to return after a turn was cut short."""
+        started_s = time.monotonic()
+        while self._turn.is_resumed and (lost := _out_of_reach(observed) - self._request.options.untouched):
+            is_whole = all(observed.enclosing(vm).phase is VmPhase.UNKNOWN for vm in observed.members())
+            failover_s = max(vm.spec.failover_s for vm in observed.members())
+            if time.monotonic() - started_s > failover_s + (WHOLE_RETURN_WAIT_S if is_whole else RETURN_WAIT_S):
+                break
+            vm = observed.enclosing(observed.members(min(lost))[0])
+            self._report("waiting", "", f"{vm.node}, which has {vm.spec.name} and is unreachable", since_s=started_s)
+            time.sleep(RETURN_POLL_S)
+            observed = next(poll(self._session.observe))
+        return observed
+
+    def _plan(self, target: Target, observed: Observed, *, is_revert: bool = False) -> Plan:
+        if self._request.reverts:
+            plan, _ = plan_with_placement(self._session, target, observed, is_revert=is_revert)
+        else:
+            plan = _plan_one_way(target, observed)
         if plan.problems:
             raise ConflictError(plan.problems[0].message, hint=plan.problems[0].hint)
-        if unseen := set(plan.losses).difference(self.confirmed_losses):
+        if unseen := set(plan.losses).difference(self._request.confirmed_losses):
             raise ConflictError(f"the plan would now also delete {min(unseen)}", hint="run the command again")
         return plan
 
-    def _fail(
-        self, deployer: Deployer, number: int, error: FormationError, applied: AppRelease | None, *, stopped: frozenset[str]
-    ) -> FormationError:
+    def _fail(self, error: FormationError, failure: _Failure) -> FormationError:
         """Go back to the last release that worked, if there is one, and return the error to raise."""
-        session, outcome = self.session, Outcome.FAILED
-        observed = session.observe()
+        session, number = self._session, self._request.number
+        if not self._request.reverts:
+            return error
+        observed, outcome = session.observe(), Outcome.FAILED
+        if (concluded := observed.releases[-1].outcome) in (Outcome.REVERTED, Outcome.FAILED):
+            self._heartbeat.end()
+            return type(error)(f"{error.message}\nRelease {number} is recorded as {concluded}.", hint=error.hint)
         lines = [
             f"Release {number} failed. Its VMs stay for inspection; run the command again, or formation down -p {session.name}."
         ]
         if isinstance(error, LateError):
             lines = [
                 f"Release {number} timed out. Its services were left running, and their dependents start by themselves.",
-                *(f"Service {name} was not deployed yet." for name in deployer.skipped),
+                *(f"Service {name} was not deployed yet." for name in self._deployer.skipped),
                 f"See formation app show {session.name}, or run the command again to wait for them and complete the release.",
             ]
         # Its backups are not required, because a failed one may be the reason to go back.
-        reverter = Deployer(session, self.report, number=number, beat=self._heartbeat.beat)
-        reverter.points = deployer.points
-        if applied is not None:
-            self.report("note", "", f"going back to release {applied.number}")
+        reverter = Deployer(session, self._report, number=number, beat=self._beat, effects=Effects(points=self._effects.points))
+        if applied := next((each for each in observed.releases if each.number == self._request.working), None):
+            self._report("note", "", f"going back to release {applied.number}")
             try:
-                # A service whose data is out of reach must not keep the others from going back.
-                holders = {service_of(vm.spec): observed.enclosing(vm) for vm in observed.members()}
-                lost = {name for name, vm in holders.items() if vm.phase is VmPhase.UNKNOWN and vm.spec.volumes}
-                target = target_of_release(applied, observed, untouched=self.target.untouched | lost)
-                target = replace(target, sends=tuple(replace(each, is_undo=True) for each in deployer.data.edited))
-                target = replace(target, succeeded=target.succeeded | self.target.succeeded, stopped=stopped)
-                reverter.apply(self._plan_again(target, is_revert=True))
-                outcome, lines = Outcome.REVERTED, [f"Release {number} was reverted, and release {applied.number} runs again."]
-                lines += [f"Service {name} was left as it is, because its node is unreachable." for name in sorted(lost)]
+                outcome, lines = Outcome.REVERTED, self._revert(reverter, applied, self._await_machines(observed))
             except SupersededError:
                 raise
             except FormationError as exc:
+                if exc.retryable and self._turn.is_durable and self._turn.may_retry:
+                    raise
                 cause = exc.message.partition("\n")[0]
                 lines = [f"Release {number} failed, and so did the return to release {applied.number}: {cause}"]
         if outcome is Outcome.FAILED:
             self._remove_stand_ins(reverter)
-        lines += [
-            f"The data of {vm} was not reverted. To get back what it had before: formation backup restore {vm} {point}"
-            for holder, point in deployer.points.items()
-            for vm in sorted(deployer.containers.get(holder, [holder]))
+        self._conclude(outcome, failure.reason)
+        return type(error)("\n".join([error.message, *lines, *self._effects.ways_back(session.name)]), hint=error.hint)
+
+    def _revert(self, reverter: Deployer, applied: AppRelease, observed: Observed) -> list[str]:
+        # A service whose data is out of reach must not keep the others from going back.
+        request, lost = self._request, _out_of_reach(observed)
+        target = target_of_release(applied, observed, untouched=request.options.untouched | lost)
+        target = replace(
+            target,
+            sends=tuple(SendData(mount=mount, local=None, text="", undoes=digest) for mount, digest in self._effects.edits),
+            succeeded=target.succeeded | request.options.succeeded,
+            stopped=request.stays_stopped,
+        )
+        reverter.apply(self._plan(target, observed, is_revert=True))
+        return [
+            f"Release {request.number} was reverted, and release {applied.number} runs again.",
+            *(f"Service {name} was left as it is, because its node is unreachable." for name in sorted(lost)),
         ]
-        if options := deployer.backups.restore_options:
-            command = f"formation app restore {session.name} {options}"
-            lines.append(f"The data of {session.name} was not reverted. To get back what it had before: {command}")
-        elif deployer.points:
-            lines.append(f"For backups of the whole app: formation app restore {session.name} --list")
-        # Not the log, which may contain secrets.
-        self._conclude(number, outcome, without_paths(error.message.partition("\n")[0], self.target.services, self.directory))
-        return type(error)("\n".join([error.message, *lines]), hint=error.hint)
 
     def _remove_stand_ins(self, deployer: Deployer) -> None:
         """Delete the stand-ins, except one that is all that serves or has data that was added by hand."""
         with suppress(FormationError):
-            observed = self.session.observe()
+            observed = self._session.observe()
             serving = {service_of(vm.spec) for vm in observed.members() if vm.is_serving and not vm.spec.stands_in_for}
             stand_ins = (vm for vm in observed.members() if vm.spec.stands_in_for and not lost_with(vm))
             unneeded = (vm.spec.name for vm in stand_ins if not vm.is_serving or service_of(vm.spec) in serving)
             deployer.apply(Plan(last=tuple(map(DeleteVm, unneeded))))
 
-    def _conclude(self, number: int, outcome: Outcome, reason: str = "") -> None:
-        event = AppConcluded(name=self.session.name, number=number, outcome=outcome, reason=reason[:REASON_LENGTH_MAX])
-        self.session.submit(event, self.session.owner)
+    def _conclude(self, outcome: Outcome, reason: str = "") -> None:
+        event = AppConcluded(name=self._session.name, number=self._request.number, outcome=outcome, reason=reason)
+        self._session.submit(event, self._session.owner)
         self._heartbeat.end()
+
+
+def _plan_one_way(target: Target, observed: Observed) -> Plan:
+    """Plan without stand-ins, points or trials. The end of a trial would boot the old image on the new one's data."""
+
+    def direct(steps: tuple[Step, ...]) -> tuple[Step, ...]:
+        kept = (step for step in steps if not isinstance(step, TakePoint))
+        return tuple(replace(step, has_trial=False) if isinstance(step, RedefineVm) else step for step in kept)
+
+    plan = plan_release(target, observed, restart_reasons={each.name: "it gets no traffic" for each in target.services})
+    services = tuple(replace(each, steps=direct(each.steps)) for each in plan.services)
+    return replace(plan, first=direct(plan.first), services=services, last=direct(plan.last))
+
+
+def _out_of_reach(observed: Observed) -> set[str]:
+    """Return the services whose data is on an unreachable node."""
+    holders = {service_of(vm.spec): observed.enclosing(vm) for vm in observed.members()}
+    return {name for name, vm in holders.items() if vm.phase is VmPhase.UNKNOWN and vm.spec.volumes}

@@ -90,13 +90,13 @@ class SendData(Step):
     container: str = ""
     """The service that needs the files, if the VM is an app VM. Each user of a volume has this step, and the first one acts."""
     mount: BindMount
-    local: LocalTree = field(repr=False, compare=False)
+    local: LocalTree | None = field(repr=False, compare=False)
     text: str
     """What is sent, for the plan."""
     prefer: Prefer | None = None
     may_delete: bool = False
-    is_undo: bool = False
-    """Take back what this step has sent before."""
+    undoes: bytes = b""
+    """Without `local`, the step takes back the send of the tree with this digest."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 
 from formation.client.apps.engine.deployer import Deployer
+from formation.client.apps.engine.workflows import await_update
 from formation.client.apps.planning.lifecycle import plan_start, plan_stop, selected
 from formation.client.apps.planning.observed import ObservedVm, service_of
 from formation.client.apps.progress import Reporter
@@ -28,6 +29,7 @@ _SIGNAL = f'read -r pid <{GUEST_HOME}/cgroup/service/cgroup.procs && kill -s "$1
 
 def stop_services(session: Session, services: Collection[str], report: Reporter) -> tuple[str, ...]:
     """Stop services, and return the names of those that were running."""
+    await_update(session, report)
     observed, started_s = session.observe(), time.monotonic()
     plan = plan_stop(observed, selected(observed, services))
     Deployer(session, report, number=observed.number, is_removal=True).apply(plan)
@@ -44,6 +46,7 @@ def start_services(
     session: Session, services: Collection[str], report: Reporter, *, is_restart: bool, must_run: bool, timeout_s: float | None
 ) -> tuple[str, ...]:
     """Start or restart services, and return the names of those that had to be waited for."""
+    await_update(session, report)
     observed = session.observe()
     names = selected(observed, services)
     if not is_restart and (missing := sorted(set(services) - names) or ([] if names else [session.name])):

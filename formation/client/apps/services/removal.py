@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from formation.client.apps.engine.deployer import Deployer
 from formation.client.apps.planning.lifecycle import plan_service_removal
 from formation.client.apps.planning.observed import service_of
 from formation.client.apps.progress import Reporter
-from formation.client.apps.removal import Removal
+from formation.client.apps.removal import Removal, removal_request, start_removal
 from formation.client.apps.session import Session
 from formation.client.images.session import ImageSession
-from formation.client.volumes import Volumes
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import volume_paths
 from formation.core.errors import ConflictError, FormationError
@@ -45,13 +43,7 @@ def narrowed(removal: Removal, services: Collection[str], *, only_anonymous: boo
 def remove_services(session: Session, removal: Removal, report: Reporter) -> None:
     """Carry out a removal that was `narrowed` and confirmed. The next `up` creates the VMs again."""
     services = {service_of(removal.observed.vms[name].spec) for name in removal.vms}
-    plan = plan_service_removal(session.observe(), services)
-    if unseen := set(plan.losses) - set(removal.losses):
-        raise ConflictError(f"this would now also delete {min(unseen)}", hint="run the command again")
-    Deployer(session, report, number=removal.observed.number, is_removal=True).apply(plan)
-    for name in removal.deleted_volumes:
-        with report.task("", f"deleted volume {name}"):
-            Volumes(session.api, lambda: session.signer).remove(name)
+    start_removal(session, report, removal_request(removal, services=frozenset(services)), removal.observed)
 
 
 def remove_images(images: ImageSession, removal: Removal, report: Reporter, *, only_untagged: bool) -> None:

@@ -11,7 +11,8 @@ import pytest
 import trio
 
 from formation.cli.main import run_command_line
-from formation.client.apps import deployer, sources
+from formation.client.apps import sources
+from formation.client.apps.engine import deployer
 from formation.client.backups.folders import choose_folder
 from formation.core.app import volume_paths
 from formation.core.crypto.keys import write_key_file
@@ -25,7 +26,8 @@ from formation.testing.containers import FakeContainer
 from formation.testing.host import FakeVm
 from formation.vmm.copies.runner.staging import Stager
 from tests.sim.machines import cluster
-from tests.unit.client.apps.bridge import Bridge, Killed
+from tests.unit.client.apps.bridge import Bridge
+from tests.unit.client.apps.interruption import Interrupted
 from tests.unit.node.asgi import Client
 from tests.unit.node.nodes import USER, Nodes, eventually, now_ms
 
@@ -208,13 +210,13 @@ async def test_a_failed_service_reverts_those_before_it_and_a_rollback_needs_no_
         assert await me.outcomes() == ["applied", "reverted", "reverted", "applied", "applied"]
 
 
-async def test_an_up_that_is_killed_after_every_step_still_gets_there(user, autojump_clock):
+async def test_an_up_that_is_interrupted_after_every_step_still_gets_there(user, autojump_clock):
     async with user() as me:
         changed = shop(db={"volumes": ["data:/srv"]}, web={"image": "web:2"})
         for services in (shop(), changed, shop(web={"image": "web:2", "deploy": {"replicas": 2}})):
             for attempt in range(40):
-                with suppress(Killed):
-                    await me.up(services, killed_after=2 + attempt // 4)
+                with suppress(Interrupted):
+                    await me.up(services, interrupted_after=2 + attempt // 4)
                     break
             assert not (await me.call(me.apps.plan, me.directory)).has_changes
             assert (await me.outcomes())[-1] == "applied"
@@ -351,8 +353,8 @@ async def test_a_revert_does_not_delete_a_snapshot_that_was_added_by_hand(user, 
         await me.up(shop())
         larger = shop() | {"cache": {"image": "web:1"}}
         while "shop-cache" not in me.vms:
-            with suppress(Killed):
-                await me.up(larger, killed_after=2)
+            with suppress(Interrupted):
+                await me.up(larger, interrupted_after=2)
         await me.nodes.submit(SnapshotWished(name="mine"), me.vms["shop-cache"].vm_id)
 
         with pytest.raises(FormationError) as failure:
@@ -368,8 +370,8 @@ async def test_a_left_over_stand_in_is_not_deleted_with_a_snapshot_that_was_adde
         me.extension = {"vm": "own"}
         await me.up({"web": {"image": "web:1"}})
         while "shop-web-next" not in me.vms:
-            with suppress(Killed):
-                await me.up({"web": {"image": "web:2"}}, killed_after=2)
+            with suppress(Interrupted):
+                await me.up({"web": {"image": "web:2"}}, interrupted_after=2)
         await me.nodes.submit(SnapshotWished(name="mine"), me.vms["shop-web-next"].vm_id)
 
         with pytest.raises(UsageError, match="would delete snapshot mine of shop-web-next"):
@@ -419,14 +421,14 @@ async def test_a_release_shows_as_interrupted_only_once_its_client_is_gone(user,
     def watch(ending, report):
         if report.kind == "waiting":
             states.add(me.apps.status("shop")["state"])
-            if report.elapsed_s > (40 if ending is Killed else 0):
+            if report.elapsed_s > (40 if ending is Interrupted else 0):
                 raise ending
 
     async with user() as me:
         await me.up({"web": {"image": "web:1"}})
         me.sick.add("shop-web-next")
         changed = {"web": {"image": "web:2", "healthcheck": {"test": ["CMD", "check"], "start_period": "10m"}}}
-        for ending, delay_s in ((Killed, 30), (KeyboardInterrupt, 0)):
+        for ending, delay_s in ((Interrupted, 30), (KeyboardInterrupt, 0)):
             with pytest.raises(ending):
                 await me.up(changed, on_progress=partial(watch, ending))
             await trio.sleep(delay_s)
@@ -491,11 +493,11 @@ async def test_a_killed_rolling_update_leaves_the_minimum_and_its_second_replica
 
         def until_two_run(request):
             if "shop-web-2" in me.boots:
-                raise Killed
+                raise Interrupted
             return handle(request)
 
         monkeypatch.setattr(me, "handle_request", until_two_run)
-        with pytest.raises(Killed):
+        with pytest.raises(Interrupted):
             await me.call(run_command_line, ("vm", "restart", "shop-web", "--timeout", "30s"))
         assert me.vms["shop-web-1"].spec.scaling.replicas_min == 1
         await trio.sleep(400)
@@ -508,8 +510,8 @@ async def test_a_service_that_has_ended_does_not_boot_in_the_middle_of_its_updat
         await me.up({"task": {"image": "migrate:1", "working_dir": "/exit-0"}})
         changed = {"task": {"image": "migrate:2", "working_dir": "/exit-0", "volumes": ["data:/data"]}}
         for intent_count in range(1, 10):
-            with suppress(Killed):
-                await me.up(changed, killed_after=intent_count)
+            with suppress(Interrupted):
+                await me.up(changed, interrupted_after=intent_count)
             if me.images() == {"shop-task": "migrate:2"}:
                 break
         # Here its files would be sent.

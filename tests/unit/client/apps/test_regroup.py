@@ -11,7 +11,7 @@ from formation.core.event.volumes import VolumeAttached, VolumeCreated
 from formation.core.spec import VolumeSpec
 from formation.core.units import MIB
 from formation.vmm.copies.runner.staging import Stager
-from tests.unit.client.apps.bridge import Killed
+from tests.unit.client.apps.interruption import Interrupted
 from tests.unit.client.apps.test_deployer import digest_of, shop, user
 from tests.unit.node.nodes import USER, eventually
 
@@ -52,8 +52,8 @@ async def test_a_regrouping_that_is_killed_again_and_again_still_gets_there(user
         await me.up(shop())
         for separate in (False, True):
             for attempt in range(40):
-                with suppress(Killed):
-                    await me.call(me.apps.regroup, "shop", separate=separate, killed_after=2 + attempt // 2)
+                with suppress(Interrupted):
+                    await me.call(me.apps.regroup, "shop", separate=separate, interrupted_after=2 + attempt // 2)
                     break
             assert (len(containers(me)), await has_changes(me)) == (0 if separate else 3, False)
         assert me.boots.count("shop-migrate") == 1
@@ -66,8 +66,8 @@ async def test_a_stopped_service_stays_stopped_through_interrupted_and_reverted_
         await me.up({"db": {"image": "db:1", "healthcheck": {"test": ["CMD", "check"]}}, "web": {"image": "web:1"}})
         await me.call(me.apps.stop, "shop", ["web"])
         for attempt in range(20):
-            with suppress(Killed):
-                await me.call(me.apps.regroup, "shop", killed_after=3 + attempt)
+            with suppress(Interrupted):
+                await me.call(me.apps.regroup, "shop", interrupted_after=3 + attempt)
                 break
         assert (containers(me), me.boots.count("shop-web"), me.vms["shop-db"].status.phase) == ({"db", "web"}, 1, "running")
 

@@ -3,7 +3,8 @@
 import pytest
 import trio
 
-from formation.client.apps import deployer, waiting
+from formation.client.apps import waiting
+from formation.client.apps.engine import deployer
 from formation.core.errors import FormationError
 from formation.core.units import MIB
 from formation.pack.pull.resolver import PullProgress

@@ -38,8 +38,8 @@ async def test_an_app_is_shown_as_the_client_shows_it_and_only_to_its_owner(user
         assert len((await overview(account_id=OTHER.account_id, is_admin=True))["apps"]) == 1
 
         while str(me.nodes[0].state.view.app(USER.account_id, "shop").releases[-1].outcome) != "applying":
-            with suppress(bridge.Killed):
-                await me.up(shop(web={"image": "web:2"}), killed_after=1)
+            with suppress(bridge.Interrupted):
+                await me.up(shop(web={"image": "web:2"}), interrupted_after=1)
         await trio.sleep(60)
         state = (await overview())["apps"][0]["state"]
         assert (state["tone"], state["text"], state["hint"][:12]) == ("bad", "interrupted", "formation up")

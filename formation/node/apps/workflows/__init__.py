@@ -1,0 +1,1 @@
+"""Runs the workflows of apps. See docs/internals/workflows.md."""

@@ -1,0 +1,36 @@
+"""The releases, removals and other workflows that this node carries out for the owners of apps."""
+
+from __future__ import annotations
+
+from functools import partial
+from pkgutil import resolve_name
+
+from formation.client.apps.engine.turn import Turn
+from formation.node.apps.workflows.api import WorkflowApi
+from formation.node.apps.workflows.problems import abandoned_releases, unseen_failures
+from formation.node.apps.workflows.runner import WorkflowRunner
+from formation.node.feature import Feature
+from formation.node.queries.local import LocalNode
+from formation.supervision import Task
+
+# Each is imported in its first turn, because the planner takes time and memory that many nodes never need.
+HANDLERS = {
+    "release": "formation.client.apps.engine.rollout:run_release",
+    "removal": "formation.client.apps.removal:run_removal",
+}
+
+
+def workflows_feature(local: LocalNode, runner: WorkflowRunner) -> Feature:
+    """Declare the feature."""
+    for kind, name in HANDLERS.items():
+        runner.register(kind, partial(_handle, name))
+    return Feature(
+        name="workflows",
+        tasks=[Task("workflows", runner.run)],
+        routes=WorkflowApi(local, runner).routes(),
+        problems=[partial(abandoned_releases, local, runner), partial(unseen_failures, local, runner)],
+    )
+
+
+def _handle(name: str, turn: Turn) -> object:
+    return resolve_name(name)(turn)
