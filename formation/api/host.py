@@ -114,6 +114,7 @@ CHANGE_ACCESS = Operation("POST", "/v1/sharing/accounts", ShownPolicy)
 # The node's limits for waiting until a VM is ready and for migrating it, plus a margin.
 EVICT_VM = Operation("POST", "/v1/sharing/evictions", EvictionResult, timeout_s=4500.0)
 CLAIM_NODE = Operation("POST", "/v1/owners", OwnedNodes)
+SET_LOGINS = Operation("POST", "/v1/owners/{ref}/logins", OwnedNodes)
 LIST_DESTINATIONS = Operation("GET", "/v1/notifications/{ref}", ShownDestinations)
 ADD_DESTINATION = Operation("POST", "/v1/notifications/{ref}", ShownDestinations, _NOTIFY_TIMEOUT_S)
 REMOVE_DESTINATION = Operation("POST", "/v1/notifications/{ref}/remove", ShownDestinations, _NOTIFY_TIMEOUT_S)

@@ -15,6 +15,8 @@ class ImageProgress(TypedDict, total=False):
     step: str
     text: str
     platforms: list[str]
+    retry_after_s: float
+    """Precedes the error of a registry that has asked for a pause."""
 
 
 class ImageJob(ImageProgress, Generic[Result], total=False):
@@ -147,6 +149,12 @@ class TagComparison(TypedDict):
     """Whether a registry's tag now means another image."""
 
     has_moved: bool
+    is_known: NotRequired[bool]
+    """With `platform`: whether the node has imported the image. If not, the tag counts as moved."""
+    digest: NotRequired[str]
+    """With `platform`: the tag's digest in the registry."""
+    manifest: NotRequired[str]
+    """With `platform`: the digest of that platform's manifest."""
 
 
 class KernelChanges(TypedDict):
@@ -159,6 +167,7 @@ OFFER_CONTEXT = Operation("POST", "/v1/images/context", ImageJob[OfferedContext]
 UPLOAD_FILES = Operation("POST", "/v1/images/files", ImageJob[ReceivedFiles])
 BUILD_IMAGE = Operation("POST", "/v1/images/build", BuildLine)
 IMPORT_IMAGE = Operation("POST", "/v1/images/import", BuildLine)
+REBASE_IMAGE = Operation("POST", "/v1/images/rebase", BuildLine)
 COMPARE_TAG = Operation("POST", "/v1/images/compare", ImageJob[TagComparison])
 DESCRIBE_IMAGE = Operation("POST", "/v1/images/describe", ImageJob[DescribedImage])
 PULL_IMAGE = Operation("POST", "/v1/images/pull", ImageJob[PulledImage])

@@ -11,6 +11,7 @@ from formation.compose.history import History
 from formation.core.app import BindMount, Route
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.private import PrivateConfig
+from formation.core.model.workload.update_policy import UpdatePolicy
 from formation.core.spec import PortMap
 
 # The file is sparse, but its whole size counts against a node's capacity.
@@ -198,6 +199,8 @@ class AppDefinition:
     """The name that the directory's default files give, if it has any."""
     app_vm: ServiceDefinition | None = None
     """The settings of the app VM, and the volumes that several containers mount. A release adds what its containers need."""
+    updates: UpdatePolicy | Literal["off"] | None = None
+    """None: the files do not mention unattended updates."""
 
     def without(self, names: Collection[str]) -> AppDefinition:
         """Return the app with these services left as they are."""

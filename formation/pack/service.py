@@ -352,6 +352,11 @@ class PackService:
                 offered=inherited.offered,
             )
 
+    async def copy_from_layer(self, layer: Path, directory: str, *, into: Path) -> None:
+        """Copy the files of a top-level directory of a layer. Raises UsageError or HostError."""
+        async with self._collector.building():
+            await trio.to_thread.run_sync(self._builder.copy_from_layer, layer, directory, into)
+
     async def _find_base(
         self,
         plan: BuildPlan,
@@ -458,6 +463,7 @@ class PackService:
         name: str = "",
         architecture: Architecture | None = None,
         login: RegistryLogin | None = None,
+        pinned: Digest | None = None,
         progress: Callable[[BuildProgress], None],
     ) -> ImportedImage:
         """Import an image from a registry, layout or tar. A Formation image keeps its digest; a container image is converted.
@@ -467,6 +473,7 @@ class PackService:
           name: the name of a converted image. The default is derived from the reference.
           architecture: that of a converted image. The default is the node's if the image has it, otherwise another.
           login: the caller's, for the registry.
+          pinned: the digest that the tag is taken to mean. The result is the same as when it did.
           progress: called in the caller's thread.
 
         Raises:
@@ -482,7 +489,7 @@ class PackService:
 
         wanted = [architecture] if architecture else sorted(ARCHITECTURES, key=lambda each: each is not self.architecture)
         with self._store.temporary_directory() as work:
-            async with RegistryWorker(reference, self._mirrors, login=login) as registry:
+            async with RegistryWorker(reference, self._mirrors, login=login, pinned=pinned) as registry:
                 chosen = await find_converted(reference, wanted, cache_dir=self._cache_dir, registry=registry)
                 if chosen is None:
                     async with open_source(

@@ -27,6 +27,7 @@ from formation.compose.definition import CopiedPath
 from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.files.user_file import open_user_file
 from formation.core.model.guest_exec import BUSYBOX, Program
+from formation.core.model.images.copied_layer import layer_formfile
 from formation.core.model.workload import copied as archive
 from formation.core.model.workload.guest import NFS_VARIABLE, CopiedMount
 from formation.core.model.workload.private import FILES_SIZE_MAX_BYTES, PrivateFile
@@ -161,10 +162,8 @@ def add_layer(images: ImageSession, image: FoundImage, prepared: PreparedCopies,
         directory = Path(scratch)
         (directory / "archives").mkdir()
         write_archives(prepared, directory / "archives")
-        lines = [f"NAME {name}", f"FROM image:base@{image['digest']}"]
-        lines += [f"COPY --chmod=700 archives {archive.ARCHIVE_DIRECTORY}"] if prepared.layer_parts else []
-        lines += [f"ENV {NFS_VARIABLE}=1"] if prepared.needs_nfs else []
-        (directory / "Formfile").write_text("\n".join(lines) + "\n", encoding="utf-8")
+        text = layer_formfile(name, base=image["digest"], has_archives=bool(prepared.layer_parts), needs_nfs=prepared.needs_nfs)
+        (directory / "Formfile").write_text(text, encoding="utf-8")
         return build_formfile(images, directory, name=name, on_line=on_line)
 
 

@@ -157,7 +157,7 @@ class Sources:
         self._made: dict[tuple[str, str], FoundImage] = dict(earlier._made) if earlier else {}
         self._nodes = session.nodes()
         self._here = images.working_node() if is_mixed(self._nodes) else ""
-        self._staged = StagedImages(session.api, session.signer, app.name).by_source
+        self._staged = StagedImages(session.api, session.signer, app.name).waiting(observed.releases)
         self.by_service: dict[str, Source] = {}
         if app.app_vm is not None and (observed.app_vm or any(each.container for each in app.services)):
             self.by_service[app.app_vm.name] = self._find_app_vm(app.app_vm, build=build)

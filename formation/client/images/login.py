@@ -1,15 +1,16 @@
-"""Finds the user's login for a registry, for the one request that pulls from it."""
+"""Finds the user's login for a registry."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
-from formation.client.images.names import docker_reference
+from formation.client.images.names import DockerReference, docker_reference
 from formation.client.images.session import OnLine, ProgressLine
-from formation.core.crypto.registry_login import ANONYMOUS, CREDENTIALS_VARIABLE, RegistryLogin, read_credentials
+from formation.core.crypto.registry_login import ANONYMOUS, CREDENTIALS_VARIABLE, Credentials, RegistryLogin, read_credentials
 from formation.core.errors import UsageError
 
 
@@ -20,21 +21,23 @@ def login_body(reference: str, on_line: OnLine) -> tuple[bytes, ...]:
     """
     if not reference.startswith("oci:") or reference.startswith("oci:./"):
         return ()
-
-    def warn(text: str) -> None:
-        on_line(ProgressLine("warning", text))
-
     try:
         image = docker_reference(reference.removeprefix("oci:"))
     except UsageError:
         return ()  # The node gives the error.
+    found = find_login(image, lambda text: on_line(ProgressLine("warning", text)))
+    return () if found == ANONYMOUS else (msgspec.json.encode(RegistryLogin(image.host, found)),)
+
+
+def find_login(image: DockerReference, warn: Callable[[str], None]) -> Credentials:
+    """Return the user's credentials for an image's repository, which may be anonymous."""
     for path in filter(os.path.exists, _login_files()):
         try:
             if (found := read_credentials(path, image.host, image.repository, report=warn)) != ANONYMOUS:
-                return (msgspec.json.encode(RegistryLogin(image.host, found)),)
+                return found
         except UsageError as exc:
             warn(exc.message)
-    return ()
+    return ANONYMOUS
 
 
 def _login_files() -> list[Path]:

@@ -17,6 +17,7 @@ from formation.compose.load.values import parse_boolean, parse_duration, parse_s
 from formation.compose.mapping.key_check import EXTENSION, suggestion
 from formation.compose.mapping.time_zone import zone_file
 from formation.core import spec
+from formation.core.app import SERVICE_COUNT_MAX
 from formation.core.errors import UsageError
 from formation.core.health import parse_health
 from formation.core.ids import check_label
@@ -24,6 +25,7 @@ from formation.core.model import copies
 from formation.core.model.gpu import parse_gpus
 from formation.core.model.ingress import why_not_published
 from formation.core.model.restriction import ONLY_ON_COUNT_MAX
+from formation.core.model.workload import update_policy
 from formation.core.model.workload.job import JOB_TIMEOUT_S_MAX
 from formation.core.model.workload.sleep import SLEEP_AFTER_S_MAX
 from formation.core.scaling import TARGET_CPU_PERCENT_MAX, TARGET_CPU_PERCENT_MIN, parse_replicas
@@ -158,6 +160,16 @@ def _mounts(node: Node) -> dict[str, Node]:
     return node.entries
 
 
+def _update_mode(node: Node) -> str:
+    return "off" if _text(node) == "false" else _choice("apply", "notify", "off")(node)
+
+
+def _check_command(node: Node) -> tuple[str, ...]:
+    if any(each.is_interpolated for each in (node, *node.elements)):
+        raise InvalidValueError("every node can read it, so write $$NAME for a variable of the service")
+    return tuple(map(_text, node.elements)) if isinstance(node.value, list) else update_policy.shell_check(_text(node))
+
+
 _disk_gib = partial(_size, unit=GIB, low=1, high=spec.DISK_GIB_MAX)
 
 SERVICE_OPTIONS = {
@@ -221,11 +233,32 @@ MOUNT_OPTIONS = {
     **VOLUME_OPTIONS,
     "volume": Option(_label, "old-data", "mounts this existing volume of the account"),
 }
+UPDATE_OPTIONS = {
+    "mode": Option(_update_mode, "apply", "`apply` new images, only `notify` of them, or `off`"),
+    "window": Option(
+        lambda node: update_policy.check_window(_text(node)),
+        "sat,sun 23:00-02:00",
+        f"when an update may begin, or `always`; by default {update_policy.WINDOW_DEFAULT}",
+    ),
+    "time_zone": Option(_time_zone, "Europe/Berlin", "the window's zone; by default the top level's, or else your machine's"),
+    "wait_days": Option(_integer(0, update_policy.WAIT_DAYS_MAX), "3", "how long a tag must have meant the same new image"),
+    "every": Option(
+        partial(_seconds, low=update_policy.EVERY_S_MIN, high=update_policy.EVERY_S_MAX),
+        "15m",
+        "the time between requests to the registry; by default 6h",
+    ),
+    "check": Option(_check_command, "./manage.py check", "a command that must succeed; a list runs without a shell"),
+    "check_service": Option(_text, "web", "the service in which `check` runs"),
+    "exclude": Option(partial(_texts, count_max=SERVICE_COUNT_MAX), "[db]", "the services that keep their images"),
+    "unrehearsed": Option(_boolean, "true", "also applies an update that cannot be rehearsed"),
+    "kernel": Option(_boolean, "true", "also updates the VMs' kernel in the window"),
+}
 DEFAULT_OPTIONS = {name: option for name, option in SERVICE_OPTIONS.items() if option.is_inherited}
 TOP_LEVEL_OPTIONS = {
     **DEFAULT_OPTIONS,
     "sleep_after": SERVICE_OPTIONS["sleep_after"],
     "file_server": Option(lambda node: node, "{memory: 1GiB}", "the settings of the VM that has the shared volumes"),
+    "updates": Option(lambda node: node, "apply", "a mode, or the settings of [unattended updates](updates.md)"),
 }
 # What people write who have not read the table.
 _INSTEAD = {
@@ -261,6 +294,8 @@ def read_options(node: Node | None, options: Mapping[str, Option], owner: str, r
 
 
 def _unknown_key_hint(name: str, options: Mapping[str, Option]) -> str:
+    if name == "updates":
+        return f"move it to the top-level {EXTENSION}, where its `exclude` leaves services out"
     if name in SERVICE_OPTIONS:
         return f"move it to the {EXTENSION} of a service"
     return f"use {_INSTEAD[name]}" if name in _INSTEAD and "cpus" in options else suggestion(name, options)

@@ -27,6 +27,7 @@ from formation.compose.mapping.networks import check_networks_of_app, map_networ
 from formation.compose.mapping.platforms import map_platforms
 from formation.compose.mapping.ports import check_ports_of_app, map_ports
 from formation.compose.mapping.sharing import find_shared, share_in_app_vm, share_on_server
+from formation.compose.mapping.updates import map_updates
 from formation.core.app import SERVICE_COUNT_MAX
 from formation.core.errors import UsageError
 from formation.core.model.workload.guest import GuestOptions, check_guest_options
@@ -82,6 +83,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
         inactive += (served.name,)
     holders = (*services, *filter(None, [app_vm]))
     used = {volume.name: volume.size_gib for service in holders for volume in service.fields.get("volumes", ())}
+    updates = map_updates(project, defaults, findings)
     findings.summarise()
     for found in (findings.errors, findings.warnings):
         found.sort(key=lambda finding: (finding.location.path, finding.location.line))
@@ -91,6 +93,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
         directory=project.directory,
         services=services,
         app_vm=app_vm,
+        updates=updates,
         volumes=tuple(replace(each, size_gib=used[name]) for name, each in storage.uses.volumes.items() if name in used),
         networks=tuple(name for name, is_external in networks.items() if not is_external),
         external_networks=tuple(name for name, is_external in networks.items() if is_external),

@@ -61,6 +61,14 @@ class RegistryLogin(msgspec.Struct, frozen=True):
         return self.credentials if _scope_of(host) == _scope_of(self.host) else ANONYMOUS
 
 
+class AppLogins(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The logins with which an owner's nodes pull an app's updates."""
+
+    app: str
+    logins: dict[str, Credentials]
+    """By HOST/REPOSITORY. An anonymous one keeps what is stored, and the logins of other repositories are removed."""
+
+
 class _Entry(msgspec.Struct):
     auth: str = ""
     username: str = ""

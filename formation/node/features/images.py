@@ -14,6 +14,7 @@ from formation.node.images.kernel import KernelApi
 from formation.node.images.operations import ImageApi
 from formation.node.observability.kernel_check import kernel_findings
 from formation.node.observability.prometheus import MetricSnapshot, counter, gauge
+from formation.node.owner.settings import OwnerSettings
 from formation.node.proxy.images import ImageRelay
 from formation.node.queries.kernels import kernel_problems
 from formation.node.queries.local import LocalNode
@@ -35,12 +36,13 @@ def images_feature(
     relay: ImageRelay,
     kernel_store: KernelStore,
     vmm: VmmService,
+    owners: OwnerSettings,
 ) -> Feature:
     """Declare the feature."""
     pack.set_needs(lambda digests: image_needs(local.state.view, local.node_id, digests))
     work = (
         *ImageApi(local, pack).routes(),
-        *ImageBuildApi(local, pack, submitter, key).routes(),
+        *ImageBuildApi(local, pack, submitter, key, owners).routes(),
         *KernelApi(local, vmm.kernels, kernel_store).routes(),
     )
     relay.serve_with(work)

@@ -25,7 +25,10 @@ from formation.core.units import format_duration, format_size
 from formation.node.http.route import ApiRoute, Download, Job, RouteRequest, RouteResponse, SendLine, job_route
 from formation.node.images.context_store import ContextStore, scratch_directory
 from formation.node.images.operations import account_of, declared_by, platform_of, with_progress
+from formation.node.images.rebase import rebase
 from formation.node.images.upload import inside, receive_context
+from formation.node.owner.logins import stored_login
+from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.images import ImageQueries
 from formation.node.queries.local import LocalNode
 from formation.node.submit import IntentSubmitter
@@ -33,6 +36,7 @@ from formation.pack.builder.image import BuildProgress
 from formation.pack.manifest import ImageManifest
 from formation.pack.oci.origins import ImageOrigins
 from formation.pack.oci.platforms import PlatformError
+from formation.pack.oci.registry import BusyError
 from formation.pack.reference import BaseReference, parse_base
 from formation.pack.service import FORMFILE_NAME, PackService
 
@@ -48,7 +52,10 @@ HEARTBEAT_S = 30.0
 class ImageBuildApi:
     """Handlers for the build, import and export routes."""
 
-    def __init__(self, local: LocalNode, pack: PackService, submitter: IntentSubmitter, key: KeyPair) -> None:
+    def __init__(
+        self, local: LocalNode, pack: PackService, submitter: IntentSubmitter, key: KeyPair, owners: OwnerSettings
+    ) -> None:
+        self._owners = owners
         self._local = local
         self._pack = pack
         self._submitter = submitter
@@ -66,13 +73,14 @@ class ImageBuildApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes. A client calls `context`, then `files`, then `build`."""
         build_query = ("context", "formfile", "name", "account", "platform")
-        import_query = ("reference", "context", "name", "platform")
+        import_query = ("reference", "context", "name", "platform", "digest", "app")
         return (
             job_route(jobs.OFFER_CONTEXT, self.offer_context, takes_stream=True),
             job_route(jobs.UPLOAD_FILES, self.receive_files, takes_stream=True, query=("context",)),
             job_route(jobs.BUILD_IMAGE, self.build_image, takes_stream=True, query=build_query),
             job_route(jobs.IMPORT_IMAGE, self.import_image, takes_stream=True, query=import_query),
-            job_route(jobs.COMPARE_TAG, self.compare, takes_stream=True, query=("reference", "image")),
+            job_route(jobs.COMPARE_TAG, self.compare, takes_stream=True, query=("reference", "image", "platform", "app")),
+            job_route(jobs.REBASE_IMAGE, self.rebase_image, query=("image", "base")),
             ApiRoute(
                 "GET", "/v1/exports/{ref:path}", self.export_image, query=("account", "platform"), answer="application/x-tar"
             ),
@@ -147,8 +155,12 @@ class ImageBuildApi:
         return Job(job)
 
     async def import_image(self, request: RouteRequest) -> Job[BuildLine]:
-        """Import an image from a registry, with any login in the body, or from an OCI layout in an uploaded `context`."""
+        """Import an image from a registry, with any login in the body, or from an OCI layout in an uploaded `context`.
+
+        A tag is taken to mean `digest`, if that is given. `app` selects a login that the request's signer has stored.
+        """
         name = _name(request)
+        pinned = check_digest(request.query["digest"]) if "digest" in request.query else None
         reference = parse_base(request.query.get("reference", ""))
         architecture = platform_of(request)
         if reference.kind not in ("registry", "layout"):
@@ -158,12 +170,18 @@ class ImageBuildApi:
             )
 
         async def job(send: SendLine[BuildLine]) -> None:
-            login = await read_login(request)
+            login = await self._login(request, reference)
             async with self._context(request) as context, self._builds:
                 found = await self._with_steps(
                     send,
                     lambda on_progress: self._pack.import_image(
-                        reference, context_dir=context, name=name, login=login, architecture=architecture, progress=on_progress
+                        reference,
+                        context_dir=context,
+                        name=name,
+                        login=login,
+                        pinned=pinned,
+                        architecture=architecture,
+                        progress=on_progress,
                     ),
                 )
                 if found.was_container:
@@ -176,18 +194,41 @@ class ImageBuildApi:
         return Job(job)
 
     async def compare(self, request: RouteRequest) -> Job[ImageJob[jobs.TagComparison]]:
-        """Ask a registry, with any login in the body, whether a tag still means an image that this node has imported."""
+        """Ask a registry, with any login in the body, whether a tag still means an image that this node has imported.
+
+        With `platform`, other platforms' images do not count. `app` selects a login that the request's signer has stored.
+        """
+        architecture = platform_of(request)
         reference, image = parse_base(request.query.get("reference", "")), check_digest(request.query.get("image", ""))
         if reference.kind != "registry" or reference.digest:
             raise UsageError(f"{reference} is not a registry's tag", hint="write oci:HOST/PATH:TAG")
 
         async def job(send: SendLine[ImageJob[jobs.TagComparison]]) -> None:
-            async def work(_: object) -> bool:
+            async def work(_: object) -> jobs.TagComparison:
                 async with self._comparisons:
-                    return await self._origins.has_moved(reference, image, login=login)
+                    if architecture is None:
+                        return {"has_moved": await self._origins.has_moved(reference, image, login=login)}
+                    tag = await self._origins.resolve(reference, image, architecture, login=login)
+                return {
+                    "has_moved": tag.has_moved is not False,
+                    "is_known": tag.has_moved is not None,
+                    "digest": tag.digest,
+                    "manifest": tag.manifest,
+                }
 
-            login = await read_login(request)
-            await send({"result": {"has_moved": await self._with_steps(cast("SendLine[BuildLine]", send), work)}})
+            login = await self._login(request, reference)
+            await send({"result": await self._with_steps(cast("SendLine[BuildLine]", send), work)})
+
+        return Job(job)
+
+    async def rebase_image(self, request: RouteRequest) -> Job[BuildLine]:
+        """Build an image that adds to `base` the files which a release has copied into `image`. Both are digests."""
+        old, base = (self._images.find(check_digest(request.query.get(key, ""))) for key in ("image", "base"))
+
+        async def job(send: SendLine[BuildLine]) -> None:
+            async with scratch_directory(self._local.settings.data_dir) as context, self._builds:
+                built = await self._with_steps(send, partial(rebase, self._pack, context, old=old, base=base))
+            await send({"image": await announce_image(self._local, self._submitter, built.digest, built.manifest)})
 
         return Job(job)
 
@@ -196,6 +237,10 @@ class ImageBuildApi:
         record = self._images.find(request.path["ref"], account=account_of(request), architecture=platform_of(request))
         bundle = await self._pack.export_image(record.digest, key=self._key, built_by=record.built_by)
         return Download("application/x-tar", bundle.tar())
+
+    async def _login(self, request: RouteRequest, reference: BaseReference) -> RegistryLogin | None:
+        app, repository = request.query.get("app", ""), f"{reference.host}/{reference.name}"
+        return await read_login(request) or stored_login(self._owners, request.account_id, app=app, repository=repository)
 
     @asynccontextmanager
     async def _context(self, request: RouteRequest, *, formfile: str = "") -> AsyncIterator[Path]:
@@ -210,11 +255,11 @@ class ImageBuildApi:
             yield context
 
     async def _with_steps(self, send: SendLine[BuildLine], work: Callable[[OnStep], Awaitable[T]]) -> T:
-        async def run(on_progress: Callable[[BuildLine], None]) -> T | PlatformError:
-            async def attempt(report: OnStep) -> T | PlatformError:
+        async def run(on_progress: Callable[[BuildLine], None]) -> T | PlatformError | BusyError:
+            async def attempt(report: OnStep) -> T | PlatformError | BusyError:
                 try:
                     return await work(report)
-                except PlatformError as exc:
+                except (PlatformError, BusyError) as exc:
                     return exc
 
             return await with_heartbeat(on_progress, attempt)
@@ -222,6 +267,9 @@ class ImageBuildApi:
         if isinstance(result := await with_progress(send, run), PlatformError):
             # The client may try another architecture, and knows why it wanted this one.
             await send({"platforms": list(result.platforms)})
+            raise result
+        if isinstance(result, BusyError):
+            await send({"retry_after_s": result.wait_s})
             raise result
         return result
 

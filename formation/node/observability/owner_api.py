@@ -1,4 +1,4 @@
-"""Routes with which an account becomes an owner of this node, and manages its notifications. No response contains a URL."""
+"""Routes with which an account becomes an owner of this node, and manages its secret settings. No response has a secret."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from formation.api.host import (
     CLAIM_NODE,
     LIST_DESTINATIONS,
     REMOVE_DESTINATION,
+    SET_LOGINS,
     TEST_DESTINATIONS,
     OwnedNodes,
     ShownDestination,
     ShownDestinations,
 )
 from formation.core.crypto.ownership import Ownership
+from formation.core.crypto.registry_login import AppLogins
 from formation.core.errors import DeniedError, UsageError
 from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, json_object, json_route
+from formation.node.owner.logins import store_logins
 from formation.node.owner.notifier import Destination, Notifier
 from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
@@ -45,6 +48,7 @@ class OwnerApi:
         """Return the HTTP routes."""
         return (
             json_route(CLAIM_NODE, self.post_owner, body=Ownership, for_operators=True),
+            json_route(SET_LOGINS, self.post_logins, body=AppLogins, for_operators=True),
             json_route(LIST_DESTINATIONS, self.get_destinations, for_operators=True),
             json_route(ADD_DESTINATION, self.post_destination, body=Destination, for_operators=True),
             json_route(REMOVE_DESTINATION, self.remove_destination, body=DestinationChoice, for_operators=True),
@@ -62,6 +66,12 @@ class OwnerApi:
             self._check_owner(request, ownership.account)
         await self._owners.claim(ownership)
         return {"nodes": list(self._owners.nodes(ownership.account))}
+
+    async def post_logins(self, request: RouteRequest) -> OwnedNodes:
+        """Store the registry logins for an app's unattended updates on all of the owner's nodes."""
+        account = self._owner(request)
+        await store_logins(self._owners, account, _body(request, AppLogins))
+        return {"nodes": list(self._owners.nodes(account))}
 
     async def get_destinations(self, request: RouteRequest) -> ShownDestinations:
         """List the notification destinations of an owner of this node."""

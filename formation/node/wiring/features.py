@@ -49,7 +49,7 @@ def list_features(node: Node) -> list[Feature]:
         storage_feature(local, vmm.capacity, vmm.conditions),
         peers_feature(local, mesh),
         state_feature(local, vmm.conditions, node.cells, submitter, owners),
-        images_feature(local, key, pack, submitter, node.relay, node.kernel_store, vmm),
+        images_feature(local, key, pack, submitter, node.relay, node.kernel_store, vmm, owners),
         dns_feature(local, network.dns, mesh, network.rotation),
         mesh_feature(local, mesh, net, network.devices, zone, vm_views, survey, advertiser),
         vms_feature(local, vmm, node.dispatch, vm_views, zone, submitter, advertiser),

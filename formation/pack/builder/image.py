@@ -6,6 +6,7 @@ by `StepBuilder`. In both cases the same input gives the same bytes.
 
 from __future__ import annotations
 
+import shutil
 import stat
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
@@ -15,13 +16,15 @@ from pathlib import Path
 import msgspec
 import trio
 
-from formation.core.errors import HostError
+from formation.core.errors import HostError, UsageError
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import Digest
 from formation.core.linux.architecture import NATIVE, Architecture
 from formation.pack.base.apt import DebianSuite, debian_caches
 from formation.pack.builder.bases import Base
 from formation.pack.builder.cache import BuildCache
 from formation.pack.builder.executor import BuildStep, StepBuilder
+from formation.pack.builder.layers import BuildStack
 from formation.pack.builder.log import BuildLog
 from formation.pack.builder.plan import BuildPlan, ContextFile, build_layer, copied_entries, inherit_from_base, plan_digest
 from formation.pack.builder.sandbox.job import DEFAULT_LIMITS
@@ -96,6 +99,24 @@ class ImageBuilder:
             self._cache.forget(digest)
             raise HostError(f"cached layer {layer} is corrupt", hint="build again to recreate the layer")
         return BlobRef(MEDIA_LAYER, digest, size_bytes)
+
+    def copy_from_layer(self, layer: Path, directory: str, into: Path) -> None:
+        """Unpack a layer in the sandbox, and copy the files of a top-level directory. Call it in a trio worker thread."""
+        self._cache.prepare()
+        log_path = self._cache.root / "logs" / "layer.copy.log"
+        with (
+            BuildLog(log_path, on_line=lambda _: None, size_max_bytes=DEFAULT_LIMITS.log_bytes) as log,
+            host_errors(f"cannot copy {directory} from a layer", hint="check that the disk is not full"),
+        ):
+            stack = BuildStack(self._cache, log=log, keep_going=trio.from_thread.check_cancelled, limits=DEFAULT_LIMITS)
+            source = self._cache.root / stack.tree_of(stack.adopt(layer)) / directory.lstrip("/")
+            # A link would lead to a file of this host.
+            is_directory = source.is_dir() and not source.is_symlink()
+            if not is_directory or not all(stat.S_ISREG(each.lstat().st_mode) for each in source.iterdir()):
+                raise UsageError(f"the image has no directory {directory} of regular files", hint="build it again")
+            into.mkdir()
+            for path in source.iterdir():
+                shutil.copyfile(path, into / path.name)
 
     def make_by_steps(
         self,

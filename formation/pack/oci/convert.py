@@ -71,7 +71,7 @@ async def oci_base(
             cached = await _find_cached(reference, images, client, report)
             return cached or await _convert(reference, context_dir, images, client, report, make_layers)
     except UnavailableError as exc:
-        if (last := await trio.to_thread.run_sync(images.find_last, reference)) is None:
+        if client.pinned or (last := await trio.to_thread.run_sync(images.find_last, reference)) is None:
             raise
         report(f"warning: {exc.message}; using {last.digest[:19]} from the cache, which may be out of date")
         return last
@@ -153,6 +153,8 @@ async def find_converted(
             registry.begin_session()
             await registry.fetch_document(reference.tag or "latest")
     except UnavailableError:
+        if registry.pinned:
+            raise
         return images.architecture
     return None
 

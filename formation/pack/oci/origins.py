@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import trio
@@ -15,17 +16,30 @@ import trio
 from formation.core.crypto.registry_login import RegistryLogin
 from formation.core.errors import NotFoundError
 from formation.core.files.atomic_write import replace_durably
-from formation.core.ids import check_digest
+from formation.core.ids import Digest, check_digest, digest_of
 from formation.core.linux.architecture import NATIVE, Architecture
 from formation.pack.oci.convert import registry_digests
 from formation.pack.oci.mirrors import Mirror
+from formation.pack.oci.platforms import pick_platform
 from formation.pack.oci.registry_worker import RegistryWorker
+from formation.pack.oci.schema import Manifest, parse_document
 from formation.pack.reference import BaseReference
 
 # Years of daily pulls, in 16 MiB. The oldest go first.
 RECORD_COUNT_MAX = 4096
 # An index gets a new digest whenever the image of another platform changes.
 _DIGEST_COUNT_MAX = 32
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResolvedTag:
+    """What a tag means now, for one architecture."""
+
+    digest: Digest
+    """That of the tag's index, or of its manifest if it has none."""
+    manifest: Digest
+    has_moved: bool | None
+    """None: this node has not imported the image that the tag was compared with."""
 
 
 class ImageOrigins:
@@ -54,6 +68,32 @@ class ImageOrigins:
         if digest is None:
             raise NotFoundError("the registry has no such tag, or needs a login", hint="formation compose pull shows the cause")
         return digest not in known
+
+    async def resolve(
+        self, reference: BaseReference, image: str, architecture: Architecture, *, login: RegistryLogin | None = None
+    ) -> ResolvedTag:
+        """Like `has_moved`, but other platforms do not count. To tell that, each new index is downloaded once.
+
+        Raises:
+          FormationError: the registry does not serve the tag for this architecture.
+        """
+
+        def record_of(index: Digest) -> Digest:
+            return digest_of(f"{index} {architecture.name}".encode())
+
+        async with RegistryWorker(reference, self._mirrors, login=login) as registry:
+            tag = reference.tag or "latest"
+            # Older registries omit the digest, and only the response to a GET says why a request is denied.
+            digest = await registry.resolve_tag(tag) or digest_of(await registry.fetch_document(tag))
+            if not (manifests := await trio.to_thread.run_sync(self._read, record_of(digest))):
+                document = parse_document(await registry.fetch_document(digest), what=str(reference))
+                entry = None if isinstance(document, Manifest) else pick_platform(document, [architecture], what=str(reference))
+                manifests = [check_digest(entry.digest) if entry else digest]
+                with suppress(OSError):
+                    await trio.to_thread.run_sync(self._write, record_of(digest), manifests)
+        known = await trio.to_thread.run_sync(self._read, image)
+        has_moved = {digest, *manifests}.isdisjoint(known) if known else None
+        return ResolvedTag(digest=digest, manifest=Digest(manifests[0]), has_moved=has_moved)
 
     def _path(self, image: str) -> Path:
         return self._directory / check_digest(image).removeprefix("sha256:")

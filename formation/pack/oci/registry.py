@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import ipaddress
 import re
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from email.utils import parsedate_to_datetime
 from typing import Annotated, TypeVar
 
 import httpx
@@ -162,7 +164,7 @@ class Registry:
             if partial.offset < partial.size_bytes:
                 await self._fetch_rest(f"{self._base}/blobs/{digest}", partial, on_bytes)
             if partial.offset < partial.size_bytes:
-                raise _BusyError(
+                raise BusyError(
                     f"the download from {self._name} was interrupted", hint="try again; the download resumes where it stopped"
                 )
 
@@ -230,7 +232,7 @@ class Registry:
         while True:
             try:
                 return await action()
-            except _BusyError as exc:
+            except BusyError as exc:
                 attempt = attempt + 1 if progress() <= reached else 1
                 reached = progress()
                 wait_s = exc.wait_s or min(_WAIT_S_FIRST * 2 ** (attempt - 1), _WAIT_S_MAX)
@@ -266,7 +268,7 @@ class Registry:
             else:
                 hint = "check the registry's name, and the node's network and proxy"
                 attempt_count_max = _ABSENT_COUNT_MAX if isinstance(exc, httpx.ConnectError) else ATTEMPT_COUNT_MAX
-            gone = _BusyError(f"{self._name} is not reachable: {detail}", hint=hint)
+            gone = BusyError(f"{self._name} is not reachable: {detail}", hint=hint)
             gone.attempt_count_max = attempt_count_max
             raise gone from exc
 
@@ -371,24 +373,33 @@ class Registry:
         if status == httpx.codes.NOT_FOUND:
             return NotFoundError(f"{self._name} was not found: {detail}", hint="check its name and tag")
         if status == httpx.codes.TOO_MANY_REQUESTS or response.is_server_error:
-            wait = response.headers.get("retry-after", "")
             hint = "try again later"
             if status == httpx.codes.TOO_MANY_REQUESTS and self._credentials == ANONYMOUS:
                 hint = f"a login raises the pull limit: run {self._login_command} (or podman login), or try again later"
             elif status == httpx.codes.TOO_MANY_REQUESTS:
                 hint = "the login has reached its pull limit; try again later"
-            busy = _BusyError(f"{self._name} is busy: {status} {detail}", hint=hint)
-            busy.wait_s = float(wait) if wait.isdigit() and len(wait) < 10 else 0.0
+            busy = BusyError(f"{self._name} is busy: {status} {detail}", hint=hint)
+            busy.wait_s = _retry_after_s(response.headers.get("retry-after", ""))
             return busy
         return UsageError(f"{self._name} rejected the request: {status} {detail}", hint="check its name and tag")
 
 
-class _BusyError(UnavailableError):
+class BusyError(UnavailableError):
     """A failure that a retry may fix."""
 
     wait_s = 0.0
     """The registry's Retry-After; 0: none."""
     attempt_count_max = ATTEMPT_COUNT_MAX
+
+
+def _retry_after_s(header: str) -> float:
+    """Parse seconds or a date (RFC 9110 section 10.2.3); 0 if it is neither."""
+    if header.isdecimal():
+        return float(header) if len(header) < 10 else 0.0
+    try:
+        return max(0.0, parsedate_to_datetime(header).timestamp() - time.time())
+    except (ValueError, OverflowError):
+        return 0.0
 
 
 async def _read_start(response: httpx.Response, size_max_bytes: int) -> bytes:

@@ -29,9 +29,10 @@ import trio
 
 from formation.core.crypto.registry_login import ANONYMOUS, Credentials, RegistryLogin
 from formation.core.errors import FormationError, HostError, error_from_code
-from formation.core.ids import Digest
+from formation.core.ids import Digest, is_digest
 from formation.core.units import MIB, format_size
 from formation.pack.oci.mirrors import Mirror, MirroredRegistry
+from formation.pack.oci.registry import BusyError
 from formation.pack.reference import BaseReference
 from formation.pack.store.blobs import BlobStore
 
@@ -72,9 +73,20 @@ class RegistryWorker:
     """A client for a reference's repository, whose methods raise like those of `Registry`. Use as an async context manager.
 
     The process starts at the first request. Make one request at a time, and use one instance for one pull.
+
+    Args:
+      pinned: the digest that the reference's tag is taken to mean, even if it has moved on.
     """
 
-    def __init__(self, reference: BaseReference, mirrors: Sequence[Mirror] = (), *, login: RegistryLogin | None = None) -> None:
+    def __init__(
+        self,
+        reference: BaseReference,
+        mirrors: Sequence[Mirror] = (),
+        *,
+        login: RegistryLogin | None = None,
+        pinned: Digest | None = None,
+    ) -> None:
+        self.pinned = pinned
         credentials = login.credentials_for(reference.host) if login else ANONYMOUS
         self._repository = _Repository(reference.host, reference.name, tuple(mirrors), credentials)
         self._documents: dict[str, bytes] = {}
@@ -109,10 +121,12 @@ class RegistryWorker:
 
     async def resolve_tag(self, tag: str) -> Digest | None:
         """Return the digest that a tag has now, or None if no server gives one."""
-        return Digest((await self._request("tag", tag)).decode()) or None
+        return self.pinned or Digest((await self._request("tag", tag)).decode()) or None
 
     async def fetch_document(self, reference: str) -> bytes:
         """Fetch a manifest or index by tag or digest, and only once, because Docker Hub counts each request as a pull."""
+        if self.pinned and not is_digest(reference):
+            reference = self.pinned
         if reference not in self._documents:
             self._documents[reference] = await self._request("document", reference)
         return self._documents[reference]
@@ -156,6 +170,10 @@ class RegistryWorker:
                         log.info(message.text, **message.fields)
                     case "result":
                         return message.data
+                    case "error" if message.fields.get("wait_s"):
+                        busy = BusyError(message.text, hint=message.fields["hint"])
+                        busy.wait_s = message.fields["wait_s"]
+                        raise busy
                     case "error":
                         raise error_from_code(message.fields["code"], message.text, message.fields["hint"])
         raise HostError(
@@ -235,7 +253,8 @@ def _send_progress(text: str) -> None:
 
 
 def _send_error(error: FormationError) -> None:
-    _send(_Message("error", _as_utf8(error.message), fields={"code": error.code, "hint": _as_utf8(error.hint)}))
+    fields = {"code": error.code, "hint": _as_utf8(error.hint), "wait_s": error.wait_s if isinstance(error, BusyError) else 0}
+    _send(_Message("error", _as_utf8(error.message), fields=fields))
 
 
 def _send_log(_logger: object, _level: str, entry: Mapping[str, Any]) -> NoReturn:

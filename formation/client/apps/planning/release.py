@@ -72,7 +72,7 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
         "only_on": resolved.only_on,
     }
     if service.health_timing is not None and image.get("health") and fields.get("job") is None:
-        inherited = _inherited_health(fields.get("health"), msgspec.convert(image["health"], HealthCheck))
+        inherited = inherited_health(fields.get("health"), msgspec.convert(image["health"], HealthCheck))
         fields["health"] = replace(inherited, **service.health_timing)
     if resolved.mounts:
         fields["guest"] = replace(fields.get("guest") or GuestOptions(), copied=resolved.mounts)
@@ -133,13 +133,18 @@ def request_for(spec: VmSpec) -> VmRequested:
     return request_event(**{name: getattr(spec, name) for name in VmSubmitted.__struct_fields__})
 
 
-def _inherited_health(own: HealthCheck | None, of_image: HealthCheck) -> HealthCheck:
+def inherited_health(own: HealthCheck | None, of_image: HealthCheck) -> HealthCheck:
     """Return the file's test with the image's timing, or else the image's check."""
     if own is None:
         return of_image
     # Formfiles and the imports of version 0.2.0 record this timeout if the image sets none.
     timeout_s = DOCKER_TIMEOUT_S_DEFAULT if of_image.timeout_s == TIMEOUT_S_DEFAULT else of_image.timeout_s
     return replace(of_image, command=own.command, port=0, path="", timeout_s=timeout_s)
+
+
+def needs_volume(path: str, mounted: Sequence[str]) -> bool:
+    """Whether a path that an image declares as a volume would otherwise be on the root disk."""
+    return not _is_in_memory(path) and not any(f"{path}/".startswith(f"{other.rstrip('/')}/") for other in mounted)
 
 
 def _is_in_memory(path: str) -> bool:
@@ -161,7 +166,7 @@ def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Seq
     covered = [each.path for each in mounts]
     count = len(fields.get("volumes", ()))
     for path in sorted({path.rstrip("/") for path in paths} - {""}):
-        if _is_in_memory(path) or any(f"{path}/".startswith(f"{other.rstrip('/')}/") for other in covered):
+        if not needs_volume(path, covered):
             continue
         if (count := count + 1) > VOLUME_COUNT_MAX and service.container is None:
             raise UsageError(

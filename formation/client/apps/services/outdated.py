@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
 from formation.api.images import LIST_IMAGES
 from formation.client.images.login import login_body
-from formation.client.images.names import docker_reference
+from formation.client.images.names import DockerReference, docker_reference
 from formation.client.images.session import ImageSession, ignore_line
-from formation.core.app import AppRecord, Outcome, release_in_use
+from formation.client.node import Client
+from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, release_in_use
 from formation.core.errors import FormationError, UsageError
 
 Status = Literal["current", "moved", "unknown"]
@@ -28,23 +30,26 @@ class TagStatus:
     """Why the status is unknown."""
 
 
-def tag_statuses(images: ImageSession, app: AppRecord) -> tuple[TagStatus, ...]:
-    """Return a row for each service whose image was pulled by tag. An app that is down has none."""
-    release = release_in_use(app.releases)
-    names = {image["digest"]: image["name"] for image in images.api.fetch(LIST_IMAGES)}
-    rows, answers = [], dict[tuple[str, str], tuple[Status, str]]()
+def tagged_services(api: Client, release: AppRelease) -> Iterator[tuple[ServiceRelease, DockerReference]]:
+    """Yield each service whose image was pulled by tag, with that tag. An app that is down has none."""
+    names = {image["digest"]: image["name"] for image in api.fetch(LIST_IMAGES)}
     for service in release.services if release.outcome is not Outcome.REMOVED else ():
-        written, digest = service.spec.image_name, service.base_image or service.spec.image
         try:
-            reference = docker_reference(written)
+            reference = docker_reference(service.spec.image_name)
         except UsageError:
             continue
         # A pull gives the image a name that no build has.
-        if reference.digest or names.get(digest, reference.image_name) != reference.image_name:
-            continue
-        key = f"oci:{reference}", digest
+        if not reference.digest and names.get(service.base_image or service.spec.image) == reference.image_name:
+            yield service, reference
+
+
+def tag_statuses(images: ImageSession, app: AppRecord) -> tuple[TagStatus, ...]:
+    """Return a row for each of an app's `tagged_services`."""
+    rows, answers = [], dict[tuple[str, str], tuple[Status, str]]()
+    for service, reference in tagged_services(images.api, release_in_use(app.releases)):
+        key = f"oci:{reference}", service.base_image or service.spec.image
         status, reason = answers[key] = answers.get(key) or _ask(images, *key)
-        rows.append(TagStatus(app=app.name, service=service.name, image=written, status=status, reason=reason))
+        rows.append(TagStatus(app=app.name, service=service.name, image=service.spec.image_name, status=status, reason=reason))
     return tuple(rows)
 
 

@@ -83,5 +83,6 @@ class Upgrade:
     def _make(self, sources: Sources, group: Sequence[Source]) -> dict[str, str]:
         made = {source.service.name: sources.make(source, self.report) for source in group}
         digests = dict.fromkeys(image["digest"] for images in made.values() for image in images)
-        StagedImages(self.session.api, self.session.signer, self.session.name).add(group[0].digest, list(digests))
+        staged = StagedImages(self.session.api, self.session.signer, self.session.name)
+        staged.add(group[0].digest, list(digests), after=self.session.observe().number)
         return {name: images[0]["digest"] for name, images in made.items()}

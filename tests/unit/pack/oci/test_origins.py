@@ -37,3 +37,20 @@ async def test_a_tag_is_compared_without_a_get_also_after_the_cache_is_gone(tmp_
         with pytest.raises(error):
             await origins.has_moved(reference, image)
     assert server.manifest_gets == []
+
+
+@pytest.mark.slow
+async def test_another_platforms_update_is_no_move_and_costs_one_get(tmp_path: Path, serve: Serve) -> None:  # noqa: F811
+    server, image = serve(), digest_of(b"image")
+    layout, reference = server.layout, parse_base(f"oci:{server.host}/team/app:1")
+    origins = ImageOrigins(tmp_path / "origins", cache_dir=tmp_path / "cache", mirrors=())
+    await pull(tmp_path, server.host)
+    await origins.remember(reference, image)
+    entry = layout.entries[0] | {"platform": {"os": "linux", "architecture": NATIVE.name}}
+    index = layout.add_document({"schemaVersion": 2, "mediaType": MEDIA_INDEX, "manifests": [entry]}, tag="1")
+    layout.entries.reverse()
+    server.manifest_gets.clear()
+    found = await origins.resolve(reference, image, NATIVE)
+    assert (found.digest, found.manifest, found.has_moved) == (index, entry["digest"], False)
+    assert (await origins.resolve(reference, digest_of(b"another node's"), NATIVE)).has_moved is None
+    assert server.manifest_gets == [index]
