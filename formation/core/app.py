@@ -13,6 +13,7 @@ from typing import Literal
 
 import msgspec
 
+from formation.core.errors import ConflictError
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
 from formation.core.spec import PortMap, VmRecord, VmSpec
 from formation.core.spec.architectures import architecture_of, images_of
@@ -158,6 +159,25 @@ class AppRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The newest is last. The newest one that was applied is always kept."""
     volumes: tuple[str, ...] = ()
     """The named volumes that any of its releases created. Only `down --volumes` deletes them."""
+
+
+def is_clone(app: AppRecord) -> bool:
+    """Whether an app is a copy of another one, and so gets no backups, updates, problems or advice."""
+    return bool(cloned_app(app))
+
+
+def cloned_app(app: AppRecord) -> str:
+    """Return the name of a clone's original; empty for any other app."""
+    return max((service.spec.clone_of or "" for release in app.releases[-1:] for service in release.services), default="")
+
+
+def refuse_clone(app: AppRecord | None, action: str) -> None:
+    """Raise `ConflictError` if an app is a clone. `action` is what a clone cannot be, such as `backed up`."""
+    if app is not None and is_clone(app):
+        raise ConflictError(
+            f"{app.name} is a clone of {cloned_app(app)}, and cannot be {action}",
+            hint=f"name another app, or free this name: formation down -p {app.name}",
+        )
 
 
 def is_file_server(spec: VmSpec) -> bool:

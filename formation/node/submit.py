@@ -18,6 +18,7 @@ import structlog
 import trio
 from msgspec import UNSET
 
+from formation.core.app import refuse_clone
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.errors import ConflictError, DecodeError, NotFoundError, QuorumError, UnavailableError, UsageError
 from formation.core.event import (
@@ -247,6 +248,8 @@ class IntentSubmitter:
         self._check_name(spec.name, vm_id, signed.account_id)
         self._check_networks(spec.networks, signed.account_id)
         check_clone(self._local, spec)
+        if spec.app is not None and not spec.clone_of:
+            refuse_clone(view.app(signed.account_id, spec.app.app), "given further VMs")
         if view.vm(vm_id) is None:
             check_new_member(self._local, spec, signed.account_id)
         if spec.runs_in_id:
@@ -267,6 +270,8 @@ class IntentSubmitter:
             except DecodeError as exc:
                 raise UsageError(exc.message, hint=CLIENT_VERSION_HINT) from exc
             check_content(content)
+            # An older client sees no seal, and would add services without one.
+            refuse_clone(self._state.view.app(owner, event.name), "deployed again")
             check_layout(self._local, event, owner)
 
     def _check_verb(self, vm: VmRecord, event: VmDesired) -> None:

@@ -13,6 +13,7 @@ from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.command import Yes, command, root
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
+from formation.core.app import is_clone
 from formation.core.errors import UsageError
 
 if TYPE_CHECKING:
@@ -77,6 +78,7 @@ def is_removal_confirmed(cli: Cli, removal: Removal, directory: Path | None, *, 
 
     app, volumes = removal.name, [f"volume {volume}" for volume in removal.deleted_volumes]
     is_doubtful = bool(removal.vms or volumes) and is_from_elsewhere(removal.observed, origin_of(directory))
+    asks_about_volumes &= not (removal.observed.app and is_clone(removal.observed.app))
     lost = [*(volumes if asks_about_volumes or is_doubtful else ()), *removal.losses]
     doubts = []
     if is_doubtful:
@@ -92,6 +94,8 @@ def print_removal(cli: Cli, removal: Removal) -> None:
     """Say that an app is down, and where its data stays."""
     if removal.observed.app is None and not removal.vms:
         cli.out.warn(f"there is no app named {removal.name}; formation app list shows yours")
+    elif removal.observed.app and is_clone(removal.observed.app) and not removal.kept_volumes:
+        cli.out.line(f"The clone {removal.name} is removed with its data.")
     else:
         paths = {name: removal.paths[name] for name in removal.kept_volumes if name in removal.paths}
         kept = ", ".join(f"{name} ({paths[name]})" if paths.get(name) else name for name in removal.kept_volumes)

@@ -23,6 +23,7 @@ from formation.cli.apps.project import find_app_name
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import PHASE_STYLES, Column
+from formation.client.apps.clones.record import describe_clone, describe_expiry
 from formation.client.apps.urls import Endpoint
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 
@@ -89,6 +90,16 @@ def _app_vm(app: AppSummary) -> str:
     return "\n".join(filter(None, lines))
 
 
+def _clone(app: AppSummary) -> str:
+    return f"{describe_clone(clone)}; it {describe_expiry(clone)}" if (clone := app["clone"]) else ""
+
+
+def _clone_cell(app: AppSummary) -> str:
+    if not (clone := app["clone"]):
+        return ""
+    return f"{clone['original']} ({'' if clone['is_sealed'] else 'unsealed; '}{describe_expiry(clone).removeprefix('is ')})"
+
+
 def _left_over(app: AppSummary) -> str:
     if not (found := app["interruption"]):
         return ""
@@ -115,6 +126,7 @@ _LIST_COLUMNS: tuple[Column[AppSummary], ...] = (
     Column("NODES", _nodes),
     Column("UPDATED", lambda app: since_text(app["newest_release"]["created_ms"] if app["newest_release"] else 0)),
 )
+_CLONE_COLUMN: Column[AppSummary] = Column("CLONE OF", _clone_cell, whole=True)
 
 
 def _mounted(volume: ShownVolume) -> str:
@@ -135,6 +147,7 @@ def _folder_backups(row: AppFolder) -> str:
 _FIELDS: tuple[Column[AppStatus], ...] = (
     Column("Name", lambda row: row["name"]),
     Column("State", lambda row: row["state"], style=lambda row: _STYLES.get(row["state"], "")),
+    Column("Clone", _clone),
     Column("Ready", lambda app: f"{_ready(app)} services" if app["services"] else ""),
     Column("Release", _current_release),
     Column("Last attempt", lambda app: "" if app["newest_release"] == app["release"] else _release(app["newest_release"])),
@@ -195,7 +208,8 @@ def list_apps(cli: Cli) -> None:
     from formation.client.apps.status import app_summaries
 
     rows = app_summaries(cli.client, own_id(cli))
-    cli.out.rows(rows, _LIST_COLUMNS, name="name", empty="No apps yet. In a directory with a Compose file: formation up")
+    columns = (*_LIST_COLUMNS, _CLONE_COLUMN) if any(app["clone"] for app in rows) else _LIST_COLUMNS
+    cli.out.rows(rows, columns, name="name", empty="No apps yet. In a directory with a Compose file: formation up")
     for app in rows:
         if app["interruption"] and app["newest_release"] and cli.out.is_for_people:
             parts = (f"the release of {app['name']} was interrupted", _left_over(app), app["newest_release"]["reason"])
@@ -235,7 +249,8 @@ def show_app(cli: Cli, app: App = None) -> None:
         cli.out.rows(status["folders"], _FOLDER_COLUMNS, name="path")
     print_warnings(cli.out, members)
     if status["state"] == "degraded":
-        cli.out.hint(f"Find the cause: formation app logs {status['name']}. Start what is stopped or missing: formation up")
+        start = f"formation compose -p {status['name']} start" if status["clone"] else "formation up"
+        cli.out.hint(f"Find the cause: formation app logs {status['name']}. Start what is stopped or missing: {start}")
 
 
 @command(group, "history", examples=("formation app history", "formation app history shop -o json"), aliases=("releases",))

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.core.errors import UsageError
+from formation.core.model.workload.clone import original_of
 
 
 def find_app_name(name: str | None) -> str:
@@ -14,7 +15,7 @@ def find_app_name(name: str | None) -> str:
     from formation.compose.names import app_label
 
     if name:
-        return app_label(name)
+        return name if original_of(name) else app_label(name)
     try:
         return find_project(ProjectOptions())[0]
     except UsageError as exc:
@@ -26,6 +27,8 @@ def find_project(options: ProjectOptions) -> tuple[str, Path | None]:
     from formation.compose.load.project import project_name
     from formation.compose.names import app_label
 
+    if original_of(options.name):
+        return options.name, None
     found, directory = options.read(project_name)
     return app_label(found), directory
 

@@ -53,7 +53,7 @@ def take_down(
 
     cli, session, names = project.messages, project.session, set[str]()
     named = named_volumes(project.name, project.source) if volumes else ()
-    removal = prepare_removal(session, volumes=volumes, named=named)
+    removal = prepare_removal(session, volumes=volumes, named=named, is_whole=not services)
     if services:
         names = reachable(set(map(service_of, project.vms(services))), reversed_edges(dependencies_of(removal.observed)))
         removal = narrowed(removal, names)
@@ -95,7 +95,7 @@ def remove_stopped(
 
     cli, vms = project.messages, [vm for vm in project.vms(services) if not is_auxiliary(vm)]
     names = set(map(service_of, vms)) - {service_of(vm) for vm in vms if not (stop or has_ended(vm))}
-    removal = narrowed(prepare_removal(project.session, volumes=volumes), names, only_anonymous=True)
+    removal = narrowed(prepare_removal(project.session, volumes=volumes, is_whole=False), names, only_anonymous=True)
     if project.is_dry_run or not names:
         return _preview(project, removal)
     refusal = UsageError(f"this would remove {', '.join(removal.vms)}; nothing was changed", hint="confirm it with -f")

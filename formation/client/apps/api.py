@@ -18,8 +18,9 @@ from formation.client.images.session import ImageSession
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.trees.sealed_paths import open_app
-from formation.core.app import AppRecord, AppRelease, release_in_use
+from formation.core.app import AppRecord, AppRelease, refuse_clone, release_in_use
 from formation.core.errors import NotFoundError, UsageError, error_from_code
+from formation.core.model.workload.clone import LIFETIME_S_DEFAULT
 
 if TYPE_CHECKING:
     from formation.api.backups import SentBackup
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from formation.client.apps.backups.catalog import Source
     from formation.client.apps.backups.listing import ListedBackup
     from formation.client.apps.backups.plan import RestorePlan
+    from formation.client.apps.clones.record import CloneStatus
     from formation.client.apps.logs import LogLine
     from formation.client.apps.proposal import AppPlan
     from formation.client.apps.removal import Removal
@@ -64,6 +66,13 @@ class Restoration(Deployment):
     damaged_files: tuple[DamagedFile, ...]
     waiting: tuple[str, ...]
     """The services that lack their image until the next `up`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cloning(Deployment):
+    """The result of cloning an app."""
+
+    clone: CloneStatus
 
 
 class Apps:
@@ -158,12 +167,14 @@ class Apps:
         """Plan the return to a release: by default the newest that was applied and differs from the current one."""
         from formation.client.apps.operations import plan_rollback
 
+        self._refuse_clone(name, "rolled back")
         return plan_rollback(self._session(name), to)
 
     def plan_regroup(self, name: str, *, separate: bool = False) -> AppPlan:
         """Plan to run an app's services as containers in one VM, or with `separate` in VMs of their own. It needs no files."""
         from formation.client.apps.services.regroup import Regroup
 
+        self._refuse_clone(name, "regrouped")
         return Regroup(self._session(name), self._images, separates=separate).plan()
 
     def apply(
@@ -268,11 +279,11 @@ class Apps:
         timeout_s: float | None = None,
         on_progress: OnProgress | None = None,
     ) -> Removal:
-        """Delete an app's VMs, routes and networks. An app that does not exist is no error.
+        """Delete an app's VMs, routes and networks. An app that does not exist is no error. A clone goes with its data.
 
         Args:
           volumes: also delete its volumes, except external ones and those of bind mounts, and without the latter its history.
-          yes: also delete the volumes and snapshots that someone added to its VMs by hand.
+          yes: also delete the volumes and snapshots that someone added to its VMs by hand, or the data of a kept clone.
           timeout_s: how long to wait for each VM to stop.
 
         Raises:
@@ -384,6 +395,7 @@ class Apps:
         """
         from formation.client.backups.targets import Targets
 
+        self._refuse_clone(name, "backed up")
         if not (rows := Targets(self._api, self._find_signer).back_up(name, on_progress=on_progress)):
             from formation.client.apps.backups.taking import back_up_in_cluster
 
@@ -437,6 +449,7 @@ class Apps:
         """
         from formation.client.apps.backups.plan import plan_restore
 
+        self._refuse_clone(name, "restored")
         return plan_restore(
             self._session(name),
             source,
@@ -486,6 +499,54 @@ class Apps:
         """Restore an app: `plan_restore` with these `options`, and then `apply_restore`."""
         return self.apply_restore(self.plan_restore(name, **options), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
 
+    def clone(
+        self,
+        app: str,
+        name: str,
+        *,
+        at: str | None = None,
+        source: Source | None = None,
+        machine: str = "",
+        key: KeyPair | None = None,
+        sealed: bool = True,
+        lifetime_s: float | None = LIFETIME_S_DEFAULT,
+        yes: bool = False,
+        timeout_s: float | None = None,
+        on_progress: OnProgress | None = None,
+    ) -> Cloning:
+        """Start a copy of an app under another name, and wait until its services are healthy. `down` removes it.
+
+        Args:
+          at, source, machine, key: choose a backup, as for `plan_restore`. By default, the clone has the present data.
+          sealed: it reaches nothing outside itself, and changes no host folder.
+          lifetime_s: it is removed with its data after this time; None: it is kept.
+          yes: let an unsealed clone change host folders, and trust a target that was added with another key.
+
+        Raises:
+          ConflictError: the name is taken, or there is no room.
+        """
+        from formation.client.apps.clones.operations import clone_app
+        from formation.client.apps.clones.sources import Past, Present
+
+        original, session, report = self._session(app), self._session(name), Reporter(on_progress)
+
+        def find_source() -> Present | Past:
+            if at is None and source is None and not machine:
+                return Present(original, report)
+            return Past(original, report, at=at, source=source, machine=machine, key=key or session.signer.key)
+
+        clone = clone_app(
+            session, report, app, find_source, is_sealed=sealed, lifetime_s=lifetime_s, yes=yes, timeout_s=timeout_s
+        )
+        urls = self._deployment(session, 1, has_changed=True).urls
+        return Cloning(name=name, release=1, has_changed=True, urls=urls, clone=clone)
+
+    def keep(self, name: str, *, lifetime_s: float | None = None) -> CloneStatus:
+        """Keep a clone until `down` removes it, or for this time from now."""
+        from formation.client.apps.clones.operations import keep_clone
+
+        return keep_clone(self._session(name), lifetime_s)
+
     def get(self, name: str) -> AppRecord:
         """Return an app's record. Raises `NotFoundError` if there is none."""
         signer = self._find_signer()
@@ -515,6 +576,9 @@ class Apps:
         """List the account's apps, including those that are down but keep their volumes."""
         signer = self._find_signer()
         return tuple(open_app(each, signer.key) for each in list_apps(self._api, signer.account_id))
+
+    def _refuse_clone(self, name: str, action: str) -> None:
+        refuse_clone(get_app(self._api, self._find_signer().account_id, name), action)
 
     def _deployment(self, session: Session, number: int, *, has_changed: bool) -> Deployment:
         from formation.client.apps.status import app_vms

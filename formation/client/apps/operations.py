@@ -33,6 +33,7 @@ from formation.client.trees.sealed_paths import seal_command
 from formation.client.vms.private import send_secrets
 from formation.client.vms.updates import nodes_without_trials
 from formation.compose.definition import AppDefinition
+from formation.core.app import refuse_clone
 from formation.core.errors import ConflictError, UsageError
 
 
@@ -43,6 +44,7 @@ def plan_files(
     if old := nodes_without_trials(session.nodes()):
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
     observed, origin = session.observe(app), release_origin(app)
+    refuse_clone(observed.app, "deployed from files")
     loaded, app = app, as_deployed(app, observed, unoffered=request.unoffered, obstacles=request.obstacles)
 
     def with_volumes_for(paths: frozenset[Path]) -> AppPlan:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from formation.client.apps.clones.record import clone_status
 from formation.client.apps.data.history import path_volumes
 from formation.client.apps.engine.deployer import Deployer
 from formation.client.apps.engine.scopes import change_scope
@@ -58,13 +59,18 @@ class RemovalRequest(msgspec.Struct, frozen=True, kw_only=True):
     timeout_s: float | None = None
 
 
-def prepare_removal(session: Session, *, volumes: bool, named: Collection[str] = ()) -> Removal:
+def prepare_removal(session: Session, *, volumes: bool, named: Collection[str] = (), is_whole: bool = True) -> Removal:
     """Find out what `remove` would do. Nothing is changed.
 
     Args:
       named: the named volumes of the app's files, which a release of version 0.2.0 does not tell from those of bind mounts.
+      is_whole: false if the result is to be narrowed to some services.
     """
     observed = session.observe()
+    # No `up` could bring a clone back, so its data always goes with it.
+    clone = clone_status(session.api, observed.app) if observed.app and is_whole else None
+    kept_clone = [f"the kept clone {session.name}"] if clone and clone["is_kept"] else []
+    volumes = volumes or clone is not None
     deleted = deletable_volumes(observed, list_apps(session.api, session.owner)) if volumes else []
     paths = {name: path for name, path in path_volumes(observed, named=named).items() if name in observed.volumes}
     deleted = [name for name in deleted if name not in paths]
@@ -73,7 +79,7 @@ def prepare_removal(session: Session, *, volumes: bool, named: Collection[str] =
         vms=tuple(vm.spec.name for vm in observed.members()),
         deleted_volumes=tuple(deleted),
         kept_volumes=tuple(name for name in observed.own_volumes if name not in deleted),
-        losses=plan_removal(observed).losses,
+        losses=(*plan_removal(observed).losses, *kept_clone),
         paths=paths,
         # The releases say where the data of each path is.
         forgets_history=volumes and not paths,

@@ -11,6 +11,7 @@ import msgspec
 from formation.api.records import CopySummaryJson, VmUseJson
 from formation.api.vms import LIST_VMS, FullDisk, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
+from formation.client.apps.clones.record import CloneStatus, clone_status
 from formation.client.apps.engine.heartbeat import resume_command
 from formation.client.apps.records import get_app, list_apps
 from formation.client.vms.condition import (
@@ -100,6 +101,7 @@ class AppSummary(TypedDict):
     services: list[ServiceStatus]
     app_vm: MemberStatus | None
     """The VM in which services run as containers. Its use includes theirs."""
+    clone: CloneStatus | None
 
 
 class AppStatus(AppSummary):
@@ -127,7 +129,12 @@ def app_summaries(api: Client, owner: str) -> list[AppSummary]:
     """Describe each of an account's apps as `app_status` does, without URLs and volumes."""
     records, vms = list_apps(api, owner), api.fetch(LIST_VMS)
     return [
-        summarise(record, _members(vms, record.owner, record.name), resume=resume_command(api, record))
+        summarise(
+            record,
+            _members(vms, record.owner, record.name),
+            resume=resume_command(api, record),
+            clone=clone_status(api, record),
+        )
         for record in sorted(records, key=lambda a: a.name)
     ]
 
@@ -144,14 +151,14 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
     vms = app_vms(api, owner, name)
     urls = [dataclasses.asdict(each) for each in app_urls(api, owner, vms)]
     return {
-        **summarise(record, vms, resume=resume),
+        **summarise(record, vms, resume=resume, clone=clone_status(api, record)),
         "urls": urls,
         "volumes": sorted(volumes, key=lambda v: v["name"]),
         "folders": app_folders(api, owner, [record]),
     }
 
 
-def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "") -> AppSummary:
+def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "", clone: CloneStatus | None = None) -> AppSummary:
     """Describe an app from its record and its VMs. `resume` is the result of `resume_command`."""
     history, current = app_history(record, resume=resume), _current_release(record)
     released = () if current is None or current.outcome is Outcome.REMOVED else current.services
@@ -186,6 +193,7 @@ def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "") ->
         "newest_release": history[-1] if history else None,
         "services": services,
         "app_vm": next((_vm(vm) for vm in vms if is_app_vm(vm)), None),
+        "clone": clone,
     }
 
 

@@ -63,13 +63,19 @@ class Waiter:
         self._starting_s = 0.0
         """When a VM was last seen on its way up. One that keeps ending may only be waiting for it."""
         self._fetched_s = -math.inf
-        """When more of an image was last seen to have arrived. Other VMs may depend on the one that fetches it."""
+        """When more of an image or a volume was last seen to have arrived. Other VMs may depend on the one that fetches it."""
 
     def poll(self) -> None:
         """Read the VMs again."""
-        before, self.vms = {vm.record.status.reason for vm in self.vms.values()}, self._session.vms()
-        if any(map(reports_fetching, {vm.record.status.reason for vm in self.vms.values()} - before)):
+        before, self.vms = self._transfers(), self._session.vms()
+        if self._transfers() - before:
             self._fetched_s = time.monotonic()
+
+    def _transfers(self) -> set[object]:
+        """Return the progress of the images and the data that VMs are waiting for."""
+        statuses = [vm.record.status for vm in self.vms.values()]
+        images = (each.reason for each in statuses if reports_fetching(each.reason))
+        return {*images, *(each.copy for each in statuses if each.copy.activity == "restoring")}
 
     def _waited_s(self, started_s: float) -> float:
         """Return how much of a wait counts. A timeout that the user gave includes the fetching."""

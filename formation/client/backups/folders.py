@@ -17,7 +17,7 @@ from formation.client.backups.jobs import await_line, start_job
 from formation.client.intents import Account
 from formation.client.node import Client
 from formation.client.vm_request import nodes_older_than
-from formation.core.app import AppRecord, release_in_use
+from formation.core.app import AppRecord, is_clone, release_in_use
 from formation.core.errors import NotFoundError
 from formation.releases import Capability
 
@@ -60,8 +60,9 @@ def choose_folder(account: Account, share: str, *, is_included: bool) -> None:
 
 
 def app_folders(api: Client, owner: str, apps: Iterable[AppRecord]) -> list[AppFolder]:
-    """Return the host folders of some of an account's apps."""
-    mounted = [(app.name, each) for app in apps if app.releases for each in mounted_folders(release_in_use(app.releases))]
+    """Return the host folders of some of an account's apps. Those that a clone sees are its original's."""
+    originals = (app for app in apps if app.releases and not is_clone(app))
+    mounted = [(app.name, each) for app in originals for each in mounted_folders(release_in_use(app.releases))]
     if not mounted:
         return []
     choices, paths, has_target = folder_choices(api, owner), _offered_paths(api), has_folder_target(api, owner)

@@ -140,7 +140,7 @@ class SnapshotSaved(BackupEvent, frozen=True, kw_only=True):
 
 
 class DiskReturned(BackupEvent, frozen=True, kw_only=True):
-    """The runner has restored a container's root, or an unnamed volume of an app VM. The object is that container or VM."""
+    """The runner has restored a container's root, an app VM's unnamed volume or a clone's volume. The object is that VM."""
 
     verb, writer, since = "disk.returned", Writer.NODE, "0.4.0"
 

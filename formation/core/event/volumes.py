@@ -93,6 +93,9 @@ class RestoredVolume(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """True: from now on, it grows as it fills."""
     architecture: Annotated[str, msgspec.Meta(max_length=16)] | msgspec.UnsetType = msgspec.UNSET
     """That of the VM that wrote the data. Absent: amd64."""
+    source_name: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9-]{1,20}\Z")] | msgspec.UnsetType = msgspec.UNSET
+    discards_point: bool | msgspec.UnsetType = msgspec.UNSET
+    """Both are as in `VolumeRecord`."""
 
 
 class VolumesRestored(VolumeEvent, frozen=True, kw_only=True):
@@ -101,6 +104,11 @@ class VolumesRestored(VolumeEvent, frozen=True, kw_only=True):
     verb, since = "volumes.restored", "0.3.0"
 
     volumes: Annotated[tuple[RestoredVolume, ...], msgspec.Meta(max_length=APP_VOLUME_COUNT_MAX)]
+
+    @property
+    def container_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return tuple(value for each in self.volumes for value in (each.source_name, each.discards_point))
 
 
 class VolumeAttached(VolumeEvent, frozen=True, kw_only=True):

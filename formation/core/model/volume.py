@@ -66,6 +66,10 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """That of the VM that wrote its data. Absent: amd64. It binds the next VM unless `is_given_up`."""
     is_returning: bool | msgspec.UnsetType = msgspec.UNSET
     """Its app VM is to take it from `point`. Any node can do that, so `node_id` does not prevent a failover."""
+    source_name: str | msgspec.UnsetType = msgspec.UNSET
+    """A clone's volume borrows `point` from the original until it has a file. This is the name of its disk there."""
+    discards_point: bool | msgspec.UnsetType = msgspec.UNSET
+    """The borrowed point was taken only for the clone, of a VM without backups, and is removed afterwards."""
 
     @property
     def release(self) -> Release | None:

@@ -90,7 +90,7 @@ def vms_feature(
 def _vms(local: LocalNode, vm_views: VmViews) -> Iterator[Problem]:
     now_ms = local.now_ms()
     # Without a quorum, a node's reports about its VMs stay uncertified.
-    for vm in local.state.view.vms(Level.OBSERVED):
+    for vm in (each for each in local.state.view.vms(Level.OBSERVED) if not each.spec.clone_of):
         node_name = local.node_name(vm.placement.node_id) if vm.placement else ""
         phase, reason = vm_views.phase(vm, Level.OBSERVED)
         problems = vm_problems(vm, phase, reason, vm_views.copies(vm), node_name=node_name, now_ms=now_ms)

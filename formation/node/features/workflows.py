@@ -15,6 +15,8 @@ from formation.supervision import Task
 
 # Each is imported in its first turn, because the planner takes time and memory that many nodes never need.
 HANDLERS = {
+    "clone": "formation.client.apps.clones.creation:run_clone",
+    "expiry": "formation.client.apps.clones.removal:run_expiry",
     "release": "formation.client.apps.engine.rollout:run_release",
     "removal": "formation.client.apps.removal:run_removal",
 }

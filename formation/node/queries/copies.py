@@ -68,7 +68,7 @@ def summarise_copies(
         cause = f"its node {name_of(runner)} cannot be reached"
         fix = f"bring {name_of(runner)} back" + (f", or run formation vm recover {name}" if held else "")
 
-    if not (vm.spec.volumes if policy is None else policy.count):
+    if not (vm.spec.volumes and not vm.spec.clone_of if policy is None else policy.count):
         state, cause, fix = CopyState.OFF, "", ""
     elif not has_other_node:
         state, cause = CopyState.ALONE, "the cluster has no other node"

@@ -73,8 +73,8 @@ class LocalNode:
         return [vm for vm in self.state.view.vms() if vm.placement is not None and vm.placement.node_id == self.node_id]
 
     def household_vms(self) -> list[VmRecord]:
-        """Return the VMs on any node that this node's operator can repair."""
-        return [vm for vm in self.state.view.vms() if self.household.includes(vm.owner)]
+        """Return the VMs on any node that this node's operator can repair. Nothing depends on a clone."""
+        return [vm for vm in self.state.view.vms() if self.household.includes(vm.owner) and not vm.spec.clone_of]
 
     def enclosing_vm(self, record: VmRecord, level: Level = Level.CERTIFIED) -> VmRecord:
         """Return a container's app VM. Any other record is returned as it is."""

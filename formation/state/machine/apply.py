@@ -261,6 +261,7 @@ class State:
             time_ms=lambda: self.time_ms,
             find_set=self.backups.get,
             stored_point=self.copy_rules.stored_point,
+            discard_point=self.copy_rules.discard,
             change_vm=self._vms.change,
             on_detach=self.copy_rules.follow_detachment,
             has_level=self.features.has,
@@ -278,6 +279,7 @@ class State:
         )
         self.accounts.on_new_key = lambda account_id: self.workflows.revoke(account_id, now_ms=self.time_ms)
         self.copy_rules.on_repeat = self.volume_rules.follow_repeat
+        self.copy_rules.on_return = self.volume_rules.follow_return
         self.backups.pins += [self.volume_rules.pinned, self.copy_rules.snapshot_numbers, self.copy_rules.returning_numbers]
         self.copy_rules.on_point, self._vms.void_volumes = self.volume_rules.follow_point, self.volume_rules.void_holder
         self._vms.return_volumes = self.volume_rules.return_to_point

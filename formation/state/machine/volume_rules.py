@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from formation.core.codec import sha256
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
 from formation.core.event import (
+    DiskReturned,
     Event,
     OwnershipTransferred,
     PointRecorded,
@@ -86,6 +87,8 @@ class VolumeRules:
     on_detach: Callable[[str, str], None]
     """Called with the ids of a VM and of a volume that was one of its disks."""
     has_level: Callable[[str], bool]
+    discard_point: Callable[[PointRef], None]
+    """See `CopyRules.discard`."""
 
     def point_of(self, volume: VolumeRecord) -> Point | None:
         """Return a volume's newest point, unless the owner has removed it or given its VM away."""
@@ -314,7 +317,7 @@ class VolumeRules:
                 volume = self.volumes.records[event.volume_id]
                 self.volumes.put(replace(volume, size_gib=event.size_gib, is_growing=event.is_growing or volume.is_growing))
             case VolumeDeleted():
-                self._put_or_forget(replace(self.volumes.records[event.volume_id], is_removed=True, point=None))
+                self._put_or_forget(replace(self._leave_point(self.volumes.records[event.volume_id]), is_removed=True))
             case VolumeRecovered():
                 volume = replace(self.volumes.records[event.volume_id], node_id=event.node_id, used_mib=0, written_ms=0)
                 if event.node_id:
@@ -482,7 +485,21 @@ class VolumeRules:
             is_in_use = volume.vm_id == ref.set_id and 0 < volume.taken_ms <= point.taken_ms
             is_leaving = volume.release is not None and volume.release.vm_id == ref.set_id and not volume.is_removed
             if volume.name in point.all_disks and (is_in_use or is_leaving):
-                self.volumes.put(replace(volume, point=ref))
+                self.volumes.put(replace(self._leave_point(volume), point=ref))
+
+    def follow_return(self, vm_id: str, event: DiskReturned) -> None:
+        """Let a clone's volume that has its file leave the original's point to that VM's retention."""
+        for volume in self.volumes.of_vm(vm_id):
+            if volume.source_name and (volume.vm_id, volume.name, volume.point) == (vm_id, event.name, event.point):
+                self._leave_point(volume)
+
+    def _leave_point(self, volume: VolumeRecord) -> VolumeRecord:
+        """Store and return a volume's record without its point."""
+        after = replace(volume, point=None, source_name=msgspec.UNSET, discards_point=msgspec.UNSET)
+        self.volumes.put(after)
+        if volume.discards_point and volume.point is not None and self.point_of(volume) is not None:
+            self.discard_point(volume.point)
+        return after
 
     def follow_repeat(self, before: PointRef, after: PointRef) -> None:
         """Refer to a new point from the volumes that refer to an earlier one with the same content."""

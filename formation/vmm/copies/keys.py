@@ -4,7 +4,8 @@ Rules:
 1. A runner writes only with a key that it created itself. The keyring is durable here before it is used, and the copier
 records it in the state, sealed to the owner's keys, before the first point that needs it.
 2. The runner adds a new key when someone who was given the current one may no longer have it: a former key of the account, a
-former owner, or a node that can no longer be a standby.
+former owner, or a node that can no longer be a standby. A node that has run a clone stays trusted while it is a member within
+the VM's restriction, because a new key for each rehearsal would soon fill the set's boxes.
 3. The runner gives its keyrings to the standbys and to a migration's target. Any node gives them to the final lease holder of a
 VM that starts from the set. A node that has no more use for them deletes them, but never because the state lacks the set: the
 state may be damaged or old, and these may then be the only keys.
@@ -65,6 +66,8 @@ MEMBER_RATE_MAX, MEMBER_RATE_PER_NODE_MAX = 4096, 1024
 PEER_RATE_MAX, PEER_RATE_PER_NODE_MAX = 32, 16
 # A sweep compares every keyring with its boxes, and each seal is a scalar multiplication.
 _SEALED_CACHE_COUNT_MAX = 4096
+_FOR_CLONE = "clone:"
+"""In `HeldKeys.known_to`, precedes a node that was given the keys for a clone."""
 
 _Id = Annotated[str, msgspec.Meta(max_length=32)]
 
@@ -117,7 +120,7 @@ class Keys:
         async with self._lock:
             held = await self._files.get(set_id)
             recipients = {self._node_id, *(key.hex() for key in view.account_keys(record.owner))}
-            if held.known_to and all(self._may_be_standby(record, other) for other in held.known_to - recipients):
+            if held.known_to and all(self._may_keep_key(record, other) for other in held.known_to - recipients):
                 keyring, held = held.keyrings[-1], HeldKeys(keyrings=held.keyrings, known_to=held.known_to | recipients)
             else:
                 previous = held.keyrings[-1] if held.keyrings else None
@@ -276,9 +279,16 @@ class Keys:
     # --- who may have which keys ---
 
     def _may_be_standby(self, record: VmRecord, node_id: str) -> bool:
-        is_permitted = bool(record.spec.failover_s) and permits(record.spec.only_on, node_id)
+        return bool(record.spec.failover_s) and self._is_permitted(record, node_id)
+
+    def _may_keep_key(self, record: VmRecord, recipient: str) -> bool:
+        if recipient.startswith(_FOR_CLONE):
+            return self._is_permitted(record, recipient.removeprefix(_FOR_CLONE))
+        return self._may_be_standby(record, recipient)
+
+    def _is_permitted(self, record: VmRecord, node_id: str) -> bool:
         view = self._context.state.view
-        return is_permitted and view.node(node_id) is not None and view.may_write(node_id)
+        return permits(record.spec.only_on, node_id) and view.node(node_id) is not None and view.may_write(node_id)
 
     def _is_standby(self, backup_set: BackupSet, node_id: str) -> bool:
         record = self._context.state.view.vm(backup_set.set_id)
@@ -344,18 +354,20 @@ class Keys:
         # Authorize first, so that an unauthorized caller cannot learn whether the keys are here.
         if backup_set is None or not self._may_fetch(backup_set, request.vm_id, caller):
             raise DeniedError("the caller may not have these keys in this node's state", hint="try again in a moment")
-        if not (bundle := await self._disclose(backup_set, caller)):
+        user = view.vm(request.vm_id)
+        if not (bundle := await self._disclose(backup_set, caller, is_for_clone=bool(user and user.spec.clone_of))):
             raise NotFoundError("this node does not have the keys")
         return bundle
 
-    async def _disclose(self, backup_set: BackupSet, node_id: NodeId) -> bytes:
+    async def _disclose(self, backup_set: BackupSet, node_id: NodeId, *, is_for_clone: bool = False) -> bytes:
         """Seal the keyrings to a node, after recording that it knows them; empty if there are none."""
         if not permits(backup_set.only_on, node_id):
             raise DeniedError(f"{backup_set.name} is restricted to other nodes", hint=f"formation vm show {backup_set.name}")
         async with self._lock:
             held = await self._files.get(backup_set.set_id)
-            if held.known_to and node_id not in held.known_to:
-                await self._files.put(backup_set.set_id, HeldKeys(keyrings=held.keyrings, known_to=held.known_to | {node_id}))
+            recipient = _FOR_CLONE + node_id if is_for_clone else node_id
+            if held.known_to and recipient not in held.known_to:
+                await self._files.put(backup_set.set_id, HeldKeys(keyrings=held.keyrings, known_to=held.known_to | {recipient}))
         return seal_bundle(held.keyrings, node_id) if held.keyrings else b""
 
     async def _accept(self, set_id: str, bundle: bytes, *, sender: str) -> None:

@@ -148,9 +148,12 @@ class Restorer:
         if source is None or found is None:
             raise NotFoundError(f"point {point.number} is no longer kept", hint="formation backup list")
         job = _Job(fence=(0, 0), volume=only)
-        await _watched(
-            job, partial(self._restore, record, source, found, folder, job, only=only, reserve=reserve), trio.sleep_forever
-        )
+        # The copy status of any other VM is its copier's.
+        beside = partial(self._report_progress, record, job) if record.spec.clone_of else trio.sleep_forever
+        try:
+            await _watched(job, partial(self._restore, record, source, found, folder, job, only=only, reserve=reserve), beside)
+        finally:
+            self._report(record, job, CopyStatus())
 
     @asynccontextmanager
     async def root_of(self, container: VmRecord, point: PointRef) -> AsyncIterator[Path | None]:

@@ -199,8 +199,13 @@ class NamedVolumes:
             taken_ms = max(1, self.clock.now_ns() // NS_PER_MS)
             await self._report(VolumeTaken(volume_id=volume.volume_id, disk_id=volume.disk_id, taken_ms=taken_ms), vm_id)
             volume = self._attached(record, name)
-        if name in self.hypervisor.volumes(vm_id):
-            return
+        if name not in self.hypervisor.volumes(vm_id):
+            await self._bring_file(record, volume)
+        if volume.source_name and volume.point is not None:
+            await self._report(DiskReturned(name=name, point=volume.point), vm_id)
+
+    async def _bring_file(self, record: VmRecord, volume: VolumeRecord) -> None:
+        vm_id, name = record.vm_id, volume.name
         if self._has_file(volume.disk_id, volume):
             with trio.CancelScope(shield=True):
                 await self.hypervisor.move_volume_in(vm_id, name, self._path(volume.disk_id, name))
@@ -208,7 +213,7 @@ class NamedVolumes:
             await self.on_changed()
             log.info("volume.moved_in", vm_id=vm_id, volume=name, disk_id=volume.disk_id)
         elif volume.point is not None and self._is_point_wanted(record, volume):
-            async with self._restored(record, name, volume.point) as path:
+            async with self._restored(record, volume.source_name or name, volume.point) as path:
                 await self.hypervisor.move_volume_in(vm_id, name, path)
         elif volume.disk_id and not self.retention.has_started_empty(record):
             raise NotFoundError(
@@ -266,7 +271,8 @@ class NamedVolumes:
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(_clear, folder, False)
-        await self.retention.add_notice(record, f"volume {name} continues from its copy, point {point.number}")
+        if not record.spec.clone_of:
+            await self.retention.add_notice(record, f"volume {name} continues from its copy, point {point.number}")
         log.info("volume.restored", vm_id=record.vm_id, volume=name, set_id=point.set_id, number=point.number)
 
     async def _report(self, event: Event, object_id: str) -> None:

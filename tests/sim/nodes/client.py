@@ -11,6 +11,7 @@ import trio
 
 from formation.client import node
 from formation.client.apps import copied, logs, sources
+from formation.client.apps.checks import http
 from formation.client.apps.data import guest_trees, renaming
 from formation.client.cloud import Cloud
 from formation.client.facts import Finished
@@ -18,6 +19,7 @@ from formation.client.keystore import Signer
 from formation.client.trees.guest import Merge
 from formation.client.vms import ports
 from formation.client.vms.updates import spec_of
+from formation.core.errors import UnavailableError
 from tests.sim.nodes.system import RUNNING_AS
 from tests.sim.nodes.world import IMAGES
 from tests.unit.client.apps.bridge import modules_with_time
@@ -85,6 +87,7 @@ class Terminal:
         patch.setattr(logs, "threading", SimpleNamespace(Thread=_inline_thread))
         patch.setattr(copied, "run_program", self._run_program)
         patch.setattr(guest_trees, "run_program", self._run_program)
+        patch.setattr(http, "run_program", self._ask_guest)
         patch.setattr(ports, "run_program", self._run_program)
         patch.setattr(guest_trees, "GuestTree", partial(Tree, world, {}))
 
@@ -139,6 +142,13 @@ class Terminal:
         if response.raised is not None:
             raise response.raised
         return response
+
+    def _ask_guest(self, _api, vm_id, program, **_):
+        process = self._world.process(self._world.holder(vm_id), vm_id)
+        if process is None or not process.is_active:
+            raise UnavailableError("the guest is not running")
+        status, output = process.model.run(program.arguments)
+        return Finished(status=status, output=output, errors=b"")
 
     def _run_program(self, _api, vm_id, program, **_):
         has_written = "written" in program.arguments and any(vm.rows for vm in self._world.processes() if vm.vm_id == vm_id)

@@ -36,6 +36,7 @@ class Container(FakeContainer):
         self.vm, self.cluster, self.index, note = vm, vm.cluster, vm.index, parse_note(memory.note)
         self.generation, self.recipe, self.run = note.generation, note.recipe, note.run
         self.model = msgspec.json.decode(memory.content, type=Guest) if memory.content else Guest.of_files(memory.files)
+        self.model.clone = self.cluster.clone_of(self.index, self.vm_id) or self.model.clone
         self.programs = _Programs(self.model)
         sources = (path.rpartition("/") for path in memory.files["container/sources"].decode().split("\0"))
         self.volumes = [name for directory, _, name in sources if directory == EXPORTS_DIRECTORY]

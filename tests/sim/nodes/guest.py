@@ -11,6 +11,7 @@
 import msgspec
 
 from formation.backup.ext4.space import BLOCK_SIZE_BYTES, KERNEL_RESERVE_BLOCKS
+from formation.core.model.workload.listeners import is_http_program
 from formation.pack.fs.cpio import read_cpio
 from formation.pack.guest import AGENT_PROGRAM, OVERDUE_PROGRAM
 from formation.pack.guest.memory import KILL_LARGEST_PROGRAM
@@ -31,6 +32,8 @@ class Guest(msgspec.Struct, kw_only=True):
     env: dict[str, str]
     is_job: bool
     has_service: bool = True
+    clone: str = ""
+    """The name of its app, if that is a clone. Its service is then called `CLONE/SERVICE`, and gets no requests."""
     now_s: float = 0.0
     started_s: float = KERNEL_S
     backoff_s: int = 1
@@ -64,7 +67,10 @@ class Guest(msgspec.Struct, kw_only=True):
 
     @property
     def service(self):
-        return self.env["SERVICE"]
+        return self.sibling(self.env["SERVICE"])
+
+    def sibling(self, service):
+        return f"{self.clone}/{service}" if self.clone else service
 
     def step(self, elapsed_s, *, has_db, is_slow, is_crashing):
         """Advance the guest, and yield its status messages."""
@@ -129,6 +135,9 @@ class Guest(msgspec.Struct, kw_only=True):
             return (0, b"") if self.is_healthy else (1, b"no response")
         if arguments[:2] == (AGENT_PROGRAM, "connect"):
             return int(not self.is_listening), b""
+        if is_http_program(arguments):
+            answer = b"HTTP/1.0 200 OK" if self.is_listening else b"Connection refused"
+            return int(not self.is_listening), b"port %s: %s\n" % (arguments[5].encode(), answer)
         if arguments == activity.PROGRAM:
             return 0, b"eth0: 0 %d\nIp: 1 64 %d\n" % (self.request_count, self.request_count)
         if arguments[: len(disk_cap.CAP)] == disk_cap.CAP:

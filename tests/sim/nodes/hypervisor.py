@@ -11,6 +11,7 @@ import trio
 
 from formation.core.errors import HostError, UnavailableError
 from formation.core.model.guest_exec import Frame, Kind
+from formation.core.model.workload.clone import clone_prefix, clone_volume_name
 from formation.testing.guest_agent import FakeGuestAgent
 from formation.testing.host import FakeHost, FakeVm
 from formation.testing.hypervisor import FakeArrival, FakeHypervisor
@@ -38,11 +39,16 @@ class Host(FakeHost):
         return msgspec.json.encode((name, self.disks[vm_id][name], self.rows_on(vm_id, name)))
 
     def rows_on(self, vm_id, name):
-        return [] if name == ROOT_DISK else [row for row in self.data.get(vm_id, ()) if self.volume_of.get(row, name) == name]
+        return [] if name == ROOT_DISK else [row for row in self.data.get(vm_id, ()) if self._is_on(row, name)]
 
     def drop_rows(self, vm_id, name):
-        if kept := [row for row in self.data.pop(vm_id, ()) if self.volume_of.get(row, name) != name]:
+        if kept := [row for row in self.data.pop(vm_id, ()) if not self._is_on(row, name)]:
             self.data[vm_id] = kept
+
+    def _is_on(self, row, name):
+        """The name of a clone's volume ends with a digest of the original's."""
+        volume = self.volume_of.get(row, name)
+        return volume == name or ("--" in name and name.endswith(clone_volume_name("", volume).removeprefix(clone_prefix(""))))
 
 
 class Process(FakeVm):
@@ -220,6 +226,7 @@ class Hypervisor(FakeHypervisor):
         if vm not in self._connected:
             self._connected.add(vm)
             vm.model = vm.model or Guest.boot(vm.request)
+            vm.model.clone = self.cluster.clone_of(self.index, vm.vm_id) or vm.model.clone
             vm.connect()
             super().serve_agent_soon(vm)
 

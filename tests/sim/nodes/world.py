@@ -177,7 +177,13 @@ class World(Cluster):
         return self._names.get(vm_id, vm_id)
 
     def vms_of(self, service):
-        return [vm for vm in self.records.values() if vm.spec.app.service == service and not vm.spec.stands_in_for]
+        originals = (vm for vm in self.records.values() if not (vm.spec.stands_in_for or vm.spec.clone_of))
+        return [vm for vm in originals if vm.spec.app.service == service]
+
+    def clone_of(self, index, vm_id):
+        """Return the name of the clone to which a VM on this machine belongs, if any."""
+        record = self.hypervisors[index].node.state.view.vm(vm_id)
+        return record.spec.app.app if record and record.spec.clone_of else ""
 
     def holder(self, vm_id):
         record = self.records.get(vm_id)
@@ -206,8 +212,9 @@ class World(Cluster):
         while True:
             await trio.sleep(TICK_S)
             self.refresh()
-            databases = [vm.index for vm in self.processes("db") if vm.is_active and vm.model.is_healthy]
+            healthy = [(vm.model.service, vm.index) for vm in self.processes() if vm.is_active and vm.model.is_healthy]
             for process in self.processes():
+                databases = (index for service, index in healthy if service == process.model.sibling("db"))
                 self._step(process, has_db=any(self.can_reach(process.index, index) for index in databases))
             self.checks.check_guests()
             try:

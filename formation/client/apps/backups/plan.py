@@ -208,7 +208,7 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
     found, key, observed, questions = plan.found, plan.key, plan.observed, list(plan.questions)
     backup, secrets = found.backup, dict[str, bytes]()
     recorded = open_services(open_services(backup.release.services, key), session.signer.key)
-    services = [fitted(service, _restriction(service, recorded, observed), observed, here, questions) for service in recorded]
+    services = [fitted(service, restriction(service, recorded, observed), observed, here, questions) for service in recorded]
     try:
         folders = plan_folder_restore(session, found, services, observed, mode=plan.folder_mode, salvages=plan.salvages)
     except TARGET_FAILURES as exc:
@@ -266,7 +266,7 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
     )
 
 
-def _restriction(service: ServiceRelease, services: Sequence[ServiceRelease], observed: Observed) -> tuple[str, ...]:
+def restriction(service: ServiceRelease, services: Sequence[ServiceRelease], observed: Observed) -> tuple[str, ...]:
     """A present restriction wins over the backup's. Services that will share a VM may have had different ones since."""
     name = service.spec.runs_in or service.spec.name
     group = [each.spec for each in services if name in (each.spec.name, each.spec.runs_in)]

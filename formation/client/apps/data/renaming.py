@@ -16,7 +16,7 @@ from typing import NamedTuple
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.steps import Target
 from formation.compose.definition import AppDefinition
-from formation.core.app import AppRecord, ServiceRelease, is_auxiliary, volume_paths
+from formation.core.app import AppRecord, ServiceRelease, is_auxiliary, is_clone, volume_paths
 
 
 class Renaming(NamedTuple):
@@ -49,7 +49,7 @@ def find_renaming(app: AppDefinition, target: Target, observed: Observed, apps: 
     unused = set(observed.volumes)
     if observed.app is not None or not app.has_default_name:
         unused -= {*target.volumes, *target.external_volumes}
-    for other in (each for each in apps if unused.intersection(each.volumes)):
+    for other in (each for each in apps if unused.intersection(each.volumes) and not is_clone(each)):
         last = other.releases[-1]
         effect = f"{app.name} would start without its data (to keep using it, name the app {other.name} again)"
         origin, _, source = last.origin.partition("/")

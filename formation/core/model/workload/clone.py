@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import hashlib
 
+LIFETIME_S_DEFAULT = 24 * 3600.0
 # No Compose project becomes an app with two hyphens in a row.
 _REHEARSAL_SUFFIX, _DRILL_SUFFIX = "--rehearsal", "--drill"
 # With their hyphens, these fill the 20 characters of a volume's name.

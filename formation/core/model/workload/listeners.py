@@ -1,20 +1,36 @@
-"""Reads the TCP listeners of a guest from its kernel's tables. It needs only programs that the guests of every release have."""
+"""Lists and probes the TCP listeners of a guest. It needs only programs that the guests of every release have."""
 
 from __future__ import annotations
 
+import math
 import re
+from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
+from formation.core.model.guest_exec import AGENT, BUSYBOX
 from formation.core.model.ip_address import unmapped
 
 # The local address is in 32-bit words in the guest's byte order, which is little-endian.
 _LISTENER = re.compile(rb"^ *[0-9]+: ([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4}) ", re.MULTILINE)
+_HTTP_PROGRAM = tuple(map(re.compile, (BUSYBOX, "timeout", "[0-9]{1,4}", AGENT, "connect", "[0-9]{1,5}", "/[!-~]*", "[!-~]+")))
 
 
 def listeners_program(busybox: str, *ports: int) -> tuple[str, ...]:
     """Return the command that prints the listeners on these ports. Its status is 1 if there are none."""
     patterns = (word for port in ports for word in ("-e", f":{port:04X} 0*:0000 0A "))
     return (busybox, "grep", "-h", *patterns, "/proc/net/tcp", "/proc/net/tcp6")
+
+
+def http_program(port: int, path: str, host: str, timeout_s: float) -> tuple[str, ...]:
+    """Return the command that sends a GET request, and prints only the response's status line."""
+    return (BUSYBOX, "timeout", str(math.ceil(timeout_s)), AGENT, "connect", str(port), path, host)
+
+
+def is_http_program(arguments: Sequence[str]) -> bool:
+    """Whether a command is an `http_program` whose path and host add nothing else to the request."""
+    return len(arguments) == len(_HTTP_PROGRAM) and all(
+        each.fullmatch(word) for each, word in zip(_HTTP_PROGRAM, arguments, strict=True)
+    )
 
 
 def parse_listeners(table: bytes) -> dict[int, list[IPv4Address | IPv6Address]]:

@@ -25,6 +25,7 @@ SPARE_REASON = "its service does not need it now"
 EVICTED_BY = "evicted by the operator of "
 NO_ROOM_FOR_OWNER = "its new owner has no room for it on this node: "
 OVER_RESERVATION = "over its reservation: "
+DISPLACED = "the clone was stopped, because other apps need its node's "
 FETCHING = "fetching its image: "
 NO_TARGET_YET = "it leaves as soon as another node can take it: "
 WITH_RESTART = " with a restart: "
@@ -115,6 +116,11 @@ def reports_unusable_disk(text: str) -> bool:
 def reports_kill_for_memory(text: str) -> bool:
     """Whether any part of a status reason says that the VM's node has killed something in it to free memory."""
     return OVER_RESERVATION in text
+
+
+def reports_displacement(text: str) -> bool:
+    """Whether any part of a status reason says that a clone has had to make room."""
+    return DISPLACED in text
 
 
 def reports_fetching(text: str) -> bool:

@@ -20,7 +20,7 @@ from formation.backup.target.entries import APP_VERB, KEY_PREFIX, split_target_k
 from formation.backup.target.messages import AddTarget, CheckTarget
 from formation.backup.target.repository import list_backups
 from formation.backup.target.storage import AbsentTargetError, Storage, TargetFullError, check_writable, read_marker
-from formation.core.app import AppRecord
+from formation.core.app import AppRecord, is_clone
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
 from formation.core.files.atomic_write import replace_durably, sync_directory
 from formation.core.files.formats import encode_file, read_file
@@ -114,7 +114,7 @@ class BackupTargets:
 
     def apps_of(self, account: str) -> list[AppRecord]:
         """Return the apps that an account's targets back up."""
-        return [app for app in self._local.state.view.apps() if app.owner == account and app.releases]
+        return [app for app in self._local.state.view.apps() if app.owner == account and app.releases and not is_clone(app)]
 
     async def add(self, account: str, name: str, request: AddTarget) -> AddedTarget:
         """Add a target once it has proved to be writable, or change the settings of one."""

@@ -82,6 +82,8 @@ class CopyRules:
         """Called with each recorded point."""
         self.on_repeat: Callable[[PointRef, PointRef], None] = lambda _before, _after: None
         """Called when a point is added with the content of another."""
+        self.on_return: Callable[[str, DiskReturned], None] = lambda _vm_id, _event: None
+        """Called with each report of a restored disk."""
 
     def apply(self, op: ValidatedOp, event: BackupEvent) -> str:
         """Apply an event of a backup set."""
@@ -160,6 +162,7 @@ class CopyRules:
         if (before.returning or {}).get(event.name) == event.point:
             write_spec(cell.fields[""], before, without_return(before, event.name), op.stamp)
             self.objects.touch(VM, op.object_id, cell)
+        self.on_return(op.object_id, event)
         return ""
 
     def _save_snapshot(self, op: ValidatedOp, event: SnapshotSaved) -> str:
@@ -440,6 +443,14 @@ class CopyRules:
         if not void:
             self.on_repeat(before, after)
         return void
+
+    def discard(self, ref: PointRef) -> None:
+        """Remove a point that was taken for a clone, unless it is in use, or has become a backup or a copy."""
+        backups = self.sets.get(ref.set_id)
+        if backups is None or backups.deleted_ms or backups.policy.count or len(backups.points) != 1:
+            return
+        if (point := backups.point(ref.number)) is not None and not (point.name or point.copy_holders):
+            self._remove(backups, {ref.number})
 
     def _remove_point(self, backups: BackupSet, number: int) -> str:
         if backups.point(number) is None:
