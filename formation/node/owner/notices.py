@@ -98,19 +98,23 @@ class Reporter:
         return result
 
 
-def compose(notices: Sequence[Notice], *, origin: str) -> tuple[str, str, str]:
-    """Return the title, body and level of one message about all these notices."""
+def compose(notices: Sequence[Notice], *, origin: str, news: Sequence[Notice] = ()) -> tuple[str, str, str]:
+    """Return the title, body and level of one message about all these notices. `news` are those that are no problems."""
     begun = [notice for notice in notices if notice.is_event or not notice.has_ended]
-    parts = [f"Problem: {notice.text}" + (f"\nHint: {notice.hint}" if notice.hint else "") for notice in begun]
+    parts = [*(f"Problem: {_with_hint(notice)}" for notice in begun), *map(_with_hint, news)]
     parts += [f"Ended: {notice.text}" for notice in notices if notice not in begun]
     title = _one_line(parts[0].partition("\n")[0], TITLE_SIZE_MAX_BYTES) + (
         f" (and {len(parts) - 1} more)" if parts[1:] else ""
     )
     while len("\n\n".join(parts).encode()) > BODY_SIZE_MAX_BYTES:
         parts.pop()
-    if len(parts) < len(notices):
-        parts.append(f"And {len(notices) - len(parts)} more; see formation status.")
+    if omitted_count := len(notices) + len(news) - len(parts):
+        parts.append(f"And {omitted_count} more; see formation status.")
     return title, "\n\n".join([*parts, origin]), "failure" if begun else "success"
+
+
+def _with_hint(notice: Notice) -> str:
+    return notice.text + (f"\nHint: {notice.hint}" if notice.hint else "")
 
 
 def _one_line(text: str, size_max_bytes: int) -> str:

@@ -17,7 +17,7 @@ from formation.core.codec import decode, encode, sha256
 from formation.core.errors import ConflictError, DecodeError, NotFoundError, UsageError
 from formation.core.ids import NodeId
 from formation.node.owner.notices import Notice, Reporter, compose
-from formation.node.owner.problem import QUIET_S_MIN, Problem, Problems
+from formation.node.owner.problem import NEWS, QUIET_S_MIN, Problem, Problems
 from formation.node.owner.sender import Call, send
 from formation.node.owner.settings import OwnerSettings
 from formation.supervision import supervise
@@ -165,9 +165,9 @@ class Notifier:
 
     async def _sample(self) -> None:
         beginning, ending = self._problems.sample(trio.current_time())
-        for problem in beginning:
+        for problem in (one for one in beginning if one.kind != NEWS):
             log.warning("problem.began", kind=problem.kind, text=problem.text, hint=problem.hint)
-        for problem in ending:
+        for problem in (one for one in ending if one.kind != NEWS):
             log.info("problem.ended", kind=problem.kind, text=problem.text)
         self._deliveries = {key: one for key, one in self._deliveries.items() if key[1] in self.destinations(key[0])}
 
@@ -200,9 +200,10 @@ class Notifier:
             delivery.due_s = max(delivery.due_s, trio.current_time() + SAMPLE_S + GATHER_S)
         if trio.current_time() < delivery.due_s:
             return
+        news = [one for key, one in unsent.items() if key.startswith(f"{NEWS}/")]
         # A destination that accepts this message need not be told that it fails.
-        news = [one for key, one in unsent.items() if key != f"notify/{name}@{self._node_id}"]
-        is_sent = not news or await self._call(account, name, *compose(news, origin=self._origin))
+        others = [one for key, one in unsent.items() if key != f"notify/{name}@{self._node_id}" and one not in news]
+        is_sent = not (others or news) or await self._call(account, name, *compose(others, origin=self._origin, news=news))
         delivery.attempt_count += 1
         if is_sent or delivery.attempt_count >= ATTEMPT_COUNT_MAX:
             delivery.attempt_count = 0

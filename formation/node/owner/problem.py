@@ -16,6 +16,8 @@ QUIET_S_MIN, QUIET_S_MAX = 60.0, 3600.0
 QUIET_FACTOR = 4
 # A problem that returns later than this is not flapping.
 MEMORY_S = 6 * 3600.0
+NEWS = "news"
+"""The kind of an event that is nothing wrong, such as a successful update. It is sent, but `status` does not show it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +76,8 @@ class Problems:
     def shown(self) -> list[Problem]:
         """Return what is wrong at this moment."""
         begun = {key for key, episode in self._episodes.items() if episode.has_begun}
-        return [one for one in self._present() if not one.is_past and (not one.is_expected or one.key in begun)]
+        wrong = (one for one in self._present() if not one.is_past and one.kind != NEWS)
+        return [one for one in wrong if not one.is_expected or one.key in begun]
 
     def ongoing(self) -> list[Problem]:
         """Return the problems that have begun, and were present in the latest sample."""
