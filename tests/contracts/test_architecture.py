@@ -93,6 +93,7 @@ IMPORTERS = {
     "hypercorn": ("node/http/connection", "node/api/listeners"),
     "httpcore": (),
     "httpx": (
+        "node/apps/workflows/transport",
         "client/transport/__init__",
         "client/node",
         "node/owner/send_worker",

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 import zstandard
 
+from formation.client.apps.engine.journal import Journal, pack
 from formation.core.codec import Hash, decode, encode, encode_plain
 from formation.core.errors import DecodeError, FormationError, HostError, RemoteFault, UsageError
 from formation.core.event.copies import Receipt
@@ -28,6 +29,7 @@ from formation.core.model.workload.use import DiskFill, VmUse
 from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.api.disks import DiskPermit
 from formation.node.apps.routing import RoutingRequest
+from formation.node.apps.workflows.api import ProgressRequest
 from formation.node.proxy.attach import RunLogRequest
 from formation.node.proxy.forward import ForwardedRequest, ForwardedResponse
 from formation.node.proxy.images import WorkRequest
@@ -220,6 +222,8 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "run log request": (struct_of(RunLogRequest), (encode(RunLogRequest(1, 0, b"permit")),)),
     "rotation's watch": (struct_of(Watch), (encode(Watch(True)),)),
     "rotation": (struct_of(Rotation), (encode(Rotation(("vm-a",), (Drain("vm-b", 1, True),), ("vm-c",))),)),
+    "progress request": (struct_of(ProgressRequest), (encode(ProgressRequest(b"permit", "a.1")),)),
+    "journal": (Journal, (pack({"failure": {"code": "failed"}}),)),
     "routing request": (struct_of(RoutingRequest), (encode(RoutingRequest("vm-a")),)),
     "rotation's acknowledgement": (struct_of(Drained), (encode(Drained(1)),)),
     "objects' request": (struct_of(Open), (encode(Open("vm-" + "a" * 16, True, b"proof")),)),

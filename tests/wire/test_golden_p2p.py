@@ -34,6 +34,7 @@ from formation.net.nat.wire import (
 from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.api.disks import DiskPermit
 from formation.node.apps.routing import RoutingRequest, RoutingResponse
+from formation.node.apps.workflows.api import ProgressRequest
 from formation.node.cluster.join_wire import JoinRequest, JoinResponse
 from formation.node.owner.entries import Entry as OwnerEntry
 from formation.node.owner.settings import Exchange
@@ -155,6 +156,7 @@ GOLDEN = {
         encode(SharedChallenge("a.b", "t" * 22 + "." + "k" * 43, ())),
         "83" + "63612e62" + "7842" + "74" * 22 + "2e" + "6b" * 43 + "80",
     ),
+    "progress_request": (encode(ProgressRequest(b"p", "a")), "82" + "4170" + "6161"),
     "routing_request": (encode(RoutingRequest("a")), "81" + "6161"),
     "routing_response": (encode(RoutingResponse(True)), "81" + "f5"),
     "rotation_drain": (encode(Drain("b", 7, False)), "83" + "6162" + "07" + "f4"),

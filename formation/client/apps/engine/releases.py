@@ -11,7 +11,7 @@ from formation.client.apps.engine.request import KIND, ReleaseRequest
 from formation.client.apps.engine.rollout import LocalFiles, run_release
 from formation.client.apps.engine.scopes import change_scope
 from formation.client.apps.engine.workflows import CancelledError, attach, carry_out, restriction_of, running_change
-from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.observed import Observed, has_failed
 from formation.client.apps.planning.steps import Target
 from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_app
@@ -45,6 +45,9 @@ def join_release(session: Session, report: Reporter, target: Target, *, timeout_
     workflow, request = running
     has_same_options = timeout_s in (None, request.timeout_s) and needs_backups == request.needs_backups
     if request.event is None or not (has_same_options and request.covers(target)):
+        return 0
+    app = get_app(session.api, session.owner, session.name)
+    if app is not None and app.releases[-1].number == request.number and has_failed(app.releases[-1]):
         return 0
     with _naming_successor(session, request.number):
         report("note", "", f"following release {request.number}, which is in progress")

@@ -18,7 +18,7 @@ from formation.client.apps.engine.deployer import Deployer, SupersededError, che
 from formation.client.apps.engine.heartbeat import Heartbeat, abandon
 from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.request import ReleaseRequest
-from formation.client.apps.engine.turn import TRANSIENT_ERRORS, Turn
+from formation.client.apps.engine.turn import TRANSIENT_ERRORS, Lingering, Turn
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.observed import Observed, service_of
 from formation.client.apps.planning.planner import plan_release
@@ -36,10 +36,10 @@ from formation.core.spec import VmPhase
 
 # Lets the last step of a command that was superseded take effect.
 TAKEOVER_PAUSE_S = 1.0
-# The machine of a lost runner often has the app's data too. It gets this long to reboot, or its VMs to fail over.
+# The machine of a lost runner often has the app's data too. It gets this long to reboot.
 RETURN_WAIT_S = 900.0
-# The same if it has the whole app, so that going back could bring up nothing.
-WHOLE_RETURN_WAIT_S = 30 * 24 * 3600.0
+# The same if nothing else is left to try.
+LAST_RETURN_WAIT_S = 30 * 24 * 3600.0
 RETURN_POLL_S = 5.0
 
 
@@ -150,7 +150,7 @@ class Rollout:
         session, request, observed = self._session, self._request, self._session.observe()
         assert request.event is not None
         self._heartbeat.beat()
-        if self._turn.is_resumed and observed.number == request.number and self._is_own(observed.releases[-1]):
+        if self._turn.is_durable and observed.number == request.number and self._is_own(observed.releases[-1]):
             check_is_newest(session, request.number)
             return observed
         session.submit(request.event, session.owner)
@@ -171,7 +171,9 @@ class Rollout:
             self._heartbeat.beat()
 
     def _converge(self, observed: Observed) -> None:
-        observed = self._await_machines(observed)
+        if self._turn.is_resumed:
+            can_go_back = self._request.reverts and self._request.working
+            observed = self._await_machines(observed, RETURN_WAIT_S if can_go_back else LAST_RETURN_WAIT_S)
         try:
             self._deployer.apply(self._plan(self._remaining(observed), observed))
         except SupersededError:
@@ -192,15 +194,13 @@ class Rollout:
             raise FormationError(f"its command ended before it had transferred {missing[0]}", hint="run the command again")
         return target
 
-    def _await_machines(self, observed: Observed) -> Observed:
-        """Give the machines with the app's data time to return after a turn was cut short."""
+    def _await_machines(self, observed: Observed, wait_s: float) -> Observed:
+        """Give the machines with the app's data time to return, or its VMs to fail over."""
         started_s = time.monotonic()
-        while self._turn.is_resumed and (lost := _out_of_reach(observed) - self._request.options.untouched):
-            is_whole = all(observed.enclosing(vm).phase is VmPhase.UNKNOWN for vm in observed.members())
-            failover_s = max(vm.spec.failover_s for vm in observed.members())
-            if time.monotonic() - started_s > failover_s + (WHOLE_RETURN_WAIT_S if is_whole else RETURN_WAIT_S):
-                break
+        while lost := _out_of_reach(observed) - self._request.options.untouched:
             vm = observed.enclosing(observed.members(min(lost))[0])
+            if time.monotonic() - started_s > vm.spec.failover_s + wait_s:
+                break
             self._report("waiting", "", f"{vm.node}, which has {vm.spec.name} and is unreachable", since_s=started_s)
             time.sleep(RETURN_POLL_S)
             observed = next(poll(self._session.observe))
@@ -217,13 +217,21 @@ class Rollout:
             raise ConflictError(f"the plan would now also delete {min(unseen)}", hint="run the command again")
         return plan
 
-    def _fail(self, error: FormationError, failure: _Failure) -> FormationError:
+    def _fail(self, error: FormationError, failure: _Failure) -> FormationError | Lingering:
         """Go back to the last release that worked, if there is one, and return the error to raise."""
         session, number = self._session, self._request.number
         if not self._request.reverts:
             return error
         observed, outcome = session.observe(), Outcome.FAILED
-        if (concluded := observed.releases[-1].outcome) in (Outcome.REVERTED, Outcome.FAILED):
+        check_is_newest(session, number)
+        applied = next((each for each in observed.releases if each.number == self._request.working), None)
+        # Its backups are not required, because a failed one may be the reason to go back.
+        reverter = Deployer(session, self._report, number=number, beat=self._beat, effects=Effects(points=self._effects.points))
+        if (concluded := observed.releases[-1].outcome) is not Outcome.APPLYING:
+            if applied is not None and (left := self._journal.load("left", set[str])):
+                observed = self._await_machines(observed, LAST_RETURN_WAIT_S)
+                others = {each.name for each in (*applied.services, *self._request.target().services)} - left
+                self._revert(reverter, applied, observed, untouched=others)
             self._heartbeat.end()
             return type(error)(f"{error.message}\nRelease {number} is recorded as {concluded}.", hint=error.hint)
         lines = [
@@ -235,12 +243,14 @@ class Rollout:
                 *(f"Service {name} was not deployed yet." for name in self._deployer.skipped),
                 f"See formation app show {session.name}, or run the command again to wait for them and complete the release.",
             ]
-        # Its backups are not required, because a failed one may be the reason to go back.
-        reverter = Deployer(session, self._report, number=number, beat=self._beat, effects=Effects(points=self._effects.points))
-        if applied := next((each for each in observed.releases if each.number == self._request.working), None):
+        # A service whose data is out of reach must not keep the others from going back.
+        lost = _out_of_reach(observed)
+        if applied is not None:
             self._report("note", "", f"going back to release {applied.number}")
             try:
-                outcome, lines = Outcome.REVERTED, self._revert(reverter, applied, self._await_machines(observed))
+                self._revert(reverter, applied, observed, untouched=lost)
+                outcome, lines = Outcome.REVERTED, [f"Release {number} was reverted, and release {applied.number} runs again."]
+                lines += [f"Service {name} was left as it is, because its node is unreachable." for name in sorted(lost)]
             except SupersededError:
                 raise
             except FormationError as exc:
@@ -250,13 +260,18 @@ class Rollout:
                 lines = [f"Release {number} failed, and so did the return to release {applied.number}: {cause}"]
         if outcome is Outcome.FAILED:
             self._remove_stand_ins(reverter)
+        left = set[str]()
+        if applied is not None and self._turn.is_durable:
+            left = (lost | _out_of_reach(session.observe())) - self._request.options.untouched
+        self._journal.save("left", left or None)
         self._conclude(outcome, failure.reason)
-        return type(error)("\n".join([error.message, *lines, *self._effects.ways_back(session.name)]), hint=error.hint)
+        lines += ["What is unreachable goes back by itself once its node has returned."] if left else []
+        error = type(error)("\n".join([error.message, *lines, *self._effects.ways_back(session.name)]), hint=error.hint)
+        return Lingering(error) if left else error
 
-    def _revert(self, reverter: Deployer, applied: AppRelease, observed: Observed) -> list[str]:
-        # A service whose data is out of reach must not keep the others from going back.
-        request, lost = self._request, _out_of_reach(observed)
-        target = target_of_release(applied, observed, untouched=request.options.untouched | lost)
+    def _revert(self, reverter: Deployer, applied: AppRelease, observed: Observed, *, untouched: set[str]) -> None:
+        request = self._request
+        target = target_of_release(applied, observed, untouched=request.options.untouched | untouched)
         target = replace(
             target,
             sends=tuple(SendData(mount=mount, local=None, text="", undoes=digest) for mount, digest in self._effects.edits),
@@ -264,10 +279,6 @@ class Rollout:
             stopped=request.stays_stopped,
         )
         reverter.apply(self._plan(target, observed, is_revert=True))
-        return [
-            f"Release {request.number} was reverted, and release {applied.number} runs again.",
-            *(f"Service {name} was left as it is, because its node is unreachable." for name in sorted(lost)),
-        ]
 
     def _remove_stand_ins(self, deployer: Deployer) -> None:
         """Delete the stand-ins, except one that is all that serves or has data that was added by hand."""

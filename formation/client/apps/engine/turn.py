@@ -12,7 +12,7 @@ import msgspec
 from formation.client.apps.engine.journal import Journal, pack, unpack
 from formation.client.apps.records import get_workflow
 from formation.client.keystore import Signer
-from formation.core.errors import STATE_REFUSALS, DecodeError, QuorumError, UnavailableError
+from formation.core.errors import STATE_REFUSALS, DecodeError, FormationError, QuorumError, UnavailableError
 from formation.core.event import Event
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved
 from formation.core.model.workload.workflow import Workflow
@@ -35,6 +35,14 @@ T = TypeVar("T")
 
 class TurnEnded(BaseException):
     """The workflow has ended or has another runner. Like a cancellation, it is no failure that a handler could repair."""
+
+
+class Lingering(BaseException):
+    """Ends the owner's command with an error, while later turns deal with what is left."""
+
+    def __init__(self, error: FormationError) -> None:
+        super().__init__()
+        self.error = error
 
 
 @dataclass(frozen=True, slots=True)

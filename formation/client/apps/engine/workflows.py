@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from formation.api.apps import GET_WORKFLOW_PROGRESS, LIST_WORKFLOWS, WorkflowProgress
 from formation.client.apps.engine.heartbeat import abandon
 from formation.client.apps.engine.journal import pack, unpack
-from formation.client.apps.engine.turn import TRANSIENT_ERRORS, ClaimedTurn, Conclusion, Handler, Turn, TurnEnded
+from formation.client.apps.engine.turn import TRANSIENT_ERRORS, ClaimedTurn, Conclusion, Handler, Lingering, Turn, TurnEnded
 from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_workflow, list_workflows
 from formation.client.connections import CURRENT_TRACKER
 from formation.client.polling import poll
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import ConflictError, FormationError, NotFoundError, error_from_code
+from formation.core.errors import STATE_REFUSALS, ConflictError, FormationError, NotFoundError, error_from_code
 from formation.core.event import event_body
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved, WorkflowStarted
 from formation.core.model.workload.workflow import REQUEST_SIZE_MAX_BYTES, Scope, Workflow, change_name, update_name
@@ -92,7 +92,7 @@ def carry_out(
             report("warning", "", f"{session.name} is too large for a node to take over, so keep this command running")
         return _plain(handler(Turn(session, report, packed)))
     await_update(session, report)
-    with _cancelled_by_user(session, event):
+    with _cancelled_by_user(session, report, event):
         session.submit(event, session.owner)
         if runs_here:
             with suppress(TurnEnded):
@@ -137,7 +137,7 @@ def running_change(session: Session, kind: str, form: type[T]) -> tuple[Workflow
 
 def attach(session: Session, report: Reporter, workflow: Workflow) -> Any:
     """Follow a change as if `carry_out` had started it."""
-    with _cancelled_by_user(session, workflow):
+    with _cancelled_by_user(session, report, workflow):
         return follow(session, report, workflow)
 
 
@@ -223,6 +223,8 @@ def _take_turn(session: Session, report: Reporter, handler: Handler, key: KeyPai
     turn = ClaimedTurn(session.api, workflow, key, report)
     try:
         value = handler(turn)
+    except Lingering as lingering:
+        raise lingering.error from None
     except TRANSIENT_ERRORS:
         raise
     except FormationError as exc:
@@ -237,7 +239,7 @@ def _plain(value: object) -> Any:
 
 
 @contextmanager
-def _cancelled_by_user(session: Session, workflow: Workflow | WorkflowStarted) -> Iterator[None]:
+def _cancelled_by_user(session: Session, report: Reporter, workflow: Workflow | WorkflowStarted) -> Iterator[None]:
     """Stop a change on Ctrl-C, a cancel scope or a callback's exception. A lost connection or terminal does not stop it."""
     try:
         yield
@@ -245,8 +247,12 @@ def _cancelled_by_user(session: Session, workflow: Workflow | WorkflowStarted) -
         is_cancelled = (tracker := CURRENT_TRACKER.get()) is not None and tracker.is_over
         if is_cancelled or not isinstance(exc, FormationError | OSError):
             token = CURRENT_TRACKER.set(None)
-            with suppress(FormationError):
-                cancel(session, workflow)
-                abandon(session)
-            CURRENT_TRACKER.reset(token)
+            try:
+                with suppress(*STATE_REFUSALS):
+                    cancel(session, workflow)
+                    abandon(session)
+            except FormationError as error:
+                report("warning", "", f"the change could not be stopped, and may go on: {error.message}")
+            finally:
+                CURRENT_TRACKER.reset(token)
         raise

@@ -16,7 +16,7 @@ from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.workload.workflow import Workflow
-from formation.node.apps.workflows.reports import REPORT_COUNT_MAX, TEXT_LENGTH_MAX
+from formation.node.apps.workflows.reports import REPORT_COUNT_MAX, TEXT_LENGTH_MAX, ReportLog
 from formation.node.apps.workflows.runner import WorkflowRunner
 from formation.node.apps.workflows.takeover import PRESENT_PATIENCE_S
 from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, json_route
@@ -118,11 +118,14 @@ class WorkflowApi:
     def _progress(self, owner: str, workflow_id: str, cursor: str) -> WorkflowProgress:
         workflow, reports = self._find(owner, workflow_id), self._runner.logs.get((owner, workflow_id))
         is_due = workflow is not None and self._runner.is_due(workflow)
-        if workflow and reports and (reports.turn < workflow.turn or (is_due and reports.ended_s is not None)):
+        if workflow and reports and self._is_outdated(reports, workflow):
             reports = None
         progress = WorkflowProgress(
             state="running", cursor=reports.cursor if reports else cursor, reports=reports.after(cursor) if reports else []
         )
+        if reports is not None and reports.verdict is not None:
+            reports.is_end_seen = True
+            return progress | {"state": "failed", "error": _failure(reports.verdict)}
         if workflow is not None and is_due:
             error = (reports.stall if reports else None) or self._orphan_error(workflow)
             return progress | {"state": "stalled", "error": _failure(error)} if error else progress
@@ -138,6 +141,11 @@ class WorkflowApi:
         if conclusion.error_code:
             return progress | {"state": "failed", "error": self._recorded_failure(workflow, conclusion.error_code)}
         return progress | {"state": "done", "result": conclusion.value}
+
+    def _is_outdated(self, reports: ReportLog, workflow: Workflow) -> bool:
+        """Whether another node has taken over since, or a standing workflow is due again."""
+        is_elsewhere = reports.turn < workflow.turn and workflow.runner != self._local.node_id
+        return is_elsewhere or (self._runner.is_due(workflow) and reports.ended_s is not None)
 
     def _orphan_error(self, workflow: Workflow) -> FormationError | None:
         if self._runner.still_s(workflow) < ORPHAN_S_MAX or self._runner.is_queued(workflow):

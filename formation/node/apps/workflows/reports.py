@@ -27,6 +27,8 @@ class ReportLog:
         """Why the last turn here has failed."""
         self.stall: FormationError | None = None
         """Why this node needs another turn."""
+        self.verdict: FormationError | None = None
+        """The error for its command, if the workflow lingers after it."""
         self.result: object = None
         self.ended_s: float | None = None
         """When the workflow ended here, or was postponed."""

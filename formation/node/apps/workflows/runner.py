@@ -12,7 +12,7 @@ import structlog
 import trio
 
 from formation.client.apps.engine.journal import pack
-from formation.client.apps.engine.turn import RETRY_COUNT_MAX, ClaimedTurn, Conclusion, Handler, Postponed, TurnEnded
+from formation.client.apps.engine.turn import RETRY_COUNT_MAX, ClaimedTurn, Conclusion, Handler, Lingering, Postponed, TurnEnded
 from formation.client.apps.progress import Reporter
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, QuorumError, UnavailableError
@@ -180,6 +180,9 @@ class WorkflowRunner:
             outcome = await self._handle(workflow, running.key, reports)
         if running.handling.cancel_called or isinstance(outcome, TurnEnded):
             return
+        if isinstance(outcome, Lingering):
+            reports.verdict = outcome.error
+            return
         if isinstance(outcome, FormationError):
             reports.error = outcome
             if outcome.retryable and workflow.try_count < TRY_COUNT_MAX:
@@ -234,7 +237,7 @@ class WorkflowRunner:
                     # A turn lasts too long to take one of the threads that the node's I/O shares.
                     limiter=trio.CapacityLimiter(1),
                 )
-            except (FormationError, TurnEnded) as exc:
+            except (FormationError, Lingering, TurnEnded) as exc:
                 outcome = exc
             except Exception as exc:  # noqa: BLE001 - supervision boundary: the owner must hear of it
                 report_fault("a workflow", exc)

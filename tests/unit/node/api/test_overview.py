@@ -8,7 +8,7 @@ import trio
 from formation import __version__
 from formation.node.http.caller import Caller, with_caller
 from formation.supervision import start_tasks
-from tests.unit.client.apps import bridge
+from tests.unit.client.apps.interruption import Interrupted
 from tests.unit.client.apps.test_deployer import shop, user  # noqa: F401
 from tests.unit.node.asgi import Client
 from tests.unit.node.nodes import OTHER, USER, advertised, running
@@ -38,7 +38,7 @@ async def test_an_app_is_shown_as_the_client_shows_it_and_only_to_its_owner(user
         assert len((await overview(account_id=OTHER.account_id, is_admin=True))["apps"]) == 1
 
         while str(me.nodes[0].state.view.app(USER.account_id, "shop").releases[-1].outcome) != "applying":
-            with suppress(bridge.Interrupted):
+            with suppress(Interrupted):
                 await me.up(shop(web={"image": "web:2"}), interrupted_after=1)
         await trio.sleep(60)
         state = (await overview())["apps"][0]["state"]

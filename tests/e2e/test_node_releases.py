@@ -1,0 +1,89 @@
+"""Real nodes finish or revert a release after its client, or its runner, was killed."""
+
+import json
+import signal
+
+import pytest
+
+from formation.cli.demo.local_network import local_network
+from formation.core.manifest import Draft
+from tests.e2e.conftest import ROOT, Commands, wait_for
+
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.deep, pytest.mark.timeout(900)]
+
+PATIENCE_S = 240
+SERVICE = "grep -qs broken /conf/mode && exit 1; trap exit TERM; sleep 9999 & wait"
+
+
+class Shop:
+    """The app runs on the last node, and commands go to the first one."""
+
+    def __init__(self, network, directory):
+        self.formation, self.home = Commands(network), network.nodes[-1]
+        self.file, self.mode = directory / "compose.yaml", directory / "conf/mode"
+        self.up = ("up", "-f", str(self.file), "--timeout", "90s")
+        self.mode.parent.mkdir()
+        self.mode.write_text("good\n")
+
+    def write(self, edition):
+        service = {
+            "image": "hello",
+            "entrypoint": ["sh", "-c", SERVICE],
+            "environment": {"EDITION": edition},
+            "deploy": {"placement": {"constraints": [f"node.hostname=={self.home.name}"]}},
+        }
+        services = {"db": service | {"volumes": ["./conf:/conf"]}, "web": service | {"depends_on": ["db"]}}
+        self.file.write_text(json.dumps({"name": "shop", "services": services}))
+
+    def interrupt(self, edition, *, at, by=signal.SIGKILL):
+        self.write(edition)
+        with self.formation.start(*self.up) as client:
+            assert any(at in line for line in client.stderr)
+            client.send_signal(by)
+            client.communicate()
+        return client.returncode
+
+    def outcomes(self):
+        rows = self.formation.json("app", "history", "shop", node=self.home)
+        return [row["outcome"] for row in sorted(rows, key=lambda row: row["number"])]
+
+    def settled(self):
+        wait_for(lambda: self.outcomes()[-1] != "applying", what="the release is concluded", timeout_s=PATIENCE_S)
+        return self.outcomes()[-1], self.read("db", "echo $EDITION"), self.read("web", "echo $EDITION")
+
+    def read(self, service, script):
+        command = ("compose", "-p", "shop", "exec", "-T", service, "sh", "-c", script)
+        return self.formation(*command, node=self.home).stdout.strip()
+
+
+def test_a_release_outlasts_its_client_and_its_runner(tmp_path):
+    with local_network(Draft("three", tuple((f"n{n}", ("/ip4/127.0.0.1/tcp/0",)) for n in (1, 2, 3)))) as network:
+        shop, first = Shop(network, tmp_path), network.nodes[0]
+        formation = shop.formation
+        for node in network.nodes:
+            # This makes the account the node's owner, as `init` and `join` do.
+            formation("notify", "list", node=node)
+        formation("image", "build", str(ROOT / "examples" / "hello"), node=shop.home)
+        shop.write("1")
+        formation(*shop.up)
+
+        shop.interrupt("2", at="backed up")
+        network.kill(first)
+        network.start(first)
+        assert "following release 2" in formation(*shop.up).stderr
+        assert shop.settled() == ("applied", "2", "2")
+
+        shop.mode.write_text("broken\n")
+        shop.interrupt("3", at="received ./conf")
+        assert shop.settled() == ("reverted", "2", "2")
+        assert shop.read("db", "cat /conf/mode") == "good"
+        assert "the release of shop failed" in formation("status", "-o", "json", status=None).stdout
+        shop.mode.write_text("good\n")
+
+        assert shop.interrupt("4", at="backed up", by=signal.SIGINT) == 130
+        assert formation.json("app", "show", "shop")["state"] == "interrupted"
+        formation(*shop.up)
+
+        shop.interrupt("5", at="backed up")
+        network.kill(first)
+        assert shop.settled() == ("applied", "5", "5")
