@@ -9,7 +9,7 @@ from formation.cli.demo.local_network import local_network
 from formation.core.manifest import Draft
 from tests.e2e.conftest import ROOT, Commands, wait_for
 
-pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.deep, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.deep("apps"), pytest.mark.timeout(900)]
 
 PATIENCE_S = 240
 SERVICE = "grep -qs broken /conf/mode && exit 1; trap exit TERM; sleep 9999 & wait"
