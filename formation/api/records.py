@@ -329,6 +329,7 @@ class AppReleaseJson(TypedDict):
     origin: NotRequired[str]
     networks: NotRequired[list[str]]
     external_volumes: NotRequired[list[str]]
+    is_unattended: NotRequired[bool]
 
 
 class AppRecordJson(TypedDict):

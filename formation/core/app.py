@@ -147,6 +147,8 @@ class AppRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """The networks that the app created."""
     external_volumes: tuple[str, ...] = ()
     """The named volumes that it uses, but never deletes."""
+    is_unattended: bool | msgspec.UnsetType = msgspec.UNSET
+    """True if an unattended update recorded it."""
 
 
 class AppRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -59,7 +59,7 @@ _ADDRESS_VERBS = frozenset(
 )
 _MESH_VERBS = _NETWORK_VERBS | _ADDRESS_VERBS
 # Changes that can name newly uploaded secrets.
-_DEFINING_VERBS = frozenset({"app.released", "vm.requested", "vm.submitted", "vm.redefined"})
+_DEFINING_VERBS = frozenset({"workflow.started", "app.released", "vm.requested", "vm.submitted", "vm.redefined"})
 _PLACEMENT_PREFIX = "placement/"
 # The claims that decide which guest ports are open to the ingress.
 _INGRESS_PREFIXES = ("ingress/", "handle/", "name/")
@@ -195,6 +195,7 @@ def vm_to_reconcile(change: Change) -> VmId | None:
         wakes = change.verb in _CERTIFIED_VERBS and not is_void
     else:
         # An intent that took effect when certified can become void if a revocation is ordered before it.
-        wakes = is_void if change.verb in _CERTIFIED_VERBS else change.verb in _FINAL_VERBS and not is_void
+        # That of a workflow's runner takes effect only now. The feed reports no others again.
+        wakes = change.verb in _CERTIFIED_VERBS or (change.verb in _FINAL_VERBS and not is_void)
     vm_id = change.object_id.removeprefix(_PLACEMENT_PREFIX)
     return VmId(vm_id) if wakes and is_vm_id(vm_id) else None

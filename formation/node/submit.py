@@ -58,6 +58,7 @@ from formation.p2p.limits.rate import Rate
 from formation.pack.service import PackService
 from formation.state.driver.clocks import CLOCK_HINT
 from formation.state.log.op import PlainOp
+from formation.state.log.validate import object_id_of
 from formation.state.machine.specs.vm_changes import changed_spec
 from formation.state.machine.time_steps import FUTURE_VOID
 from formation.state.service import Level, Token
@@ -138,8 +139,8 @@ class IntentSubmitter:
             raise UsageError(f"invalid intent: {exc.message}", hint="schemas/core.cddl defines the intent format") from exc
         now_ms = self._local.now_ms()
         check_intent(verify_ed25519, signed, network_id=self._local.manifest.network_id, now_ms=now_ms)
-        if is_skipped is not None and is_skipped(signed):
-            return Accepted(object_id=signed.intent.object_id, trace_id=trace_id_of(signed.digest), lane="", seq=0)
+        if self._is_repeated_step(signed) or (is_skipped is not None and is_skipped(signed)):
+            return Accepted(object_id=object_id_of(signed), trace_id=trace_id_of(signed.digest), lane="", seq=0)
 
         await self._state.clocks.follow_step()
 
@@ -152,6 +153,12 @@ class IntentSubmitter:
             return await self._forward(raw)
         token = await self._in_time(partial(self._state.append_op, *prepared, Level.FINAL))
         return Accepted(object_id=object_id, trace_id=trace_id, lane=token.lane, seq=token.seq)
+
+    def _is_repeated_step(self, signed: SignedIntent) -> bool:
+        """Whether a runner has missed the response to an intent. Its turn or its scope may not allow the same step again."""
+        view, owner = self._state.view, signed.account_id
+        is_repeated = self._state.has_acted(signed) and signed.intent.key not in view.account_keys(owner)
+        return is_repeated and any(each.owner == owner for each in view.workflows())
 
     async def write_event(self, event: Event, object_id: str) -> Token:
         """Write an event as this node, and wait until it takes effect.

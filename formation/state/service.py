@@ -46,7 +46,6 @@ from formation.state.lineage import Lineage
 from formation.state.log.block import Entry, LaneId
 from formation.state.log.committee import Committee
 from formation.state.log.op import PlainOp, event_op, intent_op
-from formation.state.machine.accounts import ALREADY_APPLIED
 from formation.state.machine.claims import stop_after_ms
 from formation.state.replica import gossip, sync_wire
 from formation.state.replica.effects import (
@@ -285,7 +284,7 @@ class StateService:
 
     def has_acted(self, signed: SignedIntent) -> bool:
         """Whether the intent has already taken effect in this node's final state."""
-        return self.replica.state.intents.check(signed.digest, signed.intent.expires_ms, 0) == ALREADY_APPLIED
+        return self.replica.state.intents.has_acted(signed.digest)
 
     def _was_carried(self, digest: bytes) -> bool:
         return any(op.digest == digest for _, entry in self.newest_blocks() for op in self.replica.judged(entry))

@@ -1,7 +1,7 @@
 """Decides which secrets are in use, and which nodes may and should have them. Pure.
 
-Secrets are in use while a VM's definition, its previous definition or a kept release of an app names them. Any account can name
-any digest, so only the uses of the account that is written in the secrets count.
+Secrets are in use while a VM's definition, its previous definition, a kept release or a workflow names them. Any account can
+name any digest, so only the uses of the account that is written in the secrets count.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from formation.core.app import AppRecord
 from formation.core.codec import sha256
 from formation.core.model.restriction import permits
+from formation.core.model.workload.workflow import Workflow
 from formation.core.spec import NodeRecord, VmRecord, VmSpec
 
 
@@ -42,10 +43,12 @@ def holder_of(record: VmRecord) -> str:
     return record.placement.node_id if record.placement is not None and record.placement.expires_ms > 0 else ""
 
 
-def find_uses(digests: Container[str], vms: Sequence[VmRecord], apps: Iterable[AppRecord]) -> dict[str, list[Use]]:
+def find_uses(
+    digests: Container[str], vms: Sequence[VmRecord], apps: Iterable[AppRecord], workflows: Iterable[Workflow]
+) -> dict[str, list[Use]]:
     """Return the uses of each of these digests that has any."""
     found: dict[str, list[Use]] = {}
-    for use in (*_vm_uses(digests, vms), *_release_uses(digests, vms, apps)):
+    for use in (*_vm_uses(digests, vms), *_release_uses(digests, vms, apps), *_workflow_uses(digests, workflows)):
         found.setdefault(use.digest, []).append(use)
     return found
 
@@ -84,6 +87,13 @@ def _vm_uses(digests: Container[str], vms: Iterable[VmRecord]) -> Iterator[Use]:
                     app_vm_id=vm.spec.runs_in_id or "",
                     needs_spare=bool(vm.spec.failover_s or vm.spec.runs_in) or is_changed,
                 )
+
+
+def _workflow_uses(digests: Container[str], workflows: Iterable[Workflow]) -> Iterator[Use]:
+    for workflow in workflows:
+        for needed in workflow.scope.secrets:
+            if needed.digest in digests:
+                yield Use(digest=needed.digest, owner=workflow.owner, only_on=needed.only_on)
 
 
 def _release_uses(digests: Container[str], vms: Iterable[VmRecord], apps: Iterable[AppRecord]) -> Iterator[Use]:

@@ -239,7 +239,7 @@ class SecretStore:
 
     def _find_uses(self, digests: Collection[str]) -> dict[str, list[Use]]:
         view = self._view()
-        return find_uses(digests, view.vms(), view.apps())
+        return find_uses(digests, view.vms(), view.apps(), view.workflows())
 
     def _uses(self, digest: str, owner: str | None) -> list[Use]:
         return [use for use in self._find_uses({digest}).get(digest, ()) if use.owner == owner]

@@ -16,6 +16,7 @@ import msgspec
 from formation.core.app import Outcome
 from formation.core.codec import encode
 from formation.core.crypto.keys import KeyPair
+from formation.core.crypto.ownership import sign_ownership
 from formation.core.event import (
     AccountImported,
     AccountKeyRotated,
@@ -131,6 +132,7 @@ from formation.core.event.volumes import (
     VolumeTaken,
 )
 from formation.core.event.voters import LevelRaised, Motion, NodeLeft, VoterApproved
+from formation.core.event.workflows import WorkflowClaimed, WorkflowEnded, WorkflowSaved, WorkflowStarted
 from formation.core.health import HealthCheck
 from formation.core.ids import account_id_of, node_id_of, vm_id_of
 from formation.core.intent import Intent, SignedIntent, sign_intent
@@ -142,6 +144,7 @@ from formation.core.model.workload.guest import CopiedMount, GuestOptions, Share
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.model.workload.runs import RunOutcome
+from formation.core.model.workload.workflow import NeededPoint, NeededSecrets, Scope
 from formation.core.scaling import Scaling
 from formation.core.share import ShareSpec
 from formation.core.spec import (
@@ -400,6 +403,31 @@ EVENTS: tuple[Event, ...] = (
     VolumeReleased(volume_id=VOLUME_ID, disk_id="disk-ab3de5gh7j", used_mib=33, written_ms=1),
     VolumePurged(volume_id=VOLUME_ID),
     VolumesRestored(volumes=(RestoredVolume(name="data", size_gib=10, node_id=USER.node_id, disk_id="disk-aaaaaaaaaa"),)),
+    WorkflowStarted(
+        name="change/shop",
+        workflow_id="0f",
+        app="shop",
+        after=2,
+        kind="release",
+        request=b"request",
+        scope=Scope(
+            grants=bytes(12),
+            images=("sha256:" + "0" * 64,),
+            secrets=(NeededSecrets("sha256:" + "1" * 64, ()),),
+            points=(NeededPoint(PointRef(SET_ID, 3), USER.node_id),),
+        ),
+        nodes=(USER.node_id,),
+        admits_own_nodes=True,
+    ),
+    WorkflowClaimed(
+        name="change/shop",
+        workflow_id="0f",
+        turn=1,
+        key=bytes(range(32)),
+        ownership=sign_ownership(USER, account=USER.account_id, node_id=USER.node_id),
+    ),
+    WorkflowSaved(name="update/shop", workflow_id="0f"),
+    WorkflowEnded(name="change/shop", workflow_id="0f", result=b"result"),
 )
 REQUEST = next(event for event in EVENTS if isinstance(event, VmRequested))
 

@@ -26,11 +26,11 @@ from formation.client.session import run_program
 from formation.compose.definition import CopiedPath
 from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.files.user_file import open_user_file
-from formation.core.model.guest_exec import BUSYBOX, Program
 from formation.core.model.images.copied_layer import layer_formfile
 from formation.core.model.workload import copied as archive
 from formation.core.model.workload.guest import NFS_VARIABLE, CopiedMount
 from formation.core.model.workload.private import FILES_SIZE_MAX_BYTES, PrivateFile
+from formation.core.model.workload.probes import READ_NOTES
 from formation.core.units import GIB, KIB, MIB, format_size
 
 # Every release reads all of it, and the guest unpacks it before the service starts. Larger data belongs in a volume.
@@ -45,7 +45,6 @@ _SECRET_NAME = re.compile(
 )
 _TOO_LARGE_HINT = "mount only what the service needs, or use a named volume and fill it with formation vm cp"
 _SHOWN_NOTE_COUNT_MAX = 64
-_READ_NOTES = Program(arguments=(BUSYBOX, "head", "-c", "32768", f"{archive.GUEST_HOME}/notes"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +170,7 @@ def unapplied_edits(api: Client, signer: Signer, vm_id: str) -> tuple[str, ...]:
     """Return a warning for each path that the guest left as it was, to protect the service's data. The text is untrusted."""
     try:
         permit = sign_permit(signer, network_id_of(api), "vm.exec", vm_id)
-        output = run_program(api, vm_id, _READ_NOTES, permit=permit).output
+        output = run_program(api, vm_id, READ_NOTES, permit=permit).output
     except FormationError:
         return ()
     lines = output.decode(errors="replace").splitlines()[:_SHOWN_NOTE_COUNT_MAX]

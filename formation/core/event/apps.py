@@ -67,7 +67,7 @@ class _Outline(msgspec.Struct, frozen=True):
     services: Annotated[tuple[_ServiceOutline, ...], msgspec.Meta(max_length=SERVICE_COUNT_MAX)] = ()
 
 
-_Content = TypeVar("_Content", ReleaseContent, _Outline)
+_Content = TypeVar("_Content")
 
 
 class AppEvent(Event, frozen=True, kw_only=True):
@@ -114,7 +114,7 @@ class AppReleased(AppEvent, frozen=True, kw_only=True):
     def volumes_by_service(self) -> dict[str, tuple[str, ...]]:
         """The named volumes of each service's own VM; empty if the content is invalid."""
         try:
-            return {each.name: each.spec.named_volumes for each in _unpack(self.packed, self.size_bytes, _Outline).services}
+            return {each.name: each.spec.named_volumes for each in unpack_as(self.packed, self.size_bytes, _Outline).services}
         except DecodeError:
             return {}
 
@@ -180,14 +180,15 @@ def release_event(
 
 def unpack_content(packed: bytes, size_bytes: int) -> ReleaseContent:
     """Decode untrusted content, of which at most `size_bytes` are decompressed. Raises `DecodeError`."""
-    content = _unpack(packed, size_bytes, ReleaseContent)
+    content = unpack_as(packed, size_bytes, ReleaseContent)
     try:
         return msgspec.structs.replace(content, services=tuple(map(from_older_service, content.services)))
     except UsageError as exc:
         raise DecodeError(f"cannot decode the content of the release: {exc.message}") from exc
 
 
-def _unpack(packed: bytes, size_bytes: int, kind: type[_Content]) -> _Content:
+def unpack_as(packed: bytes, size_bytes: int, kind: type[_Content]) -> _Content:
+    """Decode untrusted content as a type of the caller's choice. Raises `DecodeError`."""
     inflater = zlib.decompressobj()
     try:
         text = inflater.decompress(packed, size_bytes + 1)

@@ -74,6 +74,7 @@ class WorkflowSaved(WorkflowEvent, frozen=True, kw_only=True):
     journal: _Journal | UnsetType = UNSET
     is_changing: bool | UnsetType = UNSET
     """The owner may clear it, which takes the live app away from this attempt."""
+    allows_egress: bool | UnsetType = UNSET
     due_ms: TimeMs | UnsetType = UNSET
     """Postpones the workflow, which ends the turn. The owner may set it while nobody has the turn."""
 

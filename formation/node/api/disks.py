@@ -40,6 +40,7 @@ from formation.node.proxy.permit import (
     parse_permit,
     read_permit_body,
     verify_permit,
+    workflow_of,
 )
 from formation.node.proxy.relay import open_stream
 from formation.node.queries.local import LocalNode
@@ -207,6 +208,11 @@ class DiskApi:
             raise DeniedError("the permit is not for this node's disks", hint="formation disk list shows where they are")
         located = self._locate(intent.object_id) if intent.verb == EXPORT_VERB else self._disk_sets.find(intent.object_id)
         origin, view = located.origin, local.state.view
+        workflow, authority = workflow_of(local, permit), local.state.replica.state.authority
+        if workflow is not None and not authority.may_remove_disk(workflow, located.id, origin.name):
+            raise DeniedError(
+                f"workflow {workflow.name} may not remove {located.id}", hint=f"formation disk remove {located.id}"
+            )
         if view.vm(origin.vm_id) is not None:
             is_allowed = has_role(local, origin.vm_id, permit.account_id, Role.MANAGER)
         else:

@@ -54,6 +54,7 @@ class AppRecords:
         if request.needs_older_form:
             view = separate_view(self._local, app)
             app = replace(app, releases=view.releases if view else tuple(_repeatable(app.name, each) for each in app.releases))
+            app = replace(app, releases=tuple(replace(each, is_unattended=msgspec.UNSET) for each in app.releases))
         record: AppRecordJson = msgspec.to_builtins(app)
         return {**record, "app_id": f"{app.owner}/{app.name}"}
 

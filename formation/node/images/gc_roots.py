@@ -44,6 +44,9 @@ def image_needs(view: View, node_id: NodeId, digests: Collection[Digest]) -> Map
     pinned = _backup_needs(view.backup_sets(), records, node_id)
     for digest, need in _release_needs(view.apps(), records, node_id):
         pinned.setdefault(digest, []).append(need)
+    for workflow in view.workflows():
+        for digest in workflow.scope.images:
+            pinned.setdefault(digest, []).append(ImageNeed(Protection.KEPT, f"an unfinished change of app {workflow.app}"))
     return {
         digest: (*_needs_of(records.get(digest), users[digest], names[digest], node_id), *pinned.get(digest, ()))
         for digest in digests

@@ -43,7 +43,15 @@ from formation.core.spec import VmRecord
 from formation.node.http.route import CLIENT_VERSION_HINT
 from formation.node.proxy.guest_exec import TEXT_LENGTH_MAX, fault, relay, serve_session
 from formation.node.proxy.log_reader import CHUNK_SIZE_BYTES, LOG_TAIL_LINES_MAX, LogReader, close_console
-from formation.node.proxy.permit import OWNER_HINT, check_placed_here, has_role, parse_permit, verify_permit
+from formation.node.proxy.permit import (
+    OWNER_HINT,
+    check_placed_here,
+    has_role,
+    may_run_commands,
+    parse_permit,
+    verify_permit,
+    workflow_of,
+)
 from formation.node.proxy.relay import holder_of, open_stream, reading_response
 from formation.node.proxy.sleep import WAIT_S_MAX as WAKE_S_MAX
 from formation.node.queries.local import LocalNode
@@ -215,13 +223,15 @@ class Attach:
 
     @asynccontextmanager
     async def _program_here(
-        self, vm: VmRecord, request: AttachRequest, account_id: str
+        self, vm: VmRecord, request: AttachRequest, account_id: str, *, only_probes: bool = False
     ) -> AsyncIterator[Callable[[ByteStream], Awaitable[None]]]:
         if request.kind == "exec":
             # Outside its container, a program is root in the whole app VM, and could read the volumes of other services.
             is_confined = bool(account_id) and not may_operate_app_vm(self._local, vm, account_id)
             async with self._awake(vm):
-                yield partial(serve_session, self._guests.guest_agent(vm.vm_id), is_confined=is_confined)
+                yield partial(
+                    serve_session, self._guests.guest_agent(vm.vm_id), is_confined=is_confined, only_probes=only_probes
+                )
         elif self._guests.is_asleep(vm.vm_id):
             # `vm top` recognises the end of this message.
             raise ConflictError(f"{vm.spec.name} is {SLEEPING}", hint=f"formation vm wake {vm.spec.name}")
@@ -335,7 +345,9 @@ class Attach:
         vm = await self._local.state.checked(lambda: self._permitted(request))
         check_relay(self._local, vm.spec.only_on, caller, name=vm.spec.name)
         if request.kind in ("exec", "use"):
-            async with self._program_here(vm, request, parse_permit(request.permit).account_id) as serve:
+            permit = parse_permit(request.permit)
+            only_probes = not may_run_commands(self._local, permit)
+            async with self._program_here(vm, request, permit.account_id, only_probes=only_probes) as serve:
                 with trio.fail_after(RESPONSE_TIMEOUT_S):
                     await send_frame(stream, b"")
                 await serve(stream)
@@ -354,7 +366,7 @@ class Attach:
     def _authorised(self, raw: bytes, kind: AttachKind) -> VmRecord:
         permit = verify_permit(self._local, raw)
         vm = self._local.find_vm(permit.intent.object_id)
-        if permit.intent.verb != _NEEDS[kind][0]:
+        if permit.intent.verb != _NEEDS[kind][0] or (kind == "console" and workflow_of(self._local, permit)):
             raise DeniedError("the permit was signed for a different operation", hint=CLIENT_VERSION_HINT)
         self.check_role(vm, kind, permit.account_id)
         return vm

@@ -15,7 +15,7 @@ import structlog
 import trio
 
 from formation.core.codec import encode
-from formation.core.errors import DecodeError, FormationError, UsageError
+from formation.core.errors import DecodeError, DeniedError, FormationError, UsageError
 from formation.core.model.guest_exec import (
     PAYLOAD_SIZE_MAX_BYTES,
     SESSION_WINDOW_BYTES,
@@ -26,6 +26,7 @@ from formation.core.model.guest_exec import (
     confined,
     parse_start,
 )
+from formation.core.model.workload.probes import is_probe
 from formation.node.http.problem import only_formation_error
 from formation.node.http.route import CLIENT_VERSION_HINT
 from formation.p2p.transport import ByteStream
@@ -41,16 +42,20 @@ TEXT_LENGTH_MAX = 400
 
 
 async def serve_session(
-    agent: GuestAgent, client: ByteStream, fixed: Program | None = None, *, is_confined: bool = False
+    agent: GuestAgent, client: ByteStream, fixed: Program | None = None, *, is_confined: bool = False, only_probes: bool = False
 ) -> None:
     """Run the client's command, or `fixed`, and relay frames until either side closes. Errors are sent as FAULT frames.
 
     Args:
       is_confined: the client's command runs inside the container, even if it is one of the guest's own tools.
+      only_probes: the client is a workflow's runner whose scope has no other commands.
     """
     session = _Session(client)
     try:
-        await _run(agent, session, fixed or await _read_start(session, is_confined=is_confined))
+        program = fixed or await _read_start(session, is_confined=is_confined)
+        if only_probes and program is not None and not is_probe(program):
+            raise DeniedError("this workflow may not run commands in a guest", hint="sign the permit with the account's key")
+        await _run(agent, session, program)
     except (FormationError, BaseExceptionGroup) as exc:
         error = exc if isinstance(exc, FormationError) else only_formation_error(exc)
         if error is None:

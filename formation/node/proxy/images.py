@@ -38,7 +38,7 @@ from formation.node.http.route import (
     stream_job,
 )
 from formation.node.owner.settings import OwnerSettings
-from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, verify_node_permit
+from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, parse_permit, verify_node_permit, workflow_of
 from formation.node.proxy.relay import VERSION_HINT, open_stream, reading_response
 from formation.node.queries.local import LocalNode
 from formation.p2p.limits.concurrency import Slots
@@ -174,6 +174,9 @@ class ImageRelay:
                 hint="set FORMATION_ACCOUNT_KEY to an account key file",
             )
         account_id = verify_node_permit(self._local, request.permit, verb=PERMIT_VERB, hint=CLIENT_VERSION_HINT)
+        workflow = workflow_of(self._local, parse_permit(request.permit))
+        if workflow and request.verb not in FREE_VERBS and not (workflow.scope.updates_kernel and request.verb in OWNER_VERBS):
+            raise DeniedError(f"workflow {workflow.name} may only pull images on node {name}", hint="use the account's key")
         if request.verb in OWNER_VERBS and account_id in self._owners.accounts():
             return
         if request.verb not in FREE_VERBS and account_id not in self._local.settings.operators:

@@ -16,6 +16,7 @@ from formation.core.codec import verify_ed25519
 from formation.core.errors import ConflictError, DecodeError, DeniedError, UsageError
 from formation.core.grants import Role
 from formation.core.intent import SignedIntent, check_intent, parse_intent
+from formation.core.model.workload.workflow import Workflow
 from formation.core.spec import VmRecord
 from formation.node.http.route import CLIENT_VERSION_HINT, RouteRequest
 from formation.node.queries.local import LocalNode
@@ -94,6 +95,19 @@ async def verify_operator_permit(
     return permit, check() if must_be_current else await local.state.checked(check)
 
 
+def workflow_of(local: LocalNode, permit: SignedIntent) -> Workflow | None:
+    """Return the workflow whose runner has signed a permit. Call it together with `verify_permit`, because turns end."""
+    return local.state.replica.state.workflows.of_key(permit.account_id, permit.intent.key)
+
+
+def may_run_commands(local: LocalNode, permit: SignedIntent) -> bool:
+    """Whether a verified permit to run commands covers more than probes."""
+    state, workflow = local.state.replica.state, workflow_of(local, permit)
+    if workflow is None:
+        return permit.intent.key == state.accounts.key_in_force(permit.account_id)
+    return state.authority.may_run_commands(workflow)
+
+
 def has_role(local: LocalNode, vm_id: str, account_id: str, least: Role) -> bool:
     """Whether an account has at least this role on a VM."""
     role = local.state.view.role(vm_id, account_id)
@@ -115,7 +129,7 @@ def _signed_permit(local: LocalNode, raw: bytes) -> SignedIntent:
 def _check_key_in_force(local: LocalNode, permit: SignedIntent) -> None:
     """Anyone can sign a permit that names any account. The key of a workflow's turn counts inside its scope."""
     state, intent = local.state.replica.state, permit.intent
-    if (workflow := state.workflows.of_key(permit.account_id, intent.key)) is not None:
+    if (workflow := workflow_of(local, permit)) is not None:
         if void := state.authority.void_permit(workflow, intent.verb, intent.object_id):
             raise DeniedError(void, hint="sign the permit with the account's key")
     elif intent.key != state.accounts.key_in_force(permit.account_id):

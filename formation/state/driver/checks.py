@@ -106,7 +106,7 @@ class WriteChecks:
             )
         if void:
             raise DeniedError(f"{event.verb}: {void}", hint="formation account show lists the account's current key")
-        if isinstance(event, WorkflowEvent) and not state.intents.check(signed.digest, signed.intent.expires_ms, 0):
+        if isinstance(event, WorkflowEvent) and not state.intents.has_acted(signed.digest):
             state.workflows.changed(event, account, actor)
 
     def check_request(self, replica: Replica, request: WriteRequest) -> tuple[Topic, PlainOp]:

@@ -502,6 +502,10 @@ class Intents:
         """Digest -> expires_ms."""
         self._heap: list[tuple[int, bytes]] = []
 
+    def has_acted(self, digest: bytes) -> bool:
+        """Whether an intent has taken effect, as far as that is remembered."""
+        return digest in self._seen
+
     def check(self, digest: bytes, expires_ms: int, now_ms: int) -> str:
         """Return why the intent can no longer take effect, or "" if it can."""
         if digest in self._seen:

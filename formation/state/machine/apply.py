@@ -65,13 +65,14 @@ from formation.core.event.invitation import InvitationEvent
 from formation.core.event.jobs import JobEvent, JobRemoved
 from formation.core.event.pins import VmPinned
 from formation.core.event.state import AccountEvent, CellEvent, ClaimEvent
-from formation.core.event.volumes import VolumeEvent
+from formation.core.event.volumes import VolumeEvent, VolumesRestored
 from formation.core.event.voters import LevelRaised, NodeLeft, VoterApproved
 from formation.core.event.workflows import WorkflowEvent
 from formation.core.ids import NetworkId, public_key_of_node
 from formation.core.intent import LIFETIME_MS
 from formation.core.manifest import VOTER_COUNT_MAX
 from formation.core.model.vm_networks import DEVICE_INFIX
+from formation.core.model.workload.workflow import Purpose
 from formation.state.checkpoint.schedule import CHECKPOINT_WANTED_INTERVAL_MS
 from formation.state.consensus.membership import CommitteeState
 from formation.state.crdt import ORValue, Wins, follows
@@ -116,6 +117,7 @@ from formation.state.machine.vms import VmRules
 from formation.state.machine.volume_rules import VolumeRules
 from formation.state.machine.volumes import Volumes
 from formation.state.machine.workflows.authority import Authority
+from formation.state.machine.workflows.inventory import Inventory
 from formation.state.machine.workflows.records import Workflows
 from formation.state.machine.writers import ADMITTED_COUNT_MAX, Writers
 
@@ -209,8 +211,8 @@ class State:
         self.backups = BackupSets(self.quotas, self.volumes)
         self.membership = Membership(self.objects)
         self.apps = Apps(self.quotas, self.volumes, self.membership.layout)
-        self.workflows = Workflows(self.quotas, self.accounts, self.apps)
-        self.authority = Authority(self.objects)
+        self.workflows = Workflows(self.quotas, self.accounts, self.apps, lambda: self.time_ms)
+        self.authority = Authority(partial(Inventory, self.objects, self.apps, self.volumes, self.backups), writers)
         self._sections = (
             self.accounts,
             self.intents,
@@ -277,7 +279,8 @@ class State:
             assign_address=self.addresses.assign_node,
             in_use=lambda: nodes_in_use(self.objects, self.backups.all(), self.volumes.records.values()),
         )
-        self.accounts.on_new_key = lambda account_id: self.workflows.revoke(account_id, now_ms=self.time_ms)
+        self.accounts.on_new_key = self.workflows.revoke
+        self.backups.pins.append(lambda set_id: self.workflows.pinned(self.backups.get(set_id)))
         self.copy_rules.on_repeat = self.volume_rules.follow_repeat
         self.copy_rules.on_return = self.volume_rules.follow_return
         self.backups.pins += [self.volume_rules.pinned, self.copy_rules.snapshot_numbers, self.copy_rules.returning_numbers]
@@ -342,7 +345,14 @@ class State:
         """Add a certified block's commutative operations to the overlay."""
         self._overlay.add(block_hash, ops)
 
+    def is_of_turn(self, op: ValidatedOp) -> bool:
+        """Whether a workflow's runner has signed an operation. It takes effect only when final, whatever its class."""
+        return self.workflows.of_key(op.account, op.key) is not None
+
     def _preview(self, cell: ObjectState, op: ValidatedOp) -> None:
+        if self.is_of_turn(op):
+            # Only the final order shows whether another runner has taken over.
+            return
         op = self.translation.of_op(op)
         if not self.void_reason(op, owner=cell.owner) and not _void_image(cell, op.event):
             cell.join(op, mark=self.time_ms, wins=self._wins)
@@ -598,12 +608,14 @@ class State:
                 self.volume_rules.follow_spec(op)
                 return void
             case VolumeEvent():
+                if isinstance(event, VolumesRestored) and (app := self._updated_app(op)):
+                    self.apps.note_displaced(op.account, app, [each.name for each in event.volumes])
                 return self.volume_rules.apply(op, event)
             case AppEvent():
                 return self._apply_app(op, event)
             case WorkflowEvent():
                 actor = Actor(node_id=op.node_id, account_id=op.account, key=op.key)
-                return self.workflows.apply(event, op.object_id, actor, now_ms=self.time_ms)
+                return self.workflows.apply(event, op.object_id, actor)
             case ClaimEvent():
                 return self._vms.claim(op, event, fence)
             case AccountEvent():
@@ -630,10 +642,18 @@ class State:
         raise AssertionError(f"no handler for the ordered operation {op.verb}")
 
     def _apply_app(self, op: ValidatedOp, event: AppEvent) -> str:
-        void = self.apps.apply(event, op.account, now_ms=self.time_ms, is_upgraded=self._is_upgraded)
+        is_unattended = self._updated_app(op) == event.name
+        void = self.apps.apply(
+            event, op.account, now_ms=self.time_ms, is_upgraded=self._is_upgraded, is_unattended=is_unattended
+        )
         if not void:
-            self.workflows.follow_app(event, op.account, op.key, now_ms=self.time_ms)
+            self.workflows.follow_app(event, op.account, op.key)
         return void
+
+    def _updated_app(self, op: ValidatedOp) -> str:
+        """Return the app whose update has signed an operation, or ""."""
+        workflow = self.workflows.of_key(op.account, op.key)
+        return workflow.app if workflow is not None and workflow.purpose is Purpose.UPDATE else ""
 
     def _want_checkpoint(self) -> str:
         since_ms = self.time_ms - self.checkpoint_time_ms
@@ -738,7 +758,7 @@ class State:
         self.addresses.sweep()
         self.invitations.sweep(self.time_ms)
         self.approvals.sweep(self.time_ms)
-        self.workflows.sweep(self.time_ms)
+        self.workflows.sweep()
         self.volume_rules.sweep()
         self.backups.sweep(self.time_ms)
         self.checkpoint_op_count, self.checkpoint_time_ms = self.op_count, self.time_ms

@@ -12,7 +12,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
@@ -41,9 +41,11 @@ _APP_CHARGE_BYTES = 2048
 # Includes the longest reason, so that a full quota never prevents a conclusion.
 _RELEASE_CHARGE_BYTES = 256 + 4 * REASON_LENGTH_MAX
 _VOLUME_CHARGE_BYTES = 80
+# Their ids fit in the app's own charge. Older ones stay until the owner deletes them.
+_DISPLACED_COUNT_MAX = 96
 
 
-class _Release(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class StoredRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An `AppRelease` whose content is as in `AppReleased`."""
 
     number: int
@@ -54,15 +56,21 @@ class _Release(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     outcome: Outcome = Outcome.APPLYING
     reason: str = ""
     layout: Layout | UnsetType = UNSET
+    is_unattended: bool | UnsetType = UNSET
 
 
 class _App(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One item of the state."""
 
-    releases: tuple[_Release, ...]
+    releases: tuple[StoredRelease, ...]
     volumes: tuple[str, ...]
     former_layout: Layout | UnsetType = UNSET
     """That before the app was taken down. An older client's restore deletes only the containers, and creates them again."""
+    displaced_disks: tuple[str, ...] | UnsetType = UNSET
+    """The retained disks with the data that failed updates have left, the newest last. Its update may delete them."""
+
+
+_NO_APP = _App(releases=(), volumes=())
 
 
 class Apps:
@@ -85,6 +93,29 @@ class Apps:
     def all(self) -> tuple[AppRecord, ...]:
         """Return all apps, sorted by owner and name."""
         return tuple(map(self._record, sorted(self._apps)))
+
+    def names(self, owner: str) -> list[str]:
+        """Return the names of an account's apps."""
+        return [app_id.partition("/")[2] for app_id in self._apps if app_id.startswith(f"{owner}/")]
+
+    def stored_releases(self, owner: str, name: str) -> tuple[StoredRelease, ...]:
+        """Return an app's releases without decoding them."""
+        return self._apps.get(f"{owner}/{name}", _NO_APP).releases
+
+    def volume_names(self, owner: str, name: str) -> tuple[str, ...]:
+        """Return the volumes that an app has created."""
+        return self._apps.get(f"{owner}/{name}", _NO_APP).volumes
+
+    def displaced_disks(self, owner: str, name: str) -> tuple[str, ...]:
+        """Return the ids of the retained disks that an app's update may delete."""
+        return self._apps.get(f"{owner}/{name}", _NO_APP).displaced_disks or ()
+
+    def note_displaced(self, owner: str, name: str, volume_names: Iterable[str]) -> None:
+        """Remember the present files of some volumes, which an app's update is about to replace."""
+        app_id, volumes = f"{owner}/{name}", (self._volumes.named(owner, each) for each in volume_names)
+        if app_id in self._apps and (added := [each.disk_id for each in volumes if each and each.disk_id]):
+            disk_ids = (*self.displaced_disks(owner, name), *added)[-_DISPLACED_COUNT_MAX:]
+            self._put(app_id, replace(self._apps[app_id], displaced_disks=disk_ids))
 
     def older_releases(self, owner: str, name: str) -> dict[int, AppRelease]:
         """Return the releases of an existing app to which rule 5 applies, as they were sent, by number."""
@@ -140,7 +171,9 @@ class Apps:
             what = f"its newest release is now {newest}" if newest else "it was removed"
             raise ConflictError(f"another command has changed app {name}: {what}", hint=f"formation app history {name}")
 
-    def apply(self, event: AppEvent, owner: str, *, now_ms: int, is_upgraded: Callable[[], bool]) -> str:
+    def apply(
+        self, event: AppEvent, owner: str, *, now_ms: int, is_upgraded: Callable[[], bool], is_unattended: bool = False
+    ) -> str:
         """Apply an account's event, and return the void reason."""
         if not is_upgraded():
             return f"not all members run version {event.since}"
@@ -152,7 +185,9 @@ class Apps:
         before, after = self._apps.get(app_id), None
         if isinstance(event, AppReleased):
             releases = _with_release(() if before is None else before.releases, event, now_ms, self.layout_for(event, owner))
-            after = _App(releases=releases, volumes=self._volumes_after(before, event, owner))
+            releases = (*releases[:-1], replace(releases[-1], is_unattended=is_unattended or UNSET))
+            volumes = self._volumes_after(before, event, owner)
+            after = replace(before or _NO_APP, releases=releases, volumes=volumes, former_layout=UNSET)
         elif isinstance(event, AppConcluded):
             assert before is not None
             concluded = replace(before.releases[-1], outcome=event.outcome, reason=event.reason)
@@ -191,7 +226,7 @@ class Apps:
         self._put(app_id, msgspec.convert(value, _App, builtin_types=(bytes,)))
 
 
-def _check_outcome(name: str, release: _Release, outcome: Outcome) -> None:
+def _check_outcome(name: str, release: StoredRelease, outcome: Outcome) -> None:
     if outcome is Outcome.APPLYING:
         raise UsageError("outcome: a release cannot be concluded as applying", hint="record a new release instead")
     if release.outcome not in (Outcome.APPLYING, outcome) and outcome is not Outcome.REMOVED:
@@ -202,8 +237,8 @@ def _check_outcome(name: str, release: _Release, outcome: Outcome) -> None:
 
 
 def _with_release(
-    releases: tuple[_Release, ...], event: AppReleased, now_ms: int, layout: Layout | None
-) -> tuple[_Release, ...]:
+    releases: tuple[StoredRelease, ...], event: AppReleased, now_ms: int, layout: Layout | None
+) -> tuple[StoredRelease, ...]:
     number = event.after + 1
     kept = [
         replace(each, outcome=Outcome.FAILED, reason=f"interrupted, and superseded by release {number}")
@@ -214,7 +249,7 @@ def _with_release(
     if len(kept) >= RELEASE_COUNT_MAX:
         applied = [each.number for each in kept if each.outcome is Outcome.APPLIED]
         del kept[1 if applied == [kept[0].number] else 0]
-    added = _Release(
+    added = StoredRelease(
         number=number,
         created_ms=now_ms,
         packed=event.packed,
@@ -237,7 +272,7 @@ def _has_app_vm(release: AppRelease) -> bool:
     return any(each.spec.is_app_vm for each in release.services)
 
 
-def _as_it_runs(stored: _Release) -> AppRelease:
+def _as_it_runs(stored: StoredRelease) -> AppRelease:
     release = _decode_release(stored)
     if not stored.layout or _has_app_vm(release):
         return release
@@ -251,7 +286,7 @@ def _as_it_runs(stored: _Release) -> AppRelease:
         return replace(release, services=(), reason=exc.message)
 
 
-def _decode_release(release: _Release) -> AppRelease:
+def _decode_release(release: StoredRelease) -> AppRelease:
     """A correct node rejects content that it cannot decode, so only a faulty or newer one can have recorded it."""
     try:
         content, reason = unpack_content(release.packed, release.size_bytes), release.reason
@@ -263,5 +298,6 @@ def _decode_release(release: _Release) -> AppRelease:
         outcome=release.outcome,
         reason=reason,
         rollback_of=release.rollback_of,
+        is_unattended=release.is_unattended,
         **asdict(content),
     )

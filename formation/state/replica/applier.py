@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from operator import attrgetter
 
 from formation.core.event import ClaimRenewed
 from formation.releases import Capability
@@ -57,6 +58,9 @@ class FinalHeight:
     def proof(self) -> FinalChain:
         """The proof that the proposal is final."""
         return FinalChain(tuple(each.raw for each in self.chain[:-1]), self.certificate.raw)
+
+
+_KEY = attrgetter("key")
 
 
 class Applier:
@@ -129,9 +133,9 @@ class Applier:
             judged = self._levels.judged(block)
             verdicts = self._state.apply_block(block.hash, judged, index=index, is_time_current=True)
             index += len(judged)
-            if block.block.kind in ORDERED_KINDS or any(verdicts):
+            if block.block.kind in ORDERED_KINDS or any(verdicts) or any(map(_KEY, judged)):
                 verdict_pairs = zip(judged, verdicts, strict=True)
-                decided.extend((op, void) for op, void in verdict_pairs if op.is_ordered or (void and not op.void))
+                decided.extend((op, void) for op, void in verdict_pairs if self._is_decided(op, void))
             if block.block.kind in ORDERED_KINDS and self._state.features.has(Capability.IDLE_CHECKPOINTS.since):
                 self._state.checkpoint_op_count += sum(map(_renews_placements, judged))
             lane_id_, seq = LaneId(block.block.lane), block.block.seq
@@ -160,6 +164,10 @@ class Applier:
             position = self._journal.next_position
             row = Row(position=position, count=len(decided), level=Level.FINAL, entry=None, decided=tuple(decided))
             self._journal.report(row)
+
+    def _is_decided(self, op: ValidatedOp, void: str) -> bool:
+        """Whether only the final order shows an operation's effect, so that the feed must report it again."""
+        return op.is_ordered or (not op.void and (bool(void) or self._state.is_of_turn(op)))
 
     def report(self) -> None:
         """Emit `Finalised` if a height was applied since the last call."""

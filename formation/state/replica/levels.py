@@ -108,7 +108,9 @@ class Levels:
         if op.void or op.is_ordered or level is Level.OBSERVED:
             return op.void
         cell = self._state.cell(op.record, op.object_id) if op.record in CELL_KINDS else None
-        return self._state.void_reason(op, owner=None if cell is None else cell.owner)
+        void = self._state.void_reason(op, owner=None if cell is None else cell.owner)
+        # A reader may come after the end of the turn that signed it.
+        return "" if self._state.intents.has_acted(op.digest) else void
 
     def _change(self, op: ValidatedOp, position: int, level: Level, void: str) -> Change:
         return Change(

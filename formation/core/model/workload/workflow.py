@@ -39,6 +39,13 @@ class NeededPoint(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_f
     node_id: _Text
 
 
+class NeededSecrets(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Secrets of a release that is not recorded yet, and the only nodes that may have them."""
+
+    digest: _Text
+    only_on: tuple[_Text, ...]
+
+
 class Scope(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What the owner permits beyond the rules of the workflow's purpose, and what must be kept for it."""
 
@@ -46,8 +53,10 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The concatenated fingerprints of the permitted facts; see `core.spec.facts`."""
     excluded: tuple[_Text, ...] = ()
     """The services whose images an update must not change."""
+    updates_kernel: bool = False
+    """Whether an update may update the guest kernel of the account's own nodes."""
     images: tuple[_Text, ...] = ()
-    secrets: tuple[_Text, ...] = ()
+    secrets: tuple[NeededSecrets, ...] = ()
     points: tuple[NeededPoint, ...] = ()
 
 
@@ -72,7 +81,7 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """When it is to run; 0: now."""
     turn: int = 0
     runner: str = ""
-    """The node that has the turn. Empty with a key: the client."""
+    """The node that has the turn, or had the last one; empty: the client, or nobody yet."""
     key: bytes = b""
     """The turn's 32-byte Ed25519 key; empty: it is unclaimed."""
     try_count: int = 0
@@ -84,6 +93,10 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     journal: bytes = b""
     is_changing: bool = False
     """An update is in the middle of changing the live app."""
+    changing_ms: int = 0
+    """The consensus time at which that began."""
+    allows_egress: bool = False
+    """Whether the app may connect to others meanwhile."""
     is_overtaken: bool = False
     """The owner has changed the app during this attempt of an update, which must leave it alone until it is postponed."""
     is_revoked: bool = False

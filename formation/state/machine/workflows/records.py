@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -18,9 +19,11 @@ from msgspec.structs import replace
 from formation.core.app import Outcome
 from formation.core.codec import encode
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError
-from formation.core.event.apps import AppConcluded, AppEvent
+from formation.core.event.apps import AppConcluded, AppEvent, AppRemoved
 from formation.core.event.workflows import WorkflowClaimed, WorkflowEnded, WorkflowEvent, WorkflowSaved, WorkflowStarted
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES, check_label
+from formation.core.intent import FUTURE_MS_MAX
+from formation.core.model.copies import BackupSet
 from formation.core.model.workload.workflow import (
     JOURNAL_SIZE_MAX_BYTES,
     RESULT_SIZE_MAX_BYTES,
@@ -45,9 +48,9 @@ class Workflows:
 
     name = "workflow"
 
-    def __init__(self, quotas: Quotas, accounts: Accounts, apps: Apps) -> None:
+    def __init__(self, quotas: Quotas, accounts: Accounts, apps: Apps, time_ms: Callable[[], int]) -> None:
         self.dirty: set[str] = set()
-        self._quotas, self._accounts, self._apps = quotas, accounts, apps
+        self._quotas, self._accounts, self._apps, self._time_ms = quotas, accounts, apps, time_ms
         self._records: dict[str, Workflow] = {}
         self._by_key: dict[tuple[str, bytes], Workflow] = {}
         self._sorted: tuple[Workflow, ...] | None = None
@@ -66,10 +69,12 @@ class Workflows:
         """Return the workflow whose present turn has this key."""
         return self._by_key.get((owner, key))
 
-    def is_changed_by_owner(self, owner: str, app: str) -> bool:
-        """Whether an app has an unfinished change."""
-        change = self.get(owner, change_name(app))
-        return change is not None and change.is_active
+    def pinned(self, backups: BackupSet | None) -> list[int]:
+        """Return the numbers of a set's points that its owner's workflows are to restore."""
+        if backups is None:
+            return []
+        points = (each.point for workflow in self.all() if workflow.owner == backups.owner for each in workflow.scope.points)
+        return [point.number for point in points if point.set_id == backups.set_id]
 
     def changed(self, event: WorkflowEvent, owner: str, actor: Actor) -> Workflow:
         """Return the record as it is after an authorised event. Raises `FormationError` if that would be void."""
@@ -89,10 +94,10 @@ class Workflows:
         assert isinstance(event, WorkflowSaved)
         return self._saved(workflow, event) if actor.key == workflow.key else _saved_by_owner(workflow, event)
 
-    def apply(self, event: WorkflowEvent, owner: str, actor: Actor, *, now_ms: int) -> str:
+    def apply(self, event: WorkflowEvent, owner: str, actor: Actor) -> str:
         """Apply an authorised event, and return the void reason."""
         try:
-            return self._store(self.changed(event, owner, actor), now_ms)
+            return self._store(self.changed(event, owner, actor))
         except FormationError as exc:
             return exc.message
 
@@ -100,8 +105,9 @@ class Workflows:
         _check_name(event)
         if event.name == change_name(event.app):
             self._apps.check_newest(owner, event.app, event.after)
-            if (update := self.get(owner, update_name(event.app))) and update.is_changing:
-                raise ConflictError(f"an update is changing app {event.app}", hint=_RETRY_HINT)
+        update = self.get(owner, update_name(event.app))
+        if update is not None and update.is_changing and event.name in (update.name, change_name(event.app)):
+            raise ConflictError(f"an update is changing app {event.app}", hint=_RETRY_HINT)
         if event.key:
             self._check_key(owner, event.key)
         fields = {name: getattr(event, name) for name in event.__struct_fields__ if name != "after"}
@@ -113,6 +119,8 @@ class Workflows:
             raise ConflictError(f"the next turn of workflow {workflow.name} is {workflow.turn + 1}", hint=_RETRY_HINT)
         if node_id not in workflow.nodes and not self._is_own_node(workflow, event, node_id):
             raise DeniedError(f"the owner does not let this node run workflow {workflow.name}", hint="formation node list")
+        if workflow.purpose is Purpose.EXPIRY and workflow.due_ms > self._time_ms() + FUTURE_MS_MAX:
+            raise ConflictError(f"{workflow.app} has not expired yet", hint="compare the nodes' clocks: formation doctor")
         self._check_key(workflow.owner, event.key)
         return replace(workflow, turn=event.turn, runner=node_id, key=event.key, try_count=workflow.try_count + 1)
 
@@ -127,53 +135,62 @@ class Workflows:
             raise UsageError("the key of a turn is invalid or in use", hint="create a new Ed25519 key for each turn")
 
     def _saved(self, workflow: Workflow, event: WorkflowSaved) -> Workflow:
-        if event.is_changing:
+        if event.is_changing and not workflow.is_changing:
             self._check_may_change(workflow)
+            workflow = replace(workflow, changing_ms=self._time_ms(), allows_egress=False)
         if event.is_changing is not UNSET:
             workflow = replace(workflow, is_changing=event.is_changing)
+        if event.allows_egress is not UNSET:
+            workflow = replace(workflow, allows_egress=event.allows_egress)
         if event.journal is not UNSET:
             workflow = replace(workflow, journal=event.journal)
         if event.due_ms is UNSET:
             return workflow
-        return replace(workflow, due_ms=event.due_ms, runner="", key=b"", try_count=0, is_overtaken=False)
+        return replace(workflow, due_ms=event.due_ms, key=b"", try_count=0, is_overtaken=False)
 
     def _check_may_change(self, workflow: Workflow) -> None:
         if workflow.purpose is not Purpose.UPDATE:
             raise UsageError(f"workflow {workflow.name} is not an update", hint="leave is_changing out")
-        if workflow.is_overtaken or self.is_changed_by_owner(workflow.owner, workflow.app):
+        change = self.get(workflow.owner, change_name(workflow.app))
+        if workflow.is_overtaken or (change is not None and change.is_active):
             raise ConflictError(f"another command has changed app {workflow.app}", hint=f"formation app history {workflow.app}")
 
-    def follow_app(self, event: AppEvent, owner: str, key: bytes, *, now_ms: int) -> None:
+    def follow_app(self, event: AppEvent, owner: str, key: bytes) -> None:
         """Apply rule 3 after an app's event that was signed with `key`."""
         if isinstance(event, AppConcluded) and event.outcome is not Outcome.REMOVED:
             return
         change, update = self.get(owner, change_name(event.name)), self.get(owner, update_name(event.name))
         if change is not None and change.is_active and change.key != key:
-            self._store(_ended(change), now_ms)
-        if update is not None and (update.key or update.is_changing) and update.key != key:
-            self._store(_overtaken(update), now_ms)
+            self._store(_ended(change))
+        if update is not None and isinstance(event, AppRemoved):
+            # Another app may get the same name.
+            self._store(_ended(replace(update, journal=b"")))
+        elif update is not None and (update.key or update.is_changing) and update.key != key:
+            self._store(_overtaken(update))
 
-    def revoke(self, owner: str, *, now_ms: int) -> None:
+    def revoke(self, owner: str) -> None:
         """Apply rule 4."""
         for workflow in self.all():
             if workflow.owner == owner and workflow.is_active:
-                revoked = replace(workflow, is_revoked=True, runner="", key=b"", is_changing=False)
-                self._store(_ended(workflow) if workflow.purpose is Purpose.CHANGE else revoked, now_ms)
+                revoked = replace(workflow, is_revoked=True, key=b"", is_changing=False)
+                self._store(_ended(workflow) if workflow.purpose is Purpose.CHANGE else revoked)
 
-    def sweep(self, now_ms: int) -> None:
+    def sweep(self) -> None:
         """Forget the workflows that ended long ago."""
         for workflow in self.all():
-            if workflow.is_ended and abs(now_ms - workflow.changed_ms) > ENDED_KEPT_MS:
+            if workflow.is_ended and abs(self._time_ms() - workflow.changed_ms) > ENDED_KEPT_MS:
                 self._quotas.refund(workflow.owner, objects=0, size_bytes=_charge_of(workflow))
                 self._put(f"{workflow.owner}/{workflow.name}", None)
 
-    def _store(self, workflow: Workflow, now_ms: int) -> str:
+    def _store(self, workflow: Workflow) -> str:
         growth = _charge_of(workflow) - _charge_of(self.get(workflow.owner, workflow.name))
         # Taking an app down is a change, and is how an owner gets below the quota.
         uses_reserve = workflow.purpose is Purpose.CHANGE
         if void := self._quotas.charge(workflow.owner, objects=0, size_bytes=growth, uses_reserve=uses_reserve):
             return void
-        self._put(f"{workflow.owner}/{workflow.name}", replace(workflow, revision=workflow.revision + 1, changed_ms=now_ms))
+        self._put(
+            f"{workflow.owner}/{workflow.name}", replace(workflow, revision=workflow.revision + 1, changed_ms=self._time_ms())
+        )
         return ""
 
     def _put(self, identity: str, workflow: Workflow | None) -> None:

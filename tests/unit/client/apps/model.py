@@ -5,16 +5,18 @@ from itertools import count
 
 from msgspec.structs import asdict, replace
 
+from formation.client.apps.engine.scopes import change_scope
 from formation.client.apps.planning import steps
 from formation.client.apps.planning.observed import Observed, ObservedRoute, ObservedVm, ObservedVolume
 from formation.client.apps.planning.planner import plan_release
+from formation.client.apps.planning.release import request_for
 from formation.client.apps.planning.steps import Target
 from formation.client.apps.planning.targets import event_of
 from formation.client.trees.sealed_paths import open_app
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.crypto.keys import KeyPair
-from formation.core.event import VmFailoverSet
-from formation.core.event.volumes import VolumeDetached
+from formation.core.event import VmFailoverSet, VmRedefined
+from formation.core.event.volumes import VolumeAttached, VolumeDetached
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.scaling import Scaling
@@ -30,7 +32,9 @@ from formation.core.spec import (
     definition_of,
     with_definition,
 )
+from formation.core.spec.facts import Service, unpack_grants
 from formation.state.machine.specs.vm_changes import changed_spec, with_policy
+from formation.state.machine.workflows.steps import has_planned_name, spec_after
 
 KEY = KeyPair.generate()
 APP = "shop"
@@ -76,7 +80,7 @@ class World:
     def __init__(self, *services):
         self.vms, self.volumes, self.networks, self.routes, self.app = {}, {}, {}, {}, None
         self._ids, self.older_nodes = count(), ()
-        self._sent = set()
+        self._sent, self._grants = set(), None
         if services:
             self.up(target(*services))
 
@@ -101,6 +105,7 @@ class World:
 
     def record(self, wanted):
         self._sent.clear()
+        self._grants = unpack_grants(change_scope(self.observed, wanted).grants)
         event = event_of(wanted, self.observed, KEY, origin="here")
         content, before = event.content, self.app or AppRecord(owner="me", name=APP, releases=())
         release = AppRelease(number=event.after + 1, created_ms=0, **asdict(content))
@@ -108,6 +113,7 @@ class World:
         self.app = replace(before, releases=(*before.releases, release), volumes=volumes)
 
     def conclude(self, outcome):
+        self._grants = None
         self.app = replace(self.app, releases=(*self.app.releases[:-1], replace(self.app.releases[-1], outcome=outcome)))
 
     def up(self, wanted):
@@ -174,7 +180,26 @@ class World:
         phase = VmPhase.STOPPED if is_job else VmPhase.RUNNING
         self.set(name, phase=phase, is_serving=not is_job, is_on_trial=False, has_completed=is_job)
 
+    def _needs(self, step):
+        """Return the facts that the release's scope must have for a step."""
+        match step:
+            case steps.CreateVm():
+                assert has_planned_name(step.spec)
+                return Service.of_vm(request_for(step.spec).spec).facts()
+            case steps.ChangeVm():
+                name, event = step.name, step.event
+            case steps.AttachVolume():
+                name, event = step.name, VolumeAttached(volume=step.volume)
+            case steps.RedefineVm():
+                name, event = step.spec.name, VmRedefined(definition=definition_of(step.spec))
+            case _:
+                return set()
+        before = self.vms[name].spec
+        return Service.of_vm(spec_after(event, before)).facts() - Service.of_vm(before).facts()
+
     def apply(self, step):
+        for needed in self._needs(step) if self._grants else ():
+            assert needed.fingerprint in self._grants, needed
         booting = {"phase": VmPhase.BOOTING, "is_serving": False, "has_completed": False}
         match step:
             case steps.CreateNetwork():

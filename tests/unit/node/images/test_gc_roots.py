@@ -27,6 +27,9 @@ class View:
         self.sets: tuple[BackupSet, ...] = ()
         self.app_records: tuple[AppRecord, ...] = ()
 
+    def workflows(self) -> tuple[()]:
+        return ()
+
     def apps(self) -> tuple[AppRecord, ...]:
         return self.app_records
 

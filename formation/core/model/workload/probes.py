@@ -1,0 +1,22 @@
+"""The programs that a workflow's runner may start in a guest on another node. They change nothing, and print no data."""
+
+from __future__ import annotations
+
+import re
+
+from formation.core.model.guest_exec import BUSYBOX, Program
+from formation.core.model.workload.copied import GUEST_HOME
+from formation.core.model.workload.listeners import is_http_program, listeners_program
+
+READ_NOTES = Program(arguments=(BUSYBOX, "head", "-c", "32768", f"{GUEST_HOME}/notes"))
+"""Prints the guest's warnings about copied files."""
+_LISTENER_PORT = re.compile(r":([0-9A-F]{4}) ")
+
+
+def is_probe(program: Program) -> bool:
+    """Whether an untrusted program is one of these."""
+    arguments = program.arguments
+    if program != Program(arguments=arguments):
+        return False
+    ports = [int(found[1], 16) for found in map(_LISTENER_PORT.match, arguments) if found]
+    return program == READ_NOTES or is_http_program(arguments) or arguments == listeners_program(BUSYBOX, *ports)
