@@ -34,6 +34,17 @@ ABSENCE_S_MAX = 10.0
 _RETRY_DELAY_S = (0.1, 0.2, 0.5, 1.0)
 
 
+def claim_node(api: Client, signer: Signer) -> list[str]:
+    """Make the connected node the account's own, and return all that are. Raises DeniedError for someone else's remote node."""
+    import msgspec
+
+    from formation.api.host import CLAIM_NODE
+    from formation.core.crypto.ownership import sign_ownership
+
+    ownership = sign_ownership(signer.key, account=signer.account_id, node_id=api.fetch(GET_STATUS)["node"]["id"])
+    return api.post(CLAIM_NODE, body=msgspec.to_builtins(ownership))["nodes"]
+
+
 class Account:
     """One account's connection to a node."""
 

@@ -155,7 +155,7 @@ def hub_mirror(folder: Path, *names: str) -> Iterator[LocalRegistry]:
             root, files, config = STAND_INS[name]
             with tempfile.TemporaryDirectory(dir=folder) as work:
                 layout = Layout(Path(work, "layout"))
-                tars = (*_layers_of(_layout(root)), *([make_tar(*files)] if files else []))
+                tars = (*stand_in_layers(name), *([make_tar(*files)] if files else []))
                 # Builders reject a base whose history lacks an entry for a layer.
                 history = [{"created": "2020-01-01T00:00:00Z"}] * len(tars)
                 layout.add_image(*tars, run={"Env": list(root.env), **config}, compress=plain, history=history)
@@ -163,7 +163,10 @@ def hub_mirror(folder: Path, *names: str) -> Iterator[LocalRegistry]:
         yield registry
 
 
-def _layers_of(layout: Path) -> list[bytes]:
+def stand_in_layers(name: str) -> list[bytes]:
+    """Return the root file system of an image of `STAND_INS`, as tar archives."""
+    layout = _layout(STAND_INS[name][0])
+
     def read(descriptor: Mapping[str, str]) -> bytes:
         return (layout / "blobs" / descriptor["digest"].replace(":", "/")).read_bytes()
 

@@ -6,8 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from formation.api.host import CLAIM_NODE
-from formation.api.node import GET_STATUS
 from formation.cli.framework.context import Cli
 from formation.core.errors import DeniedError, UsageError
 
@@ -18,14 +16,9 @@ if TYPE_CHECKING:
 
 def claim_node(cli: Cli) -> str:
     """Claim the connected node, and return the account's id. Raises DeniedError for someone else's remote node."""
-    import msgspec
+    from formation.client import intents
 
-    from formation.core.crypto.ownership import sign_ownership
-
-    node_id, signer = cli.client.fetch(GET_STATUS)["node"]["id"], cli.signer()
-    cli.client.post(
-        CLAIM_NODE, body=msgspec.to_builtins(sign_ownership(signer.key, account=signer.account_id, node_id=node_id))
-    )
+    intents.claim_node(cli.client, signer := cli.signer())
     return signer.account_id
 
 

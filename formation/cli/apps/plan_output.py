@@ -46,6 +46,8 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
             yield head(volume["action"], "volume", volume["name"], _volume_text(volume))
     yield from (head(network["action"], "network", network["name"]) for network in plan["networks"])
     yield from (head(route["action"], "route", route["name"], route["to"] and f"to {route['to']}") for route in plan["routes"])
+    if updates := plan["updates"]:
+        yield head(updates["action"], "unattended", "updates", updates["policy"])
     total = plan["total"]
     sizes = f"{format_size(total['memory_mib'] * MIB)} of memory, {format_size(total['disk_gib'] * GIB)} of disk"
     yield f"Total: {format_count(total['vm_count'], 'VM')}, reserving {format_vcpus(total['cpu_millis'])}, {sizes}."

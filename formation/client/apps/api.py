@@ -35,10 +35,12 @@ if TYPE_CHECKING:
     from formation.client.apps.services.outdated import TagStatus
     from formation.client.apps.session import Session
     from formation.client.apps.status import AppStatus
+    from formation.client.apps.updates.status import UpdateStatus
     from formation.client.apps.urls import Endpoint
     from formation.client.backups import files
     from formation.compose.definition import AppDefinition
     from formation.core.crypto.keys import KeyPair
+    from formation.core.model.workload.update_policy import UpdatePolicy
 
 StrPath = str | os.PathLike[str]
 
@@ -200,6 +202,7 @@ class Apps:
           FormationError: a service or a backup failed. The message has the cause, and says whether the release was reverted.
         """
         from formation.client.apps.operations import apply_plan
+        from formation.client.apps.updates.control import apply_policy
         from formation.client.images.staged import StagedImages
 
         session = self._session(plan.name)
@@ -210,6 +213,9 @@ class Apps:
         )
         if (staged := StagedImages(self._api, session.signer, plan.name)).by_source:
             staged.drop_deployed(release_in_use(self.history(plan.name)).services, fetched)
+        if plan.updates is not None:
+            apply_policy(session, Reporter(on_progress), plan.updates)
+            has_changed |= plan.updates.action != "keep"
         return self._deployment(session, number, has_changed=has_changed)
 
     def up(
@@ -386,6 +392,32 @@ class Apps:
         from formation.client.apps.services.outdated import tag_statuses
 
         return tuple(tag for app in ([self.get(name)] if name else self.list()) for tag in tag_statuses(self._images, app))
+
+    def updates(self, name: str) -> UpdateStatus:
+        """Return the policy of an app's unattended updates, what they last found, and their last result."""
+        from formation.client.apps.updates.status import update_status
+
+        return update_status(self._session(name), self.get(name))
+
+    def set_updates(self, name: str, policy: UpdatePolicy | None, *, on_progress: OnProgress | None = None) -> UpdateStatus:
+        """Turn on an app's unattended updates and check its tags, or turn them off with None.
+
+        The account's own nodes keep this machine's logins for the app's registries.
+        """
+        from formation.client.apps.updates.control import turn_off, turn_on
+
+        if policy is None:
+            turn_off(self._session(name), Reporter(on_progress))
+        else:
+            turn_on(self._session(name), Reporter(on_progress), policy)
+        return self.updates(name)
+
+    def run_updates(self, name: str, *, only_check: bool = False, on_progress: OnProgress | None = None) -> UpdateStatus:
+        """Rehearse and apply any update now, whatever the policy's mode and times. A failure is in the result's `last`."""
+        from formation.client.apps.updates.control import run_now
+
+        run_now(self._session(name), Reporter(on_progress), "check" if only_check else "apply")
+        return self.updates(name)
 
     def backup(self, name: str, *, on_progress: files.OnProgress | None = None) -> tuple[SentBackup, ...]:
         """Back up an app to all targets, and return a row for each. Without a target, the backup stays in the cluster.

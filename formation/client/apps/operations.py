@@ -28,6 +28,7 @@ from formation.client.apps.proposal import AppPlan
 from formation.client.apps.records import list_apps
 from formation.client.apps.session import Session
 from formation.client.apps.sources import Sources
+from formation.client.apps.updates.control import plan_policy
 from formation.client.images.session import ImageSession
 from formation.client.trees.sealed_paths import seal_command
 from formation.client.vms.private import send_secrets
@@ -120,6 +121,7 @@ def plan_files(
         definition=app,
         sources=sources,
         folders=folders,
+        updates=None if is_files_only else plan_policy(session, app),
         request=request,
         data_questions=wanted.questions,
         plan_unconfirmed=partial(with_volumes_for, optional) if optional else None,

@@ -37,6 +37,7 @@ from formation.core.units import MIB, format_size
 if TYPE_CHECKING:
     from formation.client.apps.placement.folders import FolderPlan
     from formation.client.apps.sources import Source, Sources
+    from formation.client.apps.updates.control import PolicyPlan
     from formation.compose.definition import AppDefinition
 
 
@@ -62,6 +63,7 @@ class AppPlan:
     definition: AppDefinition | None = field(default=None, repr=False)
     sources: Sources | None = field(default=None, repr=False)
     folders: FolderPlan | None = field(default=None, repr=False)
+    updates: PolicyPlan | None = field(default=None, repr=False)
     request: Request = field(default_factory=Request, repr=False)
     data_questions: tuple[str, ...] = field(default=(), repr=False)
     """Those of `questions` that are asked again once the images are known."""
@@ -84,6 +86,8 @@ class AppPlan:
     @property
     def has_changes(self) -> bool:
         """Whether applying it would do anything."""
+        if self.updates and self.updates.action != "keep":
+            return True
         return bool(self.plan.steps or (self.folders and self.folders.offers)) or any(
             source.work for source in self._sources.values()
         )
@@ -141,6 +145,7 @@ class AppPlan:
                 for step in steps
                 if isinstance(step, SetRoute)
             ],
+            "updates": {"action": self.updates.action, "policy": str(self.updates)} if self.updates else None,
             "total": {
                 "vm_count": sum(not spec.runs_in for spec in specs),
                 "vcpus": -(-lasting[0] // MILLIS_PER_CPU),

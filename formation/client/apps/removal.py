@@ -21,6 +21,7 @@ from formation.client.apps.planning.targets import deletable_volumes
 from formation.client.apps.progress import OnProgress, Reporter
 from formation.client.apps.records import list_apps
 from formation.client.apps.session import Session
+from formation.client.apps.updates.control import forget_logins
 from formation.client.volumes import Volumes
 from formation.core.app import NOT_REVERTED, REASON_LENGTH_MAX, Outcome
 from formation.core.errors import ConflictError, UsageError
@@ -94,6 +95,8 @@ def remove(
     if removal.losses and not yes:
         raise UsageError(f"this would delete {', '.join(removal.losses)}; nothing was changed", hint="confirm it with yes=True")
     start_removal(session, Reporter(on_progress), removal_request(removal, timeout_s), removal.observed)
+    if removal.forgets_history:
+        forget_logins(session)
     return removal
 
 
