@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from formation.compose.app import load_app
-from formation.compose.mapping.extension import SERVICE_OPTIONS
+from formation.compose.mapping.extension import SERVICE_OPTIONS, UPDATE_OPTIONS
 from formation.compose.mapping.keys import ROWS, SERVICE, Support
 from tests.docs.documents import ROOT
 from tests.docs.reference import REWRITE, table
@@ -43,15 +43,21 @@ def test_generated_tables_are_current() -> None:
         "service-keys": keys_table(of_service=True),
         "top-level-keys": keys_table(of_service=False),
     }
+    check_tables(PAGE, tables)
+    rows = [(f"`{name}`", f"`{option.example}`", option.meaning) for name, option in UPDATE_OPTIONS.items()]
+    check_tables(PAGE.with_name("updates.md"), {"updates": "\n".join(table(("key", "example", "meaning"), rows))})
+
+
+def check_tables(page: Path, tables: dict[str, str]) -> None:
     text, count = re.subn(
         r"(?s)(<!-- generated: (\S+) -->\n).*?(<!-- end -->)",
         lambda found: f"{found[1]}\n{tables[found[2]]}\n\n{found[3]}",
-        PAGE.read_text(),
+        page.read_text(),
     )
     if os.environ.get("FORMATION_REWRITE_DOCS"):
-        PAGE.write_text(text)
+        page.write_text(text)
     assert count == len(tables)
-    assert PAGE.read_text() == text, f"regenerate it: {REWRITE}"
+    assert page.read_text() == text, f"regenerate it: {REWRITE}"
 
 
 def test_override_example_makes_a_refused_file_deployable(tmp_path: Path) -> None:
