@@ -157,8 +157,18 @@ class WorkflowProgress(TypedDict):
     error: NotRequired[WorkflowFailure]
 
 
+class ShownGate(TypedDict):
+    """Whether an update keeps traffic from an app."""
+
+    is_closed: bool
+    unconfirmed: dict[str, str]
+    """The app's nodes that have not confirmed this, by name, with the reasons."""
+
+
 LIST_APPS = Operation("GET", "/v1/apps", list[ShownApp])
 GET_APP = Operation("GET", "/v1/apps/{name}", ShownApp)
+# The node gives each of the app's nodes 20 s.
+GET_GATE = Operation("GET", "/v1/apps/{name}/gate", ShownGate, timeout_s=45.0)
 GET_NODE_PORTS = Operation("GET", "/v1/net/ports", NodePorts)
 # The node gives each member 6 s.
 GET_ROUTING = Operation("GET", "/v1/vms/{ref}/routing", Routing, timeout_s=30.0)

@@ -120,6 +120,8 @@ class NicLease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     offer: TapOffer | None = None
     """The last offer that the running guest answered."""
     answer: TapAnswer | None = None
+    is_offline: bool = False
+    """Whether the guest may only answer on its ports, and connect over the mesh."""
     app_vm_id: str = ""
     """For a container, the VM whose hypervisor and tap serve it."""
     container_forwards: dict[str, tuple[Forward, ...]] = {}

@@ -30,6 +30,7 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.os_errors import host_errors
 from formation.core.ids import NetworkId, NodeId
+from formation.core.model.workload.gate import Gates
 from formation.core.spec import LOCAL_MESH_LABELS, MeshEnd, NodeRecord, VmRecord
 from formation.net.config.acl import Networks
 from formation.net.config.deleted_vms import DeletedVms
@@ -116,6 +117,7 @@ class MeshService:
         self._attached = set(attached)
         self.grants: Callable[[], Collection[Grant]] = frozenset
         """Returns the routed ports to open."""
+        self.gates: Callable[[], Gates] = dict
         self._deleted = DeletedVms()
         self._secret = b""
         """The key that the WireGuard device currently uses."""
@@ -175,6 +177,13 @@ class MeshService:
     def reconcile_nowait(self) -> None:
         """Request a reconciliation."""
         self._changed.set()
+
+    async def reconcile(self) -> None:
+        """Reconcile now. Raises `HostError`, also if this node has failed to join a mesh that its VMs may still use."""
+        if self._fabric is not None:
+            await self._reconcile(self._fabric)
+        elif self._error is not None:
+            raise HostError(f"the mesh is down: {self._error.message}", hint=self._error.hint)
 
     async def attach(self, vm_id: str, app_vm_id: str = "") -> MeshNic | None:
         """Create a VM's interface, or return None if this node is not on the mesh. Idempotent.
@@ -431,6 +440,7 @@ class MeshService:
             ipv4_range=self.ipv4_range() if fabric.tunnel_error is None else None,
             published=published,
             grants=grants,
+            gates=self.gates(),
         )
         changes = plan(wanted, await fabric.observe(), now_ms=self.clock.now_ns() // NS_PER_MS)
         if changes:

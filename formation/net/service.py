@@ -184,8 +184,19 @@ class NetService:
         """Give VMs a mesh interface from now on."""
         self._mesh = mesh
 
+    async def apply_firewall(self) -> None:
+        """Return once the mesh's firewall enforces the present state for every VM with an interface. Raises `HostError`."""
+        if self._mesh is not None and self.vms_on_mesh():
+            await self._mesh.reconcile()
+
     async def attach_nic(
-        self, vm_id: str, publish: Collection[PortMap], local_ports: Collection[PortMap] = (), *, may_bind_later: bool = False
+        self,
+        vm_id: str,
+        publish: Collection[PortMap],
+        local_ports: Collection[PortMap] = (),
+        *,
+        may_bind_later: bool = False,
+        is_offline: bool = False,
     ) -> NicLease:
         """Give a VM a network interface and reserve its published and its local ports.
 
@@ -193,6 +204,7 @@ class NetService:
 
         Args:
           may_bind_later: the guest runs elsewhere for now, and its hypervisor can move ports.
+          is_offline: see `NicLease`.
 
         Raises:
           HostError: a fixed port is in use, no port is free, an interface cannot be created, or the lease cannot be written.
@@ -202,7 +214,7 @@ class NetService:
                 self.forwarder.check_may_take(vm_id, (*publish, *local_ports))
             forwarded = {(port.transport, port.host_port) for port in publish if may_bind_later and self._is_forwarded(port)}
             with self._reserve(local_ports if forwarded else (*publish, *local_ports)):
-                lease = await self._new_lease(vm_id, publish, local_ports, forwarded=forwarded)
+                lease = replace(await self._new_lease(vm_id, publish, local_ports, forwarded=forwarded), is_offline=is_offline)
                 if lease != self._leases.get(vm_id):
                     await self._write({**self._leases, vm_id: lease})
                     log.info("net.attached", vm_id=vm_id, ports=[p.host_port for p in lease.ports])
@@ -531,6 +543,7 @@ class NetService:
                 ipv4=IPv4Address(lease.offer.address),
                 ipv6=IPv6Address(lease.mesh.address),
                 ports=lease.ports,
+                is_offline=lease.is_offline,
             )
             for lease in self.leases()
             if lease.mesh and lease.offer and lease.answer and lease.answer.is_accepted and self._has_ports(lease)

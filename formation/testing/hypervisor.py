@@ -18,6 +18,7 @@ import trio
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
+from formation.core.model.workload.gate import Gate
 from formation.core.spec import Snapshot
 from formation.net.held_traffic import HeldTraffic
 from formation.net.lease import NicLease
@@ -294,6 +295,12 @@ class FakeHypervisor:
         if vm is not None:
             self.serve_agent_soon(vm)
         return vm
+
+    def follow_gates(self, gate_of: Callable[[str], Gate]) -> None:
+        """See `Hypervisor`. A fake guest has no connections."""
+
+    async def apply_gate(self, vm_id: str) -> None:
+        """See `Hypervisor`."""
 
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """See `Hypervisor`. The deadline is only recorded, for tests to check."""

@@ -14,6 +14,7 @@ from formation.core.ids import Digest, NodeId
 from formation.core.model.copies import BackupSet, Point
 from formation.core.model.sharing import Sharing
 from formation.core.model.volume import VolumeRecord
+from formation.core.model.workload.workflow import Workflow
 from formation.core.spec import ImageRecord, NodeRecord, Placement, ValueRecord, VmRecord
 from formation.p2p.router.rpc import RequestHandler
 from formation.p2p.transport import ByteStream, StreamHandler
@@ -42,6 +43,9 @@ class StateView(Protocol):
 
     def apps(self) -> tuple[AppRecord, ...]:
         """Return all apps from the final state."""
+
+    def workflows(self) -> tuple[Workflow, ...]:
+        """Return all workflows from the final state."""
 
     def claim(self, vm_id: str) -> Placement | None:
         """Return a VM's current or last placement, even if the VM is deleted."""

@@ -57,6 +57,7 @@ class Shop:
     def __init__(self, cluster: LabCluster, directory: Path) -> None:
         self.cluster, self.formation, self.file = cluster, Commands(cluster.network), directory / "compose.yaml"
         self.options = {"vm": "shared", "only_on": ["n1"]}
+        self.networks = {"front": {}, "back": {}}
         self.services = {
             "web": {"networks": ["front"], "ports": [f"{TCP_PORT}:80", f"{UDP_PORT}:5300/udp"]},
             "api": {"networks": ["front", "back"], "ports": [f"{PROXY_PORT}:8000"]},
@@ -66,7 +67,7 @@ class Shop:
 
     def up(self) -> None:
         services = {name: {"image": "echo", "init": True} | each for name, each in self.services.items()}
-        document = {"name": "shop", "x-formation": self.options, "services": services, "networks": {"front": {}, "back": {}}}
+        document = {"name": "shop", "x-formation": self.options, "services": services, "networks": self.networks}
         self.file.write_text(json.dumps(document))
         self.formation("up", "-f", str(self.file), timeout_s=2 * PATIENCE_S)
 
@@ -110,11 +111,13 @@ class Shop:
 
 
 @contextmanager
-def built_shop(directory: Path, *, mesh: str, node_count: int, is_rootless: bool = False) -> Iterator[Shop]:
+def built_shop(
+    directory: Path, *, mesh: str, node_count: int, is_rootless: bool = False, settings: tuple[str, ...] = ()
+) -> Iterator[Shop]:
     subprocess.run(("musl-gcc", "-static", "-o", directory / "server", Path(__file__).with_name("echo_server.c")), check=True)
     (directory / "Formfile").write_text(FORMFILE)
-    settings = dict.fromkeys(("n1", "n2"), (f'mesh = "{mesh}"',))
-    with lab_cluster(node_count, settings=settings, is_rootless=is_rootless) as cluster:
+    by_node = dict.fromkeys(("n1", "n2"), (f'mesh = "{mesh}"', *settings))
+    with lab_cluster(node_count, settings=by_node, is_rootless=is_rootless) as cluster:
         shop = Shop(cluster, directory)
         shop.formation("image", "build", str(directory))
         yield shop

@@ -182,7 +182,7 @@ ROWS = (
         "networks.*",
         ("name external", FULL, "an external network must exist: `formation net create`"),
         ("driver", PARTIAL, "`bridge` and `overlay`; a VM cannot join the host's LAN"),
-        ("internal", PARTIAL, "no ports are published, but the Internet stays reachable, with a warning"),
+        ("internal", FULL, ""),
         ("ipam driver_opts enable_ipv4 enable_ipv6 attachable labels", HARMLESS, "the mesh assigns IPv4 and IPv6 addresses"),
     ),
     *_rows(

@@ -11,6 +11,7 @@ from formation.compose.mapping.key_check import removal_hint
 from formation.compose.names import network_name
 from formation.core.errors import UsageError
 from formation.core.model.vm_networks import check_aliases
+from formation.releases import Capability
 
 _DRIVERS = ("bridge", "overlay", "default")
 _REFERRING_KEYS = ("environment", "command", "entrypoint", "extra_hosts", "dns", "healthcheck")
@@ -29,9 +30,7 @@ def map_networks(draft: Draft) -> dict[str, bool]:
             "it receives no broadcasts, and localhost is the service itself",
             "list its ports under ports, and reach other services by name",
         )
-    elif mode == "none":
-        draft.warn(at, "network_mode: none isolates the service from other VMs, but not from the Internet")
-    elif mode not in ("", "bridge", "default") and not mode.startswith(REFERENCE_PREFIXES):
+    elif mode not in ("", "none", "bridge", "default") and not mode.startswith(REFERENCE_PREFIXES):
         draft.error(
             at, f"network_mode: {mode} is not supported: each VM has its own network stack", removal_hint("network_mode")
         )
@@ -62,8 +61,24 @@ def _join_network(draft: Draft, owner: Draft) -> dict[str, bool]:
     return networks
 
 
+def map_outside_access(draft: Draft, *, older_nodes: Sequence[str]) -> None:
+    """Block the connections of a service without outside access, unless some nodes cannot do that."""
+    if not is_internal(draft):
+        return
+    if older_nodes:
+        message = f"it can reach the Internet, because {older_nodes[0]} runs a version before {Capability.SEALING.since}"
+        at = draft.node.get("network_mode") or draft.at("networks")
+        draft.warn(at, message, "upgrade all nodes, then run formation up again")
+    else:
+        draft.guest["is_offline"] = True
+
+
 def is_internal(draft: Draft) -> bool:
-    """Whether all of the service's networks are internal."""
+    """Whether the service has no network with outside access."""
+    if owner := draft.namespaces.get("network_mode"):
+        return is_internal(owner)
+    if draft.node.value_at("network_mode") == "none":
+        return True
     defined = draft.project.section("networks")
     keys = draft.node.value_at("networks", default={})
     return bool(keys) and all(key in defined and defined[key].value_at("internal") for key in keys)
@@ -94,17 +109,12 @@ def _aliases(draft: Draft, attachment: Node, before: Sequence[str]) -> tuple[str
 
 
 def check_networks_of_app(drafts: Sequence[Draft]) -> None:
-    """Report fixed addresses, and internal networks."""
+    """Report fixed addresses."""
     for draft in drafts:
         for attachment in draft.at("networks").entries.values() if draft.node.get("networks") else ():
             for key in ("ipv4_address", "ipv6_address"):
                 if (node := attachment.get(key)) and node.value:
                     _check_address(draft, key, node, drafts)
-    if internal := [draft for draft in drafts if is_internal(draft)]:
-        first = internal[0]
-        node = first.project.section("networks")[next(iter(first.at("networks").entries))].entries["internal"]
-        services = ", ".join(draft.name for draft in internal)
-        first.findings.warn(node.location, f"internal does not block outgoing connections: {services} can reach the Internet")
 
 
 def _check_address(draft: Draft, key: str, node: Node, drafts: Sequence[Draft]) -> None:

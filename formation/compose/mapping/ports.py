@@ -24,7 +24,7 @@ _TLS_PORTS = (443, 8443)
 def map_ports(draft: Draft) -> None:
     """Set `publish`, `local_ports`, the ports that stay on the node, and the routes."""
     nodes = draft.at("ports").elements
-    if nodes and (is_internal(draft) or draft.node.value_at("network_mode") == "none"):
+    if nodes and is_internal(draft):
         draft.warn(
             draft.at("ports"), "its ports are not published, as in Docker, because it has no network with outside access"
         )

@@ -23,7 +23,7 @@ from formation.compose.mapping.grouping.layout import Layout
 from formation.compose.mapping.grouping.references import dependencies_of, resolve_references, start_after
 from formation.compose.mapping.key_check import EXTENSION, Findings, check_keys
 from formation.compose.mapping.mounts import Storage
-from formation.compose.mapping.networks import check_networks_of_app, map_networks
+from formation.compose.mapping.networks import check_networks_of_app, map_networks, map_outside_access
 from formation.compose.mapping.platforms import map_platforms
 from formation.compose.mapping.ports import check_ports_of_app, map_ports
 from formation.compose.mapping.sharing import find_shared, share_in_app_vm, share_on_server
@@ -64,6 +64,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
     networks: dict[str, bool] = {}
     for draft in drafts.values():
         networks |= map_networks(draft)
+        map_outside_access(draft, older_nodes=history.nodes_without_app_vms)
         if _is_served(draft):
             networks[file_server.network_of(app)] = False
             draft.fields["networks"] += (file_server.network_of(app),)

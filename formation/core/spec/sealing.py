@@ -5,7 +5,8 @@ Whatever else a sealed VM's spec says, its node enforces these rules:
 1. It is *offline*: it connects to nothing outside the mesh, and resolves no public name. It answers on its published ports.
 2. On the mesh, it communicates only with the sealed VMs of its own app.
 3. Its shared directories are read-only on the host. The guest keeps its changes to them until its next boot.
-4. Its schedule does not fire.
+
+The schedules of a clone never fire, whether or not it is sealed.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from __future__ import annotations
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.core.spec.records import PortMap, VmSpec
+from formation.core.share import ShareSpec
+from formation.core.spec.records import PortMap, VmRecord, VmSpec
 
 
 def as_clone(spec: VmSpec, *, of: str, is_sealed: bool = True) -> VmSpec:
@@ -35,6 +37,18 @@ def is_sealed_clone(spec: VmSpec) -> bool:
 def is_offline(spec: VmSpec) -> bool:
     """Whether a VM or container may connect only over the mesh."""
     return bool(spec.is_sealed or (spec.guest and spec.guest.is_offline))
+
+
+def host_shares(spec: VmSpec) -> tuple[ShareSpec, ...]:
+    """Return a VM's shares with the access that its host gives it."""
+    return tuple(replace(share, is_read_only=True) for share in spec.shares) if spec.is_sealed else spec.shares
+
+
+def seal_of(record: VmRecord) -> str:
+    """Return what a sealed VM has in common with exactly those that it may communicate with; empty if it is not sealed."""
+    if not record.spec.is_sealed:
+        return ""
+    return f"{record.owner}/{record.spec.app.app}" if record.spec.app else record.vm_id
 
 
 def _on_free_ports(ports: tuple[PortMap, ...]) -> tuple[PortMap, ...]:

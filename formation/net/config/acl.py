@@ -4,7 +4,7 @@ Rules: (1) within a network, all ports are open; (2) between two networks, even 
 joined them, and then only the ports that the target's image exposes; (3) the owner's rules override these defaults, and the
 most specific wins: VM over network, then one source over all, then one port over all; (4) a rule applies only within a network
 or between joined ones; (5) several paths to a VM open the union of their ports; (6) the rules for a VM also apply to its
-stand-ins.
+stand-ins; (7) nothing is open between a sealed VM and any VM other than the sealed ones of its app.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from formation.core.model.vm_networks import (
     read_statement,
 )
 from formation.core.spec import VmRecord
+from formation.core.spec.sealing import seal_of
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -82,6 +83,8 @@ class Group:
     """The names of those of their networks that exist."""
     rules: tuple[Rule, ...]
     """Rules for these VMs specifically, excluding network-wide rules."""
+    seal: str = ""
+    """Identifies the sealed app; empty if they are not sealed."""
 
 
 class Networks:
@@ -208,7 +211,7 @@ class Networks:
         names = sorted(name for name in vm.spec.networks if self.exists(Network(vm.owner, name)))
         original = _original_of(vm, vms) if vm.spec.stands_in_for else None
         inherited = () if original is None else self.rules(vm.owner, original.vm_id)
-        return Group(vm.owner, tuple(names), inherited + self.rules(vm.owner, vm.vm_id))
+        return Group(vm.owner, tuple(names), inherited + self.rules(vm.owner, vm.vm_id), seal_of(vm))
 
     def associated_accounts(self, accounts: Iterable[str]) -> set[str]:
         """Return these accounts and all accounts that have a network joined to one of theirs."""
@@ -225,6 +228,8 @@ class Networks:
 
     def access(self, source: Group, target: Group, exposed: frozenset[Port]) -> Access:
         """Return the ports that the source group may reach on a VM of the target group."""
+        if source.seal != target.seal:
+            return NOTHING
         found, sources = NOTHING, _networks_of(source.owner, source.networks)
         for own in _networks_of(target.owner, target.networks):
             for other in sources & (self.joined(own) | {own}):

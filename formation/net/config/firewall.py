@@ -6,6 +6,7 @@ answers only pings, and DNS for its own VMs and devices; (4) traffic is forwarde
 (5) a node's address reaches only the TCP ports that are published for ingress, and so does a process without capabilities in
 the namespace, except that an owner's nodes reach the routed ports of its apps; (6) IPv4 and IPv6 have separate sets and chains,
 which are generated from one text. The addresses of an app VM include those of its containers.
+(7) An app's closed gate overrides everything that would let a packet cross the app's boundary.
 
 Each packet is marked with the number of its sender's group. If two groups are fully open to each other, as within a network,
 the mark and destination are in the set `whole`. Otherwise a packet passes if its sender may reach the port, or if it is a
@@ -27,6 +28,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from formation.core.model.vm_networks import Port
+from formation.core.model.workload.gate import Gate, Gates, gate_of
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import enclosing_vm_id
 from formation.net.config.acl import EVERYTHING, NOTHING, Access, Group, Networks
@@ -46,6 +48,8 @@ ASKED_S = 30
 ASKED_COUNT_MAX = 1 << 18
 ASKED_RATE = 1000
 DNS_PORT = 53
+# Linux's default range for the source ports of outbound connections.
+_CLIENT_PORTS = "32768-60999"
 # With WireGuard's 80 bytes, a TCP packet of this size fits a path MTU of 1280, and so needs neither fragments nor ICMP errors.
 # The interfaces cannot have this MTU, because IPv6 needs 1280. The limit also applies between local VMs, which may migrate.
 TCP_PACKET_SIZE_MAX_BYTES = 1200
@@ -182,6 +186,22 @@ def make_routed_policy(grants: Iterable[Grant], *, addresses: Addresses) -> Poli
     )
 
 
+def make_boundary_policy(vms: Collection[VmRecord], *, here: Collection[str], gates: Gates, addresses: Addresses) -> Policy:
+    """Build the part of a node's policy for the VMs and containers `here` that are sealed or behind a closed gate."""
+    elements: set[Element] = set()
+    for vm in (each for each in vms if each.vm_id in here):
+        gate = gate_of(vm, gates)
+        sets = {"sealed": vm.spec.is_sealed, "gated": gate is not Gate.OPEN, "calling": gate is Gate.OUTBOUND_ONLY}
+        if vm.spec.app is None or not any(sets.values()):
+            continue
+        app = (each for each in vms if each.owner == vm.owner and each.spec.app and each.spec.app.app == vm.spec.app.app)
+        others = [ip for each in app for ip in addresses(each.vm_id)]
+        for ip in addresses(vm.vm_id):
+            elements |= {(_set(name, ip), ip, "") for name, is_member in sets.items() if is_member}
+            elements |= {(_set("inside", ip), f"{ip} . {other}", "") for other in others if (":" in other) == (":" in ip)}
+    return frozenset(elements)
+
+
 def _set(name: str, address: str) -> str:
     """Return the name of a set for the family of an address."""
     return name + (_IPV6 if ":" in address else _IPV4).suffix
@@ -246,8 +266,8 @@ def number_groups(groups: Iterable[Group]) -> Mapping[Group, int]:
 
 
 def in_parts(policy: Policy, count_max: int) -> list[Policy]:
-    """Split a policy into parts to add in order. Groups come last, because senders without a group are blocked."""
-    ordered = sorted(policy, key=lambda element: element[0].startswith("groups"))
+    """Split a policy into parts to add in order. Gates come first. Groups come last, since senders without one are blocked."""
+    ordered = sorted(policy, key=lambda element: (element[0].startswith("groups"), not element[0].startswith("gated")))
     return [frozenset(ordered[at : at + count_max]) for at in range(0, max(len(ordered), 1), count_max)]
 
 
@@ -261,15 +281,16 @@ def write_changes(added: Iterable[Element], removed: Iterable[Element]) -> str:
     return "\n".join(lines)
 
 
-def write_table(policy: Policy, *, tunnel: str) -> str:
+def write_table(policy: Policy, *, tunnel: str, may_reject: bool = True) -> str:
     """Return the nft(8) commands for one transaction that replaces the whole table.
 
     Args:
       tunnel: the interface that leads to other nodes.
+      may_reject: whether the kernel can answer a blocked packet with an error.
     """
 
-    def by_family(chain: str) -> str:
-        return f"meta nfproto vmap {{ ipv4 : goto {chain}{_IPV4.suffix}, ipv6 : goto {chain}{_IPV6.suffix} }}"
+    def by_family(chain: str, verb: str = "goto") -> str:
+        return f"meta nfproto vmap {{ ipv4 : {verb} {chain}{_IPV4.suffix}, ipv6 : {verb} {chain}{_IPV6.suffix} }}"
 
     return f"""
 table inet {TABLE} {{
@@ -297,8 +318,12 @@ table inet {TABLE} {{
     tcp flags & syn == syn jump clamp
     {by_family("arriving")}
   }}
+  chain refuse {{
+    {"meta l4proto tcp reject with tcp reset; reject with icmpx type admin-prohibited" if may_reject else "drop"}
+  }}
   chain on_forward {{
     type filter hook forward priority filter; policy drop
+    {by_family("boundary", "jump")}
     meta mark {TRUSTED_MARK} accept
     {by_family("through")}
   }}
@@ -349,6 +374,26 @@ def _write_family(family: _Family, *, tunnel: str) -> str:
   set routed{v} {{ type {address} . {address} . inet_proto . inet_service; }}
   set asked{v} {{ type {address} . inet_service . {address} . inet_service; {expiring} }}
   set asking{v} {{ type {address}; {expiring} }}
+  set sealed{v} {{ type {address}; }}
+  set gated{v} {{ type {address}; }}
+  set calling{v} {{ type {address}; }}
+  set inside{v} {{ type {address} . {address}; }}
+  chain boundary{v} {{
+    {saddr} @gated{v} {saddr} . {daddr} != @inside{v} jump from_gated{v}
+    {daddr} @gated{v} {daddr} . {saddr} != @inside{v} jump to_gated{v}
+    # The groups already keep a sealed VM from others, but it would wait for its timeout.
+    {saddr} @sealed{v} {saddr} . {daddr} != @inside{v} tcp flags & (syn | ack) == syn goto refuse
+  }}
+  # The reset discards a response that would otherwise be delivered after the gate has opened.
+  chain from_gated{v} {{
+    {saddr} @calling{v} meta mark != {TRUSTED_MARK} th sport {_CLIENT_PORTS} return
+    goto refuse
+  }}
+  chain to_gated{v} {{
+    tcp flags & (syn | ack) == syn drop
+    {daddr} @calling{v} meta mark != {TRUSTED_MARK} meta mark != 0 th dport {_CLIENT_PORTS} return
+    drop
+  }}
   chain from_vm{v} {{
     iifname . {saddr} @sources{v} accept
     drop
@@ -398,12 +443,16 @@ def _write_family(family: _Family, *, tunnel: str) -> str:
     meta mark . {saddr} @rest{v} accept
   }}
   chain to_node{v} {{
+    {saddr} @gated{v} goto refuse
     {saddr} . tcp sport @published{v} tcp flags & (syn | ack) != syn accept
     jump routed_reply{v}
     {icmp} type {{ echo-request, echo-reply, destination-unreachable }} accept
     {saddr} @laptops{v} meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept
   }}
   chain from_node{v} {{
+    {daddr} @sealed{v} tcp flags & rst == rst accept
+    {daddr} @gated{v} tcp flags & rst == rst accept
+    {daddr} @gated{v} drop
     {saddr} @own{v} {daddr} . tcp dport @published{v} accept
     {routed} accept
   }}"""

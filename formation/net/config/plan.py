@@ -16,6 +16,7 @@ from types import MappingProxyType
 
 from formation.core.crypto.wireguard_key import proven_tunnel
 from formation.core.ids import NetworkId, is_vm_id
+from formation.core.model.workload.gate import Gates
 from formation.core.spec import NodeRecord, VmRecord
 from formation.net.config.acl import Networks
 from formation.net.config.firewall import (
@@ -23,6 +24,7 @@ from formation.net.config.firewall import (
     Grant,
     Policy,
     local_taps,
+    make_boundary_policy,
     make_ingress_policy,
     make_policy,
     make_routed_policy,
@@ -143,6 +145,7 @@ def derive(
     ipv4_range: IPv4Network | None = None,
     published: Mapping[str, frozenset[int]] = MappingProxyType({}),
     grants: Collection[Grant] = (),
+    gates: Gates = MappingProxyType({}),
 ) -> DesiredMesh:
     """Return a node's desired mesh state.
 
@@ -193,6 +196,7 @@ def derive(
         policy |= make_ingress_policy(ports, own_id=own_id, node_ids=peer_ids, addresses=texts)
     policy |= make_routed_policy(grants, addresses=texts)
     taps = local_taps(attached, known.values())
+    policy |= make_boundary_policy(known.values(), here=taps, gates=gates, addresses=texts)
     held = (vm_id for vm_id in taps if vm_id in known and holder_of(known[vm_id]) == own_id)
     return DesiredMesh(
         peers=peers,

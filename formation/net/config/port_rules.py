@@ -64,6 +64,8 @@ class Guest:
     ipv4: IPv4Address
     ipv6: IPv6Address
     ports: tuple[PortMap, ...]
+    is_offline: bool = False
+    """Whether it may send only replies."""
 
     @property
     def zone(self) -> int:
@@ -204,7 +206,7 @@ def write_mesh_rules(wanted: Publication) -> str:
     ipv6_zones = _set(f"{guest.ipv6} : {guest.zone}" for guest in wanted.guests)
     to_ipv4 = _set(f"{key} : {guest.ipv4} . {port.guest_port}" for guest, port, key in ports)
     to_ipv6 = _set(f"{key} : {guest.ipv6} . {port.guest_port}" for guest, port, key in ports)
-    senders = [(guest, port) for guest, port, _ in ports if port.transport == "udp" and wanted.source is not None]
+    senders = [(guest, port) for guest, port, _ in ports if port.transport == "udp" and wanted.source and not guest.is_offline]
     may_send = "; ".join(f"ip saddr {guest.ipv4} udp sport {port.guest_port} goto egress" for guest, port in senders)
     send_as = "; ".join(
         f'oifname "{UPLINK}" ip saddr {guest.ipv4} udp sport {port.guest_port} snat ip to {wanted.source}:{port.host_port}'

@@ -19,6 +19,8 @@ its node, so a line's meaning must not change.
 | `udp N PORT` | its IPv6 replies from this port leave through the mesh |
 | `route TABLE PREFIX [INTERFACE [GATEWAY]]` | a route of the VM; without an interface, it drops |
 | `rule TABLE SOURCE INTERFACE` | such packets use that table |
+| `offline 0 INTERFACE` | packets from this interface are refused, whatever its `rule` says |
+| `exempt TABLE SOURCE INTERFACE WHICH` | except those to this prefix, or from this TCP port |
 | `neighbour 0 ADDRESS INTERFACE [MAC]` | a fixed neighbour; without a MAC address, the VM answers for the address |
 | `end` | the plan is complete |
 """
@@ -158,8 +160,19 @@ class _Plan:
                     yield from self._lines_for("route", each, offset=offset)
 
     def rules(self) -> Iterator[str]:
+        for owner in self._owners.values():
+            if owner.record.spec.guest and owner.record.spec.guest.is_offline:
+                yield from self._offline_lines(owner)
         for each in self._containers:
             yield from self._lines_for("rule", each, offset=self._offsets[self._group(each)])
+
+    def _offline_lines(self, owner: Container) -> Iterator[str]:
+        """Leave a namespace the other containers, and its replies to the ingress. The node filters its mesh traffic."""
+        table, interface = _PRIVATE_TABLE + self._offsets[self._group(owner)], f"private{owner.number}"
+        ports = (port.guest_port for port in owner.record.spec.host_ports if port.transport == "tcp")
+        for which in (PRIVATE_RANGE, *ports):
+            yield f"exempt {table} {private_address(owner.number)} {interface} {which}"
+        yield f"offline 0 {interface}"
 
     def _lines_for(self, kind: str, each: Container, *, offset: int) -> Iterator[str]:
         """Yield a route to each address of a container, or a rule for the packets from it."""

@@ -19,6 +19,7 @@ from ipaddress import IPv4Network, IPv6Network
 from formation.core.model.dns_alias import Address, Alias
 from formation.core.model.vm_networks import Network
 from formation.core.spec import VmRecord
+from formation.core.spec.sealing import is_offline
 from formation.net.config.acl import Networks
 from formation.net.config.egress import EgressTarget, may_reach
 from formation.net.dns.index import Behind, Machine, NameEntry, Names, is_local
@@ -40,7 +41,7 @@ class Scopes:
         """Return the scope of a VM or device. An unknown client resolves only public names."""
         if client is None:
             return Scope(self, "", "", ())
-        return Scope(self, client.vm_id, client.owner, client.spec.networks)
+        return Scope(self, client.vm_id, client.owner, client.spec.networks, is_offline=is_offline(client.spec))
 
     def short_names(self, machine: Machine) -> list[str]:
         """Return the short names that lead to a VM from at least one of its networks."""
@@ -72,9 +73,13 @@ class Scopes:
 class Scope:
     """One client's view of the names, for the duration of a query."""
 
-    __slots__ = ("_client_id", "_names", "_network_names", "_networks", "_owner", "_scopes")
+    __slots__ = ("_client_id", "_names", "_network_names", "_networks", "_owner", "_scopes", "is_offline")
 
-    def __init__(self, scopes: Scopes, client_id: str, owner: str, network_names: Sequence[str]) -> None:
+    def __init__(
+        self, scopes: Scopes, client_id: str, owner: str, network_names: Sequence[str], *, is_offline: bool = False
+    ) -> None:
+        self.is_offline = is_offline
+        """Whether its queries must not be forwarded."""
         self._scopes = scopes
         self._names, self._networks = scopes.names, scopes.networks
         self._client_id = client_id
@@ -160,7 +165,7 @@ class Scope:
         # A VM that is not running yet will get the address of its node.
         node = self._names.machine(machine.node_id)
         reach = machine.reach if machine.reach.address or machine.reach.host or node is None else node.reach
-        if is_local(reach.address or reach.host):
+        if self.is_offline or is_local(reach.address or reach.host):
             return False
         is_device = self._names.machine(self._client_id) is None
         if is_device or reach.address is None:

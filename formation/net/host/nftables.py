@@ -80,7 +80,12 @@ class PacketFilter:
         """
         self._generation = await self._read_generation()
         first, *others = in_parts(policy, PART_COUNT_MAX) if self._namespace.is_socket() else [policy]
-        await self._run([write_table(first, tunnel=self._tunnel), *(write_changes(part, ()) for part in others)], policy)
+        additions = [write_changes(part, ()) for part in others]
+        try:
+            await self._run([write_table(first, tunnel=self._tunnel), *additions], policy)
+        except HostError:
+            # The kernel may lack the module nft_reject_inet.
+            await self._run([write_table(first, tunnel=self._tunnel, may_reject=False), *additions], policy)
 
     async def change(self, *, added: frozenset[Element], removed: frozenset[Element]) -> None:
         """Add and remove elements. Call this only directly after `policy` returned a policy.

@@ -163,7 +163,7 @@ def _differences(first: Definition, second: Definition) -> set[str]:
 
     def fields_of(definition: Definition) -> dict[str, object]:
         guest = definition.guest or GuestOptions()
-        rest = (replace(guest, container=UNSET, shared=()), set(guest.shared))
+        rest = (replace(guest, container=UNSET, is_offline=UNSET, shared=()), set(guest.shared))
         return asdict(definition) | {"guest": rest, "options": guest.container}
 
     others = fields_of(second)

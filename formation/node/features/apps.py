@@ -9,6 +9,7 @@ from formation.core.spec.containers import why_needs_vm, without_containers
 from formation.net.dns.zone import Zone
 from formation.net.ingress.service import IngressService
 from formation.net.routed.service import RoutedPorts
+from formation.node.apps.gate import GateApi
 from formation.node.apps.ports import PortsApi
 from formation.node.apps.records import AppRecords
 from formation.node.apps.routing import RoutingApi
@@ -22,6 +23,7 @@ from formation.node.queries.local import LocalNode
 from formation.node.queries.probes.survey import Survey
 from formation.releases import Capability
 from formation.supervision import Task
+from formation.vmm.service.gate import GateKeeper
 
 if TYPE_CHECKING:
     from formation.net.routed.local_names import LocalNames
@@ -36,17 +38,20 @@ def apps_feature(
     zone: Zone,
     survey: Survey,
     tests: PortTests,
+    keeper: GateKeeper,
 ) -> Feature:
     """Declare the feature."""
     routing = RoutingApi(local, zone, ingress)
     routing.serve()
+    gate = GateApi(local, keeper)
+    gate.serve()
     port_tasks = [Task("port routing", routed.run)]
     if local_names is not None:
         port_tasks.append(Task("names on the LAN", local_names.run))
     return Feature(
         name="apps",
         port_tasks=port_tasks,
-        routes=[*AppRecords(local).routes(), *routing.routes(), *ports.routes()],
+        routes=[*AppRecords(local).routes(), *routing.routes(), *ports.routes(), *gate.routes()],
         probes=[partial(network_checks, local, ingress, tests)],
         checks=[partial(_visitors, local, zone, survey), partial(_file_servers, local)],
     )

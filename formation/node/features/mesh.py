@@ -24,6 +24,7 @@ from formation.node.queries.local import LocalNode
 from formation.node.queries.probes.survey import Survey
 from formation.node.queries.vms import VmViews
 from formation.supervision import Service, Task
+from formation.vmm.service.gate import GateKeeper
 
 
 def mesh_feature(
@@ -35,9 +36,11 @@ def mesh_feature(
     vm_views: VmViews,
     survey: Survey,
     advertiser: Advertiser,
+    keeper: GateKeeper,
 ) -> Feature:
     """Declare the feature."""
     rules = NetworksFeed(mesh.networks, local.state, on_change=mesh.reconcile_nowait)
+    mesh.gates = keeper.wanted_gates
     return Feature(
         name="mesh",
         tasks=[

@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import msgspec
+
+from formation.core.model.workload.guest import GuestOptions
 from formation.releases import Capability
 
 VERSION_HEADER = "Formation-Version"
 _GROWTH_FIELDS = ("is_growing", "is_root_growing")
 _SPEC_FIELDS_OF_0_4 = ("is_app_vm", "runs_in", "runs_in_id", "root_of", "returning", "restore_failure", "clone_of", "is_sealed")
+_ONLY_OFFLINE = msgspec.json.encode(GuestOptions(is_offline=True), order="sorted")
 # Each field that version 0.3.0 has added, with an older one that identifies its record among the keys that users choose.
 _LATER_FIELDS = {
     "sizing": "memory_mib",
@@ -40,6 +44,9 @@ def _without(value: Any, is_later: Callable[[Mapping[str, Any], str], bool]) -> 
         return [_without(each, is_later) for each in value]
     if not isinstance(value, Mapping):
         return value
+    if value.get("is_offline") is True and msgspec.json.encode(value, order="sorted") == _ONLY_OFFLINE:
+        # An older planner leaves the default options out, and would restart the service for the difference.
+        return None
     return {name: _without(each, is_later) for name, each in value.items() if not is_later(value, name)}
 
 

@@ -204,6 +204,8 @@ class VmGuestConfig:
     """(name, mount point, is read-only) of each volume."""
     shares: tuple[tuple[str, str, bool], ...] = ()
     """The same for each host directory shared by virtio-fs."""
+    overlays_shares: bool = False
+    """Whether changes to the writable ones stay in the guest, until its next boot."""
     cpu_limit_millis: int = 0
     """Thousandths of a vCPU to which the service is throttled; 0: it is not."""
     trims_cache: bool = False
@@ -417,6 +419,8 @@ def _vm_values(config: VmGuestConfig) -> dict[str, bytes]:
         values["stop_timeout_s"] = b"%d\n" % config.process.stop_timeout_s
     if config.cpu_limit_millis:
         values["cpu_max"] = f"{cpu_max(config.cpu_limit_millis)}\n".encode()
+    if config.overlays_shares:
+        values["overlay_shares"] = b""
     if config.is_app_vm:
         values["app_vm"] = b""
     if config.trims_cache:

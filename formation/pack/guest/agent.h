@@ -283,7 +283,7 @@ void forget_closed_connections(void);
 /* net/resolver.c: start the guest's name server in the background, and make it the only one in `vm/dns`. */
 void start_resolver(void);
 /* net/connect.c: `agent connect` checks that a port accepts connections, and responds. */
-int connect_to(const char *port, const char *path);
+int connect_to(const char *port, const char *path, const char *host);
 /* net/nfs_server.c: `agent export` serves the volumes of an app's file server. */
 int serve_exports(void);
 

@@ -30,7 +30,7 @@ int main(int count, char **arguments) {
     if (!strcmp(command, "containers")) return manage_containers(count - 2, arguments + 2);
     if (!strcmp(command, "launch")) return launch_command();
     if (count > 2) {
-        if (!strcmp(command, "connect")) return connect_to(arguments[2], arguments[3]);
+        if (!strcmp(command, "connect")) return connect_to(arguments[2], arguments[3], count > 4 ? arguments[4] : NULL);
         home = arguments[2];
         if (!strcmp(command, "cache")) return trim_cache();
         if (!strcmp(command, "template")) return wait_as_template();

@@ -18,6 +18,7 @@ from formation.core.errors import ConflictError, FormationError, HostError, Unav
 from formation.core.model.guest_exec import Frame, Kind, Program
 from formation.core.spec import PortMap, VmPhase, VmRecord
 from formation.core.spec.containers import containers_of
+from formation.core.spec.sealing import is_offline
 from formation.core.units import MIB
 from formation.net.containers.namespaces import Membership, assign_namespaces, network_of, private_address
 from formation.net.containers.router_plan import Container, MeshRoutes, parse_listing, write_plan
@@ -155,7 +156,9 @@ class ContainerNetworks:
 
     async def _attach_migrated(self, vm_id: str) -> None:
         if self._net.lease(vm_id) is None and (record := self._state.view.vm(vm_id)) is not None:
-            await self._net.attach_nic(vm_id, record.spec.publish, record.spec.local_ports, may_bind_later=True)
+            await self._net.attach_nic(
+                vm_id, record.spec.publish, record.spec.local_ports, may_bind_later=True, is_offline=is_offline(record.spec)
+            )
 
     async def _forward(self, router: _Router, vm_id: str) -> None:
         if (lease := self._net.lease(vm_id)) is not None:

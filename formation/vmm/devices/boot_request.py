@@ -108,6 +108,7 @@ def guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secret
         keeps_root=0 < spec.root_revision <= spec.chosen_revision,
         volumes=volumes,
         shares=shares,
+        overlays_shares=bool(spec.is_sealed),
         cpu_limit_millis=spec.effective_sizing.cpu_limit_millis,
         trims_cache=spec.may_borrow_memory,
         is_in_maintenance=spec.is_in_maintenance,

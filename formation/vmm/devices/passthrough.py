@@ -28,6 +28,7 @@ from formation.core.files.atomic_write import holds
 from formation.core.files.formats import encode_file, read_file
 from formation.core.model.gpu import gpus_text
 from formation.core.spec import VmSpec
+from formation.core.spec.sealing import host_shares
 from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.devices.shares import pick_shares, why_no_folders, why_not_shared
 from formation.vmm.host.cpus import bind_threads, read_cpus
@@ -172,7 +173,8 @@ class HostDevices:
         Raises:
           HostError: as `take`, `pick_shares` and `FolderOffers.resolve`.
         """
-        shares = pick_shares(self.shares | await self.folders.resolve(request.owner, spec.shares), spec.shares)
+        wanted = host_shares(spec)
+        shares = pick_shares(self.shares | await self.folders.resolve(request.owner, wanted), wanted)
         taken = await self.take(request.vm_id, spec)
         await self.spread(others)
         share = self._bound[request.vm_id] = self.share(request.vm_id)

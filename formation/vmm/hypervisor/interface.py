@@ -26,6 +26,7 @@ from typing import Protocol
 
 from formation.core.errors import ConflictError, HostError
 from formation.core.linux.architecture import NATIVE, Architecture
+from formation.core.model.workload.gate import Gate
 from formation.core.spec import PortMap, Snapshot
 from formation.net.lease import Forward, NicLease
 from formation.p2p.transport import ByteStream
@@ -397,6 +398,12 @@ class Hypervisor(Protocol):
           InUseError: traffic arrived, or a client is connected.
           ConflictError, HostError: the guest cannot be saved.
         """
+
+    def follow_gates(self, gate_of: Callable[[str], Gate]) -> None:
+        """Name the function that returns a VM's gate. Every new process gets that gate before its guest runs."""
+
+    async def apply_gate(self, vm_id: str) -> None:
+        """Make the user-mode network of a VM's process, if any, match its present gate. Raises `HostError`."""
 
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """Set the deadline of a VM's process, if it has one, on trio's clock. On `HostError` the old deadline applies."""

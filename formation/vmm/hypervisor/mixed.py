@@ -18,6 +18,7 @@ from pathlib import Path
 import trio
 
 from formation.core.errors import HostError
+from formation.core.model.workload.gate import Gate
 from formation.supervision import TaskStatus
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import Feature
@@ -143,6 +144,15 @@ class MixedHypervisor:
         folder = VmDirectory(self._root, vm_id)
         kind = kind_of_process(folder) or _kind_of_disks(folder)
         return kind if kind is not None and kind in self._drivers else self._usable[0]
+
+    def follow_gates(self, gate_of: Callable[[str], Gate]) -> None:
+        """Tell every driver."""
+        for driver in self._drivers.values():
+            driver.follow_gates(gate_of)
+
+    async def apply_gate(self, vm_id: str) -> None:
+        """See `Hypervisor`."""
+        await self._drivers[self._kind_in_control(vm_id)].apply_gate(vm_id)
 
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """Tell every driver; those that do not run the VM ignore it."""

@@ -14,6 +14,7 @@ import trio
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.failover import failover_source, is_handed_over
 from formation.core.ids import NodeId
+from formation.core.model.workload.gate import Gate, gate_of, gates_of
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.model.workload.runs import due_tick
 from formation.core.spec import ROOT_DISK, Cordon, Desired, Placement, VmPhase, VmRecord, VmSpec
@@ -210,7 +211,10 @@ class VmObserver:
         if record.spec.active_job is None or record.spec.desired is not Desired.RUNNING:
             return None
         now_ms = self.clock.now_ns() // NS_PER_MS
-        return due_tick(record.spec.active_job, record.status.job, generation=record.spec.generation, now_ms=now_ms)
+        is_held = bool(record.spec.clone_of) or gate_of(record, gates_of(self.state.view.workflows())) is not Gate.OPEN
+        return due_tick(
+            record.spec.active_job, record.status.job, generation=record.spec.generation, now_ms=now_ms, is_held=is_held
+        )
 
     def _has_nothing_to_run(self, record: VmRecord) -> bool:
         if record.spec.active_job is None or record.status.job.open_run is not None:

@@ -17,6 +17,7 @@ from formation.core.ids import Digest, NodeId
 from formation.core.model.sharing import GROWTH_REJECTED, is_growth_rejected
 from formation.core.spec import Resources, Snapshot, VmRecord, VmSpec
 from formation.core.spec.architectures import running_architecture, running_image
+from formation.core.spec.sealing import is_offline
 from formation.core.units import MIB
 from formation.pack.guest.own_init import has_own_init
 from formation.pack.pull.resolver import PullProgress
@@ -167,7 +168,9 @@ class Provisioner:
 
     async def attach(self, record: VmRecord) -> None:
         """Reserve the VM's ports."""
-        lease = await self._net.attach_nic(record.vm_id, record.spec.publish, record.spec.local_ports)
+        lease = await self._net.attach_nic(
+            record.vm_id, record.spec.publish, record.spec.local_ports, is_offline=is_offline(record.spec)
+        )
         self._reporter.report_local_ports(record)
         self._reporter.report_nowait(NetLeased(**status_fields(record), address=lease.address, ports=lease.ports), record.vm_id)
         self._observer.runtime(record.vm_id).provisions.is_attached = True

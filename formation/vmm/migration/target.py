@@ -23,7 +23,9 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, UnavailableError
 from formation.core.ids import NodeId
+from formation.core.model.workload.gate import Gate, gate_of, gates_of
 from formation.core.spec import Desired, Placement, VmRecord
+from formation.core.spec.sealing import is_offline
 from formation.net.service import NetService
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame
@@ -121,6 +123,12 @@ class MigrationTarget:
 
     # --- steps ---
 
+    async def _close_gate(self, record: VmRecord) -> None:
+        """Apply a gate that this node may have learned of only together with the lease."""
+        if gate_of(record, gates_of(self.state.view.workflows())) is not Gate.OPEN:
+            await self.net.apply_firewall()
+            await self.hypervisor.apply_gate(record.vm_id)
+
     async def take(self, record: VmRecord) -> MigrationResult:
         """Resume a migrated VM whose lease this node now holds.
 
@@ -131,6 +139,7 @@ class MigrationTarget:
         # node may crash at any moment and another node starts the VM when the lease expires.
         runs_until_s = self.leases.runs_until_s(record.vm_id)
         self.hypervisor.extend_lease(record.vm_id, runs_until_s)
+        await self._close_gate(record)
         coming, held = self.moves.incoming.pop(record.vm_id, None), self.ledger.get(record.vm_id)
         assert held is not None
         self.leases.expect_no_more(record.vm_id)
@@ -294,7 +303,13 @@ class MigrationTarget:
         image = await self._preflight.fetch_image(record)
         container_layers = await self._preflight.fetch_container_layers(record)
         can_move_ports = offer.hypervisor.startswith("qemu/")
-        nic = await self.net.attach_nic(vm_id, record.spec.publish, record.spec.local_ports, may_bind_later=can_move_ports)
+        nic = await self.net.attach_nic(
+            vm_id,
+            record.spec.publish,
+            record.spec.local_ports,
+            may_bind_later=can_move_ports,
+            is_offline=is_offline(record.spec),
+        )
         ceiling = ceiling_of(record.spec, record.owner, self.state.view.sharing(self.node_id).policy, offer=None)
         request = boot_request(record, image=image, nic=nic, runs_until_s=trio.current_time() + MOVE_S_MAX, ceiling=ceiling)
         came_as = replace(

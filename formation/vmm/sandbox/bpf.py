@@ -10,7 +10,7 @@ import struct
 from formation.core.linux.architecture import host_architecture
 from formation.core.linux.syscalls import OwnedFd
 
-_MAP_CREATE, _PROG_LOAD, _PROG_ATTACH = 0, 5, 8
+_MAP_CREATE, _PROG_LOAD, _PROG_ATTACH, _PROG_DETACH, _PROG_GET_FD_BY_ID, _PROG_QUERY = 0, 5, 8, 9, 13, 16
 _MAP_TYPE_ARRAY, _MAP_TYPE_LRU_HASH = 2, 9
 # BPF_F_ALLOW_MULTI: programs attached to parent cgroups run too.
 _ALLOW_MULTI = 2
@@ -43,6 +43,20 @@ def attach(group_fd: int, program: list[Step], *, kind: int, place: int) -> None
         _bpf(_PROG_ATTACH, struct.pack("<IIII", group_fd, program_fd, place, _ALLOW_MULTI))
 
 
+def attached_id(group_fd: int, *, place: int) -> int:
+    """Return the id of a cgroup's only program of an attach type; 0 if it has none. Raises as `attach`."""
+    found = ctypes.c_uint32()
+    # target_fd, attach_type, query_flags, attach_flags, prog_ids, prog_cnt, and space for the kernel's further results.
+    _bpf(_PROG_QUERY, struct.pack("<IIIIQI36x", group_fd, place, 0, 0, ctypes.addressof(found), 1))
+    return found.value
+
+
+def detach(group_fd: int, program_id: int, *, place: int) -> None:
+    """Undo `attach`, and raise as it does."""
+    with OwnedFd(_bpf(_PROG_GET_FD_BY_ID, struct.pack("<I", program_id))) as program_fd:
+        _bpf(_PROG_DETACH, struct.pack("<III", group_fd, program_fd, place))
+
+
 def make_value_map() -> int:
     """Create a map with a single 8-byte value, initially zero, and return its descriptor. Raises as `attach`."""
     # map_type, key_size, value_size, max_entries, map_flags.
@@ -57,7 +71,7 @@ def make_lru_map(count_max: int) -> int:
 def _bpf(command: int, attributes: bytes) -> int:
     number = host_architecture().calls["bpf"]
     libc = ctypes.CDLL(None, use_errno=True)
-    result = int(libc.syscall(ctypes.c_long(number), command, attributes, len(attributes)))
+    result = int(libc.syscall(ctypes.c_long(number), command, ctypes.create_string_buffer(attributes), len(attributes)))
     if result < 0:
         raise OSError(ctypes.get_errno(), f"bpf: {os.strerror(ctypes.get_errno())}")
     return result

@@ -2,7 +2,7 @@
 
 Guests reach the network through their hypervisor's sockets (libslirp), so they could otherwise reach whatever the host can.
 `reach_rules` defines the permitted addresses. Responses to clients of published ports are allowed. IPv6 is denied, because
-guests use it only on the mesh. Only TCP, UDP and ICMP sockets can be created; ICMP is not filtered.
+guests use it only on the mesh. Only TCP, UDP and ICMP sockets can be created; ICMP is not filtered, so `OFFLINE` has none.
 
 The programs check the destination of each connect and sendmsg. Accepted TCP connections need no check. For UDP, another program
 records recent senders, to which the VM may reply.
@@ -19,6 +19,10 @@ from formation.vmm.sandbox import bpf
 HEARD_COUNT_MAX = 4096
 # How long replies are allowed, in units of 2^30 ns, as in NATs (RFC 4787). UDP senders can be forged, so entries expire.
 HEARD_S = 120
+OFFLINE = "0/0/0/0"
+"""The rule that denies every destination."""
+SUSPENDED_FILE = "node/egress-suspended"
+"""Without BPF, this file in a VM's directory has the effect of `suspend`."""
 
 _TYPE_CGROUP_SOCK, _TYPE_CGROUP_SOCK_ADDR = 9, 18
 _SOCK_CREATE = 2
@@ -28,12 +32,7 @@ _IP4, _PORT = 4, 24
 _PASS = [(0xB7, 0, 0, 0, 1), (0x95, 0, 0, 0, 0)]
 _REFUSE = [(0xB7, 0, 0, 0, 0), (0x95, 0, 0, 0, 0)]
 """Fails the call with EPERM."""
-_KNOWN_PROTOCOLS = [
-    (0x61, 2, 1, 12, 0),  # r2 = the protocol, of struct bpf_sock
-    *((0x15, 2, 0, 4 - index, protocol) for index, protocol in enumerate((1, 6, 17))),  # ICMP, TCP, UDP: pass
-    *_REFUSE,
-    *_PASS,
-]
+_ICMP, _TCP, _UDP = 1, 6, 17
 _READ_PLACE = [
     (0x61, 6, 1, _IP4, 0),  # r6 = the address
     (0xDC, 6, 0, 0, 32),  # - in host byte order
@@ -49,10 +48,31 @@ def restrict(group: str, rules: list[str]) -> None:
       rules: `ADDRESS/MASK/PORT/PASSES` as integers, with port 0 for any. The first match wins; the default is to pass.
     """
     with OwnedFd(os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as group_fd:
-        bpf.attach(group_fd, _KNOWN_PROTOCOLS, kind=_TYPE_CGROUP_SOCK, place=_SOCK_CREATE)
+        protocols = (_TCP, _UDP) if OFFLINE in rules else (_ICMP, _TCP, _UDP)
+        bpf.attach(group_fd, _only_protocols(protocols), kind=_TYPE_CGROUP_SOCK, place=_SOCK_CREATE)
         with OwnedFd(bpf.make_lru_map(HEARD_COUNT_MAX)) as heard_fd:
             for place, steps in _programs(rules, heard_fd).items():
                 bpf.attach(group_fd, steps, kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
+
+
+def suspend(parent: str, *, is_suspended: bool) -> None:
+    """Deny every destination below the parent of a restricted cgroup, or undo that. Idempotent. Raises `OSError`."""
+    with OwnedFd(os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as parent_fd:
+        for place in (_CONNECT4, _SENDMSG4):
+            program_id = bpf.attached_id(parent_fd, place=place)
+            if is_suspended and not program_id:
+                bpf.attach(parent_fd, _REFUSE, kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
+            elif program_id and not is_suspended:
+                bpf.detach(parent_fd, program_id, place=place)
+
+
+def _only_protocols(protocols: tuple[int, ...]) -> list[bpf.Step]:
+    return [
+        (0x61, 2, 1, 12, 0),  # r2 = the protocol, of struct bpf_sock
+        *((0x15, 2, 0, len(protocols) + 1 - index, protocol) for index, protocol in enumerate(protocols)),  # pass
+        *_REFUSE,
+        *_PASS,
+    ]
 
 
 def _programs(rules: list[str], heard_fd: int) -> dict[int, list[bpf.Step]]:

@@ -24,7 +24,7 @@ import time
 from formation.core.linux.architecture import NATIVE
 from formation.core.linux.syscalls import FilterProgram, die_with_parent, libc, pidfd_open, syscall
 from formation.vmm.sandbox import cgroup
-from formation.vmm.sandbox.egress import HEARD_COUNT_MAX, HEARD_S
+from formation.vmm.sandbox.egress import HEARD_COUNT_MAX, HEARD_S, SUSPENDED_FILE
 
 _SYS_SECCOMP, _SYS_CONNECT, _SYS_SENDTO, _SYS_RECVFROM = (
     NATIVE.calls[name] for name in ("seccomp", "connect", "sendto", "recvfrom")
@@ -146,7 +146,7 @@ def _check_call(policy: EgressPolicy, *, thread: int, number: int, arguments: li
     if family != socket.AF_INET:
         return 0 if family in (socket.AF_UNIX, socket.AF_NETLINK) else errno.EPERM
     may = policy.may_connect(place) if number == _SYS_CONNECT else policy.may_send(place, now_s=time.monotonic())
-    return 0 if may else errno.EPERM
+    return 0 if may and not os.access(SUSPENDED_FILE, os.F_OK) else errno.EPERM
 
 
 def _read_address(thread: int, *, at: int) -> tuple[int, Endpoint]:

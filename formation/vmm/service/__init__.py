@@ -48,6 +48,7 @@ from formation.vmm.service.capacity import Capacity
 from formation.vmm.service.conditions import Conditions
 from formation.vmm.service.disk_users import DiskUsers
 from formation.vmm.service.explanations import Explanations
+from formation.vmm.service.gate import GateKeeper
 from formation.vmm.service.guard_deadlines import GuardDeadlines
 from formation.vmm.service.guest_access import GuestAccess
 from formation.vmm.service.sweeper import Sweeper
@@ -76,6 +77,7 @@ class VmmService:
     disks: DiskSets
     disk_users: DiskUsers
     folders: FolderOffers | None
+    gate: GateKeeper
     guests: GuestAccess
     jobs: JobRunner
     kernels: GuestKernels

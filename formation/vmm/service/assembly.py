@@ -29,6 +29,7 @@ from formation.vmm.service import VmmService
 from formation.vmm.service.basis import Basis
 from formation.vmm.service.disk_grower import DiskGrower
 from formation.vmm.service.explanations import Explanations
+from formation.vmm.service.gate import GateKeeper
 from formation.vmm.service.guard_deadlines import GuardDeadlines
 from formation.vmm.service.guest_access import GuestAccess
 from formation.vmm.service.pins import Pins
@@ -90,6 +91,7 @@ def build_vmm(basis: Basis) -> VmmService:
         memory=basis.memory,
     )
     originals = MovedOriginals(state=state, streams=basis.streams, retention=storage.retention, is_up=placer.is_up)
+    gate = GateKeeper(context)
     return VmmService(
         context=context,
         steps=steps,
@@ -99,6 +101,7 @@ def build_vmm(basis: Basis) -> VmmService:
         early_tasks=[Task("node conditions", partial(basis.conditions.run, storage.copies.copier, basis.memory, basis.net))],
         tasks=[
             Task("leases", partial(context.leases.run, observer.has_left)),
+            Task("gates", gate.run),
             Task("pins", pins.run),
             Task("memory pressure", pressure.run),
             Task("failover", partial(placer.watch_holders, context.workers.schedule)),
@@ -115,6 +118,7 @@ def build_vmm(basis: Basis) -> VmmService:
         disks=storage.disks,
         disk_users=storage.users,
         folders=basis.host_devices.folders if basis.host_devices else None,
+        gate=gate,
         guests=GuestAccess(context, steps.sleeper),
         jobs=steps.jobs,
         kernels=context.kernels,

@@ -117,16 +117,16 @@ def describe_result(outcome: RunOutcome, exit_status: int | None, reason: str) -
     return f"{text}: {reason}" if reason else text
 
 
-def due_tick(job: JobSpec, status: JobStatus, *, generation: int, now_ms: int) -> int | None:
+def due_tick(job: JobSpec, status: JobStatus, *, generation: int, now_ms: int, is_held: bool = False) -> int | None:
     """Return the tick for which an idle job should run now, 0 for a requested run, or None.
 
-    Of several ticks that were missed, only the latest is due.
+    Of several ticks that were missed, only the latest is due. With `is_held`, none is.
     """
     if not job.schedule:
         return 0 if status.run_of(generation) is None else None
     tick_ms = latest_tick(job.schedule, job.time_zone, after_ms=_covered_until_ms(status, now_ms), until_ms=now_ms)
-    if any(run.tick_ms == tick_ms for run in status.runs):
-        # The clock has passed this tick before.
+    # The clock may have passed this tick before.
+    if is_held or any(run.tick_ms == tick_ms for run in status.runs):
         tick_ms = None
     return 0 if tick_ms is None and status.requested_generation == generation else tick_ms
 

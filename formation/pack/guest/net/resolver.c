@@ -77,6 +77,8 @@ static int connect_dns(const char *address, int type) {
     int fd = socket(is_six ? AF_INET6 : AF_INET, type, 0);
     struct timeval timeout = {NODE_WAIT_MS / 1000, 0};
     if (type == SOCK_STREAM) setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &timeout, sizeof timeout);
+    /* libslirp reports a blocked query as an unreachable network, which UDP otherwise ignores. */
+    else if (!is_six) setsockopt(fd, IPPROTO_IP, IP_RECVERR, &(int){1}, sizeof(int));
     if (fd < 0 || !connect(fd, is_six ? (void *)&six : (void *)&four, is_six ? sizeof six : sizeof four)) return fd;
     close(fd);
     return -1;

@@ -13,7 +13,7 @@
 
 /* From linux/neighbour.h and linux/fib_rules.h. */
 enum { NEIGHBOUR_ADDRESS = 1, NEIGHBOUR_MAC = 2, PERMANENT = 0x80, PROXY = 8, INVERTED = 2 };
-enum { LOOKUP_PRIORITY = 100, DROP_PRIORITY = 200 };
+enum { EXEMPT_PRIORITY = 80, OFFLINE_PRIORITY = 90, LOOKUP_PRIORITY = 100, DROP_PRIORITY = 200 };
 
 struct step {
     char kind[16];
@@ -94,6 +94,37 @@ static void set_rule(const struct step *step) {
     submit_request();
 }
 
+/* libslirp carries no other protocols. A rule for all would also apply to the check of an ARP request's reverse path. */
+static void set_offline(const struct step *step) {
+    for (const uint8_t *protocol = (const uint8_t[]){IPPROTO_TCP, IPPROTO_UDP, IPPROTO_ICMP, 0}; *protocol; protocol++) {
+        begin_request(NEW_RULE, &(struct route){AF_INET, .type = PROHIBIT}, sizeof(struct route));
+        add_attribute(RULE_PRIORITY, &(uint32_t){OFFLINE_PRIORITY}, 4);
+        add_attribute(RULE_INPUT, step->words[0], strlen(step->words[0]) + 1);
+        add_attribute(RULE_PROTOCOL, protocol, 1);
+        submit_request();
+    }
+    /* By default, the kernel reports only one error a second, and other connections would wait. */
+    write_text("/proc/sys/net/ipv4/route/error_cost", "0");
+    write_text("/proc/sys/net/ipv4/icmp_ratelimit", "0");
+}
+
+static void set_exempt(const struct step *step) {
+    uint16_t port = strchr(step->words[2], '/') ? 0 : atoi(step->words[2]);
+    struct prefix from = parse_prefix(step->words[0]), to = port ? (struct prefix){0} : parse_prefix(step->words[2]);
+    begin_request(NEW_RULE, &(struct route){AF_INET, to.length, from.length, .type = TO_TABLE}, sizeof(struct route));
+    add_attribute(RULE_PRIORITY, &(uint32_t){EXEMPT_PRIORITY}, 4);
+    add_attribute(RULE_TABLE, &step->number, 4);
+    add_attribute(RULE_INPUT, step->words[1], strlen(step->words[1]) + 1);
+    add_attribute(RULE_SOURCE, from.address, from.size);
+    if (port) {
+        add_attribute(RULE_PROTOCOL, &(uint8_t){IPPROTO_TCP}, 1);
+        add_attribute(RULE_SOURCE_PORTS, (uint16_t[]){port, port}, 4);
+    } else {
+        add_attribute(RULE_DESTINATION, to.address, to.size);
+    }
+    submit_request();
+}
+
 static void set_neighbour(const struct step *step) {
     const char *interface = step->words[1];
     const struct ether_addr *mac = *step->words[2] ? ether_aton(step->words[2]) : NULL;
@@ -127,6 +158,8 @@ static const struct kind {
     {"udp", set_udp, true},
     {"route", set_route, false},
     {"rule", set_rule, false},
+    {"offline", set_offline, false},
+    {"exempt", set_exempt, false},
     {"neighbour", set_neighbour, false},
     {NULL},
 };

@@ -2,6 +2,8 @@
  *
  * Volumes are mounted first, so that new ones are filled from the image. Those inside a share are then moved on top of it.
  * Device files and setuid bits in a share have no effect.
+ *
+ * With `vm/overlay_shares`, the host refuses all writes. A writable share then gets an upper layer on the root disk, for this boot.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -10,16 +12,35 @@
 #include <string.h>
 #include <sys/mount.h>
 #include <sys/stat.h>
+#include <unistd.h>
 
 #include "../agent.h"
 #include "../container/container.h"
 #include "copied.h"
 
 #define STAGING RUNTIME "/formation/share"
+#define SHARE_LAYERS RUNTIME "/disk/shares"
+
+static bool stage_overlay(const char *name, int flags) {
+    struct stat root;
+    const char *lower = formatted(STAGING "-%s", name), *upper = formatted(SHARE_LAYERS "/%s", name);
+    const char *work = formatted("%s.work", upper);
+    mkdir(lower, 0700);
+    if (mount(name, lower, "virtiofs", flags | MS_RDONLY, NULL) || stat(lower, &root)) return false;
+    remove_tree(upper);
+    make_directories(upper);
+    make_directories(work);
+    /* The overlay's root has the attributes of the upper layer. */
+    if (chown(upper, root.st_uid, root.st_gid) || chmod(upper, root.st_mode & 07777)) return false;
+    /* With these options, neither a recursive chown nor a renamed directory copies any data. */
+    const char *options = formatted("lowerdir=%s,upperdir=%s,workdir=%s,redirect_dir=on,metacopy=on", lower, upper, work);
+    return !mount("overlay", STAGING, "overlay", flags, options) && !umount2(lower, MNT_DETACH);
+}
 
 /* A container takes the share from its app VM. */
 static bool stage(const char *name, int flags) {
-    if (!is_sub_guest()) return !mount(name, STAGING, "virtiofs", flags, NULL);
+    bool is_overlaid = !(flags & MS_RDONLY) && !access(in_home("vm/overlay_shares"), F_OK);
+    if (!is_sub_guest()) return is_overlaid ? stage_overlay(name, flags) : !mount(name, STAGING, "virtiofs", flags, NULL);
     return !mount(formatted(RUNTIME SHARES "/%s", name), STAGING, NULL, MS_BIND, NULL)
            && !mount(NULL, STAGING, NULL, MS_REMOUNT | MS_BIND | flags, NULL);
 }

@@ -61,6 +61,11 @@ class CloudHypervisor(ProcessHypervisor[CloudHypervisorVm]):
                 f"Cloud Hypervisor cannot run an app VM on {request.architecture}, where it cannot add disks to a guest",
                 hint="install QEMU, then: formation node --hypervisor auto",
             )
+        if request.nic is not None and request.nic.is_offline and not find_jail().blocks_private_ranges:
+            raise HostError(
+                f"Cloud Hypervisor cannot block the VM's connections on this host: {find_jail().why}",
+                hint="formation node --hypervisor qemu",
+            )
         if request.snapshot is not None:
             machine = await trio.to_thread.run_sync(read_machine, request.snapshot)
             if request.nic is not None and not machine.is_on_mesh:

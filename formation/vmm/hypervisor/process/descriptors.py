@@ -20,7 +20,12 @@ SOCKET_COUNT_MAX = 1024
 
 def tcp_sockets(process: ProcessHandle) -> Iterator[socket.socket]:
     """Yield a copy of each of a process's IPv4 TCP sockets, which is closed at the next step. Raises `OSError`."""
-    for fd in _socket_fds(process.identity.pid):
+    return (each for each in ipv4_sockets(process, count_max=SOCKET_COUNT_MAX) if each.type == socket.SOCK_STREAM)
+
+
+def ipv4_sockets(process: ProcessHandle, *, count_max: int | None = None) -> Iterator[socket.socket]:
+    """Like `tcp_sockets`, for any transport. Without `count_max`, only the process's limit of open files applies."""
+    for fd in _socket_fds(process.identity.pid, count_max):
         try:
             copied_fd = pidfd_getfd(process.pidfd, fd)
             try:
@@ -34,7 +39,7 @@ def tcp_sockets(process: ProcessHandle) -> Iterator[socket.socket]:
                 raise
             continue
         with copy:
-            if (copy.family, copy.type) == (socket.AF_INET, socket.SOCK_STREAM):
+            if copy.family == socket.AF_INET:
                 yield copy
 
 
@@ -47,13 +52,13 @@ def copy_listeners(process: ProcessHandle, stack: contextlib.ExitStack) -> list[
     ]
 
 
-def _socket_fds(pid: int) -> list[int]:
+def _socket_fds(pid: int, count_max: int | None) -> list[int]:
     fds: list[int] = []
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         for fd in sorted(map(int, os.listdir(f"/proc/{pid}/fd"))):
             with contextlib.suppress(FileNotFoundError):
                 if os.readlink(f"/proc/{pid}/fd/{fd}").startswith("socket:"):
                     fds.append(fd)
-            if len(fds) == SOCKET_COUNT_MAX:
+            if len(fds) == count_max:
                 break
     return fds

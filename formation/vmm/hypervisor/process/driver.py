@@ -23,10 +23,12 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import StarvedError
 from formation.core.linux.architecture import Architecture
+from formation.core.model.workload.gate import Gate
 from formation.core.spec import Snapshot
 from formation.supervision import TaskStatus
 from formation.vmm.guest.console import FileLog
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of
+from formation.vmm.hypervisor.gating import set_gate
 from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, DiskSpace, Quota
 from formation.vmm.hypervisor.interface import KILL_DEADLINE_S, BootRequest, Capabilities
 from formation.vmm.hypervisor.process.disk_check import DiskChecker
@@ -48,6 +50,7 @@ from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import ARRIVING_FILE, SPEC_FILE, VmDirectory, VmState, vm_ids_in
 from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.sandbox.confine import Sandbox
+from formation.vmm.sandbox.egress import OFFLINE
 from formation.vmm.sandbox.limits import end_group, end_orphans, limits_of
 
 log = structlog.get_logger(__name__)
@@ -81,6 +84,8 @@ class ProcessHypervisor(Generic[V]):
         self._checkers: dict[str, DiskChecker] = {}
         self._starting: set[str] = set()
         self._nursery: trio.Nursery | None = None
+        self._gate_of: Callable[[str], Gate] = lambda _: Gate.OPEN
+        self._gate_lock = trio.Lock()
 
     def _runner(self, architecture: Architecture) -> tuple[Path, Capabilities]:
         """Return the program that runs guests of an architecture, and what it supports. Raises `HostError`."""
@@ -174,6 +179,7 @@ class ProcessHypervisor(Generic[V]):
             made.write_stop_file()
             vm = await self._watch(made, stderr_fd, deadline_s=START_DEADLINE_S)
             self._drop_after_start(folder)
+            await self.apply_gate(request.vm_id)
             if request.cpus is not None:
                 await vm.bind_cpus(request.cpus)
             await self._begin(vm, request)
@@ -224,6 +230,15 @@ class ProcessHypervisor(Generic[V]):
         await self._end_strays(folder)
         await trio.to_thread.run_sync(folder.drop_runtime)
         return None
+
+    def follow_gates(self, gate_of: Callable[[str], Gate]) -> None:
+        """See `Hypervisor`."""
+        self._gate_of = gate_of
+
+    async def apply_gate(self, vm_id: str) -> None:
+        """See `Hypervisor`."""
+        async with self._gate_lock:
+            await trio.to_thread.run_sync(set_gate, VmDirectory(self._root, vm_id).path, self._gate_of(vm_id))
 
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """See `Hypervisor`."""
@@ -399,6 +414,8 @@ class ProcessHypervisor(Generic[V]):
             sandbox.has_huge_pages |= request.has_huge_pages
             # The ports of its containers are not known yet, and a running process cannot gain a capability.
             sandbox.low_ports |= request.is_app_vm
+            if sandbox.reach and request.nic is not None and request.nic.is_offline:
+                sandbox.reach = [OFFLINE]
         return sandbox
 
     def _prepare(self, folder: VmDirectory, request: BootRequest) -> tuple[Start, int]:

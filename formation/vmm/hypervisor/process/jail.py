@@ -131,6 +131,11 @@ def sandbox_warning() -> dict[str, str] | None:
     return {"text": f"{'VMs cannot start' if jail.is_broken else UNCONFINED_TEXT}: {jail.why}", "hint": jail.fix}
 
 
+def why_no_egress_filter() -> str:
+    """Return the reason if `find_jail` has run and found no way to filter the guests' connections. Never blocks."""
+    return find_jail().why if find_jail.cache_info().currsize and not find_jail().blocks_private_ranges else ""
+
+
 def _candidates() -> Iterator[Jail]:
     """Yield the possible confinements, strongest first."""
     kind = Kind.OWN_USER if os.geteuid() == 0 else Kind.USER_NAMESPACE

@@ -27,6 +27,7 @@ from formation.core.spec import PortMap
 from formation.core.units import GIB
 from formation.net.lease import Forward
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
+from formation.vmm.hypervisor.gating import gate_new_ports
 from formation.vmm.hypervisor.hardware import (
     PLUGGED_LAYER_COUNT_MAX,
     ROOT_DISK,
@@ -166,6 +167,7 @@ class MutableVm(VmProcess, ABC):
             if not await self._set_forward(forward, is_wanted=True):
                 port = f"{forward.port.host_port}/{forward.port.transport}"
                 raise PortLostError(f"port {port} is already in use on {forward.address}", hint="publish another port")
+            await trio.to_thread.run_sync(gate_new_ports, self._folder.path)
             await trio.to_thread.run_sync(set_backlogs, self._folder.path)
 
     async def remove_forward(self, forward: Forward) -> None:

@@ -75,6 +75,7 @@ SLEEP_SCRATCH_FOLDER = "sleep.tmp"
 SLEEP_RECORDS_FOLDER = "sleeping"
 """Beside the VMs' directories, because a record names files to put into the sandbox, and a rootless process could edit it."""
 CLONING_FILE = f"{NODE_FOLDER}/cloning"
+GATED_FILE = f"{NODE_FOLDER}/gated"
 SEED_FOLDER = f"{NODE_FOLDER}/seed"
 # Files that exist only while the process does.
 RUNTIME_FILES = (SPEC_FILE, STATE_FILE, PAUSED_FILE, INITRD_FILE, NODE_FOLDER, RUN_FOLDER)

@@ -31,7 +31,7 @@ from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Capabiliti
 from formation.vmm.hypervisor.process.disk_copy import restore_disks
 from formation.vmm.hypervisor.process.driver import ProcessHypervisor
 from formation.vmm.hypervisor.process.handle import ProcessHandle
-from formation.vmm.hypervisor.process.jail import show_prefix
+from formation.vmm.hypervisor.process.jail import find_jail, show_prefix
 from formation.vmm.hypervisor.process.layout import DISK_FILE, INITRD_FILE
 from formation.vmm.hypervisor.process.saved_memory import check_saved, read_saved
 from formation.vmm.hypervisor.process.vm_directory import (
@@ -292,6 +292,7 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
         if request.nic is not None:
             await buffer_traffic(vm.control, request.shape)
             request.sleeping.lost_ports = await vm.take_ports(request.nic, request.sleeping.traffic)
+            await self.apply_gate(request.vm_id)
         # From here on the process has the only copy of the memory, and a cancelled start would kill it.
         await trio.lowlevel.checkpoint_if_cancelled()
         with trio.CancelScope(shield=True):
@@ -366,7 +367,7 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
                 vcpus=shape.vcpus if shape else request.vcpus,
                 memory_mib=shape.memory_mib if shape else request.memory_mib,
                 kernel_path=str(request.kernel_path.absolute()),
-                netdev=_netdev(request),
+                netdev=_netdev(request) + _restriction(request),
                 mac=request.nic.mac if request.nic is not None else "",
                 nic_queue_count=request.nic.queue_count if request.nic is not None else 1,
                 mesh_mac=request.nic.mesh.mac if request.nic is not None and request.nic.mesh is not None else "",
@@ -421,6 +422,12 @@ def _netdev(request: BootRequest) -> str:
         return request.nic.netdev
     # The node still holds the ports.
     return ",".join((msgspec.structs.replace(request.nic, ports=(), local_ports=()).netdev, *temporary_forwards(request.nic)))
+
+
+def _restriction(request: BootRequest) -> str:
+    """Without an egress filter, libslirp keeps a guest offline itself. It then drops all UDP, including replies."""
+    is_needed = request.nic is not None and request.nic.is_offline and not find_jail().blocks_private_ranges
+    return ",restrict=on" if is_needed else ""
 
 
 def _volumes(request: BootRequest) -> dict[int, Volume]:

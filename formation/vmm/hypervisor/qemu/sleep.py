@@ -27,6 +27,7 @@ from formation.core.files.os_errors import host_errors
 from formation.core.linux.syscalls import pidfd_getfd
 from formation.net.held_traffic import HeldTraffic
 from formation.net.lease import NicLease
+from formation.net.linux.blocking import unblock
 from formation.vmm.guard import BASE_FOLDER, TAP_FD
 from formation.vmm.hypervisor.process.descriptors import copy_listeners, tcp_sockets
 from formation.vmm.hypervisor.process.handle import ProcessHandle
@@ -70,6 +71,9 @@ def take_descriptors(process: ProcessHandle, traffic: HeldTraffic, *, is_on_mesh
     """Give `traffic` the listeners and the tap of a stopped process. Raises `HostError`."""
     with _access_errors(), ExitStack() as undo:
         listeners = copy_listeners(process, undo)
+        # No process would be left to open them. A gate applies again to the one that a connection wakes.
+        for listener in listeners:
+            unblock(listener)
         traffic.keep(listeners, pidfd_getfd(process.pidfd, TAP_FD) if is_on_mesh else -1)
         undo.pop_all()
 

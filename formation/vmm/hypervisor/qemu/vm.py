@@ -25,6 +25,7 @@ from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.supervision import supervise
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.capture import Capture
+from formation.vmm.hypervisor.gating import gate_new_ports
 from formation.vmm.hypervisor.hardware import Feature, Size, Volume
 from formation.vmm.hypervisor.interface import BootRequest, Capabilities, OpenChannel, PortLostError
 from formation.vmm.hypervisor.process.handle import ProcessHandle
@@ -181,6 +182,7 @@ class QemuVm(MutableVm):
             taken = await self._listen(ports, on=new, instead_of=old)
             if taken and old:
                 await self._listen(ports, on=old, instead_of=new)
+            await trio.to_thread.run_sync(gate_new_ports, self._folder.path)
             await trio.to_thread.run_sync(set_backlogs, self._folder.path)
         if taken:
             raise HostError(f"port {taken[0]} is already in use on {new}", hint="stop the process that uses it")

@@ -132,8 +132,6 @@ def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
     [
         ('ports: ["5432:5432"]', "", "PostgreSQL"),
         ("network_mode: host", "", "publishes the ports that it or its image exposes"),
-        ("network_mode: none", "", "not from the Internet"),
-        ("networks: [n]", "networks: {n: {internal: true}}", "web can reach the Internet"),
         ("networks: [n], ports: [80]", "networks: {n: {internal: true}}", "not published"),
         ("networks: {default: {ipv4_address: 10.0.0.2}}", "", "ipv4_address has no effect"),
         ("extra_hosts: [host.docker.internal:host-gateway]", "", "cannot reach its host"),

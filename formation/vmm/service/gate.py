@@ -1,0 +1,84 @@
+"""Applies the gates of `formation.core.model.workload.gate` to the VMs that already run on this node.
+
+A new process or interface needs nothing from here, because the hypervisor and the mesh read the gates before its guest runs.
+"""
+
+from __future__ import annotations
+
+import structlog
+import trio
+
+from formation.core.errors import FormationError, HostError
+from formation.core.model.workload.gate import Gate, Gates, gate_of, gates_of
+from formation.vmm.lifecycle.context import LifecycleContext
+
+log = structlog.get_logger(__name__)
+
+# A runner does not wait for this, because its request for a confirmation applies the gates too.
+POLL_S = 1.0
+RETRY_S = 5.0
+
+
+class GateKeeper:
+    """Closes and opens the gates on both of a VM's interfaces."""
+
+    def __init__(self, context: LifecycleContext) -> None:
+        self._state, self._net, self._hypervisor = context.state, context.net, context.hypervisor
+        self._lock = trio.Lock()
+        self._applied: Gates = {}
+        self._seen: Gates = {}
+        self._serial = 0
+        """Counts the changes of `_seen`. A new process may get a gate that is gone again by the next poll."""
+        self._applied_serial = -1
+        """An earlier node process may have left any gate closed."""
+        self._hypervisor.follow_gates(self._wanted)
+
+    def is_closed(self, vm_id: str) -> bool:
+        """Whether this node has closed the gate of a VM's app."""
+        record = self._state.view.vm(vm_id)
+        return record is not None and gate_of(record, self._applied) is not Gate.OPEN
+
+    async def run(self) -> None:
+        """Follow the workflows until cancelled."""
+        while True:
+            try:
+                await self.apply()
+            except FormationError as exc:
+                log.warning("app.gate_not_applied", error=exc.message, hint=exc.hint)
+                await trio.sleep(RETRY_S)
+            await trio.sleep(POLL_S)
+
+    async def apply(self) -> None:
+        """Return when the gates of the present state are in force. Raises `HostError` after applying all that it can."""
+        async with self._lock:
+            gates, serial = self.wanted_gates(), self._serial
+            if serial != self._applied_serial:
+                await self._apply_all()
+                self._applied, self._applied_serial = gates, serial
+                log.debug("app.gates_applied", closed=sorted(app for _, app in gates))
+
+    async def _apply_all(self) -> None:
+        failures = []
+        # A deleted VM keeps its gate until its process has ended.
+        for vm_id in filter(self._state.view.vm, self._hypervisor.inventory()):
+            try:
+                await self._hypervisor.apply_gate(vm_id)
+            except HostError as exc:
+                failures.append(exc)
+        if self._serial:
+            await self._net.apply_firewall()
+        if failures:
+            raise failures[0]
+
+    def wanted_gates(self) -> Gates:
+        """Return the gates of the present state. Whoever applies them must read them here."""
+        if (gates := gates_of(self._state.view.workflows())) != self._seen:
+            self._seen, self._serial = gates, self._serial + 1
+        return gates
+
+    def _wanted(self, vm_id: str) -> Gate:
+        gates, record = self.wanted_gates(), self._state.view.vm(vm_id)
+        if record is None:
+            # A deleted VM is woken to shut down, and its app is no longer known.
+            return Gate.OUTBOUND_ONLY if gates else Gate.OPEN
+        return gate_of(record, gates)
