@@ -156,7 +156,7 @@ def _start(session: Session, report: Reporter, request: UpdateRequest) -> Workfl
         name=update_name(session.name),
         kind=KIND,
         request=request,
-        scope=Scope(excluded=tuple(request.policy.excluded)),
+        scope=Scope(excluded=tuple(request.policy.excluded), updates_kernel=request.policy.updates_kernel),
         nodes=nodes,
         admits_own_nodes=not permitted,
         due_ms=0,
