@@ -175,6 +175,8 @@ GET_ROUTING = Operation("GET", "/v1/vms/{ref}/routing", Routing, timeout_s=30.0)
 LIST_FOLDERS = Operation("GET", "/v1/folders", ShownFolders)
 OFFER_FOLDER = Operation("POST", "/v1/folders", OfferResult)
 RUN_FOLDER_TASK = Operation("POST", "/v1/folders/tasks", FolderTaskLine)
+DEFER_FOLDER_TASK = Operation("POST", "/v1/folders/deferred-tasks", FolderTaskLine)
+RUN_DEFERRED_FOLDER_TASK = Operation("POST", "/v1/folders/deferred-tasks/runs", FolderTaskLine)
 WITHDRAW_FOLDER = Operation("POST", "/v1/folders/withdrawals", list[ShownFolder])
 LIST_WORKFLOWS = Operation("GET", "/v1/workflows", ShownWorkflows)
 # The node waits for news, and may have to ask the runner.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -12,6 +12,7 @@ from formation.backup.target.record import FolderRepository, FolderSnapshot
 
 FOLDER_VERB = "backup.folder"
 """The verb of the permit for one task, whose digest is its object."""
+TaskDigest = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 
 class FolderTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -49,6 +50,23 @@ class FolderRequest(msgspec.Struct, frozen=True, kw_only=True):
     source: str | Access | None = None
     """The name of one of the account's targets on this node, or a location."""
     repository: FolderRepository | None = None
+
+
+class DeferredRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A request that a node keeps until an app's restore has stopped that app."""
+
+    app: Annotated[str, msgspec.Meta(max_length=63)]
+    request: FolderRequest
+    offers: dict[str, bool] = {}
+    """The paths that the node offers afterwards, and whether each is read-only."""
+
+
+class DeferredTask(msgspec.Struct, frozen=True, kw_only=True):
+    """Names such a request without revealing it."""
+
+    node_id: Annotated[str, msgspec.Meta(max_length=128)]
+    """The node that keeps it."""
+    digest: TaskDigest
 
 
 class FolderResult(msgspec.Struct, frozen=True, kw_only=True):

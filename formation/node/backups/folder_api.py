@@ -1,41 +1,36 @@
-"""The route that measures and restores host folders."""
+"""The routes that measure and restore host folders."""
 
 from __future__ import annotations
 
 import os
-from contextlib import AsyncExitStack, closing
 
 import msgspec
 
-from formation.api.apps import RUN_FOLDER_TASK, FolderTaskLine
+from formation.api.apps import DEFER_FOLDER_TASK, RUN_DEFERRED_FOLDER_TASK, RUN_FOLDER_TASK, FolderTaskLine
 from formation.api.backups import BackupProgress
-from formation.backup.folders.files import recorded_files
-from formation.backup.folders.messages import FolderRequest
+from formation.backup.folders.messages import FOLDER_VERB, DeferredRequest, DeferredTask, FolderRequest
 from formation.core.errors import DeniedError, UsageError
-from formation.node.backups.folders import wire
-from formation.node.backups.folders.local import Respond
-from formation.node.backups.folders.peers import REQUEST_SIZE_MAX_BYTES, check_task_permit, run_task
-from formation.node.backups.folders.serving import FileService
-from formation.node.backups.targets.connection import Connection
+from formation.node.backups.access import check_permit
+from formation.node.backups.folder_tasks import FolderTasks
+from formation.node.backups.folders.peers import REQUEST_SIZE_MAX_BYTES, check_task_permit
 from formation.node.backups.targets.jobs import target_job
-from formation.node.backups.targets.service import BackupTargets
 from formation.node.http.route import ApiRoute, Job, RouteRequest, check_admin, job_route, parse_body
 from formation.node.queries.local import LocalNode
-from formation.vmm.devices.folders.offers import FolderOffers
 
 
 class FolderTaskApi:
-    """Handler for the route."""
+    """Handlers for these routes."""
 
-    def __init__(self, local: LocalNode, host_folders: FolderOffers | None, targets: BackupTargets) -> None:
+    def __init__(self, local: LocalNode, tasks: FolderTasks) -> None:
         self._local = local
-        self._host_folders = host_folders
-        self._targets = targets
+        self._tasks = tasks
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
         return (
             job_route(RUN_FOLDER_TASK, self.post_folder_task, body=FolderRequest, body_size_max_bytes=REQUEST_SIZE_MAX_BYTES),
+            job_route(DEFER_FOLDER_TASK, self.post_deferral, body=DeferredRequest, body_size_max_bytes=REQUEST_SIZE_MAX_BYTES),
+            job_route(RUN_DEFERRED_FOLDER_TASK, self.post_deferred_run, body=DeferredTask),
         )
 
     async def post_folder_task(self, request: RouteRequest) -> Job[FolderTaskLine]:
@@ -46,38 +41,58 @@ class FolderTaskApi:
           UsageError: the body is invalid.
         """
         body, status = parse_body(request.body, FolderRequest), BackupProgress()
-        task, operator = body.task, None if request.uid is None else request.uid or os.geteuid()
+        self._check(request, body)
+
+        async def work(_: object) -> FolderTaskLine:
+            result = await self._tasks.run(body, status, permit=request.permit, operator=_operator(request))
+            return {"result": msgspec.to_builtins(result)}
+
+        return target_job(work, lambda: status)
+
+    async def post_deferral(self, request: RouteRequest) -> Job[FolderTaskLine]:
+        """Leave the last task of a folder's restore with this node, which later does it once, with the caller's rights.
+
+        Raises:
+          DeniedError: the `backup.folder` permit is missing, or the caller may not restore or offer the folders.
+          UsageError: the body is invalid.
+        """
+        body = parse_body(request.body, DeferredRequest)
+        self._check(request, body.request)
+        if body.request.task.action != "place":
+            raise UsageError("only the placing of restored files can be deferred", hint="use formation app restore")
+        if body.offers and request.uid is None:
+            raise DeniedError("only the node's operator may offer folders", hint="run the command on the node's own machine")
+
+        async def work(_: object) -> FolderTaskLine:
+            await self._tasks.defer(body, operator=_operator(request))
+            return {"result": {}}
+
+        return target_job(work)
+
+    async def post_deferred_run(self, request: RouteRequest) -> Job[FolderTaskLine]:
+        """Do a task that was left with any node, or get its result again.
+
+        Raises:
+          DeniedError: the `backup.folder` permit for this task is missing.
+          UsageError: the body is invalid.
+        """
+        task, status = parse_body(request.body, DeferredTask), BackupProgress()
+        check_permit(self._local, request.permit, verb=FOLDER_VERB, object_id=task.digest, caller=request.account_id)
+
+        async def work(_: object) -> FolderTaskLine:
+            return {"result": msgspec.to_builtins(await self._tasks.run_deferred(task, status, permit=request.permit))}
+
+        return target_job(work, lambda: status)
+
+    def _check(self, request: RouteRequest, body: FolderRequest) -> None:
+        task = body.task
         check_task_permit(self._local, task, request.permit, caller=request.account_id)
         if task.action != "measure":
             check_admin(request, "restore from a backup target")
             if task.action == "save" or not (task.snapshots and body.source and body.repository):
                 raise UsageError("the task names no backup to restore", hint="use formation app backup or app restore")
 
-        async def work(_: object) -> FolderTaskLine:
-            async with AsyncExitStack() as stack:
-                respond = _refuse if task.action == "measure" else await self._open(body, status, stack)
-                result = await run_task(
-                    self._local, self._host_folders, task, respond, permit=request.permit, operator=operator
-                )
-            return {"result": msgspec.to_builtins(result)}
 
-        return target_job(work, lambda: status)
-
-    async def _open(self, body: FolderRequest, status: BackupProgress, stack: AsyncExitStack) -> Respond:
-        assert body.source is not None
-        assert body.repository is not None
-        access, account = body.source, body.task.account
-        if isinstance(access, str):
-            await stack.enter_async_context(self._targets.paused(account, access))
-            access = self._targets.get(account, access).access
-        connection = stack.enter_context(closing(Connection(access)))
-
-        def report(done_bytes: int, total_bytes: int) -> None:
-            status.update({"activity": "fetching", "done_bytes": done_bytes, "total_bytes": total_bytes})
-
-        files = await connection.run(recorded_files, connection.storage, body.repository)
-        return FileService(connection=connection, files=files, may_write=False, report=report).respond
-
-
-async def _refuse(_: wire.Request) -> bytes:
-    raise DeniedError("its node has asked for a backup that the task does not need", hint="formation node logs")
+def _operator(request: RouteRequest) -> int | None:
+    """Root can act as the user of a rootless node."""
+    return None if request.uid is None else request.uid or os.geteuid()

@@ -12,6 +12,8 @@ from formation.node.feature import Feature
 from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
 from formation.supervision import Task
+from formation.node.backups.folder_tasks import FolderTasks
+from formation.node.cluster.advertise import Advertiser
 from formation.vmm.copies.service import Copies
 from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.disks.sets import DiskSets
@@ -25,16 +27,18 @@ def backup_targets_feature(
     host_folders: FolderOffers | None,
     pack: PackService,
     imports: PointImports,
+    advertiser: Advertiser,
 ) -> Feature:
     """Declare the feature."""
     serve_folder_tasks(local, host_folders)
+    folder_tasks = FolderTasks(local, host_folders, targets, advertiser)
     return Feature(
         name="backup targets",
-        tasks=[Task("backups", targets.run)],
+        tasks=[Task("backups", targets.run), Task("folder restores", folder_tasks.expire)],
         routes=[
             *TargetApi(local, targets).routes(),
             *RestoreApi(local, copies, disk_sets, pack, imports, targets).routes(),
-            *FolderTaskApi(local, host_folders, targets).routes(),
+            *FolderTaskApi(local, folder_tasks).routes(),
         ],
         problems=[targets.problems],
     )

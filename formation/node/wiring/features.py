@@ -58,7 +58,7 @@ def list_features(node: Node) -> list[Feature]:
         scaling_feature(vmm.scaler),
         disks_feature(local, vmm.disks, vm_views, vmm.uses),
         copies_feature(local, vmm.copies, vmm.disks, pack, imports, vm_views),
-        backup_targets_feature(local, node.targets, vmm.copies, vmm.disks, vmm.folders, pack, imports),
+        backup_targets_feature(local, node.targets, vmm.copies, vmm.disks, vmm.folders, pack, imports, advertiser),
         membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks),
         sharing_feature(local, vmm, advertiser),
         ingress_feature(local, ingress, ingress_api, network.rotation),
