@@ -9,6 +9,7 @@ import msgspec
 
 from formation.backup.target.location import Access
 from formation.backup.target.record import FolderRepository, FolderSnapshot
+from formation.core.errors import FormationError, error_from_code
 
 FOLDER_VERB = "backup.folder"
 """The verb of the permit for one task, whose digest is its object."""
@@ -91,3 +92,9 @@ class FolderResult(msgspec.Struct, frozen=True, kw_only=True):
     failed_count: int = 0
     replaced_into: str = ""
     """The directory in the folder that has the replaced files."""
+
+
+def restore_error(path: str, cause: FormationError) -> FormationError:
+    """Return the error for a folder whose restore has failed."""
+    hint = f"{cause.hint}; or leave the folder as it is with --folders keep"
+    return error_from_code(cause.code, f"cannot restore {path}: {cause.message}", hint)

@@ -8,7 +8,7 @@ import msgspec
 
 from formation.api.apps import DEFER_FOLDER_TASK, RUN_DEFERRED_FOLDER_TASK, RUN_FOLDER_TASK, FolderTaskLine
 from formation.api.backups import BackupProgress
-from formation.backup.folders.messages import FOLDER_VERB, DeferredRequest, DeferredTask, FolderRequest
+from formation.backup.folders.messages import FOLDER_VERB, DeferredRequest, DeferredTask, FolderRequest, FolderResult
 from formation.core.errors import DeniedError, UsageError
 from formation.node.backups.access import check_permit
 from formation.node.backups.folder_tasks import FolderTasks
@@ -65,7 +65,7 @@ class FolderTaskApi:
 
         async def work(_: object) -> FolderTaskLine:
             await self._tasks.defer(body, operator=_operator(request))
-            return {"result": {}}
+            return {"result": msgspec.to_builtins(FolderResult())}
 
         return target_job(work)
 

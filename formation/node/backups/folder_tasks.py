@@ -25,6 +25,7 @@ from formation.backup.folders.messages import (
     FolderRequest,
     FolderResult,
     TaskDigest,
+    restore_error,
 )
 from formation.backup.store import storage_errors
 from formation.core.codec import decode, encode
@@ -90,7 +91,9 @@ class FolderTasks:
         async with self._lock:
             if len(await trio.to_thread.run_sync(self._files)) >= DEFERRED_COUNT_MAX:
                 raise ConflictError("this node has too many unfinished restores of folders", hint="try again in two hours")
-            await self._store(task.digest, _Deferred(account=task.account, app=deferred.app, operator=operator, pending=deferred))
+            await self._store(
+                task.digest, _Deferred(account=task.account, app=deferred.app, operator=operator, pending=deferred)
+            )
 
     async def run_deferred(self, task: DeferredTask, status: BackupProgress, *, permit: bytes) -> FolderResult:
         """Do a task that any node has stored, unless it is done, and return its result."""
@@ -101,7 +104,9 @@ class FolderTasks:
         if not local.is_live_member(node_id):
             raise unreachable
         request = encode([task.digest, permit])
-        raw = await request_job(local, node_id, PROTOCOL, request, size_max_bytes=REQUEST_SIZE_MAX_BYTES, unreachable=unreachable)
+        raw = await request_job(
+            local, node_id, PROTOCOL, request, size_max_bytes=REQUEST_SIZE_MAX_BYTES, unreachable=unreachable
+        )
         try:
             return msgspec.json.decode(raw, type=FolderResult)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
@@ -124,13 +129,18 @@ class FolderTasks:
 
     async def _run_stored(self, digest: str, status: BackupProgress, permit: bytes) -> FolderResult:
         async with self._lock:
-            signed = await self._local.state.checked(partial(check_permit, self._local, permit, verb=FOLDER_VERB, object_id=digest))
+            signed = await self._local.state.checked(
+                partial(check_permit, self._local, permit, verb=FOLDER_VERB, object_id=digest)
+            )
             stored = await _read(self._folder / f"{digest}.json")
             if stored is None or stored.account != signed.account_id:
                 raise NotFoundError(f"node {self._local.settings.name} no longer knows this restore", hint=_AGAIN)
             if stored.pending is None:
                 return stored.result
-            result = await self.run(stored.pending.request, status, permit=permit, operator=stored.operator)
+            try:
+                result = await self.run(stored.pending.request, status, permit=permit, operator=stored.operator)
+            except FormationError as exc:
+                raise restore_error(stored.pending.request.task.path, exc) from exc
             await self._offer(stored, stored.pending)
             await self._store(digest, replace(stored, pending=None, result=result))
             return result
@@ -139,7 +149,9 @@ class FolderTasks:
         if not request.offers or self._host_folders is None or stored.operator is None:
             return
         for path, is_read_only in request.offers.items():
-            await self._host_folders.add(Offer(path=path, account=stored.account, is_read_only=is_read_only, user=stored.operator))
+            await self._host_folders.add(
+                Offer(path=path, account=stored.account, is_read_only=is_read_only, user=stored.operator)
+            )
         await self._advertiser.publish_change(what="the folder is offered")
 
     async def _open(self, body: FolderRequest, status: BackupProgress, stack: AsyncExitStack) -> Respond:

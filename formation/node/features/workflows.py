@@ -19,6 +19,7 @@ HANDLERS = {
     "expiry": "formation.client.apps.clones.removal:run_expiry",
     "release": "formation.client.apps.engine.rollout:run_release",
     "removal": "formation.client.apps.removal:run_removal",
+    "restore": "formation.client.apps.backups.workflow:run_restore",
 }
 
 

@@ -18,7 +18,7 @@ so a keyring proves itself by reproducing a recorded box.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from functools import lru_cache, reduce
 from typing import Annotated
 
@@ -227,8 +227,8 @@ class Keys:
         except FormationError as exc:
             log.warning("copies.keys_not_maintained", set_id=set_id, reason=exc.message)
 
-    def _wanted_by_vms(self, sets: Iterable[BackupSet]) -> set[str]:
-        """Return the sets whose keys are needed by a VM that is here, or that has not started on its next node yet."""
+    def _wanted_by_vms(self, sets: Collection[BackupSet]) -> set[str]:
+        """Return the sets whose keys are needed here by a restore, a VM, or one that has not started on its next node yet."""
         view, wanted = self._context.state.view, set(self._context.ledger.vm_ids())
         for backup_set in sets:
             record = view.vm(backup_set.set_id)
@@ -240,7 +240,9 @@ class Keys:
             placement = view.claim(volume.vm_id) if volume.taken_ms else None
             if volume.point is not None and (volume.node_id if placement is None else placement.node_id) == self._node_id:
                 wanted.add(volume.point.set_id)
-        return wanted
+        needed = ((each.owner, one) for each in view.workflows() for one in each.scope.points if one.node_id == self._node_id)
+        owners = {backup_set.set_id: backup_set.owner for backup_set in sets}
+        return wanted | {one.point.set_id for owner, one in needed if owners.get(one.point.set_id) == owner}
 
     async def _seal_to_new_keys(self, backup_set: BackupSet) -> bool:
         """Record the boxes that the owner's keys lack. Returns whether the owner has no need of this node's keyrings."""

@@ -12,11 +12,21 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 
+import msgspec
 from msgspec.structs import replace
 
-from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER
+from formation.api import Operation
+from formation.api.apps import DEFER_FOLDER_TASK, LIST_FOLDERS, RUN_DEFERRED_FOLDER_TASK, FolderTaskLine
 from formation.backup.folders.choice import MountedFolder, mounted_folders
-from formation.backup.folders.messages import FolderRequest, FolderResult, FolderTask
+from formation.backup.folders.messages import (
+    FOLDER_VERB,
+    DeferredRequest,
+    DeferredTask,
+    FolderRequest,
+    FolderResult,
+    FolderTask,
+    restore_error,
+)
 from formation.backup.target.record import SavedFolder, folder_password
 from formation.client.apps.backups.catalog import Found
 from formation.client.apps.planning.observed import Observed
@@ -25,13 +35,23 @@ from formation.client.apps.session import Session
 from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.files import OnProgress
 from formation.client.backups.folders import choose_folder, folder_choices, run_folder_task
+from formation.client.backups.jobs import await_line, start_job
 from formation.client.intents import Account
 from formation.core.app import ServiceRelease
-from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError, error_from_code
+from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError
 from formation.core.share import access_label, folder_share_name, offer_command, share_label
 from formation.core.units import format_count, format_size
 
 MODES = ("missing", "overwrite", "keep")
+NOT_RESTORED = "it was not restored"
+
+
+class Placing(msgspec.Struct, frozen=True, kw_only=True):
+    """What a runner knows of the last step in a folder."""
+
+    task: DeferredTask
+    folder_node_id: str
+    overwrites: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,26 +140,52 @@ def stage_folders(session: Session, plan: FolderRestorePlan, report: Reporter) -
             _run(session, step.path, step.request, "stage", _progress(report, step.path))
 
 
-def place_folders(session: Session, plan: FolderRestorePlan, report: Reporter) -> list[str]:
-    """Put the files in place and offer the folders, while the app is stopped. Return the paths of the damaged files."""
-    lost = []
-    for step in plan.steps:
-        started_s = time.monotonic()
-        result = _run(session, step.path, step.request, "place", _progress(report, step.path))
-        count = result.missing_count + (result.changed_count if step.request.task.overwrites else 0)
-        report("done", "", f"restored {format_count(count, 'file')} in {step.path}", since_s=started_s)
-        if result.replaced_into:
-            report("note", "", f"the replaced files take space until you delete {step.path}/{result.replaced_into}")
-        elif result.changed_count and not step.request.task.overwrites:
-            report("warning", "", _kept_text(step.path, result))
-        lost += [posixpath.join(step.path, path) for path in result.failed]
-        if unnamed_count := result.failed_count - len(result.failed):
-            lost.append(f"{format_count(unnamed_count, 'more file')} in {step.path}")
-    for folder in plan.offers:
-        session.api.post(OFFER_FOLDER, body={"path": folder.path, "account": plan.owner, "is_read_only": folder.is_read_only})
+def include_folders(session: Session, plan: FolderRestorePlan) -> None:
+    """Go on backing up the folders that were being backed up, unless the account has chosen otherwise."""
     if plan.included:
         for share in sorted(set(plan.included) - folder_choices(session.api, session.owner).keys()):
-            choose_folder(Account(session.api, lambda: session.signer), share, is_included=True)
+            choose_folder(session, share, is_included=True)
+
+
+def defer_placing(session: Session, plan: FolderRestorePlan, node_id: str) -> tuple[Placing, ...]:
+    """Leave the placing of the files, and the offers after it, with the connected node, which has this id."""
+    placings = []
+    for step in plan.steps:
+        task = replace(step.request.task, action="place")
+        offers = {each.path: each.is_read_only for each in plan.offers} if step is plan.steps[-1] else {}
+        request = DeferredRequest(app=session.name, request=replace(step.request, task=task), offers=offers)
+        _request(session, DEFER_FOLDER_TASK, request, task.digest, None)
+        deferred = DeferredTask(node_id=node_id, digest=task.digest)
+        placings.append(Placing(task=deferred, folder_node_id=task.node_id, overwrites=task.overwrites))
+    return tuple(placings)
+
+
+def place_deferred(session: Session, placing: Placing, report: Reporter) -> list[str]:
+    """Put a folder's files in place while the app is stopped, unless that is done. Return the paths of the damaged files."""
+    started_s, on_progress = time.monotonic(), _progress(report, "a host folder")
+    result = _request(session, RUN_DEFERRED_FOLDER_TASK, placing.task, placing.task.digest, on_progress)
+    return _report_placed(result, report, overwrites=placing.overwrites, since_s=started_s)
+
+
+def _request(
+    session: Session, operation: Operation[FolderTaskLine], body: object, digest: str, on_progress: OnProgress | None
+) -> FolderResult:
+    lines = start_job(session.api, operation, body=[msgspec.json.encode(body)], permit=session.permit(FOLDER_VERB, digest))
+    return msgspec.convert(await_line(lines, "result", on_progress)["result"], FolderResult)
+
+
+def _report_placed(result: FolderResult, report: Reporter, *, overwrites: bool, since_s: float) -> list[str]:
+    count = result.missing_count + (result.changed_count if overwrites else 0)
+    report("done", "", f"restored {format_count(count, 'file')} in {result.path}", since_s=since_s)
+    if result.replaced_into:
+        report("note", "", f"the replaced files take space until you delete {result.path}/{result.replaced_into}")
+    elif result.changed_count and not overwrites:
+        report("warning", "", _kept_text(result.path, result))
+    lost = [posixpath.join(result.path, path) for path in result.failed]
+    if unnamed_count := result.failed_count - len(result.failed):
+        lost.append(f"{format_count(unnamed_count, 'more file')} in {result.path}")
+    for path in lost:
+        report("warning", "", f"damaged: {path} ({NOT_RESTORED})")
     return lost
 
 
@@ -265,8 +311,7 @@ def _run(session: Session, path: str, request: FolderRequest, action: str, on_pr
     try:
         return run_folder_task(account, replace(request, task=replace(request.task, action=action)), on_progress)
     except FormationError as exc:
-        hint = f"{exc.hint}; or leave the folder as it is with --folders keep"
-        raise error_from_code(exc.code, f"cannot restore {path}: {exc.message}", hint) from exc
+        raise restore_error(path, exc) from exc
 
 
 def _progress(report: Reporter, path: str) -> OnProgress:

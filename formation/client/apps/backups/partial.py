@@ -1,4 +1,4 @@
-"""Plans the restore of single volumes, under the release that an app has now. Pure."""
+"""Plans under the release that an app has now: the restore of single volumes, and the way back from a failed restore. Pure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from formation.client.backup_sets.lookup import time_text
 from formation.core.app import Outcome, ServiceRelease, release_in_use, succeeded_jobs, volume_paths
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.intent import TIME_MS_MAX
-from formation.core.spec import VmPhase, VmSpec
+from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
 
 
@@ -61,6 +61,19 @@ def partial_target(observed: Observed, volumes: Collection[str]) -> Target:
             message = f"cannot restore volume {min(held)}: {vm.spec.name} has it, and is not in the release of {observed.name}"
             raise ConflictError(message, hint=f"delete that VM first: formation vm delete {vm.spec.name}")
     return target
+
+
+def present_target(observed: Observed, *, untouched: Collection[str]) -> Target | None:
+    """Return the target that brings an app back as it is now, once its VMs were deleted; None if it is down."""
+    if not observed.releases or observed.releases[-1].outcome is Outcome.REMOVED:
+        return None
+    members = observed.members()
+    running = {service_of(vm.spec) for vm in members if vm.spec.desired is Desired.RUNNING}
+    return dataclasses.replace(
+        partial_target(observed, ()),
+        untouched=frozenset(untouched),
+        stopped=frozenset(service_of(vm.spec) for vm in members) - running,
+    )
 
 
 def _with_attachments(service: ServiceRelease, observed: Observed, known: Collection[str]) -> ServiceRelease:

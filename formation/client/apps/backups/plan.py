@@ -17,6 +17,8 @@ from formation.client.apps.backups.folders import FolderRestorePlan, plan_folder
 from formation.client.apps.backups.partial import find_volume, kept_app_vms, partial_target, replaced_part
 from formation.client.apps.backups.platform import Conversion, check_nodes, converted, plan_conversion
 from formation.client.apps.backups.selection import Wanted, parse_at
+from formation.client.apps.backups.workflow import KIND, RestoreRequest
+from formation.client.apps.engine.workflows import running_change
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.conflicts import shared_ports
 from formation.client.apps.planning.observed import Observed
@@ -49,6 +51,7 @@ from formation.core.ids import digest_of
 from formation.core.model.copies import PointRef
 from formation.core.model.restriction import permits
 from formation.core.model.secret import encode_secrets, parse_secrets
+from formation.core.model.workload.workflow import Workflow
 from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
 from formation.core.spec import Cordon
 from formation.core.spec.architectures import architecture_field, architecture_of, image_fields, suits
@@ -88,6 +91,8 @@ class RestorePlan:
     substitutes: tuple[Found, ...] = field(default=(), repr=False)
     earlier: Found | None = field(default=None, repr=False)
     """Both are as in `Choice`."""
+    running: tuple[Workflow, RestoreRequest] | None = field(default=None, repr=False)
+    """The restore that the nodes were carrying out. If it ends before this plan is applied, it is not made a second time."""
 
     @property
     def volumes(self) -> list[SavedVolume]:
@@ -148,6 +153,7 @@ def plan_restore(
         )
     wanted = Wanted(until_ms=parse_at(at, now_ms()), machine=machine, volumes=volumes, needs_folders=folder_mode == "overwrite")
     request = digest_of(repr((at, source_text(source), *filter(None, (machine, sorted(volumes))))).encode())
+    running = running_change(session, KIND, RestoreRequest)
     if resumed := unfinished(session, request):
         wanted = dataclasses.replace(wanted, until_ms=resumed.until_ms, machine=resumed.writer)
     finder, here = Finder(session, source, key), Targets(session.api, lambda: session.signer).node_id
@@ -173,6 +179,7 @@ def plan_restore(
         targets=tuple(finder.targets),
         substitutes=tuple(choice.substitutes),
         earlier=choice.earlier,
+        running=running,
     )
     plan = _for_volumes(session, plan, here, volumes) if volumes else _for_app(session, plan, here, architecture)
     for volume in plan.volumes:

@@ -1,47 +1,51 @@
-"""Restores an app: fetches its backup, deletes its VMs, replaces its volumes, and deploys the backup's release.
-
-The app runs until all data has arrived. After an interruption at any step, the same restore can be made again.
-"""
+"""The client's part of a restore: it fetches the backup while the app still runs, signs the rest, and follows it."""
 
 from __future__ import annotations
 
 import dataclasses
-import time
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 
 from formation.api.restores import DamagedFile
 from formation.backup.target.location import Access
 from formation.client.apps.backups.choice import remember
 from formation.client.apps.backups.fetch import Fetch, from_cluster
-from formation.client.apps.backups.folders import place_folders, plan_folder_restore, stage_folders
-from formation.client.apps.backups.partial import container_stops, kept_app_vms
+from formation.client.apps.backups.folders import (
+    NOT_RESTORED,
+    defer_placing,
+    include_folders,
+    place_deferred,
+    plan_folder_restore,
+    stage_folders,
+)
 from formation.client.apps.backups.plan import TARGET_FAILURES, RestorePlan
 from formation.client.apps.backups.platform import converted, is_pulled, with_dependents
-from formation.client.apps.engine.deployer import Deployer, SupersededError
-from formation.client.apps.engine.request import release_request
-from formation.client.apps.engine.rollout import Rollout
+from formation.client.apps.backups.replacement import replacement_request
+from formation.client.apps.backups.workflow import KIND, RestoreRequest, run_restore
+from formation.client.apps.engine.deployer import SupersededError
+from formation.client.apps.engine.scopes import change_scope
 from formation.client.apps.engine.turn import Turn
-from formation.client.apps.planning.containers import detach_volumes
-from formation.client.apps.planning.planner import plan_release, plan_removal
-from formation.client.apps.planning.steps import Plan
+from formation.client.apps.engine.workflows import attach, carry_out, restriction_of, running_change
+from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.planner import plan_removal
 from formation.client.apps.planning.targets import event_of
 from formation.client.apps.progress import Reporter
-from formation.client.apps.removal import mark_removed
 from formation.client.apps.session import Session
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import get_set
 from formation.client.backup_sets.lookup import time_text
+from formation.client.backups.targets import Targets
 from formation.client.images.dockerfile import build_image
 from formation.client.images.names import unique_name
 from formation.client.images.operations import pull_image
 from formation.client.images.session import ImageSession
 from formation.client.images.source import source_salt
-from formation.client.intents import now_ms
 from formation.client.vms.private import send_secrets
-from formation.client.volumes import Volumes
 from formation.compose.mapping.grouping.app_vm import APP_VM_BUILD
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError
-from formation.core.event.volumes import RestoredVolume, VolumesRestored
+from formation.core.event.volumes import RestoredVolume
+from formation.core.ids import digest_of
+from formation.core.units import format_count
 
 
 class Restore:
@@ -53,16 +57,16 @@ class Restore:
 
     def run(self) -> int:
         """Return the number of the release that runs."""
+        if (joined := self._join()) is not None:
+            return joined
         self._pull()
         remember(self._session, self.plan.attempt)
         try:
-            number = self._apply()
+            return self._apply()
         except (NotFoundError, DecodeError):
             # This backup is damaged or gone.
             remember(self._session, None)
             raise
-        remember(self._session, None)
-        return number
 
     def _pull(self) -> None:
         """Get the images for another architecture. If one is missing, nothing has changed yet."""
@@ -78,37 +82,95 @@ class Restore:
         self.plan = dataclasses.replace(plan, target=dataclasses.replace(plan.target, services=services))
 
     def _apply(self) -> int:
+        session = self._session
+        restored = self._fetch() if self.plan.found.source is not None else from_cluster(session, self.plan)
+        plan, observed = self.plan, session.observe()
+        if observed.number != plan.observed.number or plan_removal(plan.replaced(observed)).losses:
+            raise SupersededError(f"{session.name} has changed meanwhile; nothing was restored", hint="run the command again")
+        # The nodes keep them for as long as the workflow lasts.
+        self._send_keys(restored)
+        include_folders(session, plan.folders)
+        request = self._request(observed, restored)
+        number: int = carry_out(
+            session,
+            self._report,
+            self._run_here,
+            kind=KIND,
+            request=request,
+            scope=change_scope(observed, plan.target, events=request.replacement.events, permits=request.permits),
+            after=observed.number,
+            only_on=restriction_of([each.spec for each in plan.target.services]),
+        )
+        self._collect_folder_damage(request)
+        return number
+
+    def _request(self, observed: Observed, restored: Sequence[RestoredVolume]) -> RestoreRequest:
         session, plan = self._session, self.plan
-        with ExitStack() as kept:
-            restored = self._fetch() if plan.found.source is not None else from_cluster(session, plan, kept)
-            # Before the app stops, this proves that the nodes accept them. They expire if they are not used soon.
-            self._send_keys(restored)
-            self._delete_vms()
-            if restored:
-                session.submit(VolumesRestored(volumes=tuple(restored)), session.owner)
-            for path in place_folders(session, self.plan.folders, self._report):
-                self._name_damage({"volume": "", "path": path, "problem": "it was not restored"})
-            self._send_keys(restored)
-        return self._deploy()
-
-    def _deploy(self) -> int:
-        session, plan, observed = self._session, self.plan, self._session.observe()
-        if plan.is_partial and all(each.name in plan.target.untouched for each in plan.target.services):
-            return observed.number
-        steps = plan_release(plan.target, observed)
-        if steps.problems:
-            raise ConflictError(f"its volumes are restored, but {steps.problems[0].message}", hint=steps.problems[0].hint)
         origin = observed.releases[-1].origin if observed.releases else ""
-        event = None if plan.is_partial else event_of(plan.target, observed, session.signer.key, origin=origin)
-        request = release_request(plan.target, observed, event, timeout_s=self._timeout_s, command=self._repeating_command())
-        return Rollout(Turn(session, self._report, b""), request).run()
+        replacement = replacement_request(
+            plan.target,
+            observed,
+            None if plan.is_partial else event_of(plan.target, observed, session.signer.key, origin=origin),
+            restored,
+            timeout_s=self._timeout_s,
+            command=self._repeating_command(),
+            undo_command=self._command_before_time(),
+        )
+        here = Targets(session.api, lambda: session.signer).node_id
+        return RestoreRequest(
+            identity=self._identity(),
+            replacement=replacement,
+            placings=defer_placing(session, plan.folders, here),
+            damaged_count=len(self.damaged_files),
+            waiting=plan.conversion.waiting,
+        )
 
-    def _command(self, at_ms: int) -> str:
+    def _run_here(self, turn: Turn) -> int:
+        """Without a workflow, nothing keeps the points, keys and secrets while the app stops."""
+        if turn.is_durable:
+            return run_restore(turn)
+        with ExitStack() as kept:
+            if self.plan.found.source is None:
+                from_cluster(self._session, self.plan, kept)
+            return run_restore(turn, lambda: self._send_keys(turn.request(RestoreRequest).replacement.volumes))
+
+    def _join(self) -> int | None:
+        """Follow the same restore if the nodes have been carrying it out since the plan was made."""
+        plan = self.plan
+        running = running_change(self._session, KIND, RestoreRequest) or plan.running
+        if running is None or running[1].identity != self._identity():
+            return None
+        workflow, request = running
+        live = {row["node_id"] for row in self._session.nodes() if row["live"]}
+        if not live.issuperset(volume.node_id for volume in request.replacement.volumes):
+            # That one waits for a lost machine, and this one can use another.
+            return None
+        self._report("note", "", "following this restore, which is in progress")
+        number: int = attach(self._session, self._report, workflow)
+        self.plan = dataclasses.replace(plan, conversion=dataclasses.replace(plan.conversion, waiting=request.waiting))
+        if request.damaged_count:
+            paths = format_count(request.damaged_count, "path")
+            self._name_damage({"volume": "", "path": paths, "problem": "the command that began this restore has named them"})
+        self._collect_folder_damage(request)
+        return number
+
+    def _identity(self) -> str:
+        plan, attempt = self.plan, self.plan.attempt
+        options = (plan.folder_mode, plan.salvages, plan.conversion.architecture)
+        return digest_of(repr((attempt.request, attempt.until_ms, attempt.writer, *options)).encode())
+
+    def _collect_folder_damage(self, request: RestoreRequest) -> None:
+        """The workflow's result is public, so only the node that has placed the files knows their paths."""
+        for placing in request.placings:
+            paths = place_deferred(self._session, placing, Reporter(None))
+            self.damaged_files += [{"volume": "", "path": path, "problem": NOT_RESTORED} for path in paths]
+
+    def _command_before_time(self) -> str:
         volumes = [f"--volume {name}" for name in self.plan.homes] if self.plan.is_partial else []
-        return " ".join([f"formation app restore {self.plan.name}", *volumes, f"--at {time_text(at_ms)}"])
+        return " ".join([f"formation app restore {self.plan.name}", *volumes, "--at"])
 
     def _repeating_command(self) -> str:
-        plan, command = self.plan, self._command(self.plan.attempt.until_ms)
+        plan, command = self.plan, f"{self._command_before_time()} {time_text(self.plan.attempt.until_ms)}"
         if plan.conversion.architecture:
             command += f" --platform linux/{plan.conversion.architecture}"
         if isinstance(plan.found.source, Access):
@@ -192,7 +254,7 @@ class Restore:
             target=dataclasses.replace(plan.target, untouched=plan.target.untouched | waiting),
         )
 
-    def _send_keys(self, restored: list[RestoredVolume]) -> None:
+    def _send_keys(self, restored: Sequence[RestoredVolume]) -> None:
         session, plan = self._session, self.plan
         key = plan.key if plan.found.source is None else session.signer.key
         for volume in restored:
@@ -200,35 +262,3 @@ class Restore:
                 send_keys(session.api, get_set(session.api, volume.point.set_id), volume.node_id, key)
         for service in plan.target.services:
             send_secrets(session.api, plan.secrets.get(service.spec.secrets, b""), service.spec.only_on)
-
-    def _delete_vms(self) -> None:
-        """Unlike `down`, keep the routes and the networks."""
-        session, observed = self._session, self.plan.replaced(self._session.observe())
-        removal = plan_removal(observed)
-        if observed.number != self.plan.observed.number or removal.losses:
-            raise SupersededError(f"{session.name} has changed meanwhile; nothing was restored", hint="run the command again")
-        if not self.plan.is_partial:
-            mark_removed(session, observed)
-        deployer = Deployer(session, self._report, number=observed.number, timeout_s=self._timeout_s, is_removal=True)
-        stops = container_stops(session.observe(), self.plan.target) if self.plan.is_partial else ()
-        deployer.apply(Plan(first=stops, services=removal.services))
-        holders = {vm.spec.name for vm in observed.members() if vm.spec.named_volumes}
-        if self.plan.is_partial:
-            holders |= self._detach_volumes(deployer)
-        if set() < holders <= deployer.backed_up:
-            self._report("note", "", f"to undo this: {self._command(now_ms())}")
-            # That time includes its whole second, in which the next release must not begin.
-            time.sleep(1 - now_ms() % 1000 / 1000)
-
-    def _detach_volumes(self, deployer: Deployer) -> set[str]:
-        """Take the volumes from the app VMs that stay, and return the names of the VMs that had any."""
-        session, observed, holders = self._session, self._session.observe(), set()
-        for vm in kept_app_vms(observed, self.plan.target):
-            if names := [name for name in vm.spec.named_volumes if name in self.plan.homes]:
-                deployer.apply(Plan(first=tuple(detach_volumes(vm, names, is_required=False))))
-                holders.add(vm.spec.name)
-            # A VM cannot get a volume whose earlier file it still has, also after an interrupted attempt.
-            for name in self.plan.homes:
-                if name in observed.volumes and observed.volumes[name].node_id == vm.node_id:
-                    Volumes(session.api, lambda: session.signer).wait_released(name)
-        return holders
