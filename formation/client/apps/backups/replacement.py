@@ -21,7 +21,7 @@ from formation.client.apps.backups.partial import container_stops, kept_app_vms,
 from formation.client.apps.engine.deployer import Deployer, SupersededError
 from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.request import ReleaseRequest, release_request
-from formation.client.apps.engine.rollout import RETURN_POLL_S, RETURN_WAIT_S, WHOLE_RETURN_WAIT_S, Rollout
+from formation.client.apps.engine.rollout import RETURN_POLL_S, Rollout
 from formation.client.apps.engine.turn import Turn
 from formation.client.apps.planning.containers import detach_volumes
 from formation.client.apps.planning.observed import Observed
@@ -38,6 +38,10 @@ from formation.core.event.apps import AppReleased
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.model.copies import PointRef
 
+# How long the app may stay stopped while the machine with its new data reboots.
+RETURN_WAIT_S = 900.0
+# The same if the app cannot go back either.
+WHOLE_RETURN_WAIT_S = 30 * 24 * 3600.0
 _AGAIN = "run the command again"
 
 
