@@ -16,7 +16,7 @@ import msgspec
 from formation.core.clock import NS_PER_MS, hlc_at
 from formation.core.codec import encode, sha256
 from formation.core.errors import DecodeError
-from formation.core.event import ValuePut
+from formation.core.event import AccountKeyRotated, ClaimMade, ValuePut, VmDeleted
 from formation.core.ids import NetworkId, NodeId, node_id_of
 from formation.state.consensus.equivocation import make_equivocation
 from formation.state.consensus.finality_proof import FinalChain
@@ -39,7 +39,7 @@ from formation.state.log.frames import FRAME_ACK, FRAME_BLOCK, FRAME_EQUIVOCATIO
 from formation.state.log.op import PlainOp, delegated_op
 from formation.state.replica import gossip, sync_wire
 from formation.state.replica.effects import Tick
-from tests.sim.workload import NETWORK_ID, fake_sign
+from tests.sim.workload import NETWORK_ID, STEP_KEY, fake_sign
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster, Node
@@ -122,7 +122,7 @@ class ByzantineVoter:
     def install(self) -> None:
         """Schedule the attacks."""
         names = ("bad-deps", "bad-clock", "garbage", "bad-intents", "foreign", "ack-wrong", "ban-lies", "gossip-lies", "ground")
-        acts = [name for name in names if name in self._does]
+        acts = [name for name in (*names, "usurp") if name in self._does]
         at_ms = self._rng.uniform(50, 200)
         while acts and at_ms < self._cluster.plan.gst_ms + 600:
             self._cluster.at(at_ms, partial(self._act, self._rng.choice(acts)))
@@ -253,6 +253,20 @@ class ByzantineVoter:
             raw[-1] ^= 1
             ops.append(["C", "vm.requested", "", None, None, bytes(raw)])
         self._cluster.submit(self._node, (rng.choice(("value", "vm", "claim", "node", "account")), rng.choice(ops)))
+
+    def _usurp(self) -> None:
+        """Claim a workflow, and use the keys of its turns outside its scope and in another account."""
+        node, workload = self._node, self._cluster.workload
+        owner, other = workload.accounts[:2]
+        for account, event, object_id in (
+            (0, AccountKeyRotated(new_key=node.key), owner),
+            (0, ValuePut(value=b"allow"), f"{owner}/net/default/in/any/any"),
+            (0, ClaimMade(ttl_ms=0, note="to=vm0:22"), "ingress/2222"),
+            (1, ValuePut(value=b"1"), f"{other}/{STEP_KEY}"),
+            *((0, VmDeleted(), vm_id) for vm_id in workload.vms),
+        ):
+            self._cluster.submit(node, workload.make_intent(account, event, object_id, key=workload.turn_key(node))[:2])
+        self._cluster.submit(node, workload.claim_turn(node))
 
     def _flood(self) -> None:
         """Send a burst of orphan blocks, incarnations, acks of unknown lanes, and votes and proposals for distant views."""

@@ -42,6 +42,7 @@ from formation.core.event import (
     Writer,
 )
 from formation.core.event.copies import BackupEvent
+from formation.core.event.workflows import WorkflowClaimed, WorkflowStarted
 from formation.core.ids import public_key_of_account, public_key_of_node
 from formation.state.checkpoint.tree import StateTree
 from formation.state.consensus.handover import parse_freeze
@@ -62,7 +63,7 @@ from formation.state.replica import lane_table
 from formation.state.replica.journal import JournalKind
 from formation.state.replica.replica import Replica
 from formation.state.store.interface import Record
-from tests.sim.workload import NETWORK_ID, fake_verify
+from tests.sim.workload import NETWORK_ID, STEP_KEY, fake_verify
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster, Node
@@ -536,7 +537,7 @@ class Checkers:
 
 
 class ReferenceModel:
-    """An independent implementation of the rules for claims, roles, keys, delegations and intents."""
+    """An independent implementation of the rules for claims, roles, keys, delegations, turns and intents."""
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -547,6 +548,8 @@ class ReferenceModel:
         self.recovery: dict[str, bytes] = {}
         self.delegations: dict[tuple[str, str], tuple[frozenset[str], str, int]] = {}
         self.owners: dict[str, str] = {}
+        self.turns: dict[str, tuple[int, bytes, tuple[str, ...]]] = {}
+        """Account → the turn of its one workflow, that turn's key, and the nodes that may claim it."""
         self.heirs: dict[str, str] = {}
         self.grants: dict[str, dict[str, int]] = {}
         self.seen: set[bytes] = set()
@@ -628,6 +631,8 @@ class ReferenceModel:
                 return False
             if not EVENT_BY_VERB[op.verb].is_delegable:
                 return False
+        elif account in self.turns and op.key == self.turns[account][1]:
+            return op.object_id == f"{account}/{STEP_KEY}"
         else:
             key = self.keys.get(account, public_key_of_account(account))
             recovery = self.recovery.get(account, b"")
@@ -725,6 +730,17 @@ class ReferenceModel:
                 return False
             case DelegationRevoked():
                 return self.delegations.pop((account, event.node_id), None) is None
+            case WorkflowStarted():
+                if not state.features.has(event.since) and state.features.void_raise(event.since):
+                    return True
+                self.turns[account] = (0, b"", event.nodes)
+                return False
+            case WorkflowClaimed():
+                turn, _, nodes = self.turns.get(target, (0, b"", ()))
+                if event.turn != turn + 1 or op.node_id not in nodes:
+                    return True
+                self.turns[target] = (event.turn, event.key, nodes)
+                return False
             case CommitteeProposed() | NodeAdmitted() | NodeDismissed():
                 return None
         if op.record is RecordKind.VALUE and not op.digest:

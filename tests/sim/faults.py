@@ -235,6 +235,22 @@ def byzantine(rng: random.Random) -> Plan:
 
 
 @scenario
+def workflows(rng: random.Random) -> Plan:
+    """Nodes take a workflow from each other, while a malicious one uses the keys of its turns for other ends."""
+    return _rough(
+        rng,
+        behaviours=(("usurp",),),
+        mix="workflows",
+        op_count=70,
+        loss=rng.choice((0.0, 0.05)),
+        delay_ms_max=5.0,
+        disk_ms_max=0.5,
+        crash_count=rng.randint(0, 2),
+        checkpoint_op_count=16,
+    )
+
+
+@scenario
 def equivocation(rng: random.Random) -> Plan:
     """A voter equivocates on the spine and is banned, while evidence and recent commits get lost."""
     lies = (rng.choice(("vote-all", "lead-two")), rng.choice(("ban-lies", "lead-ban", "fork", "sync-lies", "ack-some")))

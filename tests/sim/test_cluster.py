@@ -23,7 +23,7 @@ SEED_COUNTS["missed-handover"] = SEEDS_PER_TEST
 # These cost the most per seed. `nox -s sim -- --scenario NAME --seeds N` runs more.
 COSTLY = ("backups", "addresses", "byzantine-seven", "committee", "committee-byzantine", "observers", "followers")
 SEED_COUNTS |= dict.fromkeys(
-    (*COSTLY, "back-pressure", "eclipse-voter", "eclipse-follower", "snapshot", "leases"), SEEDS_PER_TEST
+    (*COSTLY, "back-pressure", "eclipse-voter", "eclipse-follower", "snapshot", "leases", "workflows"), SEEDS_PER_TEST
 )
 BATCHES = [
     pytest.param(scenario, seeds[first : first + SEEDS_PER_TEST], id=f"{scenario}-{first}")
@@ -61,9 +61,16 @@ def test_invariants_hold_when_cluster_time_follows_the_clocks(seed, monkeypatch)
         assert run(scenario, seed).counts.by_name["heights"]
 
 
+def test_the_model_notices_a_turn_without_a_scope(monkeypatch):
+    monkeypatch.setattr("formation.state.machine.workflows.authority.Authority.void_reason", lambda *_: "")
+    with pytest.raises(SimulationError, match="I6"):
+        [run("workflows", seed) for seed in range(SEEDS_PER_TEST)]
+
+
 # Events that each scenario must produce, or it would test nothing.
 REQUIRED_EVENTS: dict[str, tuple[str, ...]] = {
     "crash": ("crashes", "closes"),
+    "workflows": ("workflow.claimed", "value.put", "void", "stored checkpoints"),
     "crash-at-commit": ("crashes",),
     "addresses": ("addresses", "vm.deleted", "crashes", "stored checkpoints"),
     "backups": ("point.recorded", "points.lost", "crashes", "stored checkpoints"),

@@ -52,9 +52,11 @@ from formation.core.event import (
 )
 from formation.core.event.copies import sign_receipt
 from formation.core.event.state import Seat
+from formation.core.event.workflows import WorkflowClaimed, WorkflowStarted
 from formation.core.ids import NetworkId, account_id_of, vm_id_of
 from formation.core.intent import Intent, SignedIntent, sign_intent
 from formation.core.model.copies import SealedKeys
+from formation.core.model.workload.workflow import Scope
 from formation.core.spec import Desired, Resources
 from formation.state.log.op import PlainOp, delegated_op, event_op, intent_op
 
@@ -65,6 +67,9 @@ NETWORK_ID = NetworkId(b"n" * 32)
 IMAGE = "sha256:" + "a" * 64
 ACCOUNT_COUNT = 3
 LEASE_TTL_MS = 4_000
+WORKFLOW = {"name": "change/shop", "workflow_id": "1"}
+STEP_KEY = "activity/release/shop"
+"""The only value inside that workflow's scope."""
 
 MIXES: dict[str, dict[str, int]] = {
     "plain": {"value": 5, "signed_value": 2, "counted": 2, "advertised": 2, "image": 2, "request": 1, "desired": 1},
@@ -101,6 +106,7 @@ MIXES: dict[str, dict[str, int]] = {
     },
     "addresses": {"range_vote": 6, "new_vm": 6, "delete": 3, "place": 3, "upgraded": 2, "ipv4_report": 1},
     "backups": {"request": 2, "place": 4, "point": 12, "holder": 3, "backup_owner": 3, "place_release": 1},
+    "workflows": {"turn": 4, "step": 8, "request": 1, "replay": 1},
     "leases": {"request": 1, "place": 8, "renew": 8, "place_release": 1, "place_move": 1, "value": 1},
 }
 
@@ -129,6 +135,7 @@ class Workload:
         self.signing: dict[str, list[bytes]] = {account: [key] for account, key in zip(self.accounts, self.keys, strict=True)}
         """Keys that may be used to sign for each account, whether current or not."""
         self.vms: list[str] = []
+        self.turn_keys = [public_key("no turn")]
         self.intents: list[tuple[Topic, PlainOp]] = []
         """Intents that were sent. Any node may replay them."""
 
@@ -222,6 +229,33 @@ class Workload:
 
     def _upgraded(self, node: Node) -> tuple[Topic, PlainOp]:
         return self._advertised(node, "0.2.0")
+
+    def _turn(self, node: Node) -> tuple[Topic, PlainOp]:
+        """Claim the first account's workflow, or do what must come before that."""
+        state, owner = node.replica.state, self.accounts[0]
+        if state.features.advertised(node.key) is None:
+            return self._advertised(node, "0.4.0")
+        if state.workflows.get(owner, WORKFLOW["name"]) is not None:
+            return self.claim_turn(node)
+        nodes = tuple(each.node_id for each in self._rng.sample(self._cluster.founders(), 3))
+        event = WorkflowStarted(**WORKFLOW, app="shop", kind="", request=b"", scope=Scope(), nodes=nodes, admits_own_nodes=True)
+        return self.make_intent(0, event, owner)[:2]
+
+    def claim_turn(self, node: Node) -> tuple[Topic, PlainOp]:
+        workflow = node.replica.state.workflows.get(self.accounts[0], WORKFLOW["name"])
+        self.turn_keys.append(self._rng.randbytes(32))
+        event = WorkflowClaimed(**WORKFLOW, turn=workflow.turn + 1 if workflow else 1, key=self.turn_keys[-1])
+        return self._own(node, event, self.accounts[0])
+
+    def turn_key(self, node: Node) -> bytes:
+        """Return the key of the turn that this node knows, or that of any claim."""
+        workflow = node.replica.state.workflows.get(self.accounts[0], WORKFLOW["name"])
+        return workflow.key if workflow and workflow.key and self._rng.random() < 0.7 else self._rng.choice(self.turn_keys)
+
+    def _step(self, node: Node) -> tuple[Topic, PlainOp]:
+        if not node.replica.state.workflows.all():
+            return self._turn(node)
+        return self.make_intent(0, ValuePut(value=b"1"), f"{self.accounts[0]}/{STEP_KEY}", key=self.turn_key(node))[:2]
 
     def _image(self, node: Node) -> tuple[Topic, PlainOp]:
         return self._own(node, self._rng.choice((ImageHeld(), ImageDropped())), IMAGE)
