@@ -35,7 +35,7 @@ from formation.core.event.apps import (
 from formation.core.ids import check_label
 from formation.core.spec.layout import Layout
 from formation.state.machine.quota import Quotas
-from formation.state.machine.volumes import Volumes
+from formation.state.machine.volumes.records import Volumes
 
 _APP_CHARGE_BYTES = 2048
 # Includes the longest reason, so that a full quota never prevents a conclusion.

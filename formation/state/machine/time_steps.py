@@ -24,7 +24,7 @@ from formation.core.intent import FUTURE_MS_MAX, LIFETIME_MS
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.object_table import VALUE, VM, ObjectTable
 from formation.state.machine.objects import ObjectState
-from formation.state.machine.volumes import Volumes
+from formation.state.machine.volumes.records import Volumes
 
 # A longer gap between two heights counts as a step. Voters keep the gaps shorter while backups wait to expire.
 GAP_MS_MAX = 30 * 60_000

@@ -14,7 +14,7 @@ from formation.core.model.restriction import NODE_ID_LENGTH, is_within
 from formation.state.machine.copies.history import inherited_points
 from formation.state.machine.copies.retention import DAY_MS, retained
 from formation.state.machine.quota import Quotas
-from formation.state.machine.volumes import Volumes
+from formation.state.machine.volumes.records import Volumes
 
 # Upper bounds of the encoded sizes, without node lists and boxes.
 _SET_CHARGE_BYTES = 1024

@@ -21,7 +21,7 @@ from formation.state.machine.apps import Apps, StoredRelease
 from formation.state.machine.copies.sets import BackupSets
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.specs.vm_changes import read_spec
-from formation.state.machine.volumes import Volumes
+from formation.state.machine.volumes.records import Volumes
 
 # The kept releases of one app and of its clone.
 _CACHED_COUNT_MAX = 16

@@ -36,7 +36,7 @@ from formation.core.ids import account_id_of
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.scaling import Scaling
 from formation.core.spec import VolumeSpec
-from formation.state.machine.volumes import Volumes
+from formation.state.machine.volumes.records import Volumes
 from tests.unit.state.machine.copied_vm import HOLDER, RUNNER, CopiedVm
 from tests.unit.state.machine.test_apply import REQUEST
 from tests.unit.state.replicas import USERS, node_id

@@ -60,7 +60,7 @@ from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.objects import ObjectState
 from formation.state.machine.quota import Quotas
 from formation.state.machine.specs.vm_changes import changed_spec, read_spec, write_spec
-from formation.state.machine.volumes import Volumes
+from formation.state.machine.volumes.records import Volumes
 from formation.state.machine.writers import Writers
 
 # A record with a restriction and all its releases.

@@ -1,0 +1,1 @@
+"""Named volumes in the final state, and the rules that change them."""
