@@ -26,11 +26,11 @@ from formation.client.session import run_program
 from formation.compose.definition import CopiedPath
 from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.files.user_file import open_user_file
+from formation.core.model.guest_exec import READ_NOTES
 from formation.core.model.images.copied_layer import layer_formfile
 from formation.core.model.workload import copied as archive
 from formation.core.model.workload.guest import NFS_VARIABLE, CopiedMount
 from formation.core.model.workload.private import FILES_SIZE_MAX_BYTES, PrivateFile
-from formation.core.model.workload.probes import READ_NOTES
 from formation.core.units import GIB, KIB, MIB, format_size
 
 # Every release reads all of it, and the guest unpacks it before the service starts. Larger data belongs in a volume.

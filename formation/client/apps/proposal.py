@@ -11,7 +11,6 @@ from formation.client.apps.data.request import Request
 from formation.client.apps.planning.architectures import offers, standby_notes
 from formation.client.apps.planning.capacity import amounts_of, total_of
 from formation.client.apps.planning.observed import Observed, service_of
-from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.steps import (
     CreateNetwork,
     CreateVolume,
@@ -30,6 +29,7 @@ from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.sizing import MILLIS_PER_CPU, format_vcpus
 from formation.core.spec import PortMap, VmSpec, VolumeSpec
 from formation.core.spec.architectures import images_of
+from formation.core.spec.definition import replicas_of
 from formation.core.spec.mounts import seen_at
 from formation.core.spec.size_text import describe_size
 from formation.core.units import MIB, format_size

@@ -12,12 +12,12 @@ from formation.compose.definition import Build, Location, ServiceDefinition
 from formation.compose.mapping import machine, size
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import DEFAULT_OPTIONS, Setting, read_options
-from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, STRICTEST, merged
 from formation.compose.mapping.key_check import EXTENSION
 from formation.core.health import HealthCheck
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions, Tmpfs
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import VOLUME_COUNT_MAX, Restart
+from formation.core.spec.merged_settings import PLACEMENT_KEYS, STRICTEST, merged
 
 NAME = "shared-files"
 """The name of the service, and of the network that only it and its clients join."""

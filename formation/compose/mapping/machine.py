@@ -11,19 +11,13 @@ from formation.compose.mapping.host_paths import is_video_accelerator
 from formation.compose.mapping.key_check import EXTENSION, removal_hint
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import FAILOVER_S_DEFAULT, WhenCutOff
+from formation.core.spec.merged_settings import COPY_FIELDS
 from formation.core.units import MIB
 
 _RESOURCES = ("deploy", "resources")
 _GUEST_DEVICES = re.compile(r"/dev/(null|zero|full|u?random|tty|ptmx|shm)")
 _GPU_DEVICES = re.compile(r"/dev/(nvidia|kfd).*|nvidia\.com/gpu.*")
 _PROXY_LABELS = re.compile(r"traefik\.|caddy([._]|$)")
-COPY_FIELDS = {
-    "copies": "count",
-    "copy_every": "every_s",
-    "keep_hourly": "hourly",
-    "keep_daily": "daily",
-    "keep_deleted": "keep_deleted_s",
-}
 
 
 def map_devices(draft: Draft) -> None:

@@ -13,10 +13,9 @@ from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.key_check import EXTENSION
 from formation.core.model.workload.sizing import CPU_LIMIT_MILLIS_MIN, MILLIS_PER_CPU, Sizing
 from formation.core.spec import MEMORY_MIB_MAX, VCPUS_MAX
+from formation.core.spec.app_vm import GUEST_OVERHEAD_MIB, RESERVED_CPU_MILLIS
 from formation.core.units import MIB
 
-# An idle emulated guest takes 0.005 cores.
-RESERVED_CPU_MILLIS = 20
 # An idle guest with a small service.
 RESERVED_MEMORY_MIB = 128
 # The size of a service without a limit. It counts against an account's limit.
@@ -24,7 +23,6 @@ MEMORY_MIB_DEFAULT = 512
 # A GPU needs all of the guest's memory to stay resident, so such a VM has exactly its size.
 GPU_MEMORY_MIB_DEFAULT = 4096
 # A limit is for the service alone. The guest's kernel takes a fixed part, and 64 bytes for each page of 4 KiB.
-GUEST_OVERHEAD_MIB = 96
 _PAGE_OVERHEAD = 1 / 64
 _MEMORY_STEP_MIB = 64
 _LIMITED_MEMORY_MIB_MIN = 256

@@ -7,6 +7,7 @@ from typing import Annotated, ClassVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from formation.core.codec import encode, sha256
 from formation.core.crypto.ownership import Ownership
 from formation.core.event.apps import Name, Number
 from formation.core.event.base import Effect, Event, OpClass, RecordKind, Topic, Writer
@@ -18,6 +19,7 @@ from formation.core.model.workload.workflow import (
     RUNNER_COUNT_MAX,
     Scope,
 )
+from formation.core.spec.facts import Aspect, Fact, fact
 
 _Id = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
 _Journal = Annotated[bytes, msgspec.Meta(max_length=JOURNAL_SIZE_MAX_BYTES)]
@@ -88,3 +90,8 @@ class WorkflowEnded(WorkflowEvent, frozen=True, kw_only=True):
 
 
 WORKFLOW_EVENT_TYPES: tuple[type[Event], ...] = (WorkflowStarted, WorkflowClaimed, WorkflowSaved, WorkflowEnded)
+
+
+def event_fact(event: Event) -> Fact:
+    """Return the fact that permits exactly this event on the account's own record."""
+    return fact(Aspect.EVENT, event.verb, sha256(encode(event)))

@@ -107,6 +107,10 @@ class Program:
     """Whether stdin and stdout are one TCP socket, as inetd-style servers expect."""
 
 
+READ_NOTES = Program(arguments=(BUSYBOX, "head", "-c", "32768", f"{GUEST_HOME}/notes"))
+"""Prints the guest's warnings about copied files."""
+
+
 def confined(arguments: tuple[str, ...]) -> tuple[str, ...]:
     """Return a command that runs inside its container. The agent runs one outside if its path begins with `/run/formation/`."""
     return (f"/{arguments[0]}", *arguments[1:]) if arguments[0].startswith("/run/formation/") else arguments

@@ -1,6 +1,8 @@
-"""Converts between a VM's spec and its definition."""
+"""Converts between a VM's spec, its definition and its replicas."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import msgspec
 
@@ -23,3 +25,11 @@ def with_definition(spec: VmSpec, definition: Definition) -> VmSpec:
 def without_history(spec: VmSpec) -> VmSpec:
     """Return a spec without its previous definition, its trials and its last revert."""
     return msgspec.structs.replace(spec, previous=None, trial=None, next_trial_s=None, reverted=None)
+
+
+def replicas_of(spec: VmSpec) -> Sequence[VmSpec]:
+    """Return the specs of all of a service's VMs, given the first."""
+    if spec.scaling is None:
+        return (spec,)
+    numbers = range(1, spec.scaling.replicas_max + 1)
+    return [msgspec.structs.replace(spec, name=f"{spec.scaling.service}-{number}", replica=number) for number in numbers]

@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from formation.core.codec import sha256
-from formation.core.event import Event, event_body
 from formation.core.share import NODE_ID_LABEL
 from formation.core.spec.records import FAILOVER_S_DEFAULT, VmSpec
 
@@ -244,11 +243,6 @@ class Service:
 def fact(aspect: Aspect, subject: str = "", *details: object) -> Fact:
     """Build a fact."""
     return Fact(aspect, subject, msgspec.json.encode(details, order="sorted"))
-
-
-def event_fact(event: Event) -> Fact:
-    """Return the fact that permits exactly this event on the account's own record."""
-    return fact(Aspect.EVENT, event.verb, sha256(event_body(event)))
 
 
 def loss_facts(spec: VmSpec) -> set[Fact]:

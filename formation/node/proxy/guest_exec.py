@@ -26,9 +26,9 @@ from formation.core.model.guest_exec import (
     confined,
     parse_start,
 )
-from formation.core.model.workload.probes import is_probe
 from formation.node.http.problem import only_formation_error
 from formation.node.http.route import CLIENT_VERSION_HINT
+from formation.node.proxy.probes import is_probe
 from formation.p2p.transport import ByteStream
 from formation.vmm.guest.agent import GuestAgent, GuestProgram
 

@@ -114,8 +114,8 @@ from formation.state.machine.quota_costs import charge_of, growth_of, unused_cha
 from formation.state.machine.specs.membership import Membership, void_container, void_transfer
 from formation.state.machine.time_steps import GAP_MS_MAX, Steps, redated, rewind
 from formation.state.machine.vms import VmRules
-from formation.state.machine.volumes.rules import VolumeRules
 from formation.state.machine.volumes.records import Volumes
+from formation.state.machine.volumes.rules import VolumeRules
 from formation.state.machine.workflows.authority import Authority
 from formation.state.machine.workflows.inventory import Inventory
 from formation.state.machine.workflows.records import Workflows

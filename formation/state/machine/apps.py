@@ -35,6 +35,7 @@ from formation.core.event.apps import (
 from formation.core.ids import check_label
 from formation.core.spec.layout import Layout
 from formation.state.machine.quota import Quotas
+from formation.state.machine.specs.older_releases import gathered
 from formation.state.machine.volumes.records import Volumes
 
 _APP_CHARGE_BYTES = 2048
@@ -276,9 +277,6 @@ def _as_it_runs(stored: StoredRelease) -> AppRelease:
     release = _decode_release(stored)
     if not stored.layout or _has_app_vm(release):
         return release
-    # No replicated rule depends on the result. Few nodes ever need the planner, which takes long to import.
-    from formation.client.apps.services.older_releases import gathered
-
     try:
         check_content(ReleaseContent(services=release.services))
         return replace(release, services=tuple(gathered(release.services, stored.layout)))

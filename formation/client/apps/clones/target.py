@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from formation.client.apps.planning.changes import needs_restart
 from formation.client.apps.planning.observed import target_of
-from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.steps import SendData, Target
 from formation.core.app import AppRelease, ServiceRelease, is_auxiliary
 from formation.core.model.guest_path import is_at_or_below
@@ -26,6 +25,7 @@ from formation.core.model.workload.member import AppMember
 from formation.core.share import NODE_ID_LABEL
 from formation.core.spec import PortMap, VmSpec
 from formation.core.spec.checks import why_cannot_sleep
+from formation.core.spec.definition import replicas_of
 from formation.core.spec.sealing import as_clone
 
 # Longer than a service may take to start, so that none sleeps while another one is about to need it.

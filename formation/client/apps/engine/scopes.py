@@ -11,8 +11,9 @@ from formation.client.apps.planning.steps import AdoptVolumes, DeleteVm, Target
 from formation.core.app import AppRelease, Outcome
 from formation.core.event import Event
 from formation.core.event.volumes import VolumesRestored
+from formation.core.event.workflows import event_fact
 from formation.core.model.workload.workflow import NeededPoint, NeededSecrets, Scope
-from formation.core.spec.facts import Aspect, Fact, Service, event_fact, fact, loss_facts, pack_grants, to_plain
+from formation.core.spec.facts import Aspect, Fact, Service, fact, loss_facts, pack_grants, to_plain
 
 
 def change_scope(

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.observed import Observed, has_failed, service_of, target_of
-from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.steps import Problem, Target
 from formation.core.app import Outcome, ServiceRelease
 from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.spec import PortMap, VmSpec
+from formation.core.spec.definition import replicas_of
 
 _RENAME = "give the app another name with -p NAME"
 

@@ -6,10 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.observed import Observed, service_of
-from formation.client.apps.planning.release import replicas_of
 from formation.compose.definition import AppDefinition
 from formation.compose.mapping import file_server
-from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, merged
 from formation.compose.names import vm_name
 from formation.core.app import SERVICE_COUNT_MAX, volume_paths
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
@@ -18,6 +16,8 @@ from formation.core.share import SHARE_COUNT_MAX
 from formation.core.spec import VmSpec
 from formation.core.spec.architectures import architecture_of, images_of
 from formation.core.spec.containers import why_needs_vm
+from formation.core.spec.definition import replicas_of
+from formation.core.spec.merged_settings import PLACEMENT_KEYS, merged
 
 OWN_INIT = "its image has its own init system"
 

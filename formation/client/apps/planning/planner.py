@@ -17,7 +17,6 @@ from formation.client.apps.planning.conflicts import find_conflicts, own_targets
 from formation.client.apps.planning.containers import ContainerPlanner, detach_volumes
 from formation.client.apps.planning.grouping import namespace_owners
 from formation.client.apps.planning.observed import Observed, ObservedVm, ObservedVolume, service_of, target_of
-from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.service_planner import ServicePlanner, lost_with, retire
 from formation.client.apps.planning.steps import (
     Action,
@@ -43,6 +42,7 @@ from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.model.workload.copied import hidden_path
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.definition import replicas_of
 
 
 def plan_release(

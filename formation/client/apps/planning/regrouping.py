@@ -12,22 +12,19 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from formation.client.apps.planning.grouping import as_container, as_separate_vm, exported, named_disks, with_containers
+from formation.client.apps.planning.grouping import as_container, as_separate_vm
 from formation.client.apps.planning.obstacles import OWN_INIT, why_cannot_join
-from formation.client.apps.planning.release import replicas_of
 from formation.compose.graph import connected
 from formation.compose.mapping import file_server
 from formation.compose.mapping.grouping.container import with_former_rights
-from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, merged
-from formation.compose.mapping.machine import COPY_FIELDS
-from formation.compose.mapping.size import RESERVED_CPU_MILLIS
 from formation.core.app import ServiceRelease, is_auxiliary, is_file_server, volume_paths
-from formation.core.model.copies import CopyPolicy
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.sizing import Sizing
 from formation.core.share import NODE_ID_LABEL, is_folder
 from formation.core.spec import MEMORY_MIB_MIN, VOLUME_COUNT_MAX, VmSpec
+from formation.core.spec.app_vm import RESERVED_CPU_MILLIS, exported, named_disks, with_containers, with_policies
 from formation.core.spec.architectures import architecture_of, images_of
+from formation.core.spec.definition import replicas_of
 
 SERVER_SIZE = {
     "vcpus": 1,
@@ -161,20 +158,6 @@ class Regrouping:
 
 def _placement_of(spec: VmSpec) -> tuple[list[str], list[tuple[str, str]]]:
     return sorted(spec.only_on), sorted(each for each in spec.require.items() if each[0] != NODE_ID_LABEL)
-
-
-def with_policies(holder: VmSpec, specs: Sequence[VmSpec]) -> VmSpec:
-    """Return a VM with the strictest placement and protection of those whose data it gets."""
-    deciding = [spec for spec in specs if spec.volumes or spec.shares] or specs
-    failover_s, copies = min(spec.failover_s for spec in deciding), None
-    if policies := [spec.copies for spec in deciding if spec.copies]:
-        copies = CopyPolicy(
-            **{name: merged(key, [getattr(each, name) for each in policies]) for key, name in COPY_FIELDS.items()}
-        )
-    choices = {spec.when_cut_off for spec in deciding}
-    placement = {key: merged(key, [getattr(spec, key) for spec in specs]) or getattr(holder, key) for key in PLACEMENT_KEYS}
-    when_cut_off = choices.pop() if failover_s and len(choices) == 1 else None
-    return replace(holder, **placement, copies=copies, failover_s=failover_s, when_cut_off=when_cut_off)
 
 
 def _shared_volumes(containers: Sequence[ServiceRelease]) -> set[str]:

@@ -24,6 +24,7 @@ from formation.core.model.guest_path import is_at_or_below
 from formation.core.model.workload.guest import CopiedMount, GuestOptions
 from formation.core.spec import PUBLISH_COUNT_MAX, VOLUME_COUNT_MAX, PortMap, VmSpec, VolumeSpec, check_vm_spec
 from formation.core.spec.architectures import architecture_of
+from formation.core.spec.definition import replicas_of
 from formation.core.units import GIB
 
 UNKNOWN_IMAGE = "sha256:" + "0" * 64
@@ -118,14 +119,6 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
 def is_grouped(service: ServiceDefinition) -> bool:
     """Whether a service is a container or an app VM."""
     return service.container is not None or "is_app_vm" in service.fields
-
-
-def replicas_of(spec: VmSpec) -> Sequence[VmSpec]:
-    """Return the specs of all of a service's VMs, given the first."""
-    if spec.scaling is None:
-        return (spec,)
-    numbers = range(1, spec.scaling.replicas_max + 1)
-    return [replace(spec, name=f"{spec.scaling.service}-{number}", replica=number) for number in numbers]
 
 
 def request_for(spec: VmSpec) -> VmRequested:

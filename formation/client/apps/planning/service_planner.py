@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from formation.client.apps.planning import changes
 from formation.client.apps.planning.grouping import namespace_owners
 from formation.client.apps.planning.observed import Observed, ObservedVm, target_of
-from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.steps import (
     Action,
     AttachVolume,
@@ -48,6 +47,7 @@ from formation.core.model.workload.guest import GuestOptions
 from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, VmSpec, WhenCutOff
 from formation.core.spec.architectures import images_of, running_architecture
 from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.definition import replicas_of
 from formation.core.spec.mounts import seen_at
 
 # The memory that most nodes let a guest without a limit see.

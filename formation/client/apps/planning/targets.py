@@ -9,7 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.client.apps.planning.changes import loses_backups
-from formation.client.apps.planning.grouping import as_container, named_disks, with_borrowed_volumes, with_containers
+from formation.client.apps.planning.grouping import as_container, with_borrowed_volumes
 from formation.client.apps.planning.observed import Observed, has_failed, service_of
 from formation.client.apps.planning.planner import missing_networks, own_networks, plan_release
 from formation.client.apps.planning.sizes import with_usable_sizes
@@ -20,6 +20,7 @@ from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, v
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event.apps import AppReleased, release_event
+from formation.core.spec.app_vm import named_disks, with_containers
 
 
 def with_orphans_untouched(app: AppDefinition, observed: Observed) -> AppDefinition:

@@ -12,16 +12,16 @@ from formation.compose.definition import Build, Location, ServiceDefinition
 from formation.compose.mapping import machine
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import Setting
-from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, STRICTEST, merged
 from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.lifecycle import is_job
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import MEMORY_MIB_MIN, Restart
+from formation.core.spec.merged_settings import COPY_FIELDS, PLACEMENT_KEYS, STRICTEST, merged
 
 NAME = "app-vm"
 APP_VM_BUILD = Build(context=Path(__file__).parents[2] / "app_vm", dockerfile="Formfile")
-_DEFAULTS_WITH_DATA = {"failover": 0} | {key: getattr(CopyPolicy(), field) for key, field in machine.COPY_FIELDS.items()}
+_DEFAULTS_WITH_DATA = {"failover": 0} | {key: getattr(CopyPolicy(), field) for key, field in COPY_FIELDS.items()}
 _SIZE_FIELDS = {"cpus": "vcpus", "memory": "memory_mib", "disk": "disk_gib"}
 
 
@@ -96,7 +96,7 @@ def _protection(key: str, draft: Draft, containers: Sequence[Draft]) -> Setting 
     deciding = [draft] if draft.own_setting(key) is not None else containers
     values = [each.own_setting(key) for each in deciding]
     owners = [each for each in containers if each.fields.get("volumes")]
-    if key in machine.COPY_FIELDS:
+    if key in COPY_FIELDS:
         # The image of a service without mounts may declare a volume.
         owners += [each for each in containers if "shared" not in each.guest]
     values += [each.setting(key, _DEFAULTS_WITH_DATA.get(key)) for each in owners]
@@ -105,7 +105,7 @@ def _protection(key: str, draft: Draft, containers: Sequence[Draft]) -> Setting 
         message = f"its {key} has no effect, because a stricter value applies to other data in the app VM"
         each.warn(each.settings[key].node, message, f"set {key} in the top-level {EXTENSION}")
     # A copy policy must be recorded although the volumes are not all known yet.
-    return replace(given[0], value=value, is_default=key not in machine.COPY_FIELDS)
+    return replace(given[0], value=value, is_default=key not in COPY_FIELDS)
 
 
 def _sleep_after_s(containers: Sequence[Draft]) -> int:

@@ -23,11 +23,11 @@ from formation.compose.graph import connected
 from formation.compose.history import History
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import Setting
-from formation.compose.mapping.grouping.settings import PLACEMENT_KEYS, STRICTEST, merged
 from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.lifecycle import has_replicas, replica_range
 from formation.compose.mapping.storage.volume_uses import Use
 from formation.core.app import SERVICE_COUNT_MAX
+from formation.core.spec.merged_settings import PLACEMENT_KEYS, STRICTEST, merged
 from formation.releases import Capability
 
 DEFAULT_VM = "shared"

@@ -1,4 +1,4 @@
-"""Named volumes in the final state. `volume_rules` changes them."""
+"""Named volumes in the final state. `rules` changes them."""
 
 from __future__ import annotations
 

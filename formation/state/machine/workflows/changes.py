@@ -19,11 +19,12 @@ from formation.core.event import (
 )
 from formation.core.event.apps import AppConcluded, AppReleased, AppRemoved
 from formation.core.event.volumes import VolumeCreated, VolumeDeleted, VolumeKept, VolumesRestored
+from formation.core.event.workflows import event_fact
 from formation.core.model.activity import release_key, restore_key
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.workflow import Workflow
 from formation.core.spec import VmSpec
-from formation.core.spec.facts import Aspect, Fact, Service, event_fact, fact, loss_facts, unpack_grants
+from formation.core.spec.facts import Aspect, Fact, Service, fact, loss_facts, unpack_grants
 from formation.state.machine.workflows.inventory import Inventory, app_of, content_of
 from formation.state.machine.workflows.steps import has_planned_name, is_retirement, spec_after
 

@@ -10,7 +10,6 @@ from formation.client.apps.planning.capacity import Candidate, amounts_of, estim
 from formation.client.apps.planning.lifecycle import plan_start
 from formation.client.apps.planning.observed import ObservedRoute, ObservedVolume
 from formation.client.apps.planning.planner import plan_release, plan_removal
-from formation.client.apps.planning.release import replicas_of
 from formation.client.apps.planning.targets import (
     needs_release,
     rollback_release,
@@ -25,6 +24,7 @@ from formation.core.model.workload.guest import CopiedMount, GuestOptions, Share
 from formation.core.model.workload.job import JobSpec
 from formation.core.share import ShareSpec
 from formation.core.spec import Desired, PortMap, VmPhase, WhenCutOff, definition_of
+from formation.core.spec.definition import replicas_of
 from tests.unit.client.apps.model import World, service, target
 
 DATA = {"data": "/data"}

@@ -13,13 +13,13 @@ from formation.core.event.apps import AppConcluded, AppRemoved
 from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeDeleted
 from formation.core.health import HealthCheck
 from formation.core.model.copies import CopyPolicy, PointRef
-from formation.core.model.guest_exec import BUSYBOX, Program
+from formation.core.model.guest_exec import BUSYBOX, READ_NOTES, Program
 from formation.core.model.process import ProcessSpec
 from formation.core.model.workload.guest import GuestOptions, SharedMount
 from formation.core.model.workload.listeners import listeners_program
-from formation.core.model.workload.probes import READ_NOTES, is_probe
 from formation.core.share import ShareSpec
 from formation.core.spec import Desired, FailoverPolicy, PortMap, VolumeSpec, WhenCutOff, definition_of
+from formation.node.proxy.probes import is_probe
 from formation.state.machine.accounts import Actor
 from formation.state.machine.workflows.authority import OUT_OF_SCOPE
 from tests.unit.state.replicas import node_id

@@ -11,6 +11,13 @@ STRICTEST = {
     **dict.fromkeys(("copy_every", "failover"), min),
 }
 PLACEMENT_KEYS = ("only_on", "require")
+COPY_FIELDS = {
+    "copies": "count",
+    "copy_every": "every_s",
+    "keep_hourly": "hourly",
+    "keep_daily": "daily",
+    "keep_deleted": "keep_deleted_s",
+}
 
 
 def merged(name: str, values: Sequence[Any]) -> Any:

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import re
 
-from formation.core.model.guest_exec import BUSYBOX, Program
-from formation.core.model.workload.copied import GUEST_HOME
+from formation.core.model.guest_exec import BUSYBOX, READ_NOTES, Program
 from formation.core.model.workload.listeners import is_http_program, listeners_program
 
-READ_NOTES = Program(arguments=(BUSYBOX, "head", "-c", "32768", f"{GUEST_HOME}/notes"))
-"""Prints the guest's warnings about copied files."""
 _LISTENER_PORT = re.compile(r":([0-9A-F]{4}) ")
 
 
