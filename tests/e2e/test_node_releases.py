@@ -30,7 +30,7 @@ class Shop:
             "image": "hello",
             "entrypoint": ["sh", "-c", SERVICE],
             "environment": {"EDITION": edition},
-            "deploy": {"placement": {"constraints": [f"node.hostname=={self.home.name}"]}},
+            "x-formation": {"require": {"node": self.home.name}},
         }
         services = {"db": service | {"volumes": ["./conf:/conf"]}, "web": service | {"depends_on": ["db"]}}
         self.file.write_text(json.dumps({"name": "shop", "services": services}))
@@ -63,13 +63,14 @@ def test_a_release_outlasts_its_client_and_its_runner(tmp_path):
         for node in network.nodes:
             # This makes the account the node's owner, as `init` and `join` do.
             formation("notify", "list", node=node)
-        formation("image", "build", str(ROOT / "examples" / "hello"), node=shop.home)
+        formation("image", "build", str(ROOT / "examples" / "hello"))
         shop.write("1")
         formation(*shop.up)
 
         shop.interrupt("2", at="backed up")
         network.kill(first)
         network.start(first)
+        formation("status", "--wait", "1m")
         assert "following release 2" in formation(*shop.up).stderr
         assert shop.settled() == ("applied", "2", "2")
 

@@ -177,7 +177,7 @@ async def test_a_later_turn_neither_recreates_twice_nor_forgets_a_restart(me):
 @story(node_count=2)
 async def test_an_unreachable_app_goes_back_when_its_machine_returns(me):
     for each in me.services.values():
-        each["deploy"] = {"placement": {"constraints": ["node.hostname==n1"]}}
+        each["x-formation"] = {"require": {"node": "n1"}}
     await me.up()
     me.edit(VERSION="1")
 
