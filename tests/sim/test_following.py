@@ -123,9 +123,10 @@ async def test_only_a_failure_that_no_command_has_shown_is_notified(me):
     assert me.problems() == []
     await me.up_until(1)
     assert await me.outcomes() == ["applied", "reverted", "reverted"]
+    await me.restart_node()
     await trio.sleep(80)
     (text,) = me.problems()
-    assert text.startswith(f"the release of {APP} failed: service web")
+    assert text.startswith(f"the release of {APP} failed; release 3 is recorded as reverted: service web")
     assert "\n" not in text
 
 

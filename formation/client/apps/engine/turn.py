@@ -57,6 +57,8 @@ class Conclusion(msgspec.Struct, frozen=True, kw_only=True):
 
     value: Any = None
     error_code: str = ""
+    is_unseen: bool = False
+    """Whether no command was left to show the error."""
 
 
 class Turn:

@@ -104,10 +104,12 @@ class WorkflowApi:
         return next((each for each in workflows if (each.owner, each.workflow_id) == (owner, workflow_id)), None)
 
     async def _next(self, owner: str, workflow_id: str, cursor: str) -> WorkflowProgress:
+        if reports := self._runner.logs.get((owner, workflow_id)):
+            reports.asked.set()
         progress = self._progress(owner, workflow_id, cursor)
         if progress["reports"] or progress["state"] not in ("running", "stalled"):
             return progress
-        if self._runner.is_running(owner, workflow_id) and (reports := self._runner.logs.get((owner, workflow_id))):
+        if reports is not None and self._runner.is_running(owner, workflow_id):
             with trio.move_on_after(NEWS_WAIT_S):
                 await reports.changed.wait()
         else:
@@ -124,14 +126,13 @@ class WorkflowApi:
             state="running", cursor=reports.cursor if reports else cursor, reports=reports.after(cursor) if reports else []
         )
         if reports is not None and reports.verdict is not None:
-            reports.is_end_seen = True
+            reports.is_verdict_seen = True
             return progress | {"state": "failed", "error": _failure(reports.verdict)}
         if workflow is not None and is_due:
             error = (reports.stall if reports else None) or self._orphan_error(workflow)
             return progress | {"state": "stalled", "error": _failure(error)} if error else progress
         has_concluded = workflow is not None and bool(workflow.result or workflow.is_active)
-        if reports is not None and (has_concluded or reports.ended_s is not None):
-            reports.is_end_seen = True
+        if reports is not None and (has_concluded or reports.has_ended):
             if reports.error is not None:
                 return progress | {"state": "failed", "error": _failure(reports.error)}
             return progress | {"state": "done", "result": msgspec.to_builtins(reports.result)}
@@ -139,13 +140,13 @@ class WorkflowApi:
             return progress | {"state": "cancelled"}
         conclusion = unpack(workflow.result, Conclusion) if workflow.result else Conclusion()
         if conclusion.error_code:
-            return progress | {"state": "failed", "error": self._recorded_failure(workflow, conclusion.error_code)}
+            return progress | {"state": "failed", "error": recorded_failure(self._local, workflow, conclusion.error_code)}
         return progress | {"state": "done", "result": conclusion.value}
 
     def _is_outdated(self, reports: ReportLog, workflow: Workflow) -> bool:
         """Whether another node has taken over since, or a standing workflow is due again."""
         is_elsewhere = reports.turn < workflow.turn and workflow.runner != self._local.node_id
-        return is_elsewhere or (self._runner.is_due(workflow) and reports.ended_s is not None)
+        return is_elsewhere or (self._runner.is_due(workflow) and reports.has_ended)
 
     def _orphan_error(self, workflow: Workflow) -> FormationError | None:
         if self._runner.still_s(workflow) < ORPHAN_S_MAX or self._runner.is_queued(workflow):
@@ -153,12 +154,13 @@ class WorkflowApi:
         message = f"the {workflow.kind} of {workflow.app or 'a backup'} is unfinished, and no node can carry it out now"
         return UnavailableError(message, hint="it goes on once one of your nodes has a quorum: formation status")
 
-    def _recorded_failure(self, workflow: Workflow, code: str) -> WorkflowFailure:
-        """The runner's own account of it is gone."""
-        app, message = self._local.state.view.app(workflow.owner, workflow.app), f"the {workflow.kind} of {workflow.app} failed"
-        if app is not None and (newest := app.releases[-1]).reason:
-            message += f"; release {newest.number} is recorded as {newest.outcome}: {newest.reason}"
-        return {"code": code, "message": message, "hint": f"formation app history {workflow.app}"}
+
+def recorded_failure(local: LocalNode, workflow: Workflow, code: str) -> WorkflowFailure:
+    """Describe a failed change as well as a node can that was not its runner."""
+    app, message = local.state.view.app(workflow.owner, workflow.app), f"the {workflow.kind} of {workflow.app} failed"
+    if app is not None and (newest := app.releases[-1]).reason:
+        message += f"; release {newest.number} is recorded as {newest.outcome}: {newest.reason}"
+    return {"code": code, "message": message, "hint": f"see formation app show {workflow.app}, and run the command again"}
 
 
 def _failure(error: FormationError) -> WorkflowFailure:

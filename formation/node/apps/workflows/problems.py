@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 
-import trio
-
 from formation.client.apps.engine.heartbeat import has_runner, resume_command_from
+from formation.client.apps.engine.journal import unpack
+from formation.client.apps.engine.turn import Conclusion
 from formation.core.app import is_clone
-from formation.core.model.workload.workflow import change_name
-from formation.node.apps.workflows.api import ORPHAN_S_MAX
+from formation.core.errors import DecodeError
+from formation.core.model.workload.workflow import Workflow, change_name
+from formation.node.apps.workflows.api import ORPHAN_S_MAX, recorded_failure
 from formation.node.apps.workflows.runner import WorkflowRunner
 from formation.node.owner.problem import Problem
 from formation.node.queries.local import LocalNode
@@ -38,24 +40,25 @@ def abandoned_releases(local: LocalNode, runner: WorkflowRunner) -> Iterator[Pro
 
 
 def unseen_failures(local: LocalNode, runner: WorkflowRunner) -> Iterator[Problem]:
-    """Report the workflows that have failed on this node while nobody followed them, until they are tried again."""
-    for (owner, workflow_id), reports in runner.logs.items():
-        if reports.error is None or reports.ended_s is None or reports.is_end_seen or reports.kind in _OF_CLONES:
-            continue
-        current = local.state.view.workflow(owner, reports.name)
-        if current is not None and (current.workflow_id, current.turn) != (workflow_id, reports.turn):
-            continue
-        # The other lines may quote a log.
-        cause = reports.error.message.partition("\n")[0]
-        yield Problem(
-            kind="workflow",
-            subject=workflow_id,
-            text=f"the {reports.kind} of {reports.app or 'a backup'} failed: {cause}",
-            hint=f"formation app history {reports.app} shows what runs now" if reports.app else reports.error.hint,
-            account=owner,
-            is_event=True,
-            is_past=(trio.current_time() - reports.ended_s) * 1000 > EVENT_MS,
-        )
+    """Report the workflows that have failed while nobody followed them, until they are tried again."""
+    for workflow in local.state.view.workflows():
+        problem = partial(Problem, kind="workflow", subject=workflow.workflow_id, account=workflow.owner)
+        reports = runner.logs.get((workflow.owner, workflow.workflow_id))
+        if code := _unseen_code(workflow):
+            failure = recorded_failure(local, workflow, code)
+            is_past = abs(local.now_ms() - workflow.changed_ms) >= EVENT_MS
+            yield problem(text=failure["message"], hint=failure["hint"], is_shared=True, is_event=True, is_past=is_past)
+        elif workflow.is_active and reports and reports.error and reports.turn == workflow.turn and not workflow.key:
+            # A standing workflow was postponed. The error's other lines may quote a log.
+            cause = reports.error.message.partition("\n")[0]
+            yield problem(text=f"the {workflow.kind} of {workflow.app or 'a backup'} failed: {cause}", hint=reports.error.hint)
+
+
+def _unseen_code(workflow: Workflow) -> str:
+    with suppress(DecodeError):
+        if workflow.result and (conclusion := unpack(workflow.result, Conclusion)).is_unseen:
+            return conclusion.error_code
+    return ""
 
 
 def _unfinished(owner: str, app: str, text: str, hint: str) -> Problem:

@@ -15,13 +15,14 @@ from formation.core.model.workload.workflow import Workflow
 # An app of 64 services reports about five lines for each.
 REPORT_COUNT_MAX = 512
 TEXT_LENGTH_MAX = 2048
+# A command that follows a workflow asks again as soon as it has a response.
+FOLLOWER_WAIT_S = 3.0
 
 
 class ReportLog:
     """The reports of one workflow since it was started or became due."""
 
     def __init__(self, workflow: Workflow) -> None:
-        self.owner, self.name, self.app, self.kind = workflow.owner, workflow.name, workflow.app, workflow.kind
         self.turn = workflow.turn
         self.error: FormationError | None = None
         """Why the last turn here has failed."""
@@ -30,10 +31,11 @@ class ReportLog:
         self.verdict: FormationError | None = None
         """The error for its command, if the workflow lingers after it."""
         self.result: object = None
-        self.ended_s: float | None = None
-        """When the workflow ended here, or was postponed."""
-        self.is_end_seen = False
+        self.has_ended = False
+        """Whether the workflow has ended here, or was postponed."""
+        self.is_verdict_seen = False
         self.changed = trio.Event()
+        self.asked = trio.Event()
         self._id, self._count = secrets.token_hex(4), 0
         self._reports: deque[tuple[int, WorkflowReport]] = deque(maxlen=REPORT_COUNT_MAX)
 
@@ -56,6 +58,14 @@ class ReportLog:
         """Wake those that wait for `changed`."""
         self.changed.set()
         self.changed = trio.Event()
+
+    async def is_followed(self) -> bool:
+        """Find out whether a command is waiting for the result."""
+        self.asked = trio.Event()
+        self.notify()
+        with trio.move_on_after(FOLLOWER_WAIT_S):
+            await self.asked.wait()
+        return self.asked.is_set()
 
     def after(self, cursor: str) -> list[WorkflowReport]:
         """Return the reports after a cursor. That of another log means all of them."""

@@ -162,7 +162,7 @@ class WorkflowRunner:
                     await self._take_turn(running, reports)
                     pause_s = 0.0
                 except FormationError as exc:
-                    log.info("workflow.stalled", workflow=reports.name, code=exc.code)
+                    log.info("workflow.stalled", workflow=running.workflow.name, code=exc.code)
                     reports.stall = exc
                     pause_s = RETRY_PAUSE_S if exc.retryable else IDLE_POLL_S
             await trio.sleep(pause_s)
@@ -189,9 +189,10 @@ class WorkflowRunner:
                 raise outcome
         elif not isinstance(outcome, Postponed):
             reports.result = outcome
-        await self._submit(workflow, running.key, self._last_event(workflow, outcome))
+        is_unseen = reports.error is not None and not (reports.is_verdict_seen or await reports.is_followed())
+        await self._submit(workflow, running.key, self._last_event(workflow, outcome, is_unseen=is_unseen))
         log.info("workflow.concluded", workflow=workflow.name, code=reports.error.code if reports.error else "")
-        reports.ended_s = trio.current_time()
+        reports.has_ended = True
 
     async def _claim(self, running: _Running) -> Workflow | None:
         """Return the record with this node's turn; None if another node was faster."""
@@ -260,14 +261,17 @@ class WorkflowRunner:
                 if await self._local.state.catch_up():
                     await self._submit(workflow, key, WorkflowSaved(name=workflow.name, workflow_id=workflow.workflow_id))
 
-    def _last_event(self, workflow: Workflow, outcome: object) -> Event:
+    def _last_event(self, workflow: Workflow, outcome: object, *, is_unseen: bool) -> Event:
         """A failure ends a change, but only postpones a standing workflow."""
         if isinstance(outcome, FormationError) and workflow.name != change_name(workflow.app):
             pause_ms = CHANGING_PAUSE_MS if (self._current(workflow) or workflow).is_changing else FAILURE_PAUSE_MS
             outcome = Postponed(self._local.now_ms() + pause_ms)
         if isinstance(outcome, Postponed):
             return WorkflowSaved(name=workflow.name, workflow_id=workflow.workflow_id, due_ms=outcome.due_ms)
-        conclusion = Conclusion(error_code=outcome.code) if isinstance(outcome, FormationError) else Conclusion(value=outcome)
+        if isinstance(outcome, FormationError):
+            conclusion = Conclusion(error_code=outcome.code, is_unseen=is_unseen)
+        else:
+            conclusion = Conclusion(value=outcome)
         return WorkflowEnded(name=workflow.name, workflow_id=workflow.workflow_id, result=pack(conclusion))
 
     async def _submit(self, workflow: Workflow, key: KeyPair, event: Event) -> None:
@@ -289,7 +293,7 @@ class WorkflowRunner:
 
     def _log_of(self, workflow: Workflow) -> ReportLog:
         reports = self.logs.pop(_identity(workflow), None)
-        if reports is None or reports.ended_s is not None:
+        if reports is None or reports.has_ended:
             reports = ReportLog(workflow)
         self.logs[_identity(workflow)] = reports
         for identity in [each for each in self.logs if each not in self._running][:-LOG_COUNT_MAX]:
