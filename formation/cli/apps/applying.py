@@ -72,7 +72,18 @@ def preview_plan(cli: Cli, plan: AppPlan) -> int:
     return 0
 
 
-def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: bool, timeout_s: float | None) -> int:
+def rehearse_plan(cli: Cli, plan: AppPlan, *, timeout_s: float | None) -> int:
+    """Print a plan, and try it on a sealed clone without applying it."""
+    preview_plan(cli, plan)
+    with live_progress(cli, plan.name, changes_app=False) as on_progress:
+        apps_of(cli).rehearse(plan, timeout_s=timeout_s, on_progress=on_progress)
+    cli.out.hint(f"{plan.name} was not changed. Apply it: {plan.command}")
+    return 0
+
+
+def apply_plan(
+    cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: bool, timeout_s: float | None, rehearse: bool = False
+) -> int:
     """Show a plan, ask if it would lose something, apply it, and print the app's URLs."""
     if not yes and not cli.is_interactive():
         plan = plan.unconfirmed()
@@ -93,6 +104,7 @@ def apply_plan(cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: boo
         done = apps_of(cli).apply(
             replace(plan, questions=()),
             yes=yes,
+            rehearse=rehearse,
             ignore_backup_failure=ignore_backup_failure,
             timeout_s=timeout_s,
             on_progress=on_progress,
@@ -125,7 +137,7 @@ def print_urls(cli: Cli, done: Deployment) -> None:
 
 
 @contextmanager
-def live_progress(cli: Cli, name: str) -> Iterator[OnProgress]:
+def live_progress(cli: Cli, name: str, *, changes_app: bool = True) -> Iterator[OnProgress]:
     """Yield a callback that displays a deployment's progress."""
     from formation.cli.actions.progress import Progress
 
@@ -152,6 +164,8 @@ def live_progress(cli: Cli, name: str) -> Iterator[OnProgress]:
         try:
             yield show
         except KeyboardInterrupt:
+            if not changes_app:
+                raise
             raise InterruptedByUserError(
                 f"interrupted; {name} may be partly changed", hint="run the command again to resume"
             ) from None

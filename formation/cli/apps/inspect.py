@@ -107,6 +107,12 @@ def _left_over(app: AppSummary) -> str:
     return ", ".join([*stopped, *(f"the stand-in {name} remains" for name in found["stand_ins"])])
 
 
+def _last_update(app: AppStatus) -> str:
+    if not (last := app["last_update"]):
+        return ""
+    return f"{since_text(last['at_ms'])} ago: {last['text']}\n{last['hint']}".strip()
+
+
 def _urls(app: AppStatus) -> str:
 
     endpoints = (Endpoint(**each) for each in app["urls"])
@@ -115,6 +121,8 @@ def _urls(app: AppStatus) -> str:
 
 def _changes(release: ReleaseStatus) -> str:
     changes = ", ".join(release["changes"])
+    if release["is_unattended"]:
+        return f"unattended update{changes and ': '}{changes}"
     return f"rollback to {release['rollback_of']}{changes and ': '}{changes}" if release["rollback_of"] else changes
 
 
@@ -151,6 +159,7 @@ _FIELDS: tuple[Column[AppStatus], ...] = (
     Column("Ready", lambda app: f"{_ready(app)} services" if app["services"] else ""),
     Column("Release", _current_release),
     Column("Last attempt", lambda app: "" if app["newest_release"] == app["release"] else _release(app["newest_release"])),
+    Column("Last update", _last_update),
     Column("URLs", _urls),
     Column("Left over", _left_over),
     Column("App VM", _app_vm),

@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from formation.cli.apps.applying import IgnoreBackupFailure, Timeout, apply_plan, apps_of, parse_timeout_s, preview_plan
+from formation.cli.apps.applying import (
+    IgnoreBackupFailure,
+    Timeout,
+    apply_plan,
+    apps_of,
+    parse_timeout_s,
+    preview_plan,
+    rehearse_plan,
+)
 from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName, Strict, check, load_definition
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.command import Yes, command, root
@@ -85,6 +93,7 @@ def plan_app(
         "formation up                        deploy compose.yaml, or update its app",
         "formation up --build web            only web, with a new build",
         "formation up --pull always          take the newest image of each tag",
+        "formation up --rehearse             only if it works on a copy of the data",
         "formation up -f prod.yaml -p shop",
     ),
     unsupported={
@@ -108,7 +117,10 @@ def deploy_app(
     no_deps: NoDeps = False,
     remove_orphans: RemoveOrphans = False,
     prefer: Prefer = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan.")] = False,
+    rehearse: Annotated[
+        bool, typer.Option("--rehearse", help="First try the change on a sealed clone with the app's data.")
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan, and rehearse it if requested.")] = False,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="No effect: up returns once the app is healthy.")] = False,
     wait: Annotated[bool, typer.Option("--wait", help="No effect: up always waits.")] = False,
     ignore_backup_failure: IgnoreBackupFailure = False,
@@ -125,11 +137,12 @@ def deploy_app(
     app = load_definition(cli, options, services, strict=strict)
     request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer)
     with options.in_hints():
-        plan = request.plan(cli, app)
+        plan = replace(request.plan(cli, app), command=replace(options, name=app.name).up(*request.words()))
         if dry_run:
-            return preview_plan(cli, plan)
-        plan = replace(plan, command=replace(options, name=app.name).up(*request.words()))
-        return apply_plan(cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s)
+            return rehearse_plan(cli, plan, timeout_s=timeout_s) if rehearse else preview_plan(cli, plan)
+        return apply_plan(
+            cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s, rehearse=rehearse
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -184,6 +184,7 @@ class Apps:
         plan: AppPlan,
         *,
         yes: bool = False,
+        rehearse: bool = False,
         ignore_backup_failure: bool = False,
         timeout_s: float | None = None,
         on_progress: OnProgress | None = None,
@@ -192,6 +193,7 @@ class Apps:
 
         Args:
           yes: accept the plan's `questions`.
+          rehearse: first do what `rehearse` does, and change the app only if that passes.
           ignore_backup_failure: update a service or run a job even if the backup before it fails.
           timeout_s: how long each service may take to become healthy, and each job to finish.
           on_progress: called with each `AppProgress`.
@@ -201,13 +203,15 @@ class Apps:
           ConflictError: the plan has problems, or someone else has deployed the app since it was made.
           FormationError: a service or a backup failed. The message has the cause, and says whether the release was reverted.
         """
-        from formation.client.apps.operations import apply_plan
+        from formation.client.apps.operations import apply_plan, rehearse_plan
         from formation.client.apps.updates.control import apply_policy
         from formation.client.images.staged import StagedImages
 
         session = self._session(plan.name)
         plan = plan if yes else plan.unconfirmed()
         fetched = {source.digest for source in plan.sources.by_service.values() if source.work} if plan.sources else set()
+        if rehearse:
+            plan = rehearse_plan(session, plan, yes=yes, is_dry_run=False, timeout_s=timeout_s, on_progress=on_progress)
         number, has_changed = apply_plan(
             session, plan, yes=yes, needs_backups=not ignore_backup_failure, timeout_s=timeout_s, on_progress=on_progress
         )
@@ -218,12 +222,25 @@ class Apps:
             has_changed |= plan.updates.action != "keep"
         return self._deployment(session, number, has_changed=has_changed)
 
+    def rehearse(self, plan: AppPlan, *, timeout_s: float | None = None, on_progress: OnProgress | None = None) -> None:
+        """Pull and build a plan's images, and try them on a sealed clone with the app's present data. The app is not changed.
+
+        Raises:
+          ConflictError: it was not rehearsed, because there is no room, or the app does not start sealed.
+          FormationError: it failed. The message has the cause.
+        """
+        from formation.client.apps.operations import rehearse_plan
+
+        session = self._session(plan.name)
+        rehearse_plan(session, plan.unconfirmed(), yes=False, is_dry_run=True, timeout_s=timeout_s, on_progress=on_progress)
+
     def up(
         self,
         /,
         app: AppDefinition | StrPath | Sequence[StrPath] = ".",
         *,
         yes: bool = False,
+        rehearse: bool = False,
         ignore_backup_failure: bool = False,
         timeout_s: float | None = None,
         on_progress: OnProgress | None = None,
@@ -233,6 +250,7 @@ class Apps:
         return self.apply(
             self.plan(app, **options),
             yes=yes,
+            rehearse=rehearse,
             ignore_backup_failure=ignore_backup_failure,
             timeout_s=timeout_s,
             on_progress=on_progress,

@@ -20,7 +20,9 @@ from formation.client.apps.engine.workflows import await_update
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders, replaceable_folders
 from formation.client.apps.planning import targets
+from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.obstacles import unbound_services
+from formation.client.apps.planning.planner import plan_release
 from formation.client.apps.planning.reachability import unreachable_services
 from formation.client.apps.planning.steps import Plan
 from formation.client.apps.progress import OnProgress, Reporter
@@ -29,13 +31,15 @@ from formation.client.apps.records import list_apps
 from formation.client.apps.session import Session
 from formation.client.apps.sources import Sources
 from formation.client.apps.updates.control import plan_policy
+from formation.client.apps.updates.rehearsal import Rehearsal
 from formation.client.images.session import ImageSession
 from formation.client.trees.sealed_paths import seal_command
 from formation.client.vms.private import send_secrets
 from formation.client.vms.updates import nodes_without_trials
 from formation.compose.definition import AppDefinition
-from formation.core.app import refuse_clone
+from formation.core.app import Outcome, refuse_clone
 from formation.core.errors import ConflictError, UsageError
+from formation.core.model.workload.update_policy import UpdatePolicy
 
 
 def plan_files(
@@ -111,6 +115,7 @@ def plan_files(
         name=app.name,
         questions=questions,
         make_images=make_images,
+        plan_again=lambda: plan_files(session, images, loaded, request).without_questions(questions),
         may_be_other_project=bool(signs),
         cautions=renaming.cautions,
         target=target,
@@ -151,23 +156,9 @@ def apply_plan(
     session: Session, shown: AppPlan, *, yes: bool, needs_backups: bool, timeout_s: float | None, on_progress: OnProgress | None
 ) -> tuple[int, bool]:
     """Apply a plan, and return the number of the release that runs and whether anything was done."""
-    shown.check()
-    if not yes:
-        _refuse(shown.questions)
-    report, target = Reporter(on_progress), shown.target
-    if shown.make_images is not None and (revised := shown.make_images(report)):
-        for name in sorted(revised.request.obstacles.keys() - shown.request.obstacles.keys()):
-            report("note", name, f"gets a VM of its own, because {revised.request.obstacles[name]}")
-        for note in (each for each in revised.plan.notes if each not in shown.plan.notes):
-            report("note", "", note)
-        revised = dataclasses.replace(revised, command=shown.command, observed=shown.observed)
-        return apply_plan(session, revised, yes=yes, needs_backups=needs_backups, timeout_s=timeout_s, on_progress=on_progress)
-    await_update(session, report)
-    # The images are known only now, and the plan may have waited for a long build or for an answer.
-    observed = session.observe(shown.definition)
-    if observed.number != shown.observed.number:
-        message = f"{shown.name} was deployed or removed by someone else since this plan was made; nothing was changed"
-        raise SupersededError(message, hint=f"see formation app history {shown.name}, and run the command again")
+    report = Reporter(on_progress)
+    shown, observed = _made_ready(session, shown, report, yes=yes)
+    target = shown.target
     if shown.definition is not None and shown.sources is not None:
         wanted = wanted_by(session, shown.definition, shown.sources, observed, shown.request, yes=yes)
         target = wanted.target
@@ -208,6 +199,56 @@ def apply_plan(
         return observed.number + 1, True
     assert observed.applied is not None
     return observed.applied.number, bool(plan.steps)
+
+
+def rehearse_plan(
+    session: Session, shown: AppPlan, *, yes: bool, is_dry_run: bool, timeout_s: float | None, on_progress: OnProgress | None
+) -> AppPlan:
+    """Try a plan on a sealed clone. If it passes, return the plan that deploys exactly these images."""
+    report = Reporter(on_progress)
+    shown, observed = _made_ready(session, shown, report, yes=yes or is_dry_run)
+    target = shown.target
+    if shown.definition is not None and shown.sources is not None:
+        target = wanted_by(session, shown.definition, shown.sources, observed, shown.request, yes=yes or is_dry_run).target
+        for source in shown.sources.by_service.values():
+            send_secrets(session.api, source.secrets, source.only_on)
+    if shown.folders is not None and shown.folders.offers:
+        if is_dry_run:
+            message = f"{shown.name} was not rehearsed: it has no access to {shown.folders.offers[0].source} yet"
+            raise ConflictError(message, hint="omit --dry-run, or first run formation folder offer")
+        offer_folders(session, shown.folders)
+    if is_dry_run or plan_release(target, observed).steps:
+        policy = shown.updates.request.policy if shown.updates and shown.updates.action != "remove" else UpdatePolicy()
+        Rehearsal(session, report, policy, timeout_s).run(target)
+    return dataclasses.replace(shown, make_images=None, plan_again=None)
+
+
+def _made_ready(session: Session, shown: AppPlan, report: Reporter, *, yes: bool) -> tuple[AppPlan, Observed]:
+    """Make a plan's images, and wait for an unattended update. Return the plan that then applies, and the app."""
+    shown.check()
+    if not yes:
+        _refuse(shown.questions)
+    if shown.make_images is not None and (revised := shown.make_images(report)):
+        for name in sorted(revised.request.obstacles.keys() - shown.request.obstacles.keys()):
+            report("note", name, f"gets a VM of its own, because {revised.request.obstacles[name]}")
+        for note in (each for each in revised.plan.notes if each not in shown.plan.notes):
+            report("note", "", note)
+        revised = dataclasses.replace(revised, command=shown.command, observed=shown.observed)
+        return _made_ready(session, revised, report, yes=yes)
+    await_update(session, report)
+    # The images are known only now, and the plan may have waited for a long build or for an answer.
+    observed, known = session.observe(shown.definition), {(each.number, each.outcome) for each in shown.observed.releases}
+    news = [each for each in observed.releases if (each.number, each.outcome) not in known]
+    is_updated = bool(news) and all(each.is_unattended and each.outcome is not Outcome.REMOVED for each in news)
+    if is_updated and shown.plan_again is not None:
+        # The plan's tags are pinned to images that may no longer suit the data.
+        report("note", "", f"planning again, after the unattended update of {shown.name}")
+        return _made_ready(session, dataclasses.replace(shown.plan_again(), command=shown.command), report, yes=yes)
+    if is_updated or observed.number != shown.observed.number:
+        change = "has had an unattended update" if is_updated else "was deployed or removed by someone else"
+        message = f"{shown.name} {change} since this plan was made; nothing was changed"
+        raise SupersededError(message, hint=f"see formation app history {shown.name}, and run the command again")
+    return shown, observed
 
 
 def _refuse(questions: Collection[str]) -> None:

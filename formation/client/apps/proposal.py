@@ -69,6 +69,8 @@ class AppPlan:
     """Those of `questions` that are asked again once the images are known."""
     plan_unconfirmed: Callable[[], AppPlan] | None = field(default=None, repr=False, compare=False)
     """Plans again with volumes in place of the empty directories that this plan would offer."""
+    plan_again: Callable[[], AppPlan] | None = field(default=None, repr=False, compare=False)
+    """Plans the same files for the app as it is now."""
     make_images: Callable[[Reporter], AppPlan | None] | None = field(default=None, repr=False, compare=False)
     """Pulls and builds what is missing. If the images call for another plan, it returns that."""
 

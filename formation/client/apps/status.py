@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import msgspec
 
@@ -13,7 +13,7 @@ from formation.api.vms import LIST_VMS, FullDisk, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
 from formation.client.apps.clones.record import CloneStatus, clone_status
 from formation.client.apps.engine.heartbeat import resume_command
-from formation.client.apps.records import get_app, list_apps
+from formation.client.apps.records import get_app, get_workflow, list_apps
 from formation.client.vms.condition import (
     STARTING_PHASES,
     app_of,
@@ -27,6 +27,7 @@ from formation.client.vms.containers import app_vm_name, is_app_vm
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.sleep import SLEEPING
+from formation.core.model.workload.workflow import update_name
 from formation.core.spec.architectures import images_of
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ class ReleaseStatus(TypedDict):
     outcome: str
     reason: str
     rollback_of: int
+    is_unattended: bool
     is_current: bool
     changes: list[str]
     images: dict[str, str]
@@ -110,6 +112,8 @@ class AppStatus(AppSummary):
     urls: list[dict[str, str]]
     volumes: list[ShownVolume]
     folders: list[AppFolder]
+    last_update: dict[str, Any] | None
+    """The last result of its unattended updates, with the fields of a `Message`."""
 
 
 def find_app(api: Client, owner: str, name: str) -> AppRecord:
@@ -141,6 +145,7 @@ def app_summaries(api: Client, owner: str) -> list[AppSummary]:
 
 def app_status(api: Client, owner: str, name: str) -> AppStatus:
     """Describe an app: its state, release, services with their VMs, URLs and volumes. Raises NotFoundError."""
+    from formation.client.apps.updates.messages import last_result
     from formation.client.apps.urls import app_urls
     from formation.client.backups.folders import app_folders
 
@@ -150,11 +155,14 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
     volumes = [v for v in api.fetch(LIST_VOLUMES) if v["owner"] == owner and v["is_named"] and v["name"] in names]
     vms = app_vms(api, owner, name)
     urls = [dataclasses.asdict(each) for each in app_urls(api, owner, vms)]
+    updates = get_workflow(api, owner, update_name(name))
+    last_update = None if updates is None else last_result(updates)
     return {
         **summarise(record, vms, resume=resume, clone=clone_status(api, record)),
         "urls": urls,
         "volumes": sorted(volumes, key=lambda v: v["name"]),
         "folders": app_folders(api, owner, [record]),
+        "last_update": None if last_update is None else dataclasses.asdict(last_update),
     }
 
 
@@ -216,6 +224,7 @@ def app_history(record: AppRecord, *, resume: str = "") -> list[ReleaseStatus]:
                 "outcome": INTERRUPTED if is_interrupted else release.outcome.value,
                 "reason": f"resume it with: {resume}" if is_interrupted else release.reason,
                 "rollback_of": release.rollback_of,
+                "is_unattended": bool(release.is_unattended),
                 "is_current": release is current,
                 "changes": [] if before is None else _changes(before, services),
                 "images": {name: service.spec.image for name, service in services.items() if not service.spec.is_app_vm},

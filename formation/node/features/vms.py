@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 
 from formation.api.node import Trouble
@@ -17,6 +18,7 @@ from formation.core.spec.kept_data import is_disposable
 from formation.net.dns.zone import Zone
 from formation.node.api.placement import PlacementApi
 from formation.node.api.records import RecordsApi
+from formation.node.apps.updates import COVERED_KINDS, is_being_updated
 from formation.node.cluster.advertise import Advertiser
 from formation.node.dispatch import Dispatch
 from formation.node.feature import Feature, Findings
@@ -94,6 +96,8 @@ def _vms(local: LocalNode, vm_views: VmViews) -> Iterator[Problem]:
         node_name = local.node_name(vm.placement.node_id) if vm.placement else ""
         phase, reason = vm_views.phase(vm, Level.OBSERVED)
         problems = vm_problems(vm, phase, reason, vm_views.copies(vm), node_name=node_name, now_ms=now_ms)
+        if is_being_updated(local, vm):
+            problems = (replace(each, is_past=True) if each.kind in COVERED_KINDS else each for each in problems)
         # An app VM that is down is one problem, however many containers it has.
         is_covered = vm_views.inherited_phase(vm, Level.OBSERVED) is not None
         yield from (problem for problem in problems if problem.kind == "job" or not is_covered)

@@ -6,6 +6,7 @@ from functools import partial
 from pkgutil import resolve_name
 
 from formation.client.apps.engine.turn import Turn
+from formation.node.apps.updates import update_problems
 from formation.node.apps.workflows.api import WorkflowApi
 from formation.node.apps.workflows.problems import abandoned_releases, unseen_failures
 from formation.node.apps.workflows.runner import WorkflowRunner
@@ -20,6 +21,7 @@ HANDLERS = {
     "release": "formation.client.apps.engine.rollout:run_release",
     "removal": "formation.client.apps.removal:run_removal",
     "restore": "formation.client.apps.backups.workflow:run_restore",
+    "update": "formation.client.apps.updates.run:run_update",
 }
 
 
@@ -31,7 +33,11 @@ def workflows_feature(local: LocalNode, runner: WorkflowRunner) -> Feature:
         name="workflows",
         tasks=[Task("workflows", runner.run)],
         routes=WorkflowApi(local, runner).routes(),
-        problems=[partial(abandoned_releases, local, runner), partial(unseen_failures, local, runner)],
+        problems=[
+            partial(abandoned_releases, local, runner),
+            partial(unseen_failures, local, runner),
+            partial(update_problems, local),
+        ],
     )
 
 

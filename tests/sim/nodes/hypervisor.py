@@ -12,6 +12,7 @@ import trio
 from formation.core.errors import HostError, UnavailableError
 from formation.core.model.guest_exec import Frame, Kind
 from formation.core.model.workload.clone import clone_prefix, clone_volume_name
+from formation.core.model.workload.gate import Gate
 from formation.testing.guest_agent import FakeGuestAgent
 from formation.testing.host import FakeHost, FakeVm
 from formation.testing.hypervisor import FakeArrival, FakeHypervisor
@@ -60,6 +61,7 @@ class Process(FakeVm):
         """For a container, this is its app VM."""
         self.created_volumes = set()
         """The volumes that had no file before this process."""
+        self.gate = hypervisor.gate_of(request.vm_id)
         self.containers.make = partial(Container, self)
         self.connect()
 
@@ -202,6 +204,7 @@ class Hypervisor(FakeHypervisor):
         self.is_killed = False
         self.may_end = False
         """An error was injected into a vital service."""
+        self.gate_of = lambda _: Gate.OPEN
         self._connected = set()
         self.request_scope = trio.CancelScope()
         """Of the API request in progress."""
@@ -221,6 +224,13 @@ class Hypervisor(FakeHypervisor):
 
     def make_vm(self, request):
         return Process(self, request)
+
+    def follow_gates(self, gate_of):
+        self.gate_of = gate_of
+
+    async def apply_gate(self, vm_id):
+        if vm_id in self.world.processes:
+            self.world.processes[vm_id].gate = self.gate_of(vm_id)
 
     def serve_agent_soon(self, vm):
         if vm not in self._connected:
@@ -261,6 +271,7 @@ class Hypervisor(FakeHypervisor):
     async def wake_vm(self, vm_id, *, runs_until_s):
         await self.cluster.take_time()
         vm = await super().wake_vm(vm_id, runs_until_s=runs_until_s)
+        vm.gate = self.gate_of(vm_id)
         self.cluster.trace(f"{vm} wakes")
         return vm
 

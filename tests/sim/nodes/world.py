@@ -13,6 +13,7 @@ import trio
 from formation.core.errors import HostError
 from formation.core.event import ImageBuilt, ImageHeld, NodeAdmitted
 from formation.core.linux.architecture import ARM64
+from formation.core.model.workload.gate import Gate
 from formation.core.spec import Resources
 from formation.core.spec.containers import enclosing_vm_id
 from formation.releases import Capability
@@ -258,7 +259,7 @@ class World(Cluster):
         if (sleeper := self.enclosing(vm_id)) in self.worlds[index].saved and sleeper in self.hypervisors[index].traffic:
             self.hypervisors[index].traffic[sleeper].arrive()
         process = self.process(index, vm_id)
-        if process is None or not (process.is_active and process.model.is_healthy):
+        if process is None or not (process.is_active and process.model.is_healthy and process.vm.gate is Gate.OPEN):
             return
         for each in {process, process.vm}:
             each.model.request_count += 1

@@ -28,8 +28,8 @@ from formation.client.apps.session import Session
 from formation.core.errors import FormationError
 from formation.core.model.workload.clone import original_of
 
-# Longer than the slowest job, and it matters only if the client dies.
-LIFETIME_S = 2 * 3600.0
+# The clone of a dead client stays this long. A living one renews it, except during its checks, which are shorter.
+LIFETIME_S = 900.0
 # A node takes a moment to free what the previous clone had.
 ROOM_WAIT_S = 10.0
 

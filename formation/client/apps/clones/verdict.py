@@ -63,7 +63,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 def judge(session: Session, *, beat: Callable[[], None] = lambda: None) -> Verdict:
     """Watch a clone that has started. Raises `ServiceError` if a service does not stay up."""
-    _await_steady(session, beat)
+    await_steady(session, beat)
     deadline_s, statuses = time.monotonic() + ANSWER_WAIT_S, http_statuses(session)
     while time.monotonic() < deadline_s and any(each is None or each >= _SERVER_ERROR for each in statuses.values()):
         beat()
@@ -80,14 +80,19 @@ def judge_error(session: Session, error: FormationError) -> Verdict:
     """Decide what an error during a clone's start says about it."""
     observed, (cause, _, details) = session.observe(), error.message.partition("\n")
     vms, node = [vm for vm in observed.members() if vm.spec.desired is Desired.RUNNING], _node_names(observed)
-    if stuck := next(filter(_lacks_machine, vms), None):
-        cause = f"{stuck.spec.name} could not run: {stuck.reason or stuck.phase}"
-        return Verdict(result=Result.NOT_RUN, cause=cause[:_CAUSE_LENGTH_MAX], hint="formation status", node=node)
+    if fault := machine_fault(observed):
+        return Verdict(result=Result.NOT_RUN, cause=fault[:_CAUSE_LENGTH_MAX], hint="formation status", node=node)
     has_broken_vm = any(not ((vm.is_up and not vm.spec.job) or vm.has_completed or vm.is_idle) for vm in vms)
     # An error that has come from another node or turn has lost its class.
     has_failed = has_broken_vm and error.code == ServiceError.code
     result = Result.FAILED if has_failed else Result.NOT_RUN
     return Verdict(result=result, cause=cause[:_CAUSE_LENGTH_MAX], hint=error.hint, node=node, details=details)
+
+
+def machine_fault(observed: Observed) -> str:
+    """Return how a node keeps one of an app's VMs from running; empty if none does."""
+    stuck = (vm for vm in observed.members() if vm.spec.desired is Desired.RUNNING and _lacks_machine(vm))
+    return next((f"{vm.spec.name} could not run: {vm.reason or vm.phase}" for vm in stuck), "")
 
 
 def http_statuses(session: Session) -> dict[str, int | None]:
@@ -114,8 +119,8 @@ def _is_lasting(vm: ObservedVm) -> bool:
     return vm.spec.desired is Desired.RUNNING and vm.spec.job is None and not vm.is_standby
 
 
-def _await_steady(session: Session, beat: Callable[[], None]) -> None:
-    """A database without a health check counts as started before it has read its files."""
+def await_steady(session: Session, beat: Callable[[], None] = lambda: None) -> None:
+    """Raise `ServiceError` unless the services stay up. A database counts as started before it has read its files."""
     waiter = Waiter(session, Reporter(None), None)
     waiter.stable_s = STEADY_S
     waiter.poll()

@@ -59,6 +59,14 @@ class ReleaseBackups:
         self.report("done", service_of(vm.spec), done, since_s=started_s)
         return name
 
+    def keep(self, vm_id: str, number: int) -> None:
+        """Name a VM's point after this release, in place of one that an earlier attempt has taken."""
+        if (earlier := self._named_points(vm_id, POINT_PREFIX).get(self.number)) == number:
+            return
+        if earlier is not None:
+            self.session.submit(PointNamed(number=earlier, name=""), vm_id)
+        self._name(vm_id, number, POINT_PREFIX)
+
     def send_to_targets(self, vm: ObservedVm) -> bool:
         """Back up the app to its targets, for a VM whose point does not fit in the cluster. Return whether any has it."""
         session, service, started_s = self.session, service_of(vm.spec), time.monotonic()

@@ -146,9 +146,10 @@ def concluded(history: History, result: Result) -> History:
 
 def _is_known(result: Result, last: Result) -> bool:
     """These results return with every check until something changes."""
-    has_same_images = result.digests.items() <= last.digests.items()
-    if result.ending is Ending.AVAILABLE:
-        return last.ending is Ending.AVAILABLE and has_same_images
-    if result.ending not in (Ending.SKIPPED, Ending.NOT_REHEARSED) or result.release != last.release:
+    if result.ending not in (Ending.AVAILABLE, Ending.SKIPPED, Ending.NOT_REHEARSED):
         return False
-    return last.ending in (Ending.BROKEN, Ending.HALTED) or (last.ending is result.ending and has_same_images)
+    is_same_release = result.release == last.release
+    if last.ending in (Ending.BROKEN, Ending.HALTED):
+        return is_same_release
+    is_same = last.ending is result.ending and result.digests.items() <= last.digests.items()
+    return is_same and (is_same_release or result.ending is Ending.AVAILABLE)

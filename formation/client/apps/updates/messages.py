@@ -66,7 +66,7 @@ def _hint(app: str, result: Result) -> str:
         case Ending.UPDATED:
             return ""
         case Ending.AVAILABLE | Ending.HELD:
-            return "to apply it: formation up --pull always --rehearse"
+            return f"to apply it: formation app updates {app} --now"
         case Ending.REJECTED | Ending.UNDONE if is_final(result):
             hint = result.hint or "to see its log: formation up --pull always --rehearse --dry-run"
             return f"this version is not tried again; {hint}"

@@ -1,0 +1,110 @@
+"""A registry whose tags move, and what its images do when they boot.
+
+| kind | behaviour |
+|---|---|
+| `good` | works |
+| `bad` | exits if it finds data |
+| `bad-live` | works in a clone; in the live app it damages the data, and exits |
+| `sly` | like `bad-live`, but stays healthy, so that only the owner's check notices |
+| `mute` | stays healthy, but responds with status 500 |
+"""
+
+import trio
+
+from formation.client.apps.checks import http
+from formation.client.apps.updates import checks, tags
+from formation.client.apps.updates.history import read_history
+from formation.client.facts import Finished
+from formation.core.app import is_auxiliary
+from formation.core.event import ImageBuilt, ImageHeld
+from formation.core.model.workload import update_policy
+from formation.core.model.workload.update_policy import ALWAYS, UpdatePolicy
+from formation.core.model.workload.workflow import update_name
+from formation.core.spec import Resources
+from tests.sim.nodes.plan import APP
+from tests.sim.nodes.world import IMAGE
+from tests.unit.node.nodes import USER
+
+POLICY = UpdatePolicy(window=ALWAYS, time_zone="UTC", every_s=15, check_service="db", check=("verify",))
+
+
+class Registry:
+    def __init__(self, world, patch):
+        self._world, self._tags, self._kinds = world, {}, {}
+        self.damage = set()
+        """The rows that stand for damaged data."""
+        self.boots = []
+        """(service, image, machine). A clone's service is `CLONE/SERVICE`."""
+        self.needs_internet = False
+        self._images, self._note_boot, self._probe = {}, world.checks.note_boot, http.run_program
+        patch.setattr(update_policy, "EVERY_S_MIN", POLICY.every_s)
+        patch.setattr(tags, "tagged_services", _tagged_services)
+        patch.setattr(tags, "compare_tag", self._compare)
+        patch.setattr(tags, "pull_exactly", lambda _turn, _tag, *, digest, **_: {"digest": digest})
+        patch.setattr(tags, "describe_image", lambda _, digest: {"digest": digest})
+        patch.setattr(checks, "run_check", self._run_check)
+        patch.setattr(http, "run_program", self._respond)
+        patch.setattr(world.checks, "note_boot", self._boot)
+
+    async def build(self, kind):
+        """Return the digest of a new image."""
+        world, digest = self._world, f"sha256:{len(self._kinds) + 1:064x}"
+        self._kinds[digest], world.images = kind, (*world.images, digest)
+        resources, node = Resources(vcpus=1, memory_mib=256, disk_gib=1), world[min(world.running)]
+        built = ImageBuilt(name=f"v{len(self._kinds)}", size_bytes=1, built_by=node.key.node_id, resources=resources, expose=())
+        await node.state.append_event(built, digest)
+        await trio.sleep(1)
+        for each in list(world.running.values()):
+            await each.state.append_event(ImageHeld(), digest)
+        return digest
+
+    async def move(self, kinds):
+        """Point tags at new images of these kinds, all at once. Return their digests."""
+        moved = {tag: await self.build(kind) for tag, kind in kinds.items()}
+        self._tags |= moved
+        return list(moved.values())
+
+    def image_of(self, service):
+        (process,) = self._world.processes(service)
+        return self._images.get(process.vm_id, IMAGE)
+
+    def _compare(self, _turn, tag, *, image, **_):
+        digest = self._tags.get(tag, IMAGE)
+        return {"has_moved": digest != image, "is_known": True, "digest": digest, "manifest": digest}
+
+    def _boot(self, process, **options):
+        self._note_boot(process, **options)
+        world, model = self._world, process.model
+        record = world.hypervisors[process.index].node.state.view.vm(process.vm_id)
+        if record is None or record.spec.is_app_vm:
+            return
+        self._images[process.vm_id], kind = record.spec.image, self._kinds.get(record.spec.image, "good")
+        self.boots.append((model.service, record.spec.image, process.index))
+        if kind == "good" and self.damage.intersection(process.rows):
+            world.checks.fail("writes", f"{process} runs an old image on damaged data")
+        if kind in ("bad-live", "sly") and not model.clone:
+            process.write(row := next(world._numbers))
+            self.damage.add(row)
+        if (kind == "bad" and process.rows) or (self.needs_internet if model.clone else kind == "bad-live"):
+            model.env["DEFECT"] = "exits"
+
+    def _respond(self, api, vm_id, program, **options):
+        if self._kinds.get(self._images.get(vm_id)) == "mute":
+            return Finished(status=1, output=b"port 80: HTTP/1.1 500 Oops\n", errors=b"")
+        return self._probe(api, vm_id, program, **options)
+
+    def _run_check(self, _session, vm, _arguments):
+        rows = {row for each in self._world.processes() if each.vm_id == vm.record.vm_id for row in each.rows}
+        return int(bool(rows & self.damage)), b"secret output"
+
+
+def workflow_of(world):
+    return world[min(world.running)].state.view.workflow(USER.account_id, update_name(APP))
+
+
+def history_of(world):
+    return read_history(workflow_of(world))
+
+
+def _tagged_services(_api, release):
+    return [(each, None) for each in release.services if not is_auxiliary(each.spec)]

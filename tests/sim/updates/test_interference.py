@@ -1,0 +1,86 @@
+"""What the owner and the machines do in the middle of an update never costs an acknowledged write."""
+
+import pytest
+import trio
+
+from formation.client.apps.updates.history import Stage
+from formation.core.event.workflows import WorkflowSaved
+from tests.sim.nodes.app_backups import rows_of
+from tests.sim.nodes.plan import APP
+from tests.sim.nodes.world import IMAGE
+from tests.sim.test_app_backups import more_rows
+from tests.sim.updates.registry import history_of, workflow_of
+from tests.sim.updates.scene import DB_TAG, play
+
+pytestmark = [pytest.mark.slow, pytest.mark.deep("faults")]
+COMMANDS = {
+    "stop": lambda apps: apps.stop(APP),
+    "down": lambda apps: apps.down(APP),
+    "off": lambda apps: apps.set_updates(APP, None),
+}
+
+
+async def begin(scene, kind, stage):
+    await scene.turn_on()
+    (digest,) = await scene.registry.move({DB_TAG: kind})
+    await scene.reach(stage)
+    return digest
+
+
+@pytest.mark.parametrize("stage", [Stage.REHEARSE, Stage.APPLY])
+@pytest.mark.parametrize("command", COMMANDS)
+def test_a_command_ends_a_rehearsal_and_waits_for_a_live_change(command, stage):
+    async def story(scene):
+        await begin(scene, "sly", stage)
+        await trio.sleep(1)
+        await scene.do(COMMANDS[command])
+        await trio.sleep(60)
+        await scene.check_no_clone()
+        assert bool(scene.world.processes("db")) == (command == "off")
+        assert ["the old data are back" in each for each in scene.messages] == [True] * (stage is Stage.APPLY)
+        assert await scene.user.up()
+        await scene.check_data()
+
+    play(story)
+
+
+@pytest.mark.parametrize("stage", [Stage.REHEARSE, Stage.BACK_UP, Stage.APPLY])
+def test_up_and_an_update_both_take_effect(stage):
+    async def story(scene):
+        new = await begin(scene, "good", stage)
+        await scene.user.update("db")
+        assert (scene.user.last_error, (await scene.result()).ending) == ("", "updated")
+        assert (scene.registry.image_of("db"), scene.world.processes("db")[0].model.env["VERSION"]) == (new, "1")
+        await scene.check_data()
+
+    play(story)
+
+
+def test_data_never_goes_back_once_the_owner_has_opened_the_gate():
+    async def story(scene):
+        await begin(scene, "sly", Stage.APPLY)
+        await scene.until(lambda: scene.registry.damage)
+        workflow = workflow_of(scene.world)
+        event = WorkflowSaved(name=workflow.name, workflow_id=workflow.workflow_id, is_changing=False)
+        await scene.do(lambda apps: apps._session(APP).submit(event, workflow.owner))
+        await more_rows(scene.world)
+        assert (await scene.result()).ending == "interrupted"
+        assert scene.acknowledged <= rows_of(scene.world)
+
+    play(story)
+
+
+@pytest.mark.parametrize("vm", ["shared", "own"])
+@pytest.mark.parametrize("stage", [Stage.APPLY, Stage.RESTORE, Stage.RESTART])
+def test_the_app_fails_over_when_its_machine_is_lost(vm, stage):
+    async def story(scene):
+        home = scene.world.processes("db")[0].index
+        await begin(scene, "sly", stage)
+        await scene.world.cut_power(home)
+        await scene.until(lambda: history_of(scene.world).last)
+        result = await scene.result()
+        assert (result.ending, result.is_blamed) == ("undone", stage is not Stage.APPLY)
+        assert scene.registry.image_of("db") == IMAGE
+        await scene.check_data()
+
+    play(story, vm=vm, node_count=3, failover="20s")
