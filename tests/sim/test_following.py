@@ -175,10 +175,9 @@ async def test_a_later_turn_neither_recreates_twice_nor_forgets_a_restart(me):
     assert me.world.processes("web") not in ([], web)
 
 
-@story(node_count=2)
-async def test_an_unreachable_app_goes_back_when_its_machine_returns(me):
-    for each in me.services.values():
-        each["x-formation"] = {"require": {"node": "n1"}}
+async def lose_the_machine_of(me, *names):
+    for name, each in me.services.items():
+        each["x-formation"] = {"require": {"node": "n1" if name in names else "n0"}}
     await me.up()
     me.edit(VERSION="1")
 
@@ -188,10 +187,21 @@ async def test_an_unreachable_app_goes_back_when_its_machine_returns(me):
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cut_power)
-        with pytest.raises(FormationError, match="left as it is, because its node is unreachable"):
+        with pytest.raises(FormationError, match="The rest goes back by itself"):
             await me.up()
     await me.world.boot_machines(1)
+
+
+@story(node_count=2)
+async def test_an_unreachable_service_goes_back_when_its_machine_returns(me):
+    await lose_the_machine_of(me, "db")
     assert (await me.outcomes(), me.versions()) == (["applied", "reverted"], ["0", "0"])
+
+
+@story(node_count=2)
+async def test_a_revert_that_failed_for_a_lost_machine_is_repeated_when_it_returns(me):
+    await lose_the_machine_of(me, "db", "web")
+    assert (await me.outcomes(), me.versions()) == (["applied", "failed"], ["0", "0"])
 
 
 @story(node_count=3, voter_count=3)

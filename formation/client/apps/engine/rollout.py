@@ -172,8 +172,9 @@ class Rollout:
 
     def _converge(self, observed: Observed) -> None:
         if self._turn.is_resumed:
-            can_go_back = self._request.reverts and self._request.working
-            observed = self._await_machines(observed, RETURN_WAIT_S if can_go_back else LAST_RETURN_WAIT_S)
+            is_clone = any(vm.spec.clone_of for vm in observed.members())
+            may_give_up = is_clone or (self._request.reverts and self._request.working)
+            observed = self._await_machines(observed, _out_of_reach, RETURN_WAIT_S if may_give_up else LAST_RETURN_WAIT_S)
         try:
             self._deployer.apply(self._plan(self._remaining(observed), observed))
         except SupersededError:
@@ -194,10 +195,10 @@ class Rollout:
             raise FormationError(f"its command ended before it had transferred {missing[0]}", hint="run the command again")
         return target
 
-    def _await_machines(self, observed: Observed, wait_s: float) -> Observed:
-        """Give the machines with the app's data time to return, or its VMs to fail over."""
+    def _await_machines(self, observed: Observed, find_lost: Callable[[Observed], set[str]], wait_s: float) -> Observed:
+        """Give the machines of some services time to return, or their VMs to fail over."""
         started_s = time.monotonic()
-        while lost := _out_of_reach(observed) - self._request.options.untouched:
+        while lost := find_lost(observed) - self._request.options.untouched:
             vm = observed.enclosing(observed.members(min(lost))[0])
             if time.monotonic() - started_s > vm.spec.failover_s + wait_s:
                 break
@@ -229,9 +230,8 @@ class Rollout:
         reverter = Deployer(session, self._report, number=number, beat=self._beat, effects=Effects(points=self._effects.points))
         if (concluded := observed.releases[-1].outcome) is not Outcome.APPLYING:
             if applied is not None and (left := self._journal.load("left", set[str])):
-                observed = self._await_machines(observed, LAST_RETURN_WAIT_S)
-                others = {each.name for each in (*applied.services, *self._request.target().services)} - left
-                self._revert(reverter, applied, observed, untouched=others)
+                observed = self._await_machines(observed, _unreachable, LAST_RETURN_WAIT_S)
+                self._revert(reverter, applied, observed, untouched=self._service_names(applied) - left)
             self._heartbeat.end()
             return type(error)(f"{error.message}\nRelease {number} is recorded as {concluded}.", hint=error.hint)
         lines = [
@@ -260,14 +260,21 @@ class Rollout:
                 lines = [f"Release {number} failed, and so did the return to release {applied.number}: {cause}"]
         if outcome is Outcome.FAILED:
             self._remove_stand_ins(reverter)
-        left = set[str]()
-        if applied is not None and self._turn.is_durable:
-            left = (lost | _out_of_reach(session.observe())) - self._request.options.untouched
+        left = self._left_behind(applied, outcome, lost) if applied is not None and self._turn.is_durable else set[str]()
         self._journal.save("left", left or None)
         self._conclude(outcome, failure.reason)
-        lines += ["What is unreachable goes back by itself once its node has returned."] if left else []
+        lines += ["The rest goes back by itself once the unreachable node has returned."] if left else []
         error = type(error)("\n".join([error.message, *lines, *self._effects.ways_back(session.name)]), hint=error.hint)
         return Lingering(error) if left else error
+
+    def _left_behind(self, applied: AppRelease, outcome: Outcome, lost: set[str]) -> set[str]:
+        """Return the services that can go back once an unreachable node has returned."""
+        if outcome is Outcome.FAILED and (lost or _unreachable(self._session.observe())):
+            lost = self._service_names(applied)
+        return lost - self._request.options.untouched
+
+    def _service_names(self, applied: AppRelease) -> set[str]:
+        return {each.name for each in (*applied.services, *self._request.target().services)}
 
     def _revert(self, reverter: Deployer, applied: AppRelease, observed: Observed, *, untouched: set[str]) -> None:
         request = self._request
@@ -305,6 +312,11 @@ def _plan_one_way(target: Target, observed: Observed) -> Plan:
     plan = plan_release(target, observed, restart_reasons={each.name: "it gets no traffic" for each in target.services})
     services = tuple(replace(each, steps=direct(each.steps)) for each in plan.services)
     return replace(plan, first=direct(plan.first), services=services, last=direct(plan.last))
+
+
+def _unreachable(observed: Observed) -> set[str]:
+    """Return the services that run on an unreachable node."""
+    return {service_of(vm.spec) for vm in observed.members() if observed.enclosing(vm).phase is VmPhase.UNKNOWN}
 
 
 def _out_of_reach(observed: Observed) -> set[str]:
