@@ -27,6 +27,11 @@ _STATES = {
     "paused": "paused while the app is down",
     "revoked": "stopped, because the account's key has changed; --refresh resumes them",
 }
+_STAGES = {
+    "": "",
+    "prepare": "an update is ready, and waits for the window or for a job",
+    "watch": "the update is live, and is watched for a few minutes",
+}
 _STATUSES = {
     "current": "is current",
     "unknown": "could not be checked",
@@ -139,6 +144,7 @@ def _print(cli: Cli, status: UpdateStatus) -> None:
         column("Policy", str(status.policy or "") + ("; from x-formation" if status.is_from_file else "")),
         column("Next check", _time_text(status.due_ms) if status.state == "waiting" and status.due_ms else ""),
         column("Images", "\n".join(map(_service_text, status.services))),
+        column("In progress", _STAGES.get(status.stage, f"an update, in the stage {status.stage}")),
         column("Last result", f"{_time_text(last.at_ms)}: {last.text}\n{last.hint}".strip() if last else ""),
     )
     cli.out.record(msgspec.to_builtins(status), columns, name="app")

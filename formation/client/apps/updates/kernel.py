@@ -64,7 +64,7 @@ def _download(turn: ClaimedTurn, record: KernelRecord) -> KernelRecord:
 
 def _restart(turn: ClaimedTurn, record: KernelRecord) -> KernelRecord:
     try:
-        turn.set_changing(True)
+        turn.set_changing(True, allows_egress=True)
     except ConflictError:
         return record  # The owner is changing the app.
     try:

@@ -9,6 +9,7 @@ import msgspec
 from formation.client.apps.services.outdated import tagged_services
 from formation.client.apps.session import Session
 from formation.client.apps.updates.control import find_workflow, request_of
+from formation.client.apps.updates.history import read_history
 from formation.client.apps.updates.messages import Message, last_result
 from formation.client.apps.updates.tag_records import TagRecord, read_tags
 from formation.core.app import AppRecord, Outcome, ServiceRelease, is_auxiliary, release_in_use
@@ -42,6 +43,8 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_from_file: bool = False
     due_ms: int = 0
     """The time of the next check."""
+    stage: str = ""
+    """How far an unfinished update is. In `watch`, it is live, and is observed for a few minutes before it has a result."""
     services: tuple[WatchedService, ...] = ()
     last: Message | None = None
 
@@ -69,6 +72,7 @@ def update_status(session: Session, app: AppRecord) -> UpdateStatus:
         policy=request.policy,
         is_from_file=request.is_from_file,
         due_ms=workflow.due_ms,
+        stage=attempt.stage.value if (attempt := read_history(workflow).attempt) else "",
         services=tuple(watched(each) for each in release.services if not (is_down or is_auxiliary(each.spec))),
         last=last_result(workflow),
     )
