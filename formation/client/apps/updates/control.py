@@ -7,6 +7,7 @@ came from a file.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -16,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from formation.api.apps import LIST_WORKFLOWS
-from formation.api.host import SET_LOGINS
+from formation.api.host import LIST_DESTINATIONS, SET_LOGINS
 from formation.client.apps.engine.journal import unpack
 from formation.client.apps.engine.workflows import await_update, cancel, follow, restriction_of, schedule
 from formation.client.apps.progress import Reporter
@@ -33,10 +34,13 @@ from formation.core.errors import ConflictError, DeniedError, FormationError, No
 from formation.core.model.workload.clone import rehearsal_name
 from formation.core.model.workload.update_policy import UpdatePolicy, check_policy
 from formation.core.model.workload.workflow import Scope, Workflow, update_name
+from formation.core.share import ShareSpec
 from formation.releases import Capability
 
 if TYPE_CHECKING:
     from formation.compose.definition import AppDefinition
+
+_OTHER_DATA = "undoing an update cannot put back what it has written to the app's host folders or shares"
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,10 +49,10 @@ class PolicyPlan:
 
     action: Literal["create", "change", "keep", "remove"]
     request: UpdateRequest
-    remark: str = ""
+    remarks: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return str(self.request.policy) + (f"; {self.remark}" if self.remark else "")
+        return "; ".join((str(self.request.policy), *self.remarks))
 
 
 def find_workflow(session: Session) -> Workflow | None:
@@ -67,12 +71,13 @@ def plan_policy(session: Session, app: AppDefinition) -> PolicyPlan | None:
     if not isinstance(app.updates, UpdatePolicy):
         return present and PolicyPlan("remove" if app.updates == "off" or present.is_from_file else "keep", present)
     wanted = UpdateRequest(policy=_with_zone(app.updates, present), is_from_file=True)
+    remarks = _cautions(wanted.policy, (share for each in app.services for share in each.fields.get("shares", ())))
     if present is None:
         _check_version(session)
-        return PolicyPlan("create", wanted)
+        return PolicyPlan("create", wanted, remarks)
     if present.policy == wanted.policy:
         return PolicyPlan("keep", wanted)
-    return PolicyPlan("change", wanted, f"until now: {present.policy}")
+    return PolicyPlan("change", wanted, (*remarks, f"until now: {present.policy}"))
 
 
 def apply_policy(session: Session, report: Reporter, plan: PolicyPlan) -> None:
@@ -99,11 +104,13 @@ def turn_on(session: Session, report: Reporter, policy: UpdatePolicy) -> None:
     if is_clone(app):
         raise UsageError(f"{app.name} is a clone, and gets no updates", hint="turn them on for its original")
     present = request_of(find_workflow(session))
-    services = {each.name for each in release_in_use(app.releases).services if not is_auxiliary(each.spec)}
+    services = {each.name: each.spec for each in release_in_use(app.releases).services if not is_auxiliary(each.spec)}
     known = {"", *services, *(present.policy.excluded if present else ())}
     if unknown := {*check_policy(policy).excluded, policy.check_service} - known:
         hint = f"its services: {', '.join(sorted(services))}"
         raise NotFoundError(f"app {app.name} has no service {min(unknown)[:64]!r}", hint=hint)
+    for text in _cautions(policy, (share for spec in services.values() for share in spec.shares)):
+        report("warning", "", text)
     request = UpdateRequest(policy=_with_zone(policy, present), asked="check")
     follow(session, report, _start(session, report, request))
 
@@ -148,6 +155,8 @@ def _start(session: Session, report: Reporter, request: UpdateRequest) -> Workfl
     holders = {vm.node_id for vm in observed.members()}
     nodes = sorted(permitted or owned, key=lambda node: (node not in holders, node))
     earlier = find_workflow(session)
+    if request_of(earlier) is None and not session.api.fetch(LIST_DESTINATIONS, session.owner)["destinations"]:
+        report("warning", "", "you get no message about updates until you add a destination: formation notify add URL")
     has_same_runners = earlier and (list(earlier.nodes), earlier.admits_own_nodes) == (nodes, not permitted)
     if earlier and earlier.is_active and has_same_runners and request_of(earlier) == request:
         return earlier
@@ -176,6 +185,10 @@ def _store_logins(session: Session, report: Reporter, release: AppRelease, reque
 
 def _send_logins(session: Session, logins: dict[str, Credentials]) -> None:
     session.api.post(SET_LOGINS, session.owner, body=msgspec.to_builtins(AppLogins(session.name, logins)))
+
+
+def _cautions(policy: UpdatePolicy, shares: Iterable[ShareSpec]) -> tuple[str, ...]:
+    return (_OTHER_DATA,) if policy.mode == "apply" and not all(each.is_read_only for each in shares) else ()
 
 
 def _with_zone(policy: UpdatePolicy, present: UpdateRequest | None) -> UpdatePolicy:

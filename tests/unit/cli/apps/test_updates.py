@@ -38,11 +38,14 @@ async def test_the_later_of_the_file_and_the_command_counts(project, run, monkey
         assert "the next formation up goes back" in await run(me, "app updates --mode notify")
         assert "until now: notify only" in await up(updates="apply")
         assert "remove unattended updates" in await up()
-        await run(me, "app updates --mode notify")
+        assert "formation notify add" in await run(me, "app updates --mode notify")
         assert "nothing has changed" in await up()
         assert "remove unattended updates" in await up(updates="off")
         assert "Updates off" in await run(me, "app updates")
         assert (me.boots, await me.outcomes()) == ([], ["applied"])
+        me.extension = {"updates": "apply"}
+        me.write({"web": WEB["web"] | {"volumes": ["data:/data"]}}, data={"x-formation": {"share": "media"}})
+        assert "cannot put back" in str((await me.call(me.apps.plan, me.directory)).updates)
 
 
 async def test_settings_add_up_and_last_as_long_as_the_app(project, run, autojump_clock):  # noqa: F811
