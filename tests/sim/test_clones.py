@@ -173,6 +173,59 @@ def test_an_interruption_at_any_step_is_resumed_or_expires(kills):
 
 
 @deep
+@pytest.mark.parametrize("vm", ["shared", "own"])
+def test_a_restarted_node_completes_a_clone_with_replicas_and_a_schedule(vm):
+    def service(name, **settings):
+        return {
+            "image": DB["image"],
+            "environment": DB["environment"] | {"SERVICE": name},
+            "x-formation": {"vm": vm, **settings},
+        }
+
+    async def story(world, user, do):
+        web = service("web") | {"deploy": {"replicas": 2}, "depends_on": ["db"]}
+        user._services |= {"web": web, "cron": service("cron", schedule="* * * * *"), "idle": service("idle")}
+        assert await user.up()
+        await do(lambda cloud: cloud.apps.stop(APP, ["idle"]))
+        saved = await more_rows(world)
+        with pytest.raises(Interrupted):
+            await user._terminal.run(clone(sealed=False), 0, intent_count_max=3, kills=True)
+        await world.kill(0)
+        await world.boot_machines(0)
+        await trio.sleep(150)
+        status = await do(lambda cloud: cloud.apps.status("copy"))
+        assert (status["release"]["outcome"], status["clone"]["is_sealed"]) == ("applied", False)
+        assert (len(world.processes("copy/web")), world.processes("copy/idle")) == (2, [])
+        assert saved <= rows_of(world, "copy/db")
+        assert {"cron", "copy/cron"} & world.checks.served_s.keys() == {"cron"}
+
+    play(story, is_deployed=False, vm=vm)
+
+
+@deep
+def test_a_clone_that_fails_stays_and_one_without_room_does_not():
+    async def story(world, user, do):
+        before = await do(holdings)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("formation.vmm.copies.restorer.headroom_bytes", lambda _: 0)
+            with pytest.raises(FormationError, match="do not fit"):
+                await do(clone())
+        await trio.sleep(6)
+        assert await do(holdings) == before
+
+        web = {"image": DB["image"], "environment": DB["environment"] | {"SERVICE": "web"}}
+        (user._directory / "compose.yaml").write_text(json.dumps({"services": {"web": web}}))
+        await do(lambda cloud: cloud.apps.up(user._directory, name="stateless", environ={}, yes=True))
+        await do(lambda cloud: cloud.apps.clone("stateless", "works"))
+        world.crashing["fails/web"] = 1
+        with pytest.raises(FormationError, match="fails stays for inspection"):
+            await do(lambda cloud: cloud.apps.clone("stateless", "fails", timeout_s=40))
+        assert (await do(lambda cloud: cloud.apps.status("fails")))["clone"]["expires_ms"]
+
+    play(story)
+
+
+@deep
 def test_an_app_without_copies_keeps_no_point_and_can_be_cloned_while_stopped():
     async def story(world, user, do):
         user._services["db"]["x-formation"]["copies"] = 0

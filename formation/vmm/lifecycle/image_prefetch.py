@@ -72,7 +72,7 @@ def _sole_images(node_id: NodeId, state: State, placer: Placer) -> Iterator[str]
 
 def _needed_images(vms: Iterable[VmRecord], apps: Iterable[AppRecord]) -> list[tuple[str, str, tuple[str, ...]]]:
     """Return (digest, architecture, restriction) for placed VMs, then for what an app's next update or a rollback needs."""
-    specs = (vm.spec for vm in vms if vm.placement is not None)
+    specs = (vm.spec for vm in vms if vm.placement is not None and not vm.spec.clone_of)
     placed = {(digest, name, spec.only_on) for spec in specs for name, digest in images_of(spec).items()}
     releases = (release for app in apps if app.releases[-1].outcome is not Outcome.REMOVED for release in app.releases)
     released = {
@@ -80,7 +80,7 @@ def _needed_images(vms: Iterable[VmRecord], apps: Iterable[AppRecord]) -> list[t
         for release in releases
         for service in release.services
         for name, digest in (*images_of(service.spec).items(), *service.bases.items())
-        if release.outcome is Outcome.APPLIED
+        if release.outcome is Outcome.APPLIED and not service.spec.clone_of
     }
     in_use = {digest for digest, *_ in placed}
     return [*sorted(placed), *sorted(each for each in released if each[0] not in in_use)]

@@ -9,6 +9,7 @@ from formation.client.apps.clones.creation import ClonePlan
 from formation.client.apps.clones.data import CloneData
 from formation.client.apps.clones.target import SLEEP_AFTER_S, clone_target, unchanged_jobs
 from formation.client.apps.planning.planner import plan_release
+from formation.client.apps.planning.steps import SendData
 from formation.compose.names import APP_NAME_LENGTH_MAX
 from formation.core.app import AppRelease, Route
 from formation.core.model.workload.clone import clone_prefix, clone_volume_name, rehearsal_name
@@ -31,6 +32,8 @@ def test_nothing_of_the_original_is_named_or_in_the_way(tmp_path, vm):
     project = Project(tmp_path, db=["v:/data", "./site:/site"], web=["w:/files"], worker=["w:/files"])
     project.extension, project.settings = {"vm": vm}, {"web": {"ports": ["8080:80"], "depends_on": ["db"]}}
     original = project.target()
+    sends = (SendData(mount=mount, local=None, text="") for each in original.services for mount in each.bind_mounts)
+    original = dataclasses.replace(original, sends=tuple(sends))
     project.up()
     clone = clone_target("copy", original)
     request_of("copy", original)
