@@ -5,6 +5,7 @@ import copy
 import trio
 from msgspec.structs import replace
 
+from formation.client.apps import waiting
 from formation.client.apps.updates import checks, stages
 from formation.core.model.workload.clone import clone_prefix, rehearsal_name
 from formation.node.owner.notifier import Destination
@@ -24,7 +25,7 @@ WEB = {
     "ports": [f"8080:{PORT}"],
     "depends_on": {"db": {"condition": "service_started"}},
 }
-WAIT_S_MAX = 1200
+WAIT_S_MAX = 400
 DELIVERY_S = 40
 
 
@@ -37,6 +38,7 @@ class Scene:
         patch.setattr(world.checks, "note_write", self._acknowledge)
         patch.setattr(stages, "WATCH_MS", 20_000)
         patch.setattr(stages, "WATCH_EVERY_MS", 20_000)
+        patch.setattr(waiting, "START_TIMEOUT_S", 60)
         patch.setattr(checks, "ANSWER_WAIT_S", 5)
 
     async def do(self, command):
@@ -84,7 +86,7 @@ class Scene:
         return [each.text for each in self.world[min(self.world.running)].diagnostics.problems.shown()]
 
     async def _receive(self, _index, call):
-        self.messages += call.body.split("\n\n")[:-1]
+        self.messages += [call.body.rpartition("\n\n")[0]] if call.body else []
         return ""
 
     def _acknowledge(self, process, row):

@@ -1,10 +1,12 @@
 """Unattended updates under a writing client, on whole nodes in virtual time."""
 
+import re
+
 import pytest
 import trio
 
 from formation.api.disks import LIST_DISKS
-from formation.client.apps.updates import stages
+from formation.client.apps.updates import machine, stages
 from formation.client.apps.updates.history import Stage
 from formation.core.model.workload.gate import Gate
 from formation.core.model.workload.update_policy import UpdatePolicy
@@ -73,7 +75,7 @@ def test_a_version_that_damages_the_live_data_is_undone_with_its_data(vm, kind):
         await trio.sleep(NEXT_RUN_S)
         assert (await scene.outcomes(), scene.registry.image_of("db"), await disks()) == (["applied", "reverted"], IMAGE, [])
         (message,) = scene.messages
-        assert ("the old data are back" in message, "secret" in message) == (True, False)
+        assert ("the old data are back" in message, "secret" in message, message.count("Problem:")) == (True, False, 1)
 
     play(story, vm=vm, services={"web": WEB})
 
@@ -126,9 +128,10 @@ def test_a_failure_after_traffic_has_resumed_keeps_the_data_and_names_the_way_ba
         (message,) = await scene.delivered()
         world.crashing.clear()
         world.quiet.add("db")
-        await scene.user._terminal.run(lambda cloud: restore(world, cloud, at=message.rpartition("--at ")[2]), 0)
+        await scene.user._terminal.run(lambda cloud: restore(world, cloud, at=re.search(r"--at (\S+)", message)[1]), 0)
         assert (scene.registry.image_of("db"), rows_of(world)) == (IMAGE, saved)
-        assert (len(await scene.delivered()), scene.problems()) == (1, [])
+        await trio.sleep(NEXT_RUN_S)
+        assert scene.problems() == []
 
     play(story)
 
@@ -208,6 +211,7 @@ def test_the_live_step_waits_for_the_next_window():
 def test_a_stopped_or_unhealthy_app_is_left_alone_and_a_stopped_service_stays_off():
     async def story(scene):
         await scene.turn_on()
+        scene.patch.setattr(machine, "RETRY_PAUSE_MS", 30_000)
         await scene.do(lambda apps: apps.stop(APP))
         await scene.registry.move({DB_TAG: "good"})
         assert ((await scene.result()).ending, scene.problems()) == ("available", [])

@@ -114,7 +114,7 @@ class Rejection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     image: str
     digest: str
-    """It is not tried again. Empty: a rehearsal of this image alone has yet to show whether it is at fault."""
+    """It is not tried again. Empty: nothing has shown that this image is at fault."""
     is_shared: bool = False
     """Other images were updated with it."""
     is_latest: bool = True
@@ -127,6 +127,8 @@ class History(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     attempt: Attempt | None = None
     last: Result | None = None
     rejections: tuple[Rejection, ...] = ()
+    retry_ms: int = 0
+    """No attempt begins before this time."""
     retained: dict[str, int] = {}
     """When to delete each retained disk with the data of an undone update, by its id."""
 

@@ -17,6 +17,8 @@ from formation.client.apps.updates.history import Attempt, Ending, History, Reje
 # One for each service that an app can have. They take a third of the journal.
 REJECTION_COUNT_MAX = 64
 TEXT_LENGTH_MAX = 300
+# With a short `every`, a lasting fault would otherwise keep the machine busy, or the app without traffic.
+RETRY_PAUSE_MS = 3_600_000
 
 
 class Signal(Enum):
@@ -131,17 +133,25 @@ def is_final(result: Result) -> bool:
 
 def concluded(history: History, result: Result) -> History:
     """End the attempt, if there is one, and record a result unless the owner knows it already."""
-    rejections = list(history.rejections)
-    if result.is_blamed or result.ending in (Ending.UPDATED, Ending.HELD):
+    rejections, is_fault = list(history.rejections), result.ending.is_failure and not result.is_blamed
+    # A fault that returns may come from one of the images, such as one that takes all memory.
+    is_suspect = result.ending in (Ending.NOT_REHEARSED, Ending.UNDONE) and _repeats(result, history.last)
+    is_rejected = result.is_blamed or is_suspect or result.ending is Ending.HELD
+    if is_rejected or result.ending is Ending.UPDATED:
         rejections = [replace(each, is_latest=False) if each.image in result.digests else each for each in rejections]
-    if result.is_blamed or result.ending is Ending.HELD:
+    if is_rejected:
         rejections += [
             Rejection(image=image, digest=digest if is_final(result) else "", is_shared=len(result.digests) > 1)
             for image, digest in result.digests.items()
         ]
     kept = sorted((each for each in rejections if each.digest or each.is_latest), key=lambda each: each.is_latest)
     last = history.last if history.last is not None and _is_known(result, history.last) else result
-    return replace(history, attempt=None, last=last, rejections=tuple(kept[-REJECTION_COUNT_MAX:]))
+    retry_ms = result.at_ms + RETRY_PAUSE_MS if is_fault else 0
+    return replace(history, attempt=None, last=last, rejections=tuple(kept[-REJECTION_COUNT_MAX:]), retry_ms=retry_ms)
+
+
+def _repeats(result: Result, last: Result | None) -> bool:
+    return last is not None and last.ending is result.ending and result.digests.items() <= last.digests.items()
 
 
 def _is_known(result: Result, last: Result) -> bool:
@@ -151,5 +161,4 @@ def _is_known(result: Result, last: Result) -> bool:
     is_same_release = result.release == last.release
     if last.ending in (Ending.BROKEN, Ending.HALTED):
         return is_same_release
-    is_same = last.ending is result.ending and result.digests.items() <= last.digests.items()
-    return is_same and (is_same_release or result.ending is Ending.AVAILABLE)
+    return _repeats(result, last) and (is_same_release or result.ending is Ending.AVAILABLE)

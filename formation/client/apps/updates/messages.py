@@ -72,6 +72,8 @@ def _hint(app: str, result: Result) -> str:
             return f"this version is not tried again; {hint}"
         case Ending.REJECTED:
             return "its images will be tried one by one"
+        case Ending.NOT_REHEARSED:
+            return f"{result.hint}; to update it anyway: formation app updates {app} --unrehearsed".removeprefix("; ")
         case Ending.FAILED_LATER | Ending.HALTED | Ending.INTERRUPTED if result.backup_ms:
             # Every node imports this module, but few need the HTTP client that comes with that one.
             from formation.client.backup_sets.lookup import time_text

@@ -21,6 +21,7 @@ from formation.client.apps.updates.history import Stage, read_history
 from formation.client.apps.updates.machine import PASSED, Finding, Signal
 from formation.client.apps.updates.readiness import stopped_services, whole_target
 from formation.client.backup_sets import get_set
+from formation.client.intents import claim_node
 from formation.client.polling import poll
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError
 from formation.core.model.workload.clone import rehearsal_name
@@ -104,12 +105,10 @@ class Rehearsal:
         return checks.of_clone(self._clone, verdict)
 
     def _own_nodes(self) -> list[str]:
-        """Someone else's node does not know them."""
+        """The first request fails on a node that is not the account's yet, which a rehearsal must not change."""
         with suppress(DeniedError, NotFoundError):
-            names = self._session.api.fetch(LIST_DESTINATIONS, self._session.owner)["nodes"]
-            ids = ([row["node_id"] for row in self._session.nodes() if row["name"] == name] for name in names)
-            # Any node can take the name of another.
-            return [each[0] for each in ids if len(each) == 1]
+            self._session.api.fetch(LIST_DESTINATIONS, self._session.owner)
+            return claim_node(self._session.api, self._session.signer)
         return []
 
     def _await_unattended(self) -> None:

@@ -46,10 +46,12 @@ def _look_for_update(updater: Updater, watch: TagWatch, observed: Observed) -> N
     """Begin an attempt, or record why there is none."""
     if observed.applied is None:
         return
+    if watch.asked:
+        updater.save(replace(updater.history, retry_ms=0))
     # The owner's own request also covers the images that have failed.
     history = History() if watch.asked == "apply" else updater.history
     moved, stopped = watch.check(observed.applied), stopped_services(observed)
-    due = watch.due(moved)
+    due = watch.due(moved) if now_ms() >= history.retry_ms else ()
     usable = [tag for tag in due if stopped.isdisjoint(tag.services)]
     if batch := next_batch(history, _digests(usable)):
         _begin(updater, watch, observed, [tag for tag in usable if tag.image in batch])

@@ -74,6 +74,15 @@ def test_no_digest_that_has_failed_in_the_live_app_is_tried_again():
     assert next_batch(history, {"db": "2", "web": "2"}) == {"db": "2"}
 
 
+def test_a_fault_that_returns_separates_the_images_and_rejects_none():
+    moved, history, batches = {"db": "1", "web": "1"}, History(), []
+    for at_ms in range(5):
+        batches.append(batch := next_batch(history, moved))
+        history = concluded(history, Result(digests=batch, ending=Ending.NOT_REHEARSED, at_ms=at_ms))
+    assert batches == [moved, moved, {"db": "1"}, {"web": "1"}, moved]
+    assert (history.last.at_ms, history.retry_ms > at_ms) == (0, True)
+
+
 def test_an_image_that_keeps_failing_does_not_displace_the_record_of_another():
     history = failed(History(), {"db": "1"})
     for number in range(2 * REJECTION_COUNT_MAX):
