@@ -8,7 +8,7 @@ from pkgutil import resolve_name
 from formation.client.apps.engine.turn import Turn
 from formation.node.apps.updates import update_problems
 from formation.node.apps.workflows.api import WorkflowApi
-from formation.node.apps.workflows.problems import abandoned_releases, unseen_failures
+from formation.node.apps.workflows.problems import abandoned_releases, revoked_workflows, unseen_failures
 from formation.node.apps.workflows.runner import WorkflowRunner
 from formation.node.feature import Feature
 from formation.node.queries.local import LocalNode
@@ -36,6 +36,7 @@ def workflows_feature(local: LocalNode, runner: WorkflowRunner) -> Feature:
         problems=[
             partial(abandoned_releases, local, runner),
             partial(unseen_failures, local, runner),
+            partial(revoked_workflows, local),
             partial(update_problems, local),
         ],
     )

@@ -11,7 +11,7 @@ from formation.client.apps.engine.journal import unpack
 from formation.client.apps.engine.turn import Conclusion
 from formation.core.app import is_clone
 from formation.core.errors import DecodeError
-from formation.core.model.workload.workflow import Workflow, change_name
+from formation.core.model.workload.workflow import Purpose, Workflow, change_name
 from formation.node.apps.workflows.api import ORPHAN_S_MAX, recorded_failure
 from formation.node.apps.workflows.runner import WorkflowRunner
 from formation.node.owner.problem import Problem
@@ -22,6 +22,11 @@ from formation.state.service import Level
 
 # Nothing depends on a clone, and it expires by itself.
 _OF_CLONES = ("clone", "expiry")
+_REVOKED = {
+    Purpose.UPDATE: ("{name} gets no updates", "check the settings with formation app updates {name}; --refresh resumes them"),
+    Purpose.EXPIRY: ("the clone {name} no longer expires", "formation down -p {name}, or formation app keep {name}"),
+    Purpose.DRILL: ("the restore drills of {name} have stopped", "resume them: formation backup drill {name}"),
+}
 
 
 def abandoned_releases(local: LocalNode, runner: WorkflowRunner) -> Iterator[Problem]:
@@ -59,6 +64,20 @@ def _unseen_code(workflow: Workflow) -> str:
         if workflow.result and (conclusion := unpack(workflow.result, Conclusion)).is_unseen:
             return conclusion.error_code
     return ""
+
+
+def revoked_workflows(local: LocalNode) -> Iterator[Problem]:
+    """Report the standing workflows that a former key has started. A thief may have, so the owner must look at each."""
+    for each in (one for one in local.state.view.workflows() if one.is_revoked):
+        text, hint = (part.format(name=each.name.rpartition("/")[2]) for part in _REVOKED[each.purpose])
+        yield Problem(
+            kind="workflow-revoked",
+            subject=f"{each.owner}/{each.name}",
+            text=f"{text}, because the account's key was replaced",
+            hint=hint,
+            account=each.owner,
+            is_shared=True,
+        )
 
 
 def _unfinished(owner: str, app: str, text: str, hint: str) -> Problem:
