@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -51,7 +52,7 @@ in_each_mode = pytest.mark.parametrize(
     ("user", "mesh", "vm"), [("root", "auto", "shared"), ("rootless", "auto", "own"), ("rootless", "off", "shared")]
 )
 
-MAIL_PORT, TUNNEL_PORT, OTHER_PORT = 25, 7844, 8099
+MAIL_PORT, TUNNEL_PORT = 25, 7844
 # It also has an HTTP server that binds to its hostname, and an echo server.
 WEB = 'mkdir -p /www; echo hi >/www/index.html; httpd -h /www -p "$$(hostname -i):8000"; nc -ll -p 7 -e cat & exec /server'
 ATTEMPTS = {
@@ -114,7 +115,7 @@ class World:
 
     def _resolve(self, server: socket.socket) -> None:
         query, client = server.recvfrom(512)
-        if b"example" in query:
+        if b"example" in query.lower():
             self.reached.add("dns")
         # NXDOMAIN
         server.sendto(query[:2] + b"\x81\x83" + query[4:], client)
@@ -129,6 +130,15 @@ class World:
 
     def reaches(self, source: str, target: str, port: int = 80) -> bool:
         return self.shop.sh(source, f"nc -w 3 {target} {port} -e true") == ""
+
+    def sends_from(self, port: int) -> bool:
+        """Whether the service on a published UDP port can send from it to an address that has not contacted it."""
+        asker, other = (self.listen(self.client, CLIENT, 0, socket.SOCK_DGRAM) for _ in range(2))
+        asker.sendto(b"to %s %d" % (CLIENT.encode(), other.getsockname()[1]), (FIRST, port))
+        other.settimeout(3)
+        with suppress(TimeoutError):
+            return bool(other.recv(9))
+        return False
 
     def probe(self, vm: str, port: int, **options) -> HttpAnswer:
         return probe_http(self.session, self.shop.record(vm)["vm_id"], port, **options)
@@ -266,3 +276,48 @@ def test_a_closed_gate_lets_nothing_in_or_out(tmp_path: Path, user: str, mesh: s
         expect_served(world.client, FIRST, seen=CLIENT)
         assert echoes(world.connect(world.host, "127.0.0.1", LOCAL_PORT), timeout_s=30)
         assert world.reached_by("shop-web") == EVERYTHING
+
+
+@in_each_mode
+def test_a_sealed_clone_affects_nothing_outside(tmp_path: Path, user: str, mesh: str, vm: str) -> None:
+    with built_world(tmp_path, user, mesh, vm) as world:
+        shop, has_folder = world.shop, user == "root"
+        folder = Path(world.stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
+        (folder / "photo").write_text("cat")
+        if has_folder:
+            shop.formation("folder", "offer", str(folder), "--write")
+            shop.services["web"]["volumes"] = [f"{folder}:/photos"]
+        shop.up()
+        shop.formation("app", "clone", "shop", "copy", timeout_s=240)
+        live, clone = shop.record("shop-web"), shop.record("copy-web")
+        ports = {guest_port: host_port for guest_port, _, host_port in clone["status"]["ports"]}
+        assert world.reached_by("shop-web") == EVERYTHING
+        assert world.reached_by("copy-web") == set()
+        assert world.reaches("copy-web", "db")
+        assert ask(world.client, FIRST, port=ports[80]) == CLIENT
+        assert ask(world.client, FIRST, socket.SOCK_DGRAM, port=ports[5300])
+        assert world.probe("copy-web", 8000).status == 200
+        assert [world.reaches(each, FIRST, TCP_PORT) for each in ("shop-web", "copy-web")] == [True, False]
+        assert [world.sends_from(port) for port in (UDP_PORT, ports[5300])] == [True, False]
+
+        if mesh == "auto":
+            shop.formation("net", "attach", "copy-web", shop.record("shop-db")["spec"]["networks"][0])
+            for address in (shop.sh("shop-web", "hostname -i"), live["mesh_address"]):
+                assert world.reaches("shop-db", address)
+                assert "refused" in shop.seen_by(address, source="copy-web")
+            assert not world.reaches("shop-db", clone["mesh_address"])
+
+        if has_folder:
+            script = "(cd /photos; cat photo; rm photo; echo dog >new; ls)"
+            assert shop.sh("copy-web", script) == "catnew"
+            # Root in the guest can mount the share again, without the overlay.
+            remount = f"mkdir /raw; mount -t virtiofs {clone['spec']['shares'][0]['name']} /raw; mount -o remount,rw /raw"
+            assert "Read-only" in shop.sh("copy--vm", f"({remount}; rm -f /raw/photo)")
+            assert os.listdir(folder) == ["photo"]
+            assert shop.sh("shop-web", script) == "catnew"
+            assert os.listdir(folder) == ["new"]
+        else:
+            world.sleep("copy-web")
+        world.restart_node()
+        wait_for(lambda: ask(world.client, FIRST, port=ports[80]), what="the clone answers")
+        assert world.reached_by("copy-web") == set()

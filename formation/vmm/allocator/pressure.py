@@ -7,6 +7,7 @@ VMs draw on *pools*: the host's memory, the node's offer, and the limits of acco
 3. In a pool that is used up, the VM furthest above its reservation loses its largest process, as in a container. If that
    repeatedly returns no memory, the VM itself is killed. A VM within its reservation is never touched.
 4. A kill waits a while for memory that is returning, because the VM that is then furthest did not cause the shortage.
+5. Clones come before all of this: one is stopped as soon as a pool is used up or the host has little left.
 
 Only measurements on the host count, so a guest gains nothing by lying or by ignoring a request.
 """
@@ -52,6 +53,7 @@ class VmMemory:
     """What counts against its owner's limit."""
     may_borrow: bool
     """Whether its guest sees more than it reserves."""
+    is_clone: bool = False
 
     @property
     def borrowed_mib(self) -> int:
@@ -114,6 +116,12 @@ class Action(NamedTuple):
 def is_low(host: HostMemory | None) -> bool:
     """Whether a host has too little memory left for a new VM."""
     return host is not None and host.available_mib < 2 * _part(host.total_mib, _HOST_RESERVE)
+
+
+def clone_to_stop(pools: Sequence[Pool], *, is_needed: bool) -> VmMemory | None:
+    """Return the largest clone in a pool that is used up, or with `is_needed` in any pool."""
+    clones = (vm for pool in pools if is_needed or pool.left_mib < 0 for vm in pool.members if vm.is_clone)
+    return max(clones, key=lambda vm: (vm.used_mib, vm.vm_id), default=None)
 
 
 def pools_of(vms: Sequence[VmMemory], *, host: HostMemory | None, offer_mib: int, policy: SharingPolicy) -> Iterator[Pool]:

@@ -3,6 +3,9 @@
 For other nodes this follows from the replicated state, and is advisory. For this node it is binding: it adds what the state
 does not show yet (claims, incoming migrations and `RuntimeState.granted`), and uses the stored policy instead of the published
 one. No method awaits, so a caller that checks and then reserves cannot be overtaken.
+
+The memory, vCPUs and disk space of clones count only against other clones. `PressureMonitor` stops a clone when another VM has
+taken them. Clones do count against their owner's limits, which would otherwise double.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import reduce
 from typing import NamedTuple
 
 import msgspec
@@ -37,6 +41,7 @@ from formation.vmm.allocator.scoring import NOTHING, add, describe_shortfall, fi
 from formation.vmm.allocator.volumes import without_stored
 from formation.vmm.copies.stores import Stores
 from formation.vmm.dependencies import State, StateView
+from formation.vmm.disks.growth import spare_disk_gib
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.host.memory import MemoryState
 from formation.vmm.ledger import Ledger
@@ -53,6 +58,8 @@ class Holding(NamedTuple):
     """The part that counts against the node's capacity."""
     usage: Usage
     """The part that counts against the owner's limits."""
+    lent: Resources = NOTHING
+    """The further part that counts only against clones."""
 
 
 class _Totals(NamedTuple):
@@ -64,6 +71,7 @@ class _Totals(NamedTuple):
     """The same, as a node of version 0.1.0 counts."""
     used: Mapping[str, Mapping[str, Usage]]
     """The resources in use, keyed by node and then by account."""
+    clone_ids: tuple[str, ...]
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -127,7 +135,7 @@ class Reservations:
         return runtime.granted if record.status.has is None else larger(held, runtime.granted)
 
     def promises(self, *, but: str = "") -> dict[str, Resources]:
-        """Return the resources reserved on each node, except for VM `but`."""
+        """Return the resources reserved on each node, except for VM `but`. If that is a clone, it finds less free."""
         totals = self._totals()
         promises = {key: totals.old_promises[key] if self._is_old(key) else sum_ for key, sum_ in totals.promises.items()}
         record = self.state.view.vm(but) if but in totals.holdings else None
@@ -137,7 +145,32 @@ class Reservations:
             promises[node_id] = less(promises[node_id], counted)
         for counted_here, actual in self._corrections(but):
             promises[self.node_id] = add(less(promises.get(self.node_id, NOTHING), counted_here.resources), actual.resources)
+        if (asking := self.state.view.vm(but) if but else None) is not None and asking.spec.clone_of:
+            for node in self.state.view.nodes():
+                promises[node.node_id] = add(promises.get(node.node_id, NOTHING), self.kept_from_clones(node, but=but))
         return promises
+
+    def kept_from_clones(self, node: NodeRecord, *, but: str = "") -> Resources:
+        """Return what counts only against a clone on a node: the clones other than `but`, and the spare disk space."""
+        spare = msgspec.structs.replace(NOTHING, disk_gib=spare_disk_gib(node.capacity.disk_gib))
+        return add(self._lent(node.node_id, but=but), spare)
+
+    def needed_from_clones(self) -> str:
+        """Name a resource that the clones on this node hold although other VMs have reserved it; empty if there is none."""
+        if (node := self.node(self.node_id)) is None:
+            return ""
+        lent, free = self._lent(self.node_id), free_of(node.capacity, self.promises().get(self.node_id, NOTHING))
+        if lent.memory_mib > free.memory_mib:
+            return "memory"
+        return "disk space" if lent.disk_gib > free.disk_gib else ""
+
+    def _lent(self, node_id: str, *, but: str = "") -> Resources:
+        totals = self._totals()
+        clones = (totals.holdings[vm_id] for vm_id in totals.clone_ids if vm_id != but)
+        lent = reduce(add, (each.lent for each in clones if each.node_id == node_id), NOTHING)
+        for counted, actual in self._corrections(but) if node_id == self.node_id else ():
+            lent = add(less(lent, counted.lent), actual.lent)
+        return lent
 
     def usage(self, node_id: str, *, but: str = "", but_disk: str = "") -> dict[str, Usage]:
         """Return each account's usage on a node, except for VM `but` and the retained set `but_disk`."""
@@ -203,7 +236,9 @@ class Reservations:
         return describe_shortfall(wanted.reserved(needs), larger(free, record.spec.reserved(had)))
 
     def must_wait_for_memory(self, record: VmRecord) -> bool:
-        """Whether a VM may not get a process now. One whose owner has reserved memory for it always may."""
+        """Whether a VM may not get a process now. Unless it is a clone, one with a stated reservation always may."""
+        if record.spec.clone_of:
+            return self.memory.is_low
         return record.spec.reserves_least and self.memory.is_exhausted
 
     def wake_shortfall(self, vm_id: str) -> str:
@@ -222,7 +257,7 @@ class Reservations:
                 continue
             if (other := view.vm(other_id)) is None:
                 used_mib += 0 if runtime.is_dormant else runtime.sleep.memory_mib
-            elif runtime.is_dormant:
+            elif runtime.is_dormant and not other.spec.clone_of:
                 used_mib -= _share(other.spec.reserved(self.held(other)), runtime.sleep.reserved_percent).memory_mib
         free_mib = max(0, node.capacity.memory_mib - used_mib)
         needs_mib = (
@@ -287,7 +322,8 @@ class Reservations:
             holdings[vm.vm_id] = holding
             accounts = used.setdefault(holding.node_id, {})
             accounts[vm.owner] = accounts.get(vm.owner, NO_USAGE) + holding.usage
-        self._cached = _Totals(vms, holdings, promises, old_promises, used)
+        clone_ids = tuple(vm_id for vm_id, holding in holdings.items() if holding.lent is not NOTHING)
+        self._cached = _Totals(vms, holdings, promises, old_promises, used, clone_ids)
         return self._cached
 
 
@@ -306,7 +342,11 @@ def migrating_size(record: VmRecord) -> Resources:
 def _holding(node_id: str, record: VmRecord, resources: Resources, snapshot_mib: int, percent: int = 100) -> Holding:
     """A VM's reservation counts against its node, with `percent` while it sleeps. Its size counts against its owner."""
     reserved = _share(record.spec.reserved(resources), percent)
-    return Holding(node_id, record.owner, reserved, usage_of(resources, snapshot_mib=snapshot_mib))
+    usage = usage_of(resources, snapshot_mib=snapshot_mib)
+    if not record.spec.clone_of:
+        return Holding(node_id, record.owner, reserved, usage)
+    devices = msgspec.structs.replace(NOTHING, gpus=reserved.gpus, pinned_cpus=reserved.pinned_cpus)
+    return Holding(node_id, record.owner, devices, usage, lent=less(reserved, devices))
 
 
 def _share(resources: Resources, percent: int) -> Resources:

@@ -51,7 +51,7 @@ from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
 from formation.vmm.dependencies import node_name
-from formation.vmm.disks.growth import charged_gib, is_charged_by_use
+from formation.vmm.disks.growth import charged_gib, is_charged_by_use, spare_disk_gib
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
 
@@ -199,6 +199,10 @@ class Restorer:
             self._jobs = {vm_id: job for vm_id, job in self._jobs.items() if self._is_ours(vm_id)}
             await self._clean()
 
+    def _spare_bytes(self, record: VmRecord) -> int:
+        node = self._context.state.view.node(self._context.node_id)
+        return spare_disk_gib(node.capacity.disk_gib) * GIB if record.spec.clone_of and node is not None else 0
+
     async def _first_usable(self, record: VmRecord, head: PointRef, job: _Job, reserve: Callable[[int], None]) -> Restored:
         source, placement = self._context.state.view.backup_set(head.set_id), record.placement
         points = start_points(head, source, vm_id=record.vm_id)
@@ -289,7 +293,7 @@ class Restorer:
             if ROOT_DISK in sizes and (root_id or record.spec.runs_in):
                 write = partial(_write_reduced, write, folder / disk_file(ROOT_DISK), root_id, job)
             async with self._writing:
-                await trio.to_thread.run_sync(_check_space, self._context.folder, folder, loads)
+                await trio.to_thread.run_sync(_check_space, self._context.folder, folder, loads, self._spare_bytes(record))
                 try:
                     await trio.to_thread.run_sync(write)
                 except NotFoundError:
@@ -423,10 +427,10 @@ def _count_data(store: ObjectStore, keyring: Keyring, root: bytes, names: list[s
         return {}
 
 
-def _check_space(file_system: Path, folder: Path, loads_bytes: Mapping[str, int]) -> None:
+def _check_space(file_system: Path, folder: Path, loads_bytes: Mapping[str, int], spare_bytes: int) -> None:
     """The node's capacity does not show what other programs have written."""
     needed_bytes = sum(size_bytes for name, size_bytes in loads_bytes.items() if not (folder / disk_file(name)).exists())
-    if needed_bytes and needed_bytes > headroom_bytes(file_system):
+    if needed_bytes and needed_bytes > headroom_bytes(file_system) - spare_bytes:
         raise _NoRoomError(f"its {format_size(needed_bytes)} of data do not fit on the node's disk", hint="free space there")
 
 

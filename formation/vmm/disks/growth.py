@@ -35,6 +35,8 @@ MARGIN_BYTES = GIB // 2
 RESERVE_SHARE, RESERVE_BYTES_MIN, RESERVE_BYTES_MAX = 0.1, 2 * FULL_END_FACTOR * FULL_BYTES, 10 * GIB
 # It leaves this much of the node's capacity, for copies and new VMs.
 UNHELD_SHARE, UNHELD_GIB_MAX = 0.05, 4
+# A stopped clone keeps its disks, so clones leave this much of a node's disk capacity for the other VMs to grow into.
+SPARE_DISK_SHARE, SPARE_DISK_GIB_MAX = 0.1, 20
 # A device grows by at least half, and a file system's own tables take a few percent.
 FILE_SYSTEM_SHARE_MIN = 0.8
 # Each new cap costs a process in the guest, so it must change the free space by this share, and by this much.
@@ -80,6 +82,11 @@ def usable_bytes(*, free_bytes: int, total_bytes: int, grown_bytes: int) -> int:
     """
     reserve_bytes = max(RESERVE_BYTES_MIN, (free_bytes + grown_bytes) * RESERVE_SHARE)
     return int(free_bytes - min(reserve_bytes, total_bytes * RESERVE_SHARE, RESERVE_BYTES_MAX))
+
+
+def spare_disk_gib(capacity_gib: int) -> int:
+    """Return the part of a node's disk capacity that no clone gets."""
+    return min(int(capacity_gib * SPARE_DISK_SHARE), SPARE_DISK_GIB_MAX)
 
 
 def budget_of(

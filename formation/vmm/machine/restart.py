@@ -30,6 +30,8 @@ class Cause(Enum):
     """The owner has named disks that the VM cannot have, so only another request can help."""
     INTERRUPTED = auto()
     """A container has ended with its app VM, or for a change of that. It starts again whatever its policy."""
+    DISPLACED = auto()
+    """It is part of a clone, and other VMs need its resources."""
     UNUSED = auto()
     """The guest was in maintenance, and nobody ran a command in it."""
 
@@ -41,7 +43,7 @@ def decide_restart(policy: Restart, cause: Cause, *, has_worked: bool, attempts:
       has_worked: this is not a plain VM's first start, whose owner waits for the result.
       attempts: the restarts since the last long run. No number of them ends the retries.
     """
-    if policy is Restart.NEVER or not has_worked or cause in (Cause.SERVICE_EXITED, Cause.INVALID_REQUEST):
+    if policy is Restart.NEVER or not has_worked or cause in (Cause.SERVICE_EXITED, Cause.INVALID_REQUEST, Cause.DISPLACED):
         return None
     if cause is Cause.POWERED_OFF and policy is not Restart.ALWAYS:
         return None

@@ -136,6 +136,9 @@ class DiskGrower:
         fixed_gib = sum(size_gib for name, size_gib in sizes_gib.items() if not growth.is_charged_by_use(spec, name))
         held_gib = max(1, context.admission.held_disk_gib(record) - fixed_gib)
         stored_bytes, load_bytes = sum(disk.stored_bytes for disk in growing), sum(map(growth.load_bytes, growing))
+        if spec.clone_of and (node := context.reservations.node(context.node_id)) is not None:
+            host_bytes -= growth.spare_disk_gib(node.capacity.disk_gib) * GIB
+            capacity = capacity[0] - context.reservations.kept_from_clones(node).disk_gib, capacity[1]
         budget = growth.budget_of(
             held_gib=held_gib,
             stored_bytes=stored_bytes,

@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import structlog
 import trio
 
 from formation.core.errors import FormationError
-from formation.core.model.workload.reasons import OVER_RESERVATION
+from formation.core.model.workload.reasons import DISPLACED, OVER_RESERVATION
 from formation.core.spec import VmRecord, cpu_millis_of
 from formation.core.units import MIB, format_size
 from formation.pack.guest.memory import KILL_LARGEST_PROGRAM, RECLAIM_PROGRAM, SPARED_STATUS
 from formation.vmm.allocator.local_sharing import LocalSharing
-from formation.vmm.allocator.pressure import OVERHEAD_MIB, Action, Relief, Remedy, VmMemory, is_low, pools_of
+from formation.vmm.allocator.pressure import (
+    OVERHEAD_MIB,
+    Action,
+    Pool,
+    Relief,
+    Remedy,
+    VmMemory,
+    clone_to_stop,
+    is_low,
+    pools_of,
+)
 from formation.vmm.devices.ceiling import app_vm_memory_mib
 from formation.vmm.host.memory import HostMemory, MemoryState
 from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End
@@ -61,6 +72,8 @@ class PressureMonitor:
         self._priorities: dict[BootedVm, tuple[int, bool]] = {}
         """Process -> the CPU reservation and the flag that were last applied to it."""
         self._notices_until_s: dict[str, float] = {}
+        self._displaced: set[BootedVm] = set()
+        """A killed process that does not exit must not keep the node from its other remedies."""
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -73,7 +86,12 @@ class PressureMonitor:
                 if self._memory.is_low != is_low(host):
                     log.warning("node.memory_changed", is_low=is_low(host), available_mib=host and host.available_mib)
                 self._memory.is_low, self._memory.is_exhausted = is_low(host), is_low(host) and pools[-1].victim is None
-                self._memory.borrowed_mib = sum(vm.borrowed_mib for vm in vms) // BORROWED_STEP_MIB * BORROWED_STEP_MIB
+                borrowed_mib = sum(vm.borrowed_mib for vm in vms if not vm.is_clone)
+                self._memory.borrowed_mib = borrowed_mib // BORROWED_STEP_MIB * BORROWED_STEP_MIB
+                if any(vm.is_clone for vm in vms) and await self._displace_clone(pools, guests):
+                    # Its memory may be enough, so no other VM pays before the next measurement.
+                    await trio.sleep(TIGHT_POLL_S)
+                    continue
                 for action in self._relief.step(pools, now_s=trio.current_time()):
                     nursery.start_soon(self._act, guests[action.vm.vm_id], action)
                 self._grow_app_vms(vms)
@@ -83,7 +101,7 @@ class PressureMonitor:
     def _measure(self, records: Mapping[BootedVm, VmRecord]) -> tuple[HostMemory | None, list[VmMemory]]:
         found, applied, self._priorities = [], self._priorities, {}
         # Without a sizing, every VM has reserved all that it can use.
-        for vm, record in records.items() if any(record.spec.sizing for record in records.values()) else ():
+        for vm, record in records.items() if any(each.spec.sizing or each.spec.clone_of for each in records.values()) else ():
             spec = record.spec
             reserved = spec.reserved(record.status.has, is_awake=True)
             # The process may have just exited.
@@ -98,13 +116,30 @@ class PressureMonitor:
                     reserved_mib=reserved.memory_mib,
                     size_mib=spec.memory_mib,
                     may_borrow=spec.may_borrow_memory or has_ceiling,
+                    is_clone=bool(spec.clone_of) and not isinstance(vm, SleepingVm) and vm not in self._displaced,
                 )
                 found.append(memory)
-                cpu_millis, is_expendable = cpu_millis_of(reserved), memory.borrowed_mib > 0
+                cpu_millis, is_expendable = cpu_millis_of(reserved), memory.borrowed_mib > 0 or bool(spec.clone_of)
                 self._priorities[vm] = cpu_millis, is_expendable
-                if spec.sizing and applied.get(vm) != self._priorities[vm]:
+                if (spec.sizing or spec.clone_of) and applied.get(vm) != self._priorities[vm]:
                     vm.set_priority(cpu_millis=cpu_millis, is_expendable=is_expendable)
         return self._read_host(), found
+
+    async def _displace_clone(self, pools: Sequence[Pool], guests: Mapping[str, BootedVm]) -> bool:
+        """Stop a clone if other VMs need its resources, and return whether one was stopped. Saving it would take too long."""
+        context = self._context
+        needed = (
+            "disk space" if context.placer.conditions.is_full(context.node_id) else context.reservations.needed_from_clones()
+        )
+        if (clone := clone_to_stop(pools, is_needed=bool(needed) or self._memory.is_low)) is None:
+            return False
+        vm, reason = guests[clone.vm_id], DISPLACED + (needed or "memory")
+        self._displaced = {vm, *self._displaced.intersection(guests.values())}
+        log.warning("vm.clone_displaced", vm_id=vm.vm_id, reason=reason)
+        context.post(vm, Failed(End(Cause.DISPLACED, reason)))
+        with suppress(FormationError):
+            await vm.stop(ask_guest=False)
+        return True
 
     async def _act(self, vm: BootedVm, action: Action) -> None:
         remedy, memory, pool = action

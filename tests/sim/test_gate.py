@@ -1,0 +1,78 @@
+"""The evidence that an app's gate is closed, on whole nodes in virtual time."""
+
+import pytest
+import trio
+
+from formation.client.apps.checks.gate import await_closed_gate, await_open_gate
+from formation.client.apps.session import Session
+from formation.client.keystore import Signer
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import ConflictError, HostError, UnavailableError
+from formation.core.event.workflows import WorkflowEnded, WorkflowSaved, WorkflowStarted
+from formation.core.model.workload.workflow import Scope, update_name
+from tests.sim.nodes.plan import APP
+from tests.sim.test_app_backups import play
+from tests.unit.node.nodes import USER, eventually
+
+pytestmark = pytest.mark.slow
+
+KEY, UPDATE = KeyPair(bytes(32)), {"name": update_name(APP), "workflow_id": "1"}
+
+
+def close(cloud):
+    unclaimable = {"kind": "update", "request": b"", "scope": Scope(), "nodes": (), "admits_own_nodes": False}
+    cloud.submit(WorkflowStarted(**UPDATE, **unclaimable, app=APP, key=KEY.public_key), USER.account_id)
+    runner = Session(cloud.api, lambda: Signer(USER.account_id, KEY), APP)
+    runner.submit(WorkflowSaved(**UPDATE, is_changing=True), USER.account_id)
+
+
+def end(cloud):
+    cloud.submit(WorkflowEnded(**UPDATE), USER.account_id)
+
+
+def confirm(cloud):
+    await_closed_gate(cloud.apps._session(APP), timeout_s=3)
+
+
+def test_only_a_node_that_has_closed_the_gate_confirms_it():
+    async def story(world, user, do):
+        async def fail(_vm_id):
+            raise HostError("no access to the sockets")
+
+        vm = world.processes("db")[0].vm
+        vmm, other = world[vm.index].vmm, 1 - vm.index
+        with pytest.raises(ConflictError, match="interrupted"):
+            await do(confirm, other)
+        vmm.context.hypervisor.apply_gate = fail
+        await do(close, other)
+        with pytest.raises(UnavailableError, match="no access to the sockets"):
+            await do(confirm, other)
+        del vmm.context.hypervisor.apply_gate
+        await do(confirm, other)
+        assert vmm.gate.is_closed(vm.vm_id)
+        await do(end)
+        await eventually(lambda: not vmm.gate.is_closed(vm.vm_id))
+        await do(lambda cloud: await_open_gate(cloud.apps._session(APP)), other)
+
+    play(story, node_count=2)
+
+
+def test_a_schedule_waits_for_the_gate():
+    async def story(world, user, do):
+        def runs():
+            return next(vm.status.job.runs for vm in world[0].state.view.vms() if vm.spec.job)
+
+        db = user._services["db"]
+        user._services["tick"] = {
+            "image": db["image"],
+            "environment": {"SERVICE": "tick"},
+            "x-formation": {"schedule": "* * * * *"},
+        }
+        assert await user.up()
+        await do(close)
+        await trio.sleep(65)
+        assert not runs()
+        await do(end)
+        await eventually(runs, 10)
+
+    play(story, is_deployed=False)
