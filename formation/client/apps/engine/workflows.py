@@ -124,7 +124,8 @@ def restriction_of(specs: Collection[VmSpec]) -> tuple[str, ...]:
     restrictions = [set(spec.only_on) for spec in specs if spec.only_on]
     if not restrictions:
         return ()
-    return tuple(sorted(set.intersection(*restrictions) or min(restrictions, key=len)))
+    strictest = min(restrictions, key=len)
+    return tuple(sorted(strictest.intersection(*restrictions) or strictest))
 
 
 def running_change(session: Session, kind: str, form: type[T]) -> tuple[Workflow, T] | None:

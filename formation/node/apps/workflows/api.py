@@ -135,13 +135,13 @@ class WorkflowApi:
         if reports is not None and (has_concluded or reports.has_ended):
             if reports.error is not None:
                 return progress | {"state": "failed", "error": _failure(reports.error)}
-            return progress | {"state": "done", "result": msgspec.to_builtins(reports.result)}
+            return {**progress, "state": "done", "result": msgspec.to_builtins(reports.result)}
         if workflow is None or not has_concluded:
             return progress | {"state": "cancelled"}
         conclusion = unpack(workflow.result, Conclusion) if workflow.result else Conclusion()
         if conclusion.error_code:
             return progress | {"state": "failed", "error": recorded_failure(self._local, workflow, conclusion.error_code)}
-        return progress | {"state": "done", "result": conclusion.value}
+        return {**progress, "state": "done", "result": conclusion.value}
 
     def _is_outdated(self, reports: ReportLog, workflow: Workflow) -> bool:
         """Whether another node has taken over since, or a standing workflow is due again."""
