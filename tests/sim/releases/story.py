@@ -3,7 +3,6 @@
 from collections import Counter
 
 import trio
-from tests.sim.updates.registry import POLICY, Registry, history_of, workflow_of
 
 from formation.client.apps.updates import stages
 from formation.client.backup_sets.lookup import time_text
@@ -17,6 +16,7 @@ from tests.sim.nodes.plan import APP
 from tests.sim.nodes.user import TIMEOUT_S
 from tests.sim.releases.case import DB_TAG
 from tests.sim.releases.steps import Steps
+from tests.sim.updates.registry import POLICY, Registry, history_of, workflow_of
 from tests.unit.node.nodes import USER
 
 # A runner waits a quarter of an hour for a machine with data, and may then go back.
