@@ -189,12 +189,14 @@ def test_a_restarted_node_completes_a_clone_with_replicas_and_a_schedule(vm):
         await do(lambda cloud: cloud.apps.stop(APP, ["idle"]))
         saved = await more_rows(world)
         with pytest.raises(Interrupted):
-            await user._terminal.run(clone(sealed=False), 0, intent_count_max=3, kills=True)
+            await user._terminal.run(clone(sealed=False, lifetime_s=None), 0, intent_count_max=3, kills=True)
         await world.kill(0)
         await world.boot_machines(0)
         await trio.sleep(150)
         status = await do(lambda cloud: cloud.apps.status("copy"))
         assert (status["release"]["outcome"], status["clone"]["is_sealed"]) == ("applied", False)
+        assert status["clone"]["is_kept"]
+        await expire(world, do)
         assert (len(world.processes("copy/web")), world.processes("copy/idle")) == (2, [])
         assert saved <= rows_of(world, "copy/db")
         assert {"cron", "copy/cron"} & world.checks.served_s.keys() == {"cron"}
@@ -219,7 +221,7 @@ def test_a_clone_that_fails_stays_and_one_without_room_does_not():
         await do(lambda cloud: cloud.apps.clone("stateless", "works"))
         world.crashing["fails/web"] = 1
         with pytest.raises(FormationError, match="fails stays for inspection"):
-            await do(lambda cloud: cloud.apps.clone("stateless", "fails", timeout_s=40))
+            await do(lambda cloud: cloud.apps.clone("stateless", "fails", lifetime_s=None, timeout_s=40))
         assert (await do(lambda cloud: cloud.apps.status("fails")))["clone"]["expires_ms"]
 
     play(story)

@@ -82,7 +82,11 @@ def clone_app(
         return
     cli.out.line(f"{name} is up: {describe_clone(done.clone)}.")
     print_urls(cli, done)
-    if not done.urls:
+    if done.urls:
+        cli.out.warn(
+            f"its links and redirects may lead to the live {done.clone['original']}; check the address before you edit"
+        )
+    else:
         cli.out.hint(f"It has no port or hostname. To look inside: formation compose -p {name} exec SERVICE sh")
     keeping = "" if keep else f" Keep it: formation app keep {name}."
     cli.out.hint(f"It {describe_expiry(done.clone)}.{keeping} Remove it: formation down -p {name}")

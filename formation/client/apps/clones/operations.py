@@ -56,7 +56,7 @@ def clone_app(
             plan = ClonePlan(name=session.name, data=data, homes=homes, is_sealed=is_sealed, timeout_s=timeout_s)
             for note in plan.target(source.target).notes:
                 report("note", "", note)
-            schedule_expiry(session, lifetime_s or LIFETIME_S_DEFAULT, homes.values())
+            schedule_expiry(session, lifetime_s, homes.values())
             start_clone(session, report, plan, source.target)
     return keep_clone(session, lifetime_s)
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypedDict
 
+import msgspec
+
+from formation.client.apps.engine.journal import unpack
 from formation.client.apps.records import get_workflow
 from formation.client.backup_sets.lookup import time_text
 from formation.client.intents import now_ms
-from formation.core.app import AppRecord, cloned_app, is_clone
+from formation.core.app import AppRecord, Outcome, cloned_app, is_clone
 from formation.core.model.workload.clone import original_of
 from formation.core.model.workload.workflow import expiry_name
 from formation.core.units import format_duration
@@ -17,6 +20,17 @@ if TYPE_CHECKING:
 
 _ORIGIN_PREFIX = "clone/"
 _TIME_LENGTH_MAX = 14
+
+
+class ExpiryRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """What the owner asks of an expiry's runner."""
+
+    only_if_unfinished: bool = False
+    """The clone is kept once it has started."""
+
+    def spares(self, app: AppRecord | None) -> bool:
+        """Whether this clone stays."""
+        return self.only_if_unfinished and app is not None and app.releases[-1].outcome is Outcome.APPLIED
 
 
 class CloneStatus(TypedDict):
@@ -42,7 +56,7 @@ def clone_status(api: Client, app: AppRecord) -> CloneStatus | None:
         return None
     release, expiry = app.releases[-1], get_workflow(api, app.owner, expiry_name(app.name))
     taken = release.origin.removeprefix(_ORIGIN_PREFIX)[:_TIME_LENGTH_MAX]
-    expires_ms = 0 if expiry is None or expiry.is_ended else expiry.due_ms
+    expires_ms = 0 if expiry is None or expiry.is_ended or unpack(expiry.request, ExpiryRequest).spares(app) else expiry.due_ms
     return CloneStatus(
         original=cloned_app(app),
         taken_ms=int(taken) if taken.isdecimal() else release.created_ms,

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from formation.api.disks import LIST_DISKS, REMOVE_DISKS
+from formation.client.apps.clones.record import ExpiryRequest
 from formation.client.apps.engine.turn import Postponed, Turn
 from formation.client.apps.engine.workflows import cancel, schedule
 from formation.client.apps.planning.observed import Observed
@@ -22,7 +23,7 @@ from formation.client.apps.urls import node_ports
 from formation.client.intents import now_ms, sign_permit
 from formation.core.app import is_clone
 from formation.core.errors import ConflictError, FormationError, NotFoundError
-from formation.core.model.workload.clone import clone_prefix, original_of
+from formation.core.model.workload.clone import LIFETIME_S_DEFAULT, clone_prefix, original_of
 from formation.core.model.workload.workflow import Scope, change_name, expiry_name, update_name
 
 KIND = "expiry"
@@ -62,17 +63,17 @@ def remove_clone(
         take_down(session, report, request, beat=beat)
 
 
-def schedule_expiry(session: Session, lifetime_s: float, homes: Iterable[str]) -> None:
-    """Let the session's clone expire after this time. `homes` are the ids of its nodes."""
+def schedule_expiry(session: Session, lifetime_s: float | None, homes: Iterable[str]) -> None:
+    """Let the session's clone expire after this time, or with None only if it never starts. `homes` are its nodes' ids."""
     schedule(
         session,
         name=expiry_name(session.name),
         kind=KIND,
-        request=None,
+        request=ExpiryRequest(only_if_unfinished=lifetime_s is None),
         scope=Scope(),
         nodes=tuple(dict.fromkeys((node_ports(session.api)["node_id"], *homes))),
         admits_own_nodes=True,
-        due_ms=now_ms() + round(lifetime_s * 1000),
+        due_ms=now_ms() + round((lifetime_s or LIFETIME_S_DEFAULT) * 1000),
     )
 
 
@@ -83,12 +84,12 @@ def cancel_expiry(session: Session) -> None:
 
 
 def run_expiry(turn: Turn) -> Postponed | None:
-    """Handle the workflow that removes a clone. It ends only when nothing of the clone is left."""
+    """Handle the workflow that removes a clone. After a failure, it tries again."""
     session = turn.session
-    if is_real_app(session.observe()):
-        return None
     if _is_in_use(session):
         return Postponed(now_ms() + RETRY_MS)
+    if is_real_app(observed := session.observe()) or turn.request(ExpiryRequest).spares(observed.app):
+        return None
     try:
         remove_clone(session, turn.report)
     except FormationError as exc:

@@ -118,8 +118,6 @@ def _differences(service: ServiceRelease) -> Iterator[str]:
         yield f"{service.name} gets no GPU in a clone"
     if len(spec.volumes) > len(spec.named_volumes):
         yield f"the replicas of {service.name} start with empty volumes, as new replicas do"
-    for hostname in (route.key for route in service.routes if not route.key.isdigit()):
-        yield f"{hostname} stays with the original, so a link or a redirect to it leaves the clone"
     if any(route.has_proxy_protocol for route in service.routes):
         yield f"{service.name} expects the PROXY protocol, so its route gets no URL"
     if spec.shares and not spec.is_app_vm:
