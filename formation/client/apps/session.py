@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from base64 import urlsafe_b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -11,6 +12,7 @@ import msgspec
 
 from formation.api.accounts import LIST_CLAIMS
 from formation.api.backups import GET_BACKUPS
+from formation.api.disks import REMOVE_DISKS, RetainedDisks
 from formation.api.network import LIST_NETWORKS, ShownNetwork
 from formation.api.node import LIST_NODES, ShownNode
 from formation.api.vms import LIST_VMS, ShownVm
@@ -19,7 +21,7 @@ from formation.client.apps.planning.observed import Observed, ObservedRoute, Obs
 from formation.client.apps.records import get_app
 from formation.client.apps.urls import node_ports
 from formation.client.images.platforms import labels_of
-from formation.client.intents import Account
+from formation.client.intents import Account, sign_permit
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.trees.sealed_paths import open_app
@@ -74,6 +76,11 @@ class Session(Account):
         """Return the API's records of the account's named volumes. Their `vm_id` is never that of a container."""
         own = (row for row in self.api.fetch(LIST_VOLUMES) if row["owner"] == self.owner and row["is_named"])
         return [row | {"vm_id": holder_id(row)} for row in own]
+
+    def remove_disks(self, disks: RetainedDisks) -> None:
+        """Delete a set of the account's retained disks."""
+        permit = sign_permit(self.signer, self.network_id, "disk.remove", disks["id"], node=disks["node_id"])
+        self.api.post(REMOVE_DISKS, disks["id"], body={"permit": urlsafe_b64encode(permit).decode(), "as_operator": False})
 
     def _is_imported(self, volume: ShownVolume) -> bool:
         """An import's temporary VM leaves the newest point of a detached volume."""

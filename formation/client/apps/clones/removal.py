@@ -5,11 +5,10 @@ An expiry is a postponed workflow. It is signed before anything of the clone exi
 
 from __future__ import annotations
 
-from base64 import urlsafe_b64encode
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from formation.api.disks import LIST_DISKS, REMOVE_DISKS
+from formation.api.disks import LIST_DISKS
 from formation.client.apps.clones.record import ExpiryRequest
 from formation.client.apps.engine.turn import Postponed, Turn
 from formation.client.apps.engine.workflows import cancel, schedule
@@ -20,7 +19,7 @@ from formation.client.apps.records import get_workflow
 from formation.client.apps.removal import RemovalRequest, take_down
 from formation.client.apps.session import Session
 from formation.client.apps.urls import node_ports
-from formation.client.intents import now_ms, sign_permit
+from formation.client.intents import now_ms
 from formation.core.app import is_clone
 from formation.core.errors import ConflictError, FormationError, NotFoundError
 from formation.core.model.workload.clone import LIFETIME_S_DEFAULT, clone_prefix, original_of
@@ -109,9 +108,6 @@ def _remove_fetched(session: Session, prefix: str, observed: Observed) -> None:
     """Delete the disks that an interrupted fetch has left, and that no volume refers to."""
     for row in session.api.fetch(LIST_DISKS)["disks"]:
         if row["owner"] == session.owner and row["name"].startswith(prefix) and row["name"] not in observed.volumes:
-            permit = sign_permit(session.signer, session.network_id, "disk.remove", row["id"], node=row["node_id"])
             # Its node may be deleting the file of a removed volume just now.
             with suppress(NotFoundError, ConflictError):
-                session.api.post(
-                    REMOVE_DISKS, row["id"], body={"permit": urlsafe_b64encode(permit).decode(), "as_operator": False}
-                )
+                session.remove_disks(row)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from base64 import urlsafe_b64encode
 from collections.abc import Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
 
-from formation.api.disks import LIST_DISKS, REMOVE_DISKS
+from formation.api.disks import LIST_DISKS
 from formation.client.apps.engine.turn import ClaimedTurn, Postponed
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.session import Session
@@ -19,7 +18,7 @@ from formation.client.apps.updates.readiness import stopped_services, was_taken_
 from formation.client.apps.updates.request import UpdateRequest
 from formation.client.apps.updates.stages import BUSY_PAUSE_MS, Updater, is_owner_busy
 from formation.client.apps.updates.tags import MovedTag, TagWatch
-from formation.client.intents import now_ms, sign_permit
+from formation.client.intents import now_ms
 from formation.core.errors import ConflictError, FormationError
 
 
@@ -92,8 +91,7 @@ def _without_expired_disks(session: Session, history: History) -> History:
     with suppress(FormationError):
         listed, in_use = session.api.fetch(LIST_DISKS), {row["disk_id"] for row in session.volumes()}
         for row in (each for each in listed["disks"] if each["id"] in expired - in_use):
-            permit = sign_permit(session.signer, session.network_id, "disk.remove", row["id"], node=row["node_id"])
-            session.api.post(REMOVE_DISKS, row["id"], body={"permit": urlsafe_b64encode(permit).decode(), "as_operator": False})
+            session.remove_disks(row)
         gone = expired & {row["id"] for row in listed["disks"]} if listed["unreachable"] else expired
         return replace(history, retained={key: until_ms for key, until_ms in history.retained.items() if key not in gone})
     return history
