@@ -39,7 +39,8 @@ class MissingHypervisor:
 
     boot_vm = find_mismatch = receive_vm = sleep_vm = move_in = keep_disks = _reject
     adopt_vm = remove_vm = move_out = drop_volume = move_volume_out = move_volume_in = bring_disks = drop_snapshot = _ignore
-    extend_lease = set_shutdown_grace = check_snapshot_space = _ignore_nowait
+    apply_gate = _ignore
+    follow_gates = extend_lease = set_shutdown_grace = check_snapshot_space = _ignore_nowait
 
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """Return nothing."""

@@ -28,7 +28,6 @@ from formation.core.spec import Snapshot
 from formation.supervision import TaskStatus
 from formation.vmm.guest.console import FileLog
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of
-from formation.vmm.hypervisor.gating import set_gate
 from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, DiskSpace, Quota
 from formation.vmm.hypervisor.interface import KILL_DEADLINE_S, BootRequest, Capabilities
 from formation.vmm.hypervisor.process.disk_check import DiskChecker
@@ -37,7 +36,6 @@ from formation.vmm.hypervisor.process.disk_meter import measure_disks, measure_h
 from formation.vmm.hypervisor.process.handle import ProcessHandle, Start, find_process, find_processes_in, prepare_process
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
 from formation.vmm.hypervisor.process.layout import DISK_FILE
-from formation.vmm.hypervisor.process.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.snapshots import (
     bring_disks,
     check_free_space,
@@ -46,6 +44,8 @@ from formation.vmm.hypervisor.process.snapshots import (
     list_snapshots,
     snapshot_path,
 )
+from formation.vmm.hypervisor.process.user_network.gating import set_gate
+from formation.vmm.hypervisor.process.user_network.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import ARRIVING_FILE, SPEC_FILE, VmDirectory, VmState, vm_ids_in
 from formation.vmm.hypervisor.sleeping import SleepingVm

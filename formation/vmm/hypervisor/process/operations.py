@@ -27,7 +27,6 @@ from formation.core.spec import PortMap
 from formation.core.units import GIB
 from formation.net.lease import Forward
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
-from formation.vmm.hypervisor.gating import gate_new_ports
 from formation.vmm.hypervisor.hardware import (
     PLUGGED_LAYER_COUNT_MAX,
     ROOT_DISK,
@@ -40,8 +39,9 @@ from formation.vmm.hypervisor.hardware import (
 from formation.vmm.hypervisor.interface import DISK_FULL_REASON, Capabilities, OpenChannel, PortLostError, StopHow
 from formation.vmm.hypervisor.process.disk_files import precopy_of
 from formation.vmm.hypervisor.process.handle import ProcessHandle
-from formation.vmm.hypervisor.process.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.snapshots import release_layers
+from formation.vmm.hypervisor.process.user_network.gating import gate_new_ports
+from formation.vmm.hypervisor.process.user_network.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import PAUSED_FILE, VmDirectory, VmState
 from formation.vmm.sandbox.limits import limit_process, weigh_process

@@ -25,14 +25,14 @@ from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.supervision import supervise
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.capture import Capture
-from formation.vmm.hypervisor.gating import gate_new_ports
 from formation.vmm.hypervisor.hardware import Feature, Size, Volume
 from formation.vmm.hypervisor.interface import BootRequest, Capabilities, OpenChannel, PortLostError
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.layout import AGENT_SOCKET, QMP_SOCKET, SERIAL_SOCKET
-from formation.vmm.hypervisor.process.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.operations import MutableVm
 from formation.vmm.hypervisor.process.saved_memory import begin_saving, finish_saving
+from formation.vmm.hypervisor.process.user_network.gating import gate_new_ports
+from formation.vmm.hypervisor.process.user_network.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.vm import DRAIN_DEADLINE_S
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
 from formation.vmm.hypervisor.qemu.arguments import disk_id

@@ -18,7 +18,7 @@ from formation.core.spec import PortMap
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
 from formation.vmm.hypervisor.detect import find_qemu
 from formation.vmm.hypervisor.interface import BootRequest
-from formation.vmm.hypervisor.process.listen_backlog import set_backlogs
+from formation.vmm.hypervisor.process.user_network.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.qemu.driver import QemuHypervisor
 from tests.unit.vmm.hypervisor.cloud_hypervisor.test_driver import needs_root, nic_of
 from tests.unit.vmm.hypervisor.process.test_listen_backlog import backlog_of

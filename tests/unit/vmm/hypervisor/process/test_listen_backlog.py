@@ -10,7 +10,7 @@ import trio
 
 from formation.core.spec import PortMap
 from formation.testing.host import FakeHost
-from formation.vmm.hypervisor.process.listen_backlog import BACKLOG, set_backlogs
+from formation.vmm.hypervisor.process.user_network.listen_backlog import BACKLOG, set_backlogs
 from tests.unit.vmm.hypervisor.cloud_hypervisor.test_driver import nic_of
 from tests.unit.vmm.machines import COUNTING, VM, Bench, channels_to, qemu_only, until_counting
 

@@ -1,0 +1,1 @@
+"""Changes to the sockets with which libslirp serves a running VM."""
