@@ -10,6 +10,7 @@
 5. An unplaced VM with data to lose gets `UNKNOWN_PLACEMENT`, because the founder may have missed its placement. A claim
    that is not final may have lost to that placement, so it counts only if its node went on to report on the VM. With failover,
    no placement counts before the VM is known to have disks: it may have moved since, or would now move without them.
+6. An update in progress loses the live app, so that it never puts back old data after traffic had resumed.
 """
 
 from __future__ import annotations
@@ -104,6 +105,7 @@ def initial_state(last: LastState, *, founder: Seat, survivors: Collection[NodeI
     last_height = state.height
     pending_count = _apply_pending(state, last)
     _mark_unplaced(state)
+    state.workflows.follow_recovery()
     tree.update(state.take_dirty())
 
     founder_id = node_id_of(founder.public_key)

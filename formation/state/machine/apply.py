@@ -72,7 +72,7 @@ from formation.core.ids import NetworkId, public_key_of_node
 from formation.core.intent import LIFETIME_MS
 from formation.core.manifest import VOTER_COUNT_MAX
 from formation.core.model.vm_networks import DEVICE_INFIX
-from formation.core.model.workload.workflow import Purpose
+from formation.core.model.workload.workflow import Workflow, update_name
 from formation.state.checkpoint.schedule import CHECKPOINT_WANTED_INTERVAL_MS
 from formation.state.consensus.membership import CommitteeState
 from formation.state.crdt import ORValue, Wins, follows
@@ -607,9 +607,9 @@ class State:
                 void = self._vms.change(op, event)
                 self.volume_rules.follow_spec(op)
                 return void
+            case VolumesRestored() if workflow := self.workflows.of_key(op.account, op.key):
+                return self._restore_as_runner(op, event, workflow)
             case VolumeEvent():
-                if isinstance(event, VolumesRestored) and (app := self._updated_app(op)):
-                    self.apps.note_displaced(op.account, app, [each.name for each in event.volumes])
                 return self.volume_rules.apply(op, event)
             case AppEvent():
                 return self._apply_app(op, event)
@@ -642,7 +642,8 @@ class State:
         raise AssertionError(f"no handler for the ordered operation {op.verb}")
 
     def _apply_app(self, op: ValidatedOp, event: AppEvent) -> str:
-        is_unattended = self._updated_app(op) == event.name
+        workflow = self.workflows.of_key(op.account, op.key)
+        is_unattended = workflow is not None and workflow.name == update_name(event.name)
         void = self.apps.apply(
             event, op.account, now_ms=self.time_ms, is_upgraded=self._is_upgraded, is_unattended=is_unattended
         )
@@ -650,10 +651,13 @@ class State:
             self.workflows.follow_app(event, op.account, op.key)
         return void
 
-    def _updated_app(self, op: ValidatedOp) -> str:
-        """Return the app whose update has signed an operation, or ""."""
-        workflow = self.workflows.of_key(op.account, op.key)
-        return workflow.app if workflow is not None and workflow.purpose is Purpose.UPDATE else ""
+    def _restore_as_runner(self, op: ValidatedOp, event: VolumesRestored, workflow: Workflow) -> str:
+        if workflow.is_changing:
+            self.apps.note_displaced(op.account, workflow.app, [each.name for each in event.volumes])
+        void = self.volume_rules.apply(op, event)
+        if not void:
+            self.workflows.use_up(workflow, event)
+        return void
 
     def _want_checkpoint(self) -> str:
         since_ms = self.time_ms - self.checkpoint_time_ms
@@ -721,6 +725,7 @@ class State:
         step_ms = time_ms - self.time_ms
         if not 0 <= step_ms <= GAP_MS_MAX:
             self.backups.follow_step(time_ms, step_ms=step_ms)
+            self.workflows.follow_step(time_ms, step_ms=step_ms)
         if shift_ms := self._steps.follow(before_ms=self.time_ms, time_ms=time_ms):
             self.claims.shift(time_ms, step_ms=shift_ms)
         self._dirty.add(("step", ""))

@@ -203,6 +203,8 @@ def run(case, mutation=None):
     patches = []
 
     async def play(world, user):
+        # Waiting is most of what a run costs.
+        patches[0].setattr("formation.vmm.lifecycle.trials.STABLE_S", 3.0)
         if mutation is not None:
             mutation(patches[0])
         await Story(world, user, patches[0], case).play()

@@ -88,6 +88,8 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The turns since it was started or last postponed."""
     revision: int = 0
     """Grows with each event. Nodes take over when it stands still."""
+    started_ms: int = 0
+    """When it was started, in consensus time. It moves with the steps of that time, which therefore do not age it."""
     changed_ms: int = 0
     """The consensus time of the last event."""
     journal: bytes = b""
@@ -99,6 +101,8 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Whether the app may connect to others meanwhile."""
     is_overtaken: bool = False
     """The owner has changed the app during this attempt of an update, which must leave it alone until it is postponed."""
+    is_applied: bool = False
+    """A change has applied its release, and may only tidy up."""
     is_revoked: bool = False
     """The key that started it has been replaced. Nobody can claim it, and it stays so that the owner is told."""
     is_ended: bool = False

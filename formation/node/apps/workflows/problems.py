@@ -25,7 +25,7 @@ _OF_CLONES = ("clone", "expiry")
 _REVOKED = {
     Purpose.UPDATE: ("{name} gets no updates", "check the settings with formation app updates {name}; --refresh resumes them"),
     Purpose.EXPIRY: ("the clone {name} no longer expires", "formation down -p {name}, or formation app keep {name}"),
-    Purpose.DRILL: ("the restore drills of {name} have stopped", "resume them: formation backup drill {name}"),
+    Purpose.DRILL: ("the restore drills of {name} have stopped", "resume them: formation app drill --from {name}"),
 }
 
 

@@ -69,7 +69,7 @@ class Authority:
     def _needs(self, workflow: Workflow, verb: str, object_id: str) -> bool:
         own, purpose = self.inventory_of(workflow.owner), workflow.purpose
         app = object_id if verb == "backup.app" else app_of(own.vm(object_id))
-        is_own_app = bool(app) and app == workflow.app and not workflow.is_overtaken
+        is_own_app = bool(app) and app == workflow.app and not (workflow.is_overtaken or workflow.is_applied)
         is_in_clone = any(each.has_vm(object_id) for each in _clones(own, workflow))
         match verb:
             case "vm.attach" | "vm.exec" | "vm.wake":

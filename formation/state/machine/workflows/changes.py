@@ -20,7 +20,7 @@ from formation.core.event import (
 from formation.core.event.apps import AppConcluded, AppReleased, AppRemoved
 from formation.core.event.volumes import VolumeCreated, VolumeDeleted, VolumeKept, VolumesRestored
 from formation.core.event.workflows import event_fact
-from formation.core.model.activity import release_key, restore_key
+from formation.core.model.activity import KEY_PREFIX, release_key, restore_key
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.workflow import Workflow
 from formation.core.spec import VmSpec
@@ -29,6 +29,8 @@ from formation.state.machine.workflows.inventory import Inventory, app_of, conte
 from formation.state.machine.workflows.steps import has_planned_name, is_retirement, spec_after
 
 NO_STEP = "it is not a step of this workflow"
+# For each service. A release needs one, and each interrupted release before it may have left another.
+STAND_IN_COUNT_MAX = 8
 _RELEASE_POINT = re.compile(r"(before|with)-release-[0-9]+")
 
 Needs = Set[Fact] | None
@@ -38,6 +40,8 @@ _NOTHING: Needs = frozenset()
 
 def why_not_in_change(own: Inventory, workflow: Workflow, event: Event, object_id: str) -> str:
     """Return why an event is outside the scope of a change, or ""."""
+    if workflow.is_applied and not object_id.startswith(f"{own.owner}/{KEY_PREFIX}"):
+        return "its release is applied"
     needs, grants = needs_of(own, workflow.app, event, object_id), unpack_grants(workflow.scope.grants)
     return describe_missing(needs and {each for each in needs if each.fingerprint not in grants})
 
@@ -74,7 +78,8 @@ def needs_of(own: Inventory, app: str, event: Event, object_id: str) -> Needs:
 def _of_new_vm(own: Inventory, app: str, spec: VmSpec) -> Needs:
     if app_of(spec) != app or not has_planned_name(spec) or any(other.name == spec.name for _, other in own.vms()):
         return None
-    return Service.of_vm(spec).facts()
+    stand_ins = [each for each in own.members(app).values() if each.stands_in_for and each.app == spec.app]
+    return None if spec.stands_in_for and len(stand_ins) >= STAND_IN_COUNT_MAX else Service.of_vm(spec).facts()
 
 
 def _of_vm(own: Inventory, app: str, event: Event, vm_id: str) -> Needs:

@@ -18,7 +18,7 @@ from formation.core.event.apps import AppConcluded, AppReleased, AppRemoved
 from formation.core.event.volumes import RestoredVolume, VolumeCreated, VolumeDeleted, VolumesRestored
 from formation.core.model.activity import release_key
 from formation.core.model.restriction import is_within
-from formation.core.model.workload.clone import clone_prefix, clone_volume_name, original_of
+from formation.core.model.workload.clone import clone_prefix, clone_vm_name, clone_volume_name, original_of
 from formation.core.model.workload.workflow import Purpose, Workflow
 from formation.core.spec import VmSpec
 from formation.core.spec.facts import IMAGE_FIELDS, Service
@@ -126,19 +126,26 @@ class CloneScope:
         restrictions = (each.only_on for each in self._members.values() if each.app and each.app.service == service.name)
         if not all(is_within(service.spec.only_on, only_on) for only_on in restrictions):
             return f"{name} could run on a node that its original may not use"
-        originals = [each for each in self._originals if each.name == service.name]
+        originals = [
+            each for each in self._originals if each.name == service.name and self._name_of(each) == service.spec.target
+        ]
         if not any(self._has_software_of(service, each) for each in originals) or not self._has_access_of(service, originals):
             return f"no kept release of {self._original} has a service like {name}"
         return ""
+
+    def _name_of(self, original: Service) -> str:
+        return clone_vm_name(self.name, original.spec.target, original=self._original)
 
     def _is_sealed(self, service: Service) -> bool:
         spec = service.spec
         return (
             spec.app.app == self.name
             and service.select("clone_of", "is_sealed") == [self._original, True]
-            and all(name.startswith(f"{self.name}-") for name in (spec.name, spec.target))
+            and spec.name.startswith(spec.target)
             and self._has_names(*spec.networks, *spec.named_volumes, *service.aliases)
-            and not (service.routes or spec.publish or any(host_port for _, _, host_port in spec.local_ports))
+            and not (
+                service.routes or spec.stands_in_for or spec.publish or any(host_port for _, _, host_port in spec.local_ports)
+            )
             and not any(service.select(*_ABSENT_FIELDS))
         )
 

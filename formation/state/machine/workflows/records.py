@@ -5,6 +5,8 @@
 3. The owner's own release or removal wins: it ends the app's change, and overtakes the present attempt of its update.
 4. A new account key revokes all workflows, because a thief of the old one may have started them.
 5. A workflow is charged for its largest journal and result when it starts, so no later event fails on a full quota.
+6. A runner cannot keep a change's authority by never ending it: a restore counts once, an applied release leaves nothing to do,
+   and a change lapses.
 """
 
 from __future__ import annotations
@@ -19,8 +21,16 @@ from msgspec.structs import replace
 from formation.core.app import Outcome
 from formation.core.codec import encode
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError
+from formation.core.event import Event
 from formation.core.event.apps import AppConcluded, AppEvent, AppRemoved
-from formation.core.event.workflows import WorkflowClaimed, WorkflowEnded, WorkflowEvent, WorkflowSaved, WorkflowStarted
+from formation.core.event.workflows import (
+    WorkflowClaimed,
+    WorkflowEnded,
+    WorkflowEvent,
+    WorkflowSaved,
+    WorkflowStarted,
+    event_fact,
+)
 from formation.core.ids import PUBLIC_KEY_SIZE_BYTES, check_label
 from formation.core.intent import FUTURE_MS_MAX
 from formation.core.model.copies import BackupSet
@@ -33,12 +43,15 @@ from formation.core.model.workload.workflow import (
     change_name,
     update_name,
 )
+from formation.core.spec.facts import unpack_grants
 from formation.state.machine.accounts import Accounts, Actor
 from formation.state.machine.apps import Apps
 from formation.state.machine.quota import Quotas
 
 # A client that slept through the end still finds the result.
 ENDED_KEPT_MS = 24 * 3600 * 1000
+# A runner waits for up to a month for a machine that has the app's data.
+CHANGE_LIFETIME_MS = 35 * 24 * 3600 * 1000
 _RECORD_CHARGE_BYTES = 1024
 _RETRY_HINT = "run the command again"
 
@@ -112,7 +125,7 @@ class Workflows:
             self._check_key(owner, event.key)
         fields = {name: getattr(event, name) for name in event.__struct_fields__ if name != "after"}
         turn = 1 if event.key else 0
-        return Workflow(owner=owner, turn=turn, try_count=turn, **fields)
+        return Workflow(owner=owner, turn=turn, try_count=turn, started_ms=self._time_ms(), **fields)
 
     def _claimed(self, workflow: Workflow, event: WorkflowClaimed, node_id: str) -> Workflow:
         if event.turn != workflow.turn + 1:
@@ -156,10 +169,12 @@ class Workflows:
             raise ConflictError(f"another command has changed app {workflow.app}", hint=f"formation app history {workflow.app}")
 
     def follow_app(self, event: AppEvent, owner: str, key: bytes) -> None:
-        """Apply rule 3 after an app's event that was signed with `key`."""
-        if isinstance(event, AppConcluded) and event.outcome is not Outcome.REMOVED:
-            return
+        """Apply rules 3 and 6 after an app's event that was signed with `key`."""
         change, update = self.get(owner, change_name(event.name)), self.get(owner, update_name(event.name))
+        if isinstance(event, AppConcluded) and event.outcome is not Outcome.REMOVED:
+            if change is not None and change.key == key and event.outcome is Outcome.APPLIED:
+                self._store(replace(change, is_applied=True, scope=Scope()))
+            return
         if change is not None and change.is_active and change.key != key:
             self._store(_ended(change))
         if update is not None and isinstance(event, AppRemoved):
@@ -167,6 +182,24 @@ class Workflows:
             self._store(_ended(replace(update, journal=b"")))
         elif update is not None and (update.key or update.is_changing) and update.key != key:
             self._store(_overtaken(update))
+
+    def use_up(self, workflow: Workflow, event: Event) -> None:
+        """Take an event that has had its effect out of a workflow's scope."""
+        left = unpack_grants(workflow.scope.grants) - {event_fact(event).fingerprint}
+        self._store(replace(workflow, scope=replace(workflow.scope, grants=b"".join(sorted(left)))))
+
+    def follow_step(self, now_ms: int, *, step_ms: int) -> None:
+        """Keep a step of spine time from ending a change, and from outdating the points of an update."""
+        for each in self.all():
+            if each.is_changing or (each.is_active and each.purpose is Purpose.CHANGE):
+                moved = replace(each, started_ms=each.started_ms + step_ms, changing_ms=min(each.changing_ms, now_ms))
+                self._put(f"{each.owner}/{each.name}", moved)
+
+    def follow_recovery(self) -> None:
+        """Overtake the updates in a state that may be outdated. Their apps may have acknowledged writes since."""
+        for workflow in self.all():
+            if workflow.purpose is Purpose.UPDATE and (workflow.key or workflow.is_changing):
+                self._store(_overtaken(workflow))
 
     def revoke(self, owner: str) -> None:
         """Apply rule 4."""
@@ -176,9 +209,12 @@ class Workflows:
                 self._store(_ended(workflow) if workflow.purpose is Purpose.CHANGE else revoked)
 
     def sweep(self) -> None:
-        """Forget the workflows that ended long ago."""
+        """End the changes that have lapsed, and forget the workflows that ended long ago."""
         for workflow in self.all():
-            if workflow.is_ended and abs(self._time_ms() - workflow.changed_ms) > ENDED_KEPT_MS:
+            has_lapsed = workflow.purpose is Purpose.CHANGE and self._time_ms() - workflow.started_ms > CHANGE_LIFETIME_MS
+            if has_lapsed and not workflow.is_ended:
+                self._store(_ended(workflow))
+            elif workflow.is_ended and abs(self._time_ms() - workflow.changed_ms) > ENDED_KEPT_MS:
                 self._quotas.refund(workflow.owner, objects=0, size_bytes=_charge_of(workflow))
                 self._put(f"{workflow.owner}/{workflow.name}", None)
 

@@ -78,19 +78,7 @@ def _grants(own: Inventory, app: str, applied: StoredRelease) -> set[Fact]:
 
 def _why_not_released(own: Inventory, workflow: Workflow, event: AppReleased, applied: StoredRelease) -> str:
     before, after = content_of(applied), content_of(event)
-    if (
-        event.name != workflow.app
-        or not after.services
-        or not set(event.volumes) <= set(own.apps.volume_names(own.owner, event.name))
-    ):
-        return _OTHER_RELEASE
-    newest = content_of(own.releases(workflow.app)[-1])
-    if not set(after.networks) <= {*before.networks, *newest.networks} or after.plain.get("origin") not in (
-        before.plain.get("origin"),
-        newest.plain.get("origin"),
-    ):
-        return _OTHER_RELEASE
-    if _without(after.plain, "services", "networks", "origin") != _without(before.plain, "services", "networks", "origin"):
+    if event.name != workflow.app or not after.services or not _has_same_belongings(own, event, applied):
         return _OTHER_RELEASE
     # An older client has described containers as VMs. Only their facts can be compared, with those of the VMs that run.
     if not applied.layout and sorted(each.name for each in after.services) != sorted(each.name for each in before.services):
@@ -103,6 +91,16 @@ def _why_not_released(own: Inventory, workflow: Workflow, event: AppReleased, ap
         if _settings(service) != _settings(earlier.get(service.identity, service)):
             return _OTHER_RELEASE
     return ""
+
+
+def _has_same_belongings(own: Inventory, event: AppReleased, applied: StoredRelease) -> bool:
+    """A later `down` deletes the volumes and networks that a release calls its own."""
+    before, newest, after = content_of(applied), content_of(own.releases(event.name)[-1]), content_of(event)
+    return (
+        set(event.volumes) <= set(own.apps.volume_names(own.owner, event.name))
+        and set(after.networks) <= {*before.networks, *newest.networks}
+        and _without(after.plain, "services", "networks") == _without(before.plain, "services", "networks")
+    )
 
 
 def _settings(service: Service) -> tuple[Plain, Plain]:

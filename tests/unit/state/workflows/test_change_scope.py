@@ -10,7 +10,7 @@ from formation.core import event as events
 from formation.core.app import Outcome
 from formation.core.event import RecordKind, Writer
 from formation.core.event.apps import AppConcluded, AppRemoved
-from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeDeleted
+from formation.core.event.volumes import RestoredVolume, VolumeAttached, VolumeCreated, VolumeDeleted, VolumesRestored
 from formation.core.health import HealthCheck
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.model.guest_exec import BUSYBOX, READ_NOTES, Program
@@ -22,6 +22,7 @@ from formation.core.spec import Desired, FailoverPolicy, PortMap, VolumeSpec, Wh
 from formation.node.proxy.probes import is_probe
 from formation.state.machine.accounts import Actor
 from formation.state.machine.workflows.authority import OUT_OF_SCOPE
+from formation.state.machine.workflows.changes import STAND_IN_COUNT_MAX
 from tests.unit.state.replicas import node_id
 from tests.unit.state.workflows.account import BANK, DB, EVIL, NEW_IMAGE, OWNER, WEB, Account, changed, database
 from tests.wire.state_values import EVENTS
@@ -70,6 +71,33 @@ def test_the_release_and_the_way_back_are_permitted(account):
         assert not account.run(events.VmRedefined(definition=definition_of(each.spec)), "shop-web")
     assert not account.run(events.VmDeleted(), "shop-web-next")
     assert not account.run(AppConcluded(name="shop", number=2, outcome=Outcome.REVERTED))
+
+
+def test_an_applied_release_leaves_only_tidying(account):
+    assert not account.run(account.release(NEW_WEB, DB))
+    assert not account.run(AppConcluded(name="shop", number=2, outcome=Outcome.APPLIED))
+    assert account.refuses(events.VmDeleted(), "shop-web")
+    assert not account.permits("vm.attach", "shop-web")
+    assert not account.run(events.ValueRemoved(seen=(bytes(32),)), f"{OWNER}/activity/release/shop")
+
+
+def test_a_restore_counts_once():
+    account = Account()
+    volume = RestoredVolume(name="shop-data", size_gib=1, node_id=node_id(0), point=PointRef(account.vm_id, 1))
+    restore = VolumesRestored(volumes=(volume,))
+    account.begin("change/shop", change_scope(account.observed(), Target(services=(WEB, DB)), events=[restore]))
+    assert "is attached" in account.run(restore)
+    assert not account.run(events.VmDeleted(), "shop-db")
+    assert account.refuses(VolumesRestored(volumes=(replace(volume, node_id=node_id(3)),)))
+    assert not account.run(restore)
+    assert account.refuses(restore)
+    assert not account.run(request_for(DB.spec))
+
+
+def test_stand_ins_are_limited(account):
+    for number in range(STAND_IN_COUNT_MAX):
+        assert not account.run(request_for(replace(STAND_IN, name=f"shop-web-{number:06}-next")))
+    assert account.refuses(request_for(STAND_IN))
 
 
 def test_no_other_vm_can_be_made(account):

@@ -115,6 +115,7 @@ def test_a_clone_is_sealed_and_serves_only_what_its_original_does(name):
         *BEYOND_IMAGES,
         {"is_sealed": UNSET},
         {"name": "shop-web-2"},
+        {"name": f"{clone}-another"},
         {"stands_in_for": "shop-web", "name": "shop-web-next"},
         {"networks": ("shop",)},
         {"local_ports": (PortMap(80, "tcp", 8080),)},

@@ -12,12 +12,15 @@ from formation.core.model.copies import PointRef
 from formation.core.model.workload.workflow import JOURNAL_SIZE_MAX_BYTES, NeededPoint, NeededSecrets, Scope
 from formation.core.spec import Desired
 from formation.node.images.gc_roots import image_needs
+from formation.state.checkpoint.tree import BUCKET_COUNT
 from formation.state.machine.accounts import NOT_CURRENT_KEY
 from formation.state.machine.quota import OBJECT_COUNT_MAX, SIZE_BYTES_MAX
-from formation.state.machine.workflows.records import ENDED_KEPT_MS
+from formation.state.machine.time_steps import GAP_MS_MAX
+from formation.state.machine.workflows.records import CHANGE_LIFETIME_MS, ENDED_KEPT_MS
+from formation.state.succession import LastState, initial_state
 from formation.vmm.secret_uses import find_uses
 from tests.unit.state.machine.test_apply import Chain, block_hash, desired
-from tests.unit.state.replicas import KEYS, USERS, node_id
+from tests.unit.state.replicas import KEYS, NETWORK_ID, USERS, node_id, seats
 from tests.unit.state.workflows.account import DB, NEW_IMAGE, OWNER, WEB, Account
 
 STOP = VmDesired(desired=Desired.STOPPED, generation=1)
@@ -133,6 +136,29 @@ def test_a_full_quota_prevents_neither_a_change_nor_a_save_and_all_is_refunded()
     assert account.workflow is None
     assert account.state.quotas.used(OWNER) == (OBJECT_COUNT_MAX, SIZE_BYTES_MAX)
     assert any("quota" in account.start(f"change/app-{number}") for number in range(10))
+
+
+def test_a_change_lapses_but_not_while_its_machine_is_off():
+    account = Account().begin("change/shop")
+    account.wait(2 * CHANGE_LIFETIME_MS // 1000)
+    assert not account.save()
+    for _ in range(CHANGE_LIFETIME_MS // GAP_MS_MAX):
+        account.chain.height(after_ms=GAP_MS_MAX)
+    account.wait(1)
+    assert account.save() == NOT_CURRENT_KEY
+
+
+def test_a_recovered_cluster_keeps_workflows_but_undoes_no_update():
+    account, successor = Account().begin("change/bank").begin("update/shop"), Chain()
+    assert not account.save(is_changing=True)
+    account.chain.items()
+    buckets = {number: content for number in range(BUCKET_COUNT) if (content := account.chain.tree.bucket(number))}
+    last = LastState(network_id=NETWORK_ID, seats=seats(4), buckets=buckets, pending=(), lanes=())
+    for number, content in initial_state(last, founder=seats(4)[2], survivors=()).buckets.items():
+        successor.tree.load_bucket(number, content)
+    successor.state.load_items((item.section, item.id, item.value) for item in successor.tree.items())
+    change, update = successor.state.workflows.all()
+    assert (change.is_active, update.is_active, update.is_overtaken, update.is_changing) == (True, True, True, False)
 
 
 def test_a_stale_or_misnamed_workflow_does_not_start():
