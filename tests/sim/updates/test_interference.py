@@ -9,7 +9,7 @@ from tests.sim.nodes.app_backups import rows_of
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.world import IMAGE
 from tests.sim.test_app_backups import more_rows
-from tests.sim.updates.registry import history_of, workflow_of
+from tests.sim.updates.registry import workflow_of
 from tests.sim.updates.scene import DB_TAG, play
 
 pytestmark = [pytest.mark.slow, pytest.mark.deep("faults")]
@@ -77,7 +77,6 @@ def test_the_app_fails_over_when_its_machine_is_lost(vm, stage):
         home = scene.world.processes("db")[0].index
         await begin(scene, "sly", stage)
         await scene.world.cut_power(home)
-        await scene.until(lambda: history_of(scene.world).last)
         result = await scene.result()
         assert (result.ending, result.is_blamed) == ("undone", stage is not Stage.APPLY)
         assert scene.registry.image_of("db") == IMAGE

@@ -106,7 +106,7 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     stopped: tuple[str, ...] = ()
     """The services that the owner had stopped."""
     homes: dict[str, str] = {}
-    """The node of each VM with volumes at the time of the backup, by VM id."""
+    """The node of each volume when it was backed up or restored."""
 
 
 class Rejection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

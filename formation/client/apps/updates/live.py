@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.api.backups import GET_BACKUPS
 from formation.client.apps.backups.partial import partial_target
 from formation.client.apps.backups.replacement import replace_volumes
 from formation.client.apps.clones.data import present_data
@@ -25,18 +24,21 @@ from formation.client.apps.engine.rollout import LAST_RETURN_WAIT_S, RETURN_POLL
 from formation.client.apps.engine.turn import Turn
 from formation.client.apps.planning.lifecycle import plan_stop
 from formation.client.apps.planning.observed import Observed, service_of
-from formation.client.apps.planning.steps import Target
+from formation.client.apps.planning.steps import Plan, StartVm, Target
 from formation.client.apps.planning.targets import event_of
 from formation.client.apps.records import get_workflow
 from formation.client.apps.updates.readiness import whole_target
-from formation.client.backup_sets.lookup import is_reachable
+from formation.client.backup_sets import get_set
 from formation.client.intents import now_ms
 from formation.core.app import Outcome, ServiceRelease, is_auxiliary
 from formation.core.errors import DeniedError, FormationError, UnavailableError
 from formation.core.event.apps import AppConcluded
 from formation.core.event.volumes import RestoredVolume
 from formation.core.model.workload.workflow import update_name
-from formation.core.spec import VmPhase
+from formation.core.spec import VmSpec
+
+# After the failover time, for the lease to end and another node to claim it.
+FAILOVER_WAIT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +57,31 @@ class LiveApp:
         return workflow is not None and workflow.is_changing
 
     def homes(self) -> dict[str, str]:
-        """Return the node of each VM with volumes, by VM id."""
-        return {vm.record.vm_id: vm.node_id for vm in self._observe().members() if vm.spec.named_volumes and vm.node_id}
+        """Return the node of each of the app's volumes, unless it is unreachable."""
+        observed, live = self._observe(), {row["node_id"] for row in self.turn.session.nodes() if row["live"]}
+        names = (name for spec in _holders(observed) for name in spec.named_volumes)
+        return {name: observed.home_of(name) for name in names if observed.home_of(name) in live}
+
+    def await_machines(self) -> None:
+        """Wait until the machines with the app's data are back, or its VMs have had the time to fail over."""
+        session, started_s = self.turn.session, time.monotonic()
+        while self.is_gated():
+            observed, homes, waited_s = self._observe(), self.homes(), time.monotonic() - started_s
+            lost = [spec for spec in _holders(observed) if any(map(observed.home_of, set(spec.named_volumes) - homes.keys()))]
+            if all(waited_s > (spec.failover_s + FAILOVER_WAIT_S if spec.failover_s else LAST_RETURN_WAIT_S) for spec in lost):
+                return
+            # A stopped VM does not fail over.
+            names = (spec.name for spec in lost if spec.failover_s and not spec.job and service_of(spec) not in self.stopped)
+            starts = tuple(StartVm(name) for name in names if name in observed.vms)
+            Deployer(session, self.turn.report, number=observed.number).apply(Plan(first=starts))
+            self.turn.report("waiting", "", f"the machine of {lost[0].name}, which is unreachable", since_s=started_s)
+            time.sleep(RETURN_POLL_S)
+        raise SupersededError(f"{session.name} was changed by its owner meanwhile")
+
+    def take_first_points(self) -> None:
+        """Save most of the data while the app still serves. This also shows whether there is space for a backup."""
+        if vm_ids := [vm.record.vm_id for vm in self._observe().members() if vm.has_named_disks]:
+            take_points(self.turn.session, vm_ids, None)
 
     def stop(self) -> None:
         """Stop the services. A service such as Redis writes what it has acknowledged only then."""
@@ -102,23 +127,20 @@ class LiveApp:
         self._roll_out(whole_target(observed.releases[-1], observed, self.stopped), observed)
 
     def restore(self) -> list[str]:
-        """Stop the services, and give the volumes their old data. Return the ids of the disks that they had."""
-        observed = self._await_machines()
+        """Stop the services and give the volumes their old data, unless they have it. Return the ids of the replaced disks.
+
+        It is done again if they have lost their machine since, because a failover may bring a copy of the damaged data.
+        """
+        self.await_machines()
+        volumes = self._placed_backup()
+        swap = self.journal.part("swap/" + ",".join(volume.node_id for volume in volumes))
         self.stop()
-        saved = self.journal.load("volumes", list[RestoredVolume])
-        assert saved is not None
-        volumes = [replace(each, node_id=observed.home_of(each.name)) for each in saved]
-        for point in dict.fromkeys(volume.point for volume in volumes if volume.point):
-            points = self.turn.session.api.fetch(GET_BACKUPS, point.set_id)["points"]
-            if not any(each["number"] == point.number and is_reachable(each) for each in points):
-                raise UnavailableError("no reachable node has its backup", hint="formation node list")
-        partial = partial_target(observed, [each.name for each in volumes])
-        disks = replace_volumes(self.turn, volumes, number=self.number, journal=self.journal.part("swap"), partial=partial)
-        return list(disks.values())
+        partial = partial_target(self._observe(), [each.name for each in volumes])
+        return list(replace_volumes(self.turn, volumes, number=self.number, journal=swap, partial=partial).values())
 
     def start_old(self) -> None:
         """Start the release from before the update, whose jobs have succeeded on this data."""
-        observed = self._await_machines()
+        observed = self._observe()
         assert observed.applied is not None
         target = whole_target(observed.applied, observed, self.stopped)
         jobs = frozenset(each.name for each in target.services if each.spec.job and not each.spec.job.schedule)
@@ -137,18 +159,28 @@ class LiveApp:
     def _roll_out(self, target: Target, observed: Observed) -> None:
         Rollout(self.turn, release_request(target, observed, None, reverts=False), journal=Journal()).run()
 
-    def _await_machines(self) -> Observed:
-        """Wait until the machines with the app's data are back, or its VMs have failed over. It cannot run without them."""
-        started_s = time.monotonic()
-        while True:
-            observed = self._observe()
-            if not self.is_gated():
-                raise SupersededError(f"{observed.name} was changed by its owner meanwhile")
-            lost = [vm for vm in observed.members() if vm.spec.named_volumes and vm.phase is VmPhase.UNKNOWN]
-            if not lost or time.monotonic() - started_s > LAST_RETURN_WAIT_S:
-                return observed
-            self.turn.report("waiting", "", f"{lost[0].node}, which is unreachable", since_s=started_s)
-            time.sleep(RETURN_POLL_S)
+    def _placed_backup(self) -> list[RestoredVolume]:
+        """Return the backup's volumes, each on the node of its VM, or of its present data, or else of a copy."""
+        session, observed, volumes = self.turn.session, self._observe(), []
+        live, saved = (
+            {row["node_id"] for row in session.nodes() if row["live"]},
+            self.journal.load("volumes", list[RestoredVolume]),
+        )
+        assert saved is not None
+        for volume in saved:
+            assert volume.point is not None
+            point = get_set(session.api, volume.point.set_id).point(volume.point.number)
+            if point is None or live.isdisjoint(point.holders):
+                raise UnavailableError("no reachable node has its backup", hint="formation node list")
+            vm = observed.vm_by_id(volume.point.set_id)
+            choices = (vm.node_id if vm else "", observed.home_of(volume.name), *point.holders)
+            volumes.append(replace(volume, node_id=next(each for each in choices if each in live)))
+        return volumes
 
     def _observe(self) -> Observed:
         return self.turn.session.observe()
+
+
+def _holders(observed: Observed) -> list[VmSpec]:
+    """Return the specs of the VMs with volumes. The release has them even while those VMs are being replaced."""
+    return [each.spec for each in (observed.applied.services if observed.applied else ()) if each.spec.named_volumes]

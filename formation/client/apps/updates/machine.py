@@ -1,6 +1,6 @@
 """The decisions of an unattended update. Pure.
 
-Rules: (1) data goes back only in `RESTORE`, which only `APPLY` leads to; (2) the gate opens only in `RESUME`, from which no
+Rules: (1) data goes back only between a failed `APPLY` and `RESUME`; (2) the gate opens only in `RESUME`, from which no
 path leads back; (3) images are blamed only if the present ones pass where they have failed.
 """
 

@@ -12,7 +12,6 @@ from formation.client.apps.checks.gate import await_closed_gate, await_open_gate
 from formation.client.apps.clones.removal import remove_clone
 from formation.client.apps.clones.trial import try_clone
 from formation.client.apps.clones.verdict import http_statuses, judge_error
-from formation.client.apps.data.points import take_points
 from formation.client.apps.engine.turn import ClaimedTurn, Postponed
 from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_workflow
@@ -39,6 +38,7 @@ WATCH_MS, WATCH_EVERY_MS = 5 * 60_000, 60_000
 BUSY_PAUSE_MS = 60_000
 # The owner may want to see what a failed version has done to the data.
 RETAINED_MS = 7 * 24 * 3600 * 1000
+_MOVED = Finding(Signal.FAULT, "it has lost its machine meanwhile", "formation status")
 _OUTCOMES = {
     Ending.UPDATED: Outcome.APPLIED,
     Ending.SKIPPED: Outcome.REVERTED,
@@ -166,8 +166,7 @@ class Updater:
         self._new_services()
         if (finding := self._inspect()) != PASSED:
             return finding
-        if vm_ids := sorted(self._live.homes()):
-            take_points(self._session, vm_ids, None)
+        self._live.take_first_points()
         if wait := self._wait():
             return wait
         try:
@@ -186,6 +185,7 @@ class Updater:
         if observed.number == live.number:
             return PASSED
         services = self._new_services()
+        live.await_machines()
         await_closed_gate(self._session)
         self._turn.report("note", "", f"{observed.name} gets no traffic until it is healthy again")
         live.stop()
@@ -196,23 +196,35 @@ class Updater:
         return PASSED
 
     def _apply(self) -> Finding:
+        self._live.await_machines()
+        if self._has_moved() and not self._attempt.needs_egress:
+            return _MOVED
         finding = self._start(self._live.start_new)
-        if self._live.homes() != self._attempt.homes:
-            # Its copy may be from the middle of a migration, or from another moment than the other volumes.
-            return Finding(Signal.FAULT, "it moved to another machine meanwhile", "formation status")
-        return finding
+        return _MOVED if self._has_moved() else finding
+
+    def _has_moved(self) -> bool:
+        """A failover may bring data from the middle of a migration, or from another moment than the other volumes."""
+        return self._live.homes() != self._attempt.homes
 
     def _restore(self) -> Finding:
         self._turn.report("note", "", f"going back to the old images and the old data: {self._attempt.result.cause}")
         retained = dict.fromkeys(self._live.restore(), now_ms() + RETAINED_MS)
         self.save(replace(self.history, retained=self.history.retained | retained))
+        self._note(homes=self._live.homes())
         return PASSED
 
     def _restart(self) -> Finding:
-        if self._attempt.result.why_unrehearsed:
+        result = self._attempt.result
+        may_restore = result.ending is Ending.UNDONE and not result.why_unrehearsed
+        self._live.await_machines()
+        if may_restore and self._has_moved():
+            self._restore()
+        if result.why_unrehearsed:
             # Nothing has shown that it starts sealed, and its data no longer goes back.
             self._turn.set_changing(True, allows_egress=True)
-        if (finding := self._start(self._live.start_old)).signal is Signal.FAULT:
+        finding = self._start(self._live.start_old)
+        finding = _MOVED if may_restore and self._has_moved() else finding
+        if finding.signal is Signal.FAULT:
             raise UnavailableError(finding.cause, hint=finding.hint)
         return finding
 
