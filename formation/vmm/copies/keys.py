@@ -230,8 +230,12 @@ class Keys:
     def _wanted_by_vms(self, sets: Collection[BackupSet]) -> set[str]:
         """Return the sets whose keys are needed here by a restore, a VM, or one that has not started on its next node yet."""
         view, wanted = self._context.state.view, set(self._context.ledger.vm_ids())
+        # An update deletes a VM to put its data back, and may then need the former standby.
+        updating = {each.owner for each in view.workflows() if each.is_changing}
         for backup_set in sets:
             record = view.vm(backup_set.set_id)
+            if record is None and backup_set.owner in updating:
+                wanted.add(backup_set.set_id)
             if record is None or not permits(record.spec.only_on, self._node_id):
                 continue
             if record.placement is None or record.placement.node_id == self._node_id or record.status.has is None:
