@@ -110,6 +110,25 @@ def test_a_clone_of_a_backup_has_its_data_and_is_not_backed_up(tmp_path, source)
     play(story)
 
 
+@deep
+def test_the_disks_of_an_interrupted_fetch_expire(tmp_path):
+    def interrupt(progress):
+        if progress.text.startswith("fetched volume"):
+            raise Interrupted
+
+    async def story(world, _, do):
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path)))
+        await do(lambda cloud: cloud.apps.backup(APP))
+        before = await do(holdings)
+        with pytest.raises(Interrupted):
+            await do(clone(source="usb", on_progress=interrupt))
+        assert await do(holdings) != before
+        await expire(world, do)
+        assert await do(holdings) == before
+
+    play(story)
+
+
 def test_a_clone_is_neither_unsealed_nor_mistaken_for_an_app():
     async def story(world, user, do):
         def up(cloud):
