@@ -132,4 +132,5 @@ def _left_stopped(release: AppRelease, observed: Observed) -> frozenset[str]:
         return frozenset()
     names = {target_of(each.spec): each.name for each in release.services}
     needs = {each.name: {names[one.name] for one in each.spec.depends_on if one.name in names} for each in release.services}
-    return frozenset(each.name for each in services).difference(reachable(running & needs.keys(), needs))
+    needed = reachable(running, needs)
+    return frozenset(each.name for each in services if each.name not in needed)

@@ -46,7 +46,9 @@ def change_scope(
         digest for release in observed.releases for each in release.services for digest in (*each.digests, each.spec.secrets)
     }
     specs = [each.spec for each in target.services if each.spec.secrets and each.spec.secrets not in kept]
-    points = (NeededPoint(each.point, each.node_id) for event in restores for each in event.volumes if each.point)
+    # A point that exists only for a clone is its VM's head, which is not pruned, and it must go as soon as it has been used.
+    lasting = (each for event in restores for each in event.volumes if not each.discards_point)
+    points = (NeededPoint(each.point, each.node_id) for each in lasting if each.point)
     return Scope(
         grants=pack_grants(facts),
         images=tuple(sorted({digest for each in target.services for digest in each.digests} - kept)),
