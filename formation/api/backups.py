@@ -100,6 +100,34 @@ class LastAppBackup(TypedDict):
     """The guarantees that the last backup does not give."""
 
 
+DrillOutcome = Literal["passed", "failed", "inconclusive", "not run"]
+
+
+class ShownDrill(TypedDict):
+    """What the restore drills of an app at a target have shown."""
+
+    app: str
+    owner: str
+    target: str
+    outcome: DrillOutcome | None
+    """That of the last drill, which the next four fields describe; null: there was none."""
+    at_ms: int
+    taken_ms: int
+    """The time of its backup; 0: it has read none."""
+    cause: str
+    hint: str
+    passed_ms: int
+    """When a restore last worked; 0: never."""
+    lacks_folders: bool
+    """The app then had host folders or shares, which were not restored."""
+    is_failing: bool
+    """The last drill that ran has failed."""
+    next_ms: int
+    """0: only on request."""
+    text: str
+    """A summary for people."""
+
+
 class ShownTarget(BackupProgress):
     """A backup target. Only its own node knows its location, its schedule and its apps."""
 
@@ -123,6 +151,9 @@ class ShownTarget(BackupProgress):
     """Its disk is unplugged, and has not been for longer than `away_s`."""
     notes: NotRequired[list[str]]
     """What its owner should know about the stored backups."""
+    drill_every_s: NotRequired[int]
+    """The interval of its restore drills; 0: only on request."""
+    drills: NotRequired[list[ShownDrill]]
 
 
 class ShownTargets(TypedDict):

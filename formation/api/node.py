@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 
 from formation.api import Operation
+from formation.api.backups import ShownDrill
 from formation.api.records import AccountRecordJson, NodeRecordJson, ResourcesJson
 
 
@@ -171,6 +172,7 @@ class Status(TypedDict):
     stranded_vms: NotRequired[dict[str, str]]
     """The ids of the VMs that wait for an unreachable node, each with the name of that node."""
     sole_backups: NotRequired[list[SoleBackup]]
+    drills: NotRequired[list[ShownDrill]]
     warnings: Sequence[Trouble]
 
 

@@ -1,7 +1,7 @@
 """What an owner asks first. The dashboard and `formation top` both show this."""
 
 from collections.abc import Sequence
-from typing import Literal, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from formation.api import Operation
 from formation.api.node import Trouble
@@ -49,6 +49,8 @@ class AppOverview(TypedDict):
     """Of the VM whose newest copy on another node is worst."""
     backup: Finding
     """The newest one at a backup target."""
+    restore: NotRequired[Finding]
+    """What its restore drills have shown. It is absent without a target."""
     use: UseSeries
     """Of all its VMs together."""
 

@@ -53,4 +53,5 @@ class BackupObjectsLine(BackupProgress, total=False):
 OPEN_APP_BACKUP = Operation("POST", "/v1/app-backups/open", BackupObjectsLine)
 READ_BACKUP_OBJECTS = Operation("POST", "/v1/app-backups/objects", BackupObjectsLine)
 READ_APP_BACKUP = Operation("POST", "/v1/app-backups/read", ReadBackupLine)
+FETCH_FOR_DRILL = Operation("POST", "/v1/app-backups/drill", BackupTransferLine)
 FETCH_APP_BACKUP = Operation("POST", "/v1/app-backups/fetch", FetchBackupLine)

@@ -147,6 +147,10 @@ def _vms(status: Status) -> str:
     return ", ".join(f"{counts[phase]} {phase}" for phase in phases if counts[phase]) or "none"
 
 
+def _restores(status: Status) -> str:
+    return "\n".join(f"{row['app']} from {row['target']}: {row['text']}" for row in status.get("drills", ()))
+
+
 STATUS_FIELDS: tuple[Column[Status], ...] = (
     Column("Node", _node),
     Column("Cluster", _network, released="Network"),
@@ -157,4 +161,5 @@ STATUS_FIELDS: tuple[Column[Status], ...] = (
     Column("Peers", _peers, style=lambda s: "red" if _peers(s).startswith("CUT OFF") else ""),
     Column("Host", _host),
     Column("VMs", _vms),
+    Column("Restores", _restores),
 )

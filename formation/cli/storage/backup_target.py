@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -16,7 +17,7 @@ from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.command import command, new_group
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column
+from formation.cli.framework.output import Column, printable
 from formation.cli.storage.backup import backups_of
 from formation.cli.storage.backup import group as backup_group
 from formation.cli.storage.backup_output import shown_progress
@@ -49,6 +50,7 @@ def _state_text(row: ShownTarget) -> str:
     findings = [
         *(f"{app} failed: {result['error']}" for app, result in row["apps"].items() if result["error"]),
         *(f"{app} has {format_count(len(times), 'damaged backup')}" for app, times in row.get("damaged_ms", {}).items()),
+        *(f"{drill['app']} failed its restore drill" for drill in row.get("drills", ()) if drill["is_failing"]),
         *(f"{app}: {warning}" for app, result in row["apps"].items() for warning in result.get("warnings", ())),
     ]
     is_done = all(result["done_ms"] for result in row["apps"].values())
@@ -132,6 +134,10 @@ def add_target(
         str | None, typer.Option("--verify-limit", metavar="SIZE", help="Monthly downloads to verify, or none. For S3: 50GiB.")
     ] = None,
     away: Annotated[str | None, typer.Option("--away", metavar="DURATION", help="How long its disk may be unplugged.")] = None,
+    drill_every: Annotated[
+        str | None,
+        typer.Option("--drill-every", metavar="DURATION", help="Interval of restore drills, or none. New directory: 7d."),
+    ] = None,
     create: Annotated[bool, typer.Option("--create", help="Create the bucket, or start on another disk.")] = False,
 ) -> int:
     """Back up all your apps to a location.
@@ -144,7 +150,14 @@ def add_target(
     schedule = {key: value for key, value in given.items() if value is not None}
     away_s = None if away is None else round(parse_duration_s(away, what="--away"))
     limit_bytes, access = _parse_limit(verify_limit), access_of(cli, location, credentials)
-    add = partial(backups_of(cli).targets.add, name, access, verify_limit_bytes=limit_bytes, away_s=away_s)
+    add = partial(
+        backups_of(cli).targets.add,
+        name,
+        access,
+        verify_limit_bytes=limit_bytes,
+        away_s=away_s,
+        drill_every_s=_parse_drill_interval(drill_every),
+    )
     try:
         added = add(create=create, **schedule)
     except FormationError as exc:
@@ -158,6 +171,8 @@ def add_target(
         cli.out.line(
             f"Added {name}. Your apps will be backed up now, and then every {format_duration(added['schedule']['every_s'])}."
         )
+        if drill_s := added["drill_every_s"]:
+            cli.out.line(f"Every {format_duration(drill_s)}, a drill will test that each app starts from its backup.")
         cli.out.line("Keep your key (formation key backup FILE), any credentials and this command away from this machine:")
         cli.out.line(f"  formation app restore APP --from {shlex.quote(added['location'])}")
     else:
@@ -168,6 +183,12 @@ def add_target(
         cli.out.warn(note)
     warn_of_omissions(cli)
     return 0
+
+
+def _parse_drill_interval(text: str | None) -> int | None:
+    if text is None:
+        return None
+    return 0 if text == "none" else math.ceil(parse_duration_s(text, what="--drill-every"))
 
 
 def _parse_limit(text: str | None) -> int | None:
@@ -183,6 +204,11 @@ def list_targets(cli: Cli) -> None:
     """List targets and their last backups."""
     rows = backups_of(cli).targets.list()
     cli.out.rows(rows, TARGET_COLUMNS, name="name", empty=f"No targets. Add one: {ADD_HINT}")
+    for row in rows if cli.out.is_for_people else ():
+        for drill in row.get("drills", ()):
+            cli.out.remark(printable(f"{drill['app']} from {row['name']}: {drill['text']}"))
+        if row["apps"] and row.get("drills") == [] and not row.get("drill_every_s"):
+            cli.out.remark(f"No restore from {row['name']} has been tested: formation app drill --from {row['name']}")
     for note in (note for row in rows for note in row.get("notes", ())):
         cli.out.warn(note)
     warn_of_left_out(cli)

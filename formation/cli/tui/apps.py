@@ -93,6 +93,8 @@ def _app(app: AppOverview, width: int) -> Iterator[Line]:
     yield (Span(printable(f"{app['name']}  "), "bold"), *_finding(app["state"]))
     rows = [("URL", Span(printable(each["url"]), "underline"), each["remark"]) for each in app["urls"]]
     rows += [(title, _finding(one)[0], one["hint"]) for title, one in (("Copy", app["copy"]), ("Backup", app["backup"]))]
+    if restore := app.get("restore"):
+        rows.append(("Restore", _finding(restore)[0], restore["hint"]))
     for title, text, hint in rows:
         label = f"  {title:<8}"
         fits = len(f"{label}{text.text}  {hint}") <= width

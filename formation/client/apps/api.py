@@ -23,7 +23,7 @@ from formation.core.errors import NotFoundError, UsageError, error_from_code
 from formation.core.model.workload.clone import LIFETIME_S_DEFAULT
 
 if TYPE_CHECKING:
-    from formation.api.backups import SentBackup
+    from formation.api.backups import SentBackup, ShownDrill
     from formation.api.restores import DamagedFile
     from formation.client.apps.backups.catalog import Source
     from formation.client.apps.backups.listing import ListedBackup
@@ -468,6 +468,12 @@ class Apps:
         from formation.client.apps.backups.choice import Finder
 
         return tuple(Finder(self._session(name), source, key or self._find_signer().key).rows(warn))
+
+    def drill(self, target: str, apps: Sequence[str] = (), *, on_progress: OnProgress | None = None) -> tuple[ShownDrill, ...]:
+        """Start the newest backups at a target as sealed clones, by default of all apps. Each row has an `outcome`."""
+        from formation.client.apps.clones.drills.asking import ask_for_drills
+
+        return ask_for_drills(self._session(""), Reporter(on_progress), target, apps)
 
     def plan_restore(
         self,

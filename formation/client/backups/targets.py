@@ -23,6 +23,7 @@ from formation.core.model.activity import restore_key
 
 if TYPE_CHECKING:
     from formation.backup.target.location import Access
+    from formation.client.backups.drills import DrillSchedule
     from formation.client.backups.files import OnProgress
     from formation.client.keystore import Signer
 
@@ -33,6 +34,8 @@ class NewTarget(AddedTarget):
     name: str
     location: str
     schedule: TargetSchedule
+    drill_every_s: int
+    """0: it has restore drills only on request."""
 
 
 class Targets:
@@ -59,6 +62,7 @@ class Targets:
         create: bool | None = None,
         verify_limit_bytes: int | None = None,
         away_s: int | None = None,
+        drill_every_s: int | None = None,
         **schedule: int,
     ) -> NewTarget:
         """Add a target, or change its credentials or schedule.
@@ -69,6 +73,7 @@ class Targets:
             By default, only a new target's bucket is created, which its `notes` then say.
           verify_limit_bytes: how much scheduled verification may download in a month; -1: any amount.
           away_s: for how long its disk may be unplugged before that is a problem.
+          drill_every_s: the interval of restore drills; 0: none. By default, a new directory has one each week.
           schedule: `every_s`, and the numbers of `hourly`, `daily` and `monthly` backups to keep. The others stay as they are.
         """
         from formation.backup.target.history import Schedule
@@ -83,6 +88,7 @@ class Targets:
         except msgspec.ValidationError as exc:
             raise UsageError(f"invalid schedule: {exc}", hint="give an interval of 10s to 31d, and counts up to 1000") from exc
         access = find_access(location) if isinstance(location, str) else location
+        self._drills(self.node_id, name).check(drill_every_s)
         body = AddTarget(
             access=access,
             schedule=plan,
@@ -96,10 +102,19 @@ class Targets:
         for row in same:
             if not row["is_node_up"]:
                 self._account.put(target_key(row["node_id"], name), None)
-        return {"name": name, "location": access.location, "schedule": msgspec.to_builtins(plan), **line["result"]}
+                self._drills(row["node_id"], name).end(is_node_up=False)
+        is_directory = access.location.startswith("/")
+        drill_every_s = self._drills(self.node_id, name).set(drill_every_s, is_new=known is None, is_directory=is_directory)
+        return {
+            "name": name,
+            "location": access.location,
+            "schedule": msgspec.to_builtins(plan),
+            "drill_every_s": drill_every_s,
+            **line["result"],
+        }
 
     def remove(self, name: str) -> None:
-        """Stop backing up to a target. Its backups stay."""
+        """Stop backing up to a target, and end its drills. Its backups stay."""
         same = [row for row in self.list() if row["name"] == name]
         if not same:
             raise NotFoundError(f"there is no backup target {name[:64]!r}", hint="formation backup target list")
@@ -109,6 +124,12 @@ class Targets:
         elif row["is_node_up"]:
             raise ConflictError(f"target {name} belongs to node {row['node']}", hint="run the command there")
         self._account.put(target_key(row["node_id"], name), None)
+        self._drills(row["node_id"], name).end(is_node_up=row["is_node_up"])
+
+    def _drills(self, node_id: str, name: str) -> DrillSchedule:
+        from formation.client.backups.drills import DrillSchedule
+
+        return DrillSchedule(self._account, node_id, name)
 
     def check(
         self, name: str, *, quick: bool = False, remove_damaged: bool = False, on_progress: OnProgress | None = None

@@ -10,12 +10,14 @@ import trio
 
 from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
 from formation.backup.folders.choice import include_command, mounted_folders
+from formation.backup.target.drills import gets_drills
 from formation.client.apps.engine.heartbeat import has_runner, resume_command_from
 from formation.client.apps.status import members_of, summarise
 from formation.client.apps.urls import NodeUrls
-from formation.core.app import AppRecord, release_in_use
+from formation.core.app import AppRecord, is_clone, release_in_use
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import NotFoundError
+from formation.core.model.workload.clone import original_of
 from formation.core.spec import VmRecord
 from formation.node.apps.ingress import IngressApi
 from formation.node.apps.ports import PortsApi
@@ -23,9 +25,18 @@ from formation.node.backups.folders.peers import is_included
 from formation.node.backups.folders.saving import known_path
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.backups.targets.settings import AppResult, problem_of
-from formation.node.dashboard.findings import NO_BACKUP, age_text, copy_finding, state_finding, summary_finding
+from formation.node.dashboard.findings import (
+    NO_BACKUP,
+    NOT_FOR_CLONES,
+    age_text,
+    copy_finding,
+    restore_finding,
+    state_finding,
+    summary_finding,
+)
 from formation.node.dashboard.history import UseHistory, app_key
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
+from formation.node.queries.drills import list_drills
 from formation.node.queries.local import LocalNode
 from formation.node.queries.state import StateQueries
 from formation.node.queries.status import StatusReport
@@ -82,12 +93,22 @@ class OverviewApi:
         members: dict[str, list[VmRecord]] = {}
         for vm in sorted((vm for vm in local.state.view.vms() if owner in ("", vm.owner)), key=lambda vm: vm.spec.name):
             members.setdefault(app_key(vm.owner, vm.spec.app.app) if vm.spec.app else "", []).append(vm)
-        records = [app for app in local.state.view.apps() if owner in ("", app.owner)]
+        # The clone of a drill or a rehearsal is gone within minutes, and may well fail.
+        records = [
+            app for app in local.state.view.apps() if owner in ("", app.owner) and not (is_clone(app) and original_of(app.name))
+        ]
         # Finding an account's targets reads all of its values, of which each app adds some.
         targets = {account: self._targets.locations(account) for account in {app.owner for app in records}}
         apps = [
             self._app(urls, app, targets[app.owner], members.get(app_key(app.owner, app.name), []), now_ms) for app in records
         ]
+        drills = {account: list_drills(local, account) for account in targets}
+        for record, app in zip(records, apps, strict=True):
+            if is_clone(record):
+                app["copy"] = app["backup"] = NOT_FOR_CLONES
+            elif targets[record.owner] and gets_drills(record):
+                own = [row for row in drills[record.owner] if row["app"] == record.name]
+                app["restore"] = restore_finding(own, targets[record.owner][0][1])
         apps.sort(key=lambda app: (app["state"]["tone"] != "bad", not app["vms"], app["name"]))
         others = [vm.vm_id for vm in members.get("", ()) if vm.vm_id in self.history]
         own_apps = [app for app in apps if owner or local.household.includes(app["owner"])]

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from formation.api.backups import ShownDrill
 from formation.api.node import Trouble
 from formation.api.overview import AppOverview, Finding, Tone
 from formation.api.vms import ShownVm
 from formation.core.units import format_count
 
 NO_BACKUP = Finding(tone="busy", text="none", hint="formation backup target add NAME LOCATION")
+NOT_FOR_CLONES = Finding(tone="idle", text="not for a clone", hint="")
 _WORST_FIRST: tuple[Tone, ...] = ("bad", "busy", "idle", "good")
 _STATES: dict[Tone, tuple[str, ...]] = {
     "good": ("running", "sleeping", "completed", "scheduled", "current"),
@@ -40,6 +42,15 @@ def copy_finding(vms: Sequence[ShownVm], now_ms: int) -> Finding:
     if worst["holders"]:
         text = f"{age_text(now_ms - worst['taken_ms'])}, on {', '.join(worst['holders'])} ({state})"
     return state_finding(state, "formation cluster invite" if state == "alone" else worst["fix"]) | {"text": text}
+
+
+def restore_finding(drills: Sequence[ShownDrill], target: str) -> Finding:
+    """Describe an app's drills at a target where they fail, or else where one has last passed. `target` is any of its own."""
+    if not drills:
+        return Finding(tone="idle", text="never tested", hint=f"formation app drill --from {target}")
+    drill = max(drills, key=lambda each: (each["is_failing"], each["passed_ms"], each["at_ms"]))
+    tone: Tone = "bad" if drill["is_failing"] else "good" if drill["outcome"] == "passed" else "idle"
+    return Finding(tone=tone, text=f"from {drill['target']}: {drill['text']}", hint=drill["hint"])
 
 
 def summary_finding(apps: Sequence[AppOverview], warnings: Sequence[Trouble], *, is_level: bool) -> Finding:

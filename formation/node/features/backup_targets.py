@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+from formation.node.backups.drills.disks import DrillDisks
+from formation.node.backups.drills.fetch import DrillApi
+from formation.node.backups.drills.problems import drill_problems
 from formation.node.backups.folder_api import FolderTaskApi
 from formation.node.backups.folder_tasks import FolderTasks
 from formation.node.backups.folders.peers import serve_folder_tasks
@@ -39,6 +44,7 @@ def backup_targets_feature(
             *TargetApi(local, targets).routes(),
             *RestoreApi(local, copies, disk_sets, pack, imports, targets).routes(),
             *FolderTaskApi(local, folder_tasks).routes(),
+            *DrillApi(local, targets, DrillDisks(local, copies, disk_sets)).routes(),
         ],
-        problems=[targets.problems],
+        problems=[targets.problems, partial(drill_problems, local, targets)],
     )

@@ -21,6 +21,7 @@ HANDLERS = {
     "release": "formation.client.apps.engine.rollout:run_release",
     "removal": "formation.client.apps.removal:run_removal",
     "restore": "formation.client.apps.backups.workflow:run_restore",
+    "drill": "formation.client.apps.clones.drills.workflow:run_drills",
     "update": "formation.client.apps.updates.run:run_update",
 }
 

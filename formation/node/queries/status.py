@@ -12,6 +12,7 @@ import trio
 from formation import __version__
 from formation.api.node import Host, Status, Trouble
 from formation.core.quorum import byzantine_count_max, offline_count_max
+from formation.node.queries.drills import list_drills
 from formation.node.queries.local import LocalNode
 from formation.node.queries.members import committee_tolerance, stranded_vms, voters_in_sight
 from formation.node.queries.probes.survey import Survey
@@ -88,5 +89,6 @@ class StatusReport:
             "sleeping_count": sum(self.vm_views.is_asleep(vm, phase) for vm, phase in phases),
             "stranded_vms": stranded_vms(local),
             "sole_backups": sole_backups(local.state.view, local.node_id, is_live=local.liveness.is_live),
+            "drills": list_drills(local, viewer),
             "warnings": self.warnings(viewer),
         }

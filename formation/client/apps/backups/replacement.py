@@ -21,7 +21,7 @@ from formation.client.apps.backups.partial import container_stops, kept_app_vms,
 from formation.client.apps.engine.deployer import Deployer, SupersededError
 from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.request import ReleaseRequest, release_request
-from formation.client.apps.engine.rollout import RETURN_POLL_S, Rollout
+from formation.client.apps.engine.rollout import LAST_RETURN_WAIT_S, RETURN_POLL_S, RETURN_WAIT_S, Rollout
 from formation.client.apps.engine.turn import Turn
 from formation.client.apps.planning.containers import detach_volumes
 from formation.client.apps.planning.observed import Observed
@@ -38,10 +38,6 @@ from formation.core.event.apps import AppReleased
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.model.copies import PointRef
 
-# How long the app may stay stopped while the machine with its new data reboots.
-RETURN_WAIT_S = 900.0
-# The same if the app cannot go back either.
-WHOLE_RETURN_WAIT_S = 30 * 24 * 3600.0
 _AGAIN = "run the command again"
 
 
@@ -189,7 +185,7 @@ class Replacement:
         started_s = time.monotonic()
         while absent := find_absent():
             has_choice = may_go_back and not self._absent_node(self._homes())
-            wait_s = RETURN_WAIT_S if has_choice else WHOLE_RETURN_WAIT_S
+            wait_s = RETURN_WAIT_S if has_choice else LAST_RETURN_WAIT_S
             if not self._turn.is_durable or time.monotonic() - started_s > wait_s:
                 raise DataLostError(f"the backup's data is on {absent}, which is unreachable", hint=f"{_AGAIN} on another node")
             self._turn.report("waiting", "", f"{absent}, which has the backup's data and is unreachable", since_s=started_s)

@@ -21,8 +21,10 @@ from formation.api.backups import (
     ShownTarget,
     ShownTargets,
 )
+from formation.backup.target.drills import workflow_name
 from formation.backup.target.entries import APP_VERB
 from formation.backup.target.messages import AddTarget, CheckTarget
+from formation.client.apps.clones.drills.results import read_drills, shown_drills
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.ids import NodeId, check_label
 from formation.node.backups.access import check_permit
@@ -75,8 +77,16 @@ class TargetApi:
             if node_id == local.node_id:
                 with suppress(NotFoundError):
                     row = self._with_details(row, self._targets.get(account, name))
-            rows.append(row)
+            rows.append(self._with_drills(row, account))
         return {"targets": rows}
+
+    def _with_drills(self, row: ShownTarget, account: str) -> ShownTarget:
+        view = self._local.state.view
+        workflow = view.workflow(account, workflow_name(row["node_id"], row["name"]))
+        if workflow is None or workflow.is_ended:
+            return {**row, "drill_every_s": 0, "drills": []}
+        drills = shown_drills(workflow, view.apps(), self._local.now_ms())
+        return {**row, "drill_every_s": read_drills(workflow)[0].every_s, "drills": drills}
 
     def _with_details(self, row: ShownTarget, target: Target) -> ShownTarget:
         now_ms, apps = self._local.now_ms(), [app.name for app in self._targets.apps_of(target.account)]

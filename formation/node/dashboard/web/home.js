@@ -48,7 +48,7 @@ function appCard(app, vms, hasOwners) {
       app.urls.map(({ url, remark }) =>
         h("p.url", null, isWebUrl(url) ? h("a", { href: url, target: "_blank", rel: "noopener" }, url) : url, h("small", null, remark)),
       ),
-      h("dl.facts", null, finding("Copy", app.copy), finding("Backup", app.backup)),
+      h("dl.facts", null, finding("Copy", app.copy), finding("Backup", app.backup), app.restore && finding("Restore", app.restore)),
     ]),
     graphs(app.use),
     h("ul.services", null, serviceRows(app, vms)),
