@@ -97,6 +97,8 @@ class FolderFindings(TypedDict):
 
     path: str
     mount_point: str
+    mounted: list[str]
+    """Those of the backup's inner mount points at which something is mounted now."""
     exists: bool
     has_restic: bool
     size_bytes: int

@@ -144,6 +144,22 @@ def test_bad_data_is_told_apart_from_an_app_that_cannot_start_sealed(tmp_path, f
 
 
 @deep
+def test_a_database_that_listens_before_it_gives_up_does_not_pass(tmp_path):
+    async def story(world, _, do):
+        def gives_up(rows):
+            (clone,) = world.processes(CLONE_DB)
+            return later.isdisjoint(rows) and clone.model.now_s - clone.model.started_s > 40
+
+        await back_up(do, tmp_path, "usb")
+        later = await more_rows(world)
+        watch_clones(world, gives_up)
+        row = await drill(do)
+        assert (row["outcome"], "does not stay up" in row["cause"]) == ("failed", True), row
+
+    play(story)
+
+
+@deep
 def test_a_server_error_is_no_answer(tmp_path, monkeypatch):
     def run(guest, arguments, run=Guest.run):
         status, output = run(guest, arguments)

@@ -21,10 +21,12 @@ from formation.backup.target.drills import CAUSE_LENGTH_MAX, Drill, Fetched, Fet
 from formation.client.apps.clones.data import CloneData, present_release
 from formation.client.apps.clones.homes import BESIDE_ORIGINAL, NoRoomError, choose_homes
 from formation.client.apps.clones.trial import ROOM_WAIT_S, try_clone
-from formation.client.apps.clones.verdict import Result, Verdict
+from formation.client.apps.clones.verdict import Result, Verdict, http_statuses, judge_error
+from formation.client.apps.clones.watch import watch_unchecked
 from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.turn import Turn
 from formation.client.apps.planning.steps import Target
+from formation.client.apps.waiting import ServiceError
 from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.jobs import start_job
 from formation.client.intents import now_ms
@@ -91,9 +93,18 @@ def _fetch(turn: Turn, target: str, app: str) -> Fetched | NotFetched:
 def _start(turn: Turn, app: str, fetched: Fetched, data: CloneData | None) -> Verdict:
     """Each service with ports must answer on one of them. Nothing is journaled, because no later turn resumes a drill."""
     verdict = try_clone(turn, drill_name(app), Target(services=fetched.release.services), journal=Journal(), data=data)
-    answering = {port.rpartition(":")[0] for port, status in verdict.statuses.items() if _is_answer(status)}
-    for port, status in verdict.statuses.items():
-        if verdict.result is Result.HEALTHY and port.rpartition(":")[0] not in answering:
+    if verdict.result is not Result.HEALTHY:
+        return verdict
+    clone = turn.session_for(drill_name(app))
+    try:
+        watch_unchecked(clone, turn.report)
+    except ServiceError as exc:
+        return judge_error(clone, exc)
+    # A long recovery may have ended only now.
+    statuses = http_statuses(clone)
+    answering = {port.rpartition(":")[0] for port, status in statuses.items() if _is_answer(status)}
+    for port, status in statuses.items():
+        if port.rpartition(":")[0] not in answering:
             cause = f"nothing answers on {port}" if status is None else f"{port} answers with HTTP status {status}"
             return replace(verdict, result=Result.FAILED, cause=cause)
     return verdict
