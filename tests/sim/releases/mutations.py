@@ -15,6 +15,8 @@ def _keep_old_keys(patch):
         return workflows.get(owner, names.get(key, ""))
 
     patch.setattr(Workflows, "of_key", of_any_key)
+    # A restarted node replays the claims.
+    patch.setattr(Workflows, "_check_key", lambda *_: None)
 
 
 def _when_resumed(instead):
@@ -34,7 +36,7 @@ def _keep_the_data(patch):
 
 
 def _leave_the_gate_open(patch):
-    patch.setattr("formation.vmm.service.gate.GateKeeper.is_closed", lambda *_: False)
+    patch.setattr("tests.sim.nodes.hypervisor.Hypervisor.follow_gates", lambda *_: None)
 
 
 MUTATIONS = {
