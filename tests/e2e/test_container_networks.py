@@ -144,8 +144,7 @@ def test_containers_keep_their_names_and_ports_through_changes(tmp_path: Path, m
         assert (f"udp . {UDP_PORT}" in run(host, "nft", "list ruleset").stdout) == (mesh == "auto")
         check_outbound(shop)
         assert {shop.through_proxy(FIRST, name) for name in ("db", "sql", "shop-db", "web", "proxy")} == {api}
-        # Without the mesh, an unknown name goes to the host's resolver, which this lab does not have.
-        assert ("bad address" if mesh == "auto" else "timed out") in shop.seen_by("db", source="shop-web")
+        assert "bad address" in shop.seen_by("db", source="shop-web")
         assert "timed out" in shop.seen_by(db, source="shop-web")
         assert "listens on port 80/tcp" in formation("net", "why", "shop-api", "db").stdout
         formation("net", "why", "shop-web", "shop-db", status=1)

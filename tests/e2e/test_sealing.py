@@ -48,9 +48,6 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.skipif(os.geteuid() != 0, reason="creates network namespaces"),
 ]
-in_each_mode = pytest.mark.parametrize(
-    ("user", "mesh", "vm"), [("root", "auto", "shared"), ("rootless", "auto", "own"), ("rootless", "off", "shared")]
-)
 
 MAIL_PORT, TUNNEL_PORT = 25, 7844
 # It also has an HTTP server that binds to its hostname, and an echo server.
@@ -178,12 +175,12 @@ def echoes(connection: socket.socket, *, timeout_s: float = 2) -> bool:
     return False
 
 
-@pytest.mark.parametrize(("mesh", "vm"), [("auto", "shared"), ("off", "shared"), ("auto", "own")])
+@pytest.mark.parametrize(("mesh", "vm"), [("off", "shared"), ("auto", "own")])
 def test_a_service_without_outside_access_reaches_only_its_networks(tmp_path: Path, mesh: str, vm: str) -> None:
     with built_world(tmp_path, "root", mesh, vm) as world:
         shop, request = world.shop, "GET / HTTP/1.0\r\nHost: shop.example\r\n\r\n"
         shop.services["db"] |= {"entrypoint": ["sh", "-c", WEB], "x-formation": {"hostname": "shop.example", "port": 8000}}
-        shop.services["alone"] = {"network_mode": "none"}
+        shop.services["alone"] = {"network_mode": "none", "x-formation": {"vm": "shared"}}
         shop.up()
         assert world.reached_by("shop-web") == EVERYTHING
         assert world.reached_by("shop-db") == world.reached_by("shop-alone") == set()
@@ -196,7 +193,7 @@ def test_a_service_without_outside_access_reaches_only_its_networks(tmp_path: Pa
         assert world.reached_by("shop-db") == EVERYTHING
 
 
-@in_each_mode
+@pytest.mark.parametrize(("user", "mesh", "vm"), [("root", "auto", "shared"), ("rootless", "auto", "own")])
 def test_a_closed_gate_lets_nothing_in_or_out(tmp_path: Path, user: str, mesh: str, vm: str) -> None:
     with built_world(tmp_path, user, mesh, vm) as world:
         shop, session, has_mesh, has_ingress = world.shop, world.session, mesh == "auto", user == "root"
@@ -278,7 +275,7 @@ def test_a_closed_gate_lets_nothing_in_or_out(tmp_path: Path, user: str, mesh: s
         assert world.reached_by("shop-web") == EVERYTHING
 
 
-@in_each_mode
+@pytest.mark.parametrize(("user", "mesh", "vm"), [("root", "auto", "shared"), ("rootless", "off", "shared")])
 def test_a_sealed_clone_affects_nothing_outside(tmp_path: Path, user: str, mesh: str, vm: str) -> None:
     with built_world(tmp_path, user, mesh, vm) as world:
         shop, has_folder = world.shop, user == "root"

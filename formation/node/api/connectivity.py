@@ -10,6 +10,7 @@ from formation.core.ids import NodeId
 from formation.core.linux.packages import install_hint
 from formation.core.model.vm_networks import Port, parse_port
 from formation.core.spec import NodeRecord, VmPhase, VmRecord
+from formation.core.spec.sealing import seal_of
 from formation.net.config.acl import NOTHING, Access
 from formation.net.config.acl_feed import read_networks
 from formation.net.config.plan import holder_of
@@ -54,7 +55,13 @@ class ConnectivityApi:
             networks, exposed = read_networks(self._local.state.view), frozenset(Port(*each) for each in other.spec.expose)
             access = networks.access(networks.group_of(one), networks.group_of(other, self._local.state.view.vms()), exposed)
             wanted = sorted(exposed) if port is None else [port]
-            findings += _policy(access, wanted, source=one.spec.name, target=other.spec.name, is_port_given=port is not None)
+            if seal_of(one) == seal_of(other):
+                findings += _policy(
+                    access, wanted, source=one.spec.name, target=other.spec.name, is_port_given=port is not None
+                )
+            else:
+                text = f"{(one if one.spec.is_sealed else other).spec.name} is part of a sealed clone"
+                findings.append(("policy", Finding(Mark.FAIL, text, fix="clone the app again with --unsealed")))
             address = (self._ipv4(one) and self._ipv4(other)) or self._mesh.vm_address(other.vm_id)
             if self._is_private_path(one, other):
                 # Only the guest and its node know the container's private address.

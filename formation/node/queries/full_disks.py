@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from formation.core.model.workload.use import DiskFill, DiskLimit, VmUse
 from formation.core.spec import ROOT_DISK, VmRecord
 from formation.core.units import format_size
 from formation.node.owner.problem import Problem
 
 
-def full_disks(vm: VmRecord, use: VmUse | None, *, node_name: str) -> list[Problem]:
-    """Return a problem for each writable disk that is nearly full and cannot grow."""
+def full_disks(vm: VmRecord, use: VmUse | None, *, node_name: str, others: Sequence[VmRecord] = ()) -> list[Problem]:
+    """Return a problem for each writable disk that is nearly full and cannot grow. `others` are all VMs."""
     writable = (ROOT_DISK, *(volume.name for volume in vm.spec.volumes if not volume.is_read_only))
     return [
         Problem(
             kind="volume",
             subject=f"{vm.vm_id}/{disk.name}",
             text=_text(vm, disk, node_name),
-            hint=_hint(vm, disk, node_name),
+            hint=_clone_hint(vm, disk, others) or _hint(vm, disk, node_name),
             account=vm.owner,
             is_shared=True,
         )
@@ -35,6 +37,17 @@ def _text(vm: VmRecord, disk: DiskFill, node_name: str) -> str:
         DiskLimit.ACCOUNT: f", and the account has reached its limit on {node_name}",
     }
     return f"{subject} is {disk.percent}% full ({format_size(disk.free_bytes)} free){causes[disk.limit]}"
+
+
+def _clone_hint(vm: VmRecord, disk: DiskFill, others: Sequence[VmRecord]) -> str:
+    """A node stops a clone that is in the way, but only its owner may delete its data before it expires."""
+    if disk.limit is DiskLimit.SIZE or vm.placement is None:
+        return ""
+    beside = (
+        each for each in others if each.owner == vm.owner and each.placement and each.placement.node_id == vm.placement.node_id
+    )
+    clones = sorted(each.spec.app.app for each in beside if each.spec.clone_of and each.spec.app)
+    return f"remove the clone that takes space there: formation down -p {clones[0]}" if clones else ""
 
 
 def _hint(vm: VmRecord, disk: DiskFill, node_name: str) -> str:

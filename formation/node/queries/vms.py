@@ -194,7 +194,7 @@ class VmViews:
     def full_disks(self, record: VmRecord) -> list[Problem]:
         """Return the problems of a VM's disks that are nearly full."""
         node_name = self.local.node_name(record.placement.node_id) if record.placement else ""
-        return full_disks(record, self.uses.of(record), node_name=node_name)
+        return full_disks(record, self.uses.of(record), node_name=node_name, others=self.local.state.view.vms())
 
     def copies(self, record: VmRecord) -> CopySummary:
         """Return the state of a VM's copies."""

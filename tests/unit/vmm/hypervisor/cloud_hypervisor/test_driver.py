@@ -23,6 +23,7 @@ import trio
 from formation.core.clock import SystemClock
 from formation.core.errors import ConflictError, HostError, UsageError
 from formation.core.linux.architecture import ARM64
+from formation.core.model.workload.gate import Gate
 from formation.core.spec import PortMap
 from formation.net.config.firewall import tap_of
 from formation.net.config.plan import MTU
@@ -153,6 +154,24 @@ async def test_process_without_a_guest_is_not_adopted(bench: Bench) -> None:
         vm = await hypervisor.boot_vm(bench.request(RESET))
         with trio.fail_after(30):
             assert await vm.wait_exit() == "the guest reset itself"
+
+
+@needs_root
+async def test_a_vm_starts_behind_its_gate_which_also_ends_connections(bench: Bench) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        place, gate = other.getsockname(), Gate.CLOSED
+    async with bench.run() as hypervisor:
+        hypervisor.follow_gates(lambda _: gate)
+        vm = await hypervisor.boot_vm(replace(bench.request(), nic=nic_of(PortMap(80, "tcp", place[1]))))
+        with pytest.raises(TimeoutError):
+            socket.create_connection(place, timeout=0.2)
+        gate = Gate.OPEN
+        await hypervisor.apply_gate(vm.vm_id)
+        with socket.create_connection(place, timeout=2) as client:
+            gate = Gate.OUTBOUND_ONLY
+            await hypervisor.apply_gate(vm.vm_id)
+            assert client.recv(1) == b""
+        await vm.stop(ask_guest=False)
 
 
 @needs_root
