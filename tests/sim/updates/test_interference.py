@@ -3,9 +3,11 @@
 import pytest
 import trio
 
+from formation.client.apps.updates import live
 from formation.client.apps.updates.history import Stage
+from formation.core.errors import HostError
 from formation.core.event.workflows import WorkflowSaved
-from tests.sim.nodes.app_backups import rows_of
+from tests.sim.nodes.app_backups import restore, rows_of
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.world import IMAGE
 from tests.sim.test_app_backups import more_rows
@@ -27,17 +29,17 @@ async def begin(scene, kind, stage):
     return digest
 
 
-@pytest.mark.parametrize("stage", [Stage.REHEARSE, Stage.APPLY])
+@pytest.mark.parametrize("stage", [Stage.REHEARSE, Stage.BACK_UP])
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_command_ends_a_rehearsal_and_waits_for_a_live_change(command, stage):
     async def story(scene):
         await begin(scene, "sly", stage)
-        await trio.sleep(1)
+        await trio.sleep(1 if stage is Stage.REHEARSE else 0)
         await scene.do(COMMANDS[command])
         await trio.sleep(60)
         await scene.check_no_clone()
         assert bool(scene.world.processes("db")) == (command == "off")
-        assert ["the old data are back" in each for each in scene.messages] == [True] * (stage is Stage.APPLY)
+        assert ["the old data are back" in each for each in scene.messages] == [True] * (stage is Stage.BACK_UP)
         assert await scene.user.up()
         await scene.check_data()
 
@@ -56,6 +58,19 @@ def test_up_and_an_update_both_take_effect(stage):
     play(story)
 
 
+def test_a_restore_waits_and_is_not_undone():
+    async def story(scene):
+        await scene.do(lambda apps: apps.backup(APP))
+        await begin(scene, "sly", Stage.APPLY)
+        assert await scene.user._run("restore", lambda cloud: restore(scene.world, cloud))
+        rows = await more_rows(scene.world)
+        assert ((await scene.result()).ending, (await scene.outcomes())[-1]) == ("undone", "applied")
+        await trio.sleep(40)
+        assert rows <= rows_of(scene.world) <= scene.acknowledged
+
+    play(story)
+
+
 def test_data_never_goes_back_once_the_owner_has_opened_the_gate():
     async def story(scene):
         await begin(scene, "sly", Stage.APPLY)
@@ -66,6 +81,32 @@ def test_data_never_goes_back_once_the_owner_has_opened_the_gate():
         await more_rows(scene.world)
         assert (await scene.result()).ending == "interrupted"
         assert scene.acknowledged <= rows_of(scene.world)
+
+    play(story)
+
+
+def fail(*_, **__):
+    raise HostError("disk error: No space left on device")
+
+
+def test_an_app_whose_data_cannot_go_back_stays_stopped():
+    async def story(scene):
+        scene.patch.setattr(live, "replace_volumes", fail)
+        await begin(scene, "sly", Stage.RESTORE)
+        assert ((await scene.result()).ending, scene.world.processes("db")) == ("halted", [])
+        (message,) = await scene.delivered()
+        assert (f"formation app restore {APP} --at" in message, await scene.outcomes()) == (True, ["applied", "failed"])
+
+    play(story)
+
+
+def test_a_failed_backup_lets_the_app_run_as_it_was():
+    async def story(scene):
+        scene.patch.setattr(live, "present_data", fail)
+        await begin(scene, "good", Stage.BACK_UP)
+        result = await scene.result()
+        assert (result.ending, result.is_blamed, await scene.outcomes()) == ("skipped", False, ["applied"])
+        await scene.check_data()
 
     play(story)
 
