@@ -27,6 +27,7 @@ services:
     image: site
     pull_policy: never
     init: true
+    healthcheck: {test: "true", interval: 5s}
     environment: {WORD: hello}
     ports: ["80"]
     volumes: [data:/data, ./site:/site]
@@ -52,7 +53,6 @@ def test_an_edit_goes_live_only_if_it_suits_the_data(tmp_path: Path) -> None:
 
         page.write_text("goodbye ada")
         printed = cli(*up, "--rehearse", status=1).stderr
-        print(printed)
         assert "the check in web ended with status 1" in printed
         assert "goodbye ada" in printed
 

@@ -12,6 +12,7 @@
 import trio
 
 from formation.client.apps.checks import http
+from formation.client.apps.clones import watch
 from formation.client.apps.updates import checks, tags
 from formation.client.apps.updates.history import read_history
 from formation.client.facts import Finished
@@ -38,6 +39,7 @@ class Registry:
         self.needs_internet = False
         self._images, self._note_boot, self._probe = {}, world.checks.note_boot, http.run_program
         patch.setattr(update_policy, "EVERY_S_MIN", POLICY.every_s)
+        patch.setattr(watch, "WATCH_S_MIN", 0)
         patch.setattr(tags, "tagged_services", _tagged_services)
         patch.setattr(tags, "compare_tag", self._compare)
         patch.setattr(tags, "pull_exactly", lambda _turn, _tag, *, digest, **_: {"digest": digest})

@@ -61,7 +61,7 @@ def test_up_and_an_update_both_take_effect(stage):
 def test_a_restore_waits_and_is_not_undone():
     async def story(scene):
         await scene.do(lambda apps: apps.backup(APP))
-        await begin(scene, "sly", Stage.APPLY)
+        await begin(scene, "sly", Stage.BACK_UP)
         assert await scene.user._run("restore", lambda cloud: restore(scene.world, cloud))
         rows = await more_rows(scene.world)
         assert ((await scene.result()).ending, (await scene.outcomes())[-1]) == ("undone", "applied")

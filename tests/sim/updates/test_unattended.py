@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from formation.api.disks import LIST_DISKS
+from formation.client.apps.clones import watch
 from formation.client.apps.updates import machine, stages
 from formation.client.apps.updates.history import Stage
 from formation.core.model.workload.gate import Gate
@@ -78,6 +79,20 @@ def test_a_version_that_damages_the_live_data_is_undone_with_its_data(vm, kind):
         assert ("the old data are back" in message, "secret" in message, message.count("Problem:")) == (True, False, 1)
 
     play(story, vm=vm, services={"web": WEB})
+
+
+@deep
+def test_a_version_that_listens_and_ends_later_fails_its_rehearsal():
+    async def story(scene):
+        scene.patch.setattr(watch, "WATCH_S_MIN", 30)
+        await scene.turn_on()
+        await scene.registry.move({DB_TAG: "good"})
+        await scene.until(lambda: scene.world.processes(f"{APP}--rehearsal/db"))
+        await trio.sleep(30)
+        scene.world.processes(f"{APP}--rehearsal/db")[0].model.env["DEFECT"] = "exits"
+        assert (await scene.result()).ending == "rejected"
+
+    play(story)
 
 
 @deep

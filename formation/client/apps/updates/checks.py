@@ -19,7 +19,9 @@ from formation.client.apps.clones.verdict import (
     judge_error,
     machine_fault,
 )
+from formation.client.apps.clones.watch import watch_unchecked
 from formation.client.apps.planning.observed import ObservedVm
+from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.client.apps.updates.machine import PASSED, Finding, Signal
 from formation.client.apps.waiting import ServiceError
@@ -47,18 +49,28 @@ class Checks:
 
     policy: UpdatePolicy
     before: Statuses
+    report: Reporter
 
     def of_app(self, session: Session) -> Finding:
         """Check an app whose services have been started."""
         try:
             await_steady(session)
+            # The app may be without traffic, so it gets the longer watch only after a restart.
+            if any(vm.is_failing for vm in session.observe().members()):
+                watch_unchecked(session, self.report)
         except ServiceError as exc:
             return finding_of(judge_error(session, exc))
         return self._of_healthy(session)
 
     def of_clone(self, clone: Session, verdict: Verdict) -> Finding:
         """Check a clone, given the verdict on its health."""
-        return self._of_healthy(clone) if verdict.result is Result.HEALTHY else finding_of(verdict)
+        if verdict.result is not Result.HEALTHY:
+            return finding_of(verdict)
+        try:
+            watch_unchecked(clone, self.report)
+        except ServiceError as exc:
+            return finding_of(judge_error(clone, exc))
+        return self._of_healthy(clone)
 
     def _of_healthy(self, session: Session) -> Finding:
         deadline_s = time.monotonic() + ANSWER_WAIT_S

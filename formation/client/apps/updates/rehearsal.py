@@ -83,7 +83,7 @@ class Rehearsal:
 
     def _find(self, target: Target) -> Finding:
         observed = self._session.observe()
-        checks = Checks(self._policy, http_statuses(self._session) if observed.applied else {})
+        checks = Checks(self._policy, http_statuses(self._session) if observed.applied else {}, Reporter(self._on_progress))
         stopped = stopped_services(observed)
         self._report("note", "", "rehearsing the change on a sealed clone")
         finding = self._try(dataclasses.replace(target, stopped=target.stopped | (stopped & target.untouched)), checks)
@@ -99,7 +99,7 @@ class Rehearsal:
         return Finding(Signal.FAULT, f"{finding.cause}; {present.cause}", present.hint, finding.details)
 
     def _try(self, target: Target, checks: Checks) -> Finding:
-        report, nodes = Reporter(self._on_progress), spare_machines(self._session, self._own_nodes())
+        report, nodes = checks.report, spare_machines(self._session, self._own_nodes())
         verdict = try_clone_from_client(self._session, report, self._clone.name, target, nodes=nodes, timeout_s=self._timeout_s)
         self._renew()
         return checks.of_clone(self._clone, verdict)

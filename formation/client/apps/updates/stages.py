@@ -134,7 +134,7 @@ class Updater:
 
     def _inspect(self) -> Finding:
         """Without a working version to compare with, no failure could be blamed on the new one."""
-        finding = Checks(self._watch.policy, {}).of_app(self._session)
+        finding = Checks(self._watch.policy, {}, self._turn.report).of_app(self._session)
         if finding != PASSED:
             return dataclasses.replace(finding, cause=f"it has a problem already: {finding.cause}")
         check_ready(observed := self._session.observe())
@@ -301,7 +301,7 @@ class Updater:
 
     @property
     def _checks(self) -> Checks:
-        return Checks(self._watch.policy, self._attempt.statuses)
+        return Checks(self._watch.policy, self._attempt.statuses, self._turn.report)
 
 
 def is_owner_busy(session: Session) -> bool:
