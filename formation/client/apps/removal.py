@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
@@ -12,7 +12,7 @@ from formation.client.apps.data.history import path_volumes
 from formation.client.apps.engine.deployer import Deployer
 from formation.client.apps.engine.scopes import change_scope
 from formation.client.apps.engine.turn import Turn
-from formation.client.apps.engine.workflows import attach, carry_out, restriction_of, running_change
+from formation.client.apps.engine.workflows import attach, await_update, carry_out, restriction_of, running_change
 from formation.client.apps.planning.lifecycle import plan_service_removal
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_removal
@@ -94,7 +94,13 @@ def remove(
     """Take an app down. Repeating an interrupted removal completes it."""
     if removal.losses and not yes:
         raise UsageError(f"this would delete {', '.join(removal.losses)}; nothing was changed", hint="confirm it with yes=True")
-    start_removal(session, Reporter(on_progress), removal_request(removal, timeout_s), removal.observed)
+    await_update(session, report := Reporter(on_progress))
+    observed = session.observe()
+    # An update changes only images, so what was confirmed still holds.
+    newer = [each for each in observed.releases if each.number > removal.observed.number]
+    if newer and all(each.is_unattended for each in newer):
+        removal = replace(removal, observed=observed)
+    start_removal(session, report, removal_request(removal, timeout_s), removal.observed)
     if removal.forgets_history:
         forget_logins(session)
     return removal

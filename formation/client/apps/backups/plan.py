@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,13 +19,14 @@ from formation.client.apps.backups.partial import find_volume, kept_app_vms, par
 from formation.client.apps.backups.platform import Conversion, check_nodes, converted, plan_conversion
 from formation.client.apps.backups.selection import Wanted, parse_at
 from formation.client.apps.backups.workflow import KIND, RestoreRequest
-from formation.client.apps.engine.workflows import running_change
+from formation.client.apps.engine.workflows import UPDATE_POLL_S, UPDATE_SILENCE_S_MAX, running_change
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.planning.conflicts import shared_ports
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Problem, Target
 from formation.client.apps.planning.targets import event_of, target_of_release
+from formation.client.apps.records import get_workflow
 from formation.client.apps.session import Session
 from formation.client.backup_sets.contents import unseal
 from formation.client.backup_sets.lookup import time_text
@@ -51,7 +53,7 @@ from formation.core.ids import digest_of
 from formation.core.model.copies import PointRef
 from formation.core.model.restriction import permits
 from formation.core.model.secret import encode_secrets, parse_secrets
-from formation.core.model.workload.workflow import Workflow
+from formation.core.model.workload.workflow import Workflow, update_name
 from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
 from formation.core.spec import Cordon
 from formation.core.spec.architectures import architecture_field, architecture_of, image_fields, suits
@@ -151,6 +153,7 @@ def plan_restore(
         raise ConflictError(
             f"--salvage needs version {Capability.SALVAGE.since} on all nodes", hint="formation node list shows their versions"
         )
+    _await_update(session)
     wanted = Wanted(until_ms=parse_at(at, now_ms()), machine=machine, volumes=volumes, needs_folders=folder_mode == "overwrite")
     request = digest_of(repr((at, source_text(source), *filter(None, (machine, sorted(volumes))))).encode())
     running = running_change(session, KIND, RestoreRequest)
@@ -185,6 +188,16 @@ def plan_restore(
     for volume in plan.volumes:
         unseal(volume.sealed_keys, key, what=f"volume {volume.name}")
     return plan
+
+
+def _await_update(session: Session) -> None:
+    """Give an unattended update time to end, because it changes the app's releases and points. A plan never interrupts it."""
+    deadline_s = time.monotonic() + UPDATE_SILENCE_S_MAX
+    while time.monotonic() < deadline_s:
+        workflow = get_workflow(session.api, session.owner, update_name(session.name))
+        if workflow is None or not workflow.is_changing:
+            return
+        time.sleep(UPDATE_POLL_S)
 
 
 def _for_volumes(session: Session, plan: RestorePlan, here: str, given: Sequence[str]) -> RestorePlan:

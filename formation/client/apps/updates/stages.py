@@ -117,7 +117,7 @@ class Updater:
                 self._note(setback_count=self._attempt.setback_count + 1)
                 raise UnavailableError(exc.message, hint=exc.hint) from exc
             finding = Finding(Signal.FAULT, exc.message.partition("\n")[0], exc.hint)
-        return OVERTAKEN if finding != PASSED and self._is_overtaken() else finding
+        return OVERTAKEN if (stage.is_gated or finding != PASSED) and self._is_overtaken() else finding
 
     def _is_overtaken(self) -> bool:
         attempt = self._attempt
