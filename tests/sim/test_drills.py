@@ -177,7 +177,8 @@ def test_a_server_error_is_no_answer(tmp_path, monkeypatch):
     play(story, is_deployed=False)
 
 
-@pytest.mark.parametrize("files", ["packs/*/*/*", pytest.param("backups/*", marks=deep)])
+@deep
+@pytest.mark.parametrize("files", ["packs/*/*/*", "backups/*"])
 def test_damage_at_the_target_is_a_problem_until_a_drill_passes(tmp_path, files):
     async def story(world, _, do):
         await back_up(do, tmp_path, "usb")
