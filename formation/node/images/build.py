@@ -22,7 +22,7 @@ from formation.core.model.images.builds import source_of
 from formation.core.model.images.origin import is_own, origin_of, origin_text
 from formation.core.spec.architectures import architecture_field
 from formation.core.units import format_duration, format_size
-from formation.node.http.route import ApiRoute, Download, Job, RouteRequest, RouteResponse, SendLine, job_route
+from formation.node.http.route import ApiRoute, Download, Job, RouteRequest, RouteResponse, SendLine, check_admin, job_route
 from formation.node.images.context_store import ContextStore, scratch_directory
 from formation.node.images.operations import account_of, declared_by, platform_of, with_progress
 from formation.node.images.rebase import rebase
@@ -161,6 +161,9 @@ class ImageBuildApi:
         """
         name = _name(request)
         pinned = check_digest(request.query["digest"]) if "digest" in request.query else None
+        if pinned:
+            # While a registry is unreachable, every account's pull gets what the tag last meant.
+            check_admin(request, "choose the digest of a tag")
         reference = parse_base(request.query.get("reference", ""))
         architecture = platform_of(request)
         if reference.kind not in ("registry", "layout"):
