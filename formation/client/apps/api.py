@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from formation.client.apps.logs import LogLine
     from formation.client.apps.proposal import AppPlan
     from formation.client.apps.removal import Removal
-    from formation.client.apps.services.outdated import TagStatus
     from formation.client.apps.session import Session
     from formation.client.apps.status import AppStatus
+    from formation.client.apps.updates.outdated import TagStatus
     from formation.client.apps.updates.status import UpdateStatus
     from formation.client.apps.urls import Endpoint
     from formation.client.backups import files
@@ -407,7 +407,7 @@ class Apps:
 
     def outdated(self, name: str = "") -> tuple[TagStatus, ...]:
         """Ask the registries whether the tags of an app's images, or of all apps', have moved. Nothing is downloaded."""
-        from formation.client.apps.services.outdated import tag_statuses
+        from formation.client.apps.updates.outdated import tag_statuses
 
         return tuple(tag for app in ([self.get(name)] if name else self.list()) for tag in tag_statuses(self._images, app))
 

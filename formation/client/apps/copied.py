@@ -27,8 +27,8 @@ from formation.compose.definition import CopiedPath
 from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.files.user_file import open_user_file
 from formation.core.model.guest_exec import READ_NOTES
-from formation.core.model.images.copied_layer import layer_formfile
 from formation.core.model.workload import copied as archive
+from formation.core.model.workload.copied_layer import layer_formfile
 from formation.core.model.workload.guest import NFS_VARIABLE, CopiedMount
 from formation.core.model.workload.private import FILES_SIZE_MAX_BYTES, PrivateFile
 from formation.core.units import GIB, KIB, MIB, format_size

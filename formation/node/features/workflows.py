@@ -19,7 +19,7 @@ HANDLERS = {
     "clone": "formation.client.apps.clones.creation:run_clone",
     "expiry": "formation.client.apps.clones.removal:run_expiry",
     "release": "formation.client.apps.engine.rollout:run_release",
-    "removal": "formation.client.apps.removal:run_removal",
+    "removal": "formation.client.apps.engine.removal:run_removal",
     "restore": "formation.client.apps.backups.workflow:run_restore",
     "drill": "formation.client.apps.clones.drills.workflow:run_drills",
     "update": "formation.client.apps.updates.run:run_update",

@@ -10,8 +10,8 @@ import trio
 from formation.core.errors import UsageError
 from formation.core.files.atomic_write import disk_errors
 from formation.core.ids import NodeId
-from formation.core.model.images.copied_layer import layer_formfile
 from formation.core.model.workload.copied import ARCHIVE_DIRECTORY
+from formation.core.model.workload.copied_layer import layer_formfile
 from formation.core.model.workload.guest import NFS_VARIABLE
 from formation.core.spec import ImageRecord
 from formation.pack.builder.image import BuildProgress

@@ -20,6 +20,7 @@ from formation.api.volumes import ShownVolume
 from formation.client.apps.backups.partial import container_stops, kept_app_vms, present_target, replaced_part
 from formation.client.apps.engine.deployer import Deployer, SupersededError
 from formation.client.apps.engine.journal import Journal
+from formation.client.apps.engine.removal import mark_removed
 from formation.client.apps.engine.request import ReleaseRequest, release_request
 from formation.client.apps.engine.rollout import LAST_RETURN_WAIT_S, RETURN_POLL_S, RETURN_WAIT_S, Rollout
 from formation.client.apps.engine.turn import Turn
@@ -27,7 +28,6 @@ from formation.client.apps.planning.containers import detach_volumes
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Plan, Target
-from formation.client.apps.removal import mark_removed
 from formation.client.apps.session import Session
 from formation.client.backup_sets.lookup import is_reachable, time_text
 from formation.client.intents import now_ms

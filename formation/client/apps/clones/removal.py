@@ -10,13 +10,13 @@ from contextlib import suppress
 
 from formation.api.disks import LIST_DISKS
 from formation.client.apps.clones.record import ExpiryRequest
+from formation.client.apps.engine.removal import RemovalRequest, take_down
 from formation.client.apps.engine.turn import Postponed, Turn
 from formation.client.apps.engine.workflows import cancel, schedule
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_removal
 from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_workflow
-from formation.client.apps.removal import RemovalRequest, take_down
 from formation.client.apps.session import Session
 from formation.client.apps.urls import node_ports
 from formation.client.intents import now_ms

@@ -22,8 +22,8 @@ from formation.client.apps.engine.journal import unpack
 from formation.client.apps.engine.workflows import await_update, cancel, follow, restriction_of, schedule
 from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_workflow
-from formation.client.apps.services.outdated import tagged_services
 from formation.client.apps.session import Session
+from formation.client.apps.updates.outdated import tagged_services
 from formation.client.apps.updates.request import KIND, Asked, UpdateRequest
 from formation.client.images.login import find_login
 from formation.client.intents import claim_node
@@ -69,7 +69,9 @@ def plan_policy(session: Session, app: AppDefinition) -> PolicyPlan | None:
     """Compare the files' policy with the app's. None: updates stay off. Raises ConflictError if the cluster is too old."""
     present = request_of(find_workflow(session))
     if not isinstance(app.updates, UpdatePolicy):
-        return present and PolicyPlan("remove" if app.updates == "off" or present.is_from_file else "keep", present)
+        if present is None:
+            return None
+        return PolicyPlan("remove" if app.updates == "off" or present.is_from_file else "keep", present)
     wanted = UpdateRequest(policy=_with_zone(app.updates, present), is_from_file=True)
     remarks = _cautions(wanted.policy, (share for each in app.services for share in each.fields.get("shares", ())))
     if present is None:

@@ -6,11 +6,11 @@ from typing import Literal
 
 import msgspec
 
-from formation.client.apps.services.outdated import tagged_services
 from formation.client.apps.session import Session
 from formation.client.apps.updates.control import find_workflow, request_of
 from formation.client.apps.updates.history import read_history
 from formation.client.apps.updates.messages import Message, last_result
+from formation.client.apps.updates.outdated import tagged_services
 from formation.client.apps.updates.tag_records import TagRecord, read_tags
 from formation.core.app import AppRecord, Outcome, ServiceRelease, is_auxiliary, release_in_use
 from formation.core.model.workload.update_policy import UpdatePolicy
@@ -53,7 +53,7 @@ def update_status(session: Session, app: AppRecord) -> UpdateStatus:
     """Read the state. No registry is asked."""
     workflow = find_workflow(session)
     if workflow is None or (request := request_of(workflow)) is None:
-        return UpdateStatus(app=app.name, state="off", last=workflow and last_result(workflow))
+        return UpdateStatus(app=app.name, state="off", last=last_result(workflow) if workflow else None)
     release = release_in_use(app.releases)
     tagged = {service.name for service, _ in tagged_services(session.api, release)}
     records = {(each.tag, each.running): each for each in read_tags(workflow).tags}

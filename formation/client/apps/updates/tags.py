@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from formation.api.images import FoundImage
 from formation.client.apps.engine.turn import ClaimedTurn
-from formation.client.apps.services.outdated import tagged_services
 from formation.client.apps.updates.new_image import has_same_content, with_image
+from formation.client.apps.updates.outdated import tagged_services
 from formation.client.apps.updates.registry import RegistryBusyError, compare_tag, images_of_turn, pull_exactly, rebase_image
 from formation.client.apps.updates.request import Asked, UpdateRequest
 from formation.client.apps.updates.tag_records import DAY_MS, TAGS_ENTRY, TEXT_LENGTH_MAX, Failure, TagRecord, TagRecords

@@ -5,7 +5,7 @@ import pytest
 
 from formation.core.crypto.ownership import sign_ownership
 from formation.core.linux.architecture import NATIVE
-from formation.core.model.images.copied_layer import layer_formfile
+from formation.core.model.workload.copied_layer import layer_formfile
 from formation.node.owner.logins import stored_login
 from tests.unit.node.images.test_operations import here
 from tests.unit.node.nodes import OTHER, USER, running
