@@ -190,6 +190,8 @@ class Dispatch:
 
 def vm_to_reconcile(change: Change) -> VmId | None:
     """Return the VM to reconcile after this change, if any."""
+    if change.level is Level.OBSERVED:
+        return None
     is_void = bool(change.void)
     if change.level is Level.CERTIFIED:
         wakes = change.verb in _CERTIFIED_VERBS and not is_void

@@ -185,6 +185,8 @@ VM = "vm-aaaaaaaaaaaaaaaa"
         ("vm.desired", VM, Level.CERTIFIED, "revoked", False),
         # It took effect when certified, and a revocation ordered before it now undoes it.
         ("vm.desired", VM, Level.FINAL, "revoked", True),
+        # A workflow's runner has signed it.
+        ("vm.desired", VM, Level.FINAL, "", True),
         ("vm.deleted", VM, Level.CERTIFIED, "", False),
         ("vm.deleted", VM, Level.FINAL, "", True),
         ("vm.deleted", VM, Level.FINAL, "not yours", False),

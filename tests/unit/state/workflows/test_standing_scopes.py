@@ -19,11 +19,14 @@ from formation.core.event.apps import AppConcluded, AppRemoved
 from formation.core.event.volumes import RestoredVolume, VolumeDeleted, VolumesRestored
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.clone import clone_network_name, clone_volume_name
+from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.workflow import Scope
 from formation.core.spec import PortMap, VmSpec, definition_of
+from formation.core.spec.app_vm import with_containers
 from formation.core.spec.facts import IMAGE_FIELDS, to_plain
+from formation.core.spec.layout import container_spec
 from tests.unit.state.replicas import node_id
-from tests.unit.state.workflows.account import DB, EVIL, NEW_IMAGE, OWNER, WEB, Account, changed
+from tests.unit.state.workflows.account import DB, EVIL, NEW_IMAGE, OWNER, WEB, Account, changed, service
 from tests.unit.state.workflows.test_change_scope import NEW_WEB, OTHER_DEFINITIONS
 from tests.wire.state_values import EVENTS
 
@@ -82,6 +85,22 @@ def test_an_update_follows_the_owners_releases_and_pins():
     assert account.refuses(account.release(NEW_WEB, DB))
     assert account.refuses(account.release(WEB, changed(pinned, image=NEW_IMAGE)))
     assert not account.run(account.release(NEW_WEB, pinned))
+
+
+def test_an_update_follows_an_older_clients_release_in_an_app_vm():
+    """That release lacks the app VM, so the facts come from the VMs that run."""
+    account, web = Account(), service("blog", "web")
+    app_vm = replace(service("blog", "vm", is_app_vm=True).spec, secrets="", networks=(), memory_mib=128)
+    container = container_spec(web.spec, app_vm, ContainerOptions())
+    assert not account.send(request_for(with_containers(app_vm, [container], {})))
+    assert not account.send(request_for(replace(container, runs_in_id=account.ids["blog-vm"])))
+    blog = {"name": "blog", "volumes": (), "networks": ()}
+    assert not account.send(account.release(web, **blog))
+    assert not account.send(AppConcluded(name="blog", number=1, outcome=Outcome.APPLIED))
+    assert not account.begin("update/blog").save(is_changing=True)
+    outer, inner = account.observed("blog").applied.services
+    assert account.refuses(account.release(changed(outer, env={"A": "1"}), inner, **blog))
+    assert not account.run(replace(account.release(outer, changed(inner, image=NEW_IMAGE), **blog), sets_layout=True))
 
 
 def test_an_update_leaves_a_built_image_alone():
