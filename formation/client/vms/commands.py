@@ -15,8 +15,7 @@ from pathlib import Path
 from formation.client.vms.copy import CopyRules, as_sent, fetch
 from formation.client.vms.guest import Guest
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
-from formation.core.model.guest_exec import AGENT, BUSYBOX, NO_ONE_OFF_PROGRAM, Program
-from formation.core.model.workload.copied import GUEST_HOME
+from formation.core.model.guest_exec import AGENT, BUSYBOX, GUEST_HOME, NO_ONE_OFF_PROGRAM, Program
 from formation.core.units import GIB, format_size
 
 # The first runtime with `agent run`.

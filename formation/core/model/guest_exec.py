@@ -30,7 +30,6 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from formation.core.errors import DecodeError, UsageError
-from formation.core.model.workload.copied import GUEST_HOME
 
 HEAD_SIZE_BYTES = 4
 # One read of a stream between nodes, or a quarter of a pipe buffer. Larger frames measured no faster.
@@ -43,6 +42,7 @@ SESSION_WINDOW_BYTES = 1024 * 1024
 ARGUMENT_COUNT_MAX = 2048
 BUSYBOX = "/run/formation/base/bin/busybox"
 """Every guest has these tools, whatever its image."""
+GUEST_HOME = "/run/formation/formation"
 AGENT = f"{GUEST_HOME}/agent"
 NO_ONE_OFF_PROGRAM = (BUSYBOX, "sh", "-c", f'for run in {GUEST_HOME}/runs/*; do [ ! -e "$run" ] || exit 1; done')
 """Fails while a guest has a command of `agent run`."""

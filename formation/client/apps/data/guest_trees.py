@@ -19,8 +19,7 @@ from formation.client.trees.guest import GuestTree
 from formation.client.vms import maintenance
 from formation.core.app import BindMount
 from formation.core.errors import ConflictError
-from formation.core.model.guest_exec import AGENT, BUSYBOX, Program
-from formation.core.model.workload.copied import GUEST_HOME
+from formation.core.model.guest_exec import AGENT, BUSYBOX, GUEST_HOME, Program
 from formation.core.model.workload.trial import STABLE_S
 from formation.core.spec import Desired, VmPhase
 from formation.core.spec.mounts import mounted_at

@@ -16,9 +16,8 @@ from formation.client.session import run_program
 from formation.core.app import is_auxiliary
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
 from formation.core.linux.signals import SIGNAL_NUMBERS
-from formation.core.model.guest_exec import BUSYBOX, Program
+from formation.core.model.guest_exec import BUSYBOX, GUEST_HOME, Program
 from formation.core.model.process import stop_timeout_s
-from formation.core.model.workload.copied import GUEST_HOME
 from formation.core.spec import Desired, VmPhase
 
 # The guest reads this file when it is asked to stop.

@@ -18,7 +18,6 @@ SINGLE_FILE = b"file"
 """The name of the only record when the path is a file."""
 DATA_DIRECTORY = "files"
 """Where a bind-mounted directory is in its volume. The record of what was sent lies beside it."""
-GUEST_HOME = "/run/formation/formation"
 
 _HEADER, _RECORD = struct.Struct("<4sHH32s"), struct.Struct("<QII")
 HEADER_SIZE_BYTES = _HEADER.size

@@ -15,8 +15,9 @@ import trio
 from formation.client.apps.copied import PRIVATE_SIZE_MAX_BYTES, prepare_copied, write_archives
 from formation.compose.definition import CopiedPath
 from formation.core.linux.architecture import NATIVE
+from formation.core.model.guest_exec import GUEST_HOME
 from formation.core.model.process import ProcessSpec
-from formation.core.model.workload.copied import ARCHIVE_DIRECTORY, GUEST_HOME
+from formation.core.model.workload.copied import ARCHIVE_DIRECTORY
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.private import PrivateFile
 from formation.pack.guest import AGENT_PROGRAM, VmGuestConfig
