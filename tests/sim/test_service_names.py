@@ -179,13 +179,12 @@ SCRIPTS = {
     """,
     "transfer": f"""
         vm update shop-web --env SERVICE=web --env VERSION=0 --env START_S=0 --no-revert
-        vm clone shop-web gift
-        vm transfer gift {OTHER.account_id} --yes
-        friend vm accept gift --yes
-        friend vm wait gift
-        friend vm restart gift => running
-        py gift.owner, db.phase => {OTHER.account_id}', 'running
-        friend vm delete gift --yes
+        vm transfer shop-web {OTHER.account_id} --yes
+        friend vm accept shop-web --yes
+        friend vm wait shop-web
+        friend vm restart shop-web => running
+        py web.owner, db.phase => {OTHER.account_id}', 'running
+        friend vm delete shop-web --yes
         up
     """,
     "recovery": """
@@ -278,13 +277,6 @@ def play(script, layout, monkeypatch, *, node_count=1, **web):
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_script_works_with_either_layout(monkeypatch, name, layout):
     play(SCRIPTS[name], layout, monkeypatch, node_count=2 if name in ("moves", "grants on all") else 1)
-
-
-def test_a_service_is_transferred_only_with_a_vm_of_its_own(monkeypatch):
-    script = SCRIPTS["transfer"].replace("vm clone shop-web gift", "vm show gift").replace("py gift", "py web")
-    play(script.replace("gift", "shop-web"), "own", monkeypatch)
-    with pytest.raises(pytest.fail.Exception, match="formation vm clone shop-web NAME"):
-        play(f"vm transfer shop-web {OTHER.account_id} --yes", "shared", monkeypatch)
 
 
 def test_replicas_in_an_app_vm_are_scaled(monkeypatch):

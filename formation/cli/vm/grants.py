@@ -76,7 +76,7 @@ def transfer(cli: Cli, vm_: Name, account: Account, yes: Yes = False) -> int:
     from formation.core.event import OwnershipTransferred
 
     found, account_id = find_vm(cli, vm_), find_account(cli, account)
-    if account_id != own_id(cli) and not found["spec"].get("runs_in"):
+    if account_id != own_id(cli):
         _warn_of_backups(cli, found)
     if not yes and not is_confirmed(cli, f"Offer {vm_} to {account_id}?", refusal=None):
         return 1
@@ -88,6 +88,10 @@ def transfer(cli: Cli, vm_: Name, account: Account, yes: Yes = False) -> int:
 
 
 def _warn_of_backups(cli: Cli, vm: ShownVm) -> None:
+    if app_vm := vm["spec"].get("runs_in"):
+        cli.out.warn(f"{vm['spec']['name']} will leave {app_vm} and its backups, and restart from its image in a VM of its own")
+        cli.out.hint(f"To keep the files that it has changed, transfer a clone: formation vm clone {vm['spec']['name']} NAME")
+        return
     try:
         points = cli.client.fetch(GET_BACKUPS, vm["vm_id"])["points"]
     except NotFoundError:

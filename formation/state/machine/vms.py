@@ -391,7 +391,9 @@ class VmRules:
         raise AssertionError(f"no handler for the claim operation {op.verb}")
 
     def hand_over(self, op: ValidatedOp, held: ObjectState) -> None:
-        """Update the spec of a VM that has a new owner."""
+        """Update the spec of a VM that has a new owner. Two accounts never share a VM, so a container gets its own."""
+        if app_vm_id_of(held):
+            self.membership.separate(op.object_id, held, op.stamp)
         if own := held.fields.get(""):
             spec = read_spec(own)
             after = with_default_policy(spec, handed_over(spec), is_upgraded=self.is_upgraded)

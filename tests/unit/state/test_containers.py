@@ -351,11 +351,14 @@ def test_an_app_vm_keeps_its_name_and_owner(shop):
     assert "share this vm" in shop.submit(OwnershipTransferred(to=FRIEND), shop.vm)
 
 
-def test_a_container_is_not_transferred_without_its_files(shop):
-    offer, before = OwnershipTransferred(to=FRIEND), shop[shop.web]
-    assert "stays with its owner" in shop.submit(offer, shop.web)
-    assert shop.submit(offer, shop.web, user=1)
-    assert shop[shop.web] == before
+def test_a_transferred_container_leaves_its_app_vm_and_takes_no_volume(shop):
+    offer = OwnershipTransferred(to=FRIEND)
+    assert not shop.submit(VolumeAdded(volume=DATA), shop.db)
+    assert "stays with its owner" in shop.submit(offer, shop.db)
+    assert not shop.submit(offer, shop.web)
+    assert shop[shop.web].spec.runs_in
+    assert not shop.submit(offer, shop.web, user=1)
+    assert (shop[shop.web].owner, check_vm_spec(shop[shop.web].spec).runs_in, shop[shop.web].placement) == (FRIEND, UNSET, None)
 
 
 def test_roles_on_all_services_reach_the_whole_vm_until_another_one_joins(shop):

@@ -66,10 +66,15 @@ def divide(event: Event, container: VmSpec, app_vm: VmSpec, siblings: Sequence[V
             return Parts(None if users else event, VolumeRemoved(name=name))
         case VolumeGrown(name=name) | VolumeKept(name=name) if name not in mounted_volumes(container):
             raise NotFoundError(f"{container.name} has no volume {name!r}", hint=f"formation vm volume list {container.name}")
-        case OwnershipTransferred():
+        case OwnershipTransferred() if own := private_volumes(container, siblings):
             raise ConflictError(
-                f"the files of {container.name} are on the disks of {app_vm.name}, which stays with its owner",
-                hint=f"transfer a copy that has them: formation vm clone {container.name} NAME",
+                f"{container.name} uses volume {min(own)}, which stays with its owner",
+                hint=f"detach it first: formation volume detach {min(own)}",
+            )
+        case OwnershipTransferred() if container.snapshots:
+            raise ConflictError(
+                f"the snapshots of {container.name} are part of {app_vm.name}, which stays with its owner",
+                hint=f"remove them first, or transfer a clone: formation vm clone {container.name} NAME",
             )
         case VmResized() if (growth := _growth(event, app_vm)) != VmResized():
             return Parts(growth, event)

@@ -2,7 +2,7 @@
 
 1. A container belongs to an app VM of its owner and its architecture.
 2. It has that VM's placement, lease and restriction. They change in the same operation, so its addresses follow a move at once.
-3. If the app VM is deleted first, the container becomes an unplaced VM.
+3. If it gets another owner, or the app VM is deleted first, the container becomes an unplaced VM.
 """
 
 from __future__ import annotations
@@ -113,10 +113,10 @@ class Membership:
     def follow_deletion(self, vm_id: str, stamp: Stamp) -> None:
         """End the memberships of a container or an app VM that is about to be deleted."""
         for container_id, cell in list(self.containers(vm_id)):
-            self._separate(container_id, cell, stamp)
+            self.separate(container_id, cell, stamp)
         self._remove(vm_id)
 
-    def _separate(self, container_id: str, cell: ObjectState, stamp: Stamp) -> None:
+    def separate(self, container_id: str, cell: ObjectState, stamp: Stamp) -> None:
         """Make an unplaced VM of a container."""
         self._remove(container_id)
         before = read_spec(cell.fields[""])
