@@ -6,10 +6,15 @@ import pytest
 import trio
 
 from formation.client.apps.engine import workflows
+from formation.client.apps.progress import Reporter
+from formation.client.apps.removal import prepare_removal
+from formation.client.apps.services.removal import narrowed, remove_services
 from formation.client.intents import sign_permit
 from formation.client.keystore import Signer
+from formation.client.node import Client
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import FormationError, QuorumError
+from formation.core.errors import FormationError, QuorumError, UnavailableError
+from formation.vmm.leases import Leases
 from tests.sim.nodes.inbox import claim
 from tests.sim.nodes.plan import APP, Plan
 from tests.sim.nodes.run import run
@@ -218,5 +223,84 @@ async def test_without_a_quorum_the_command_ends_and_the_release_goes_on_later(m
         with pytest.raises(QuorumError, match="is unfinished"):
             await me.up()
     await me.world.boot_machines(1, 2)
+    await me.outcomes()
+    assert me.versions() in (["0", "0"], ["1", "1"])
+
+
+@story()
+async def test_an_app_gets_its_first_volume_before_its_node_has_confirmed_the_failover_policy(me):
+    volumes = me.services["db"].pop("volumes")
+    await me.up()
+    confirm = Leases.confirm_policy
+
+    async def confirm_late(*arguments):
+        await trio.sleep(5)
+        await confirm(*arguments)
+
+    me.patch.setattr(Leases, "confirm_policy", confirm_late)
+    me.services["db"] |= {"volumes": volumes, "x-formation": {"failover": "10m"}}
+    await me.up()
+    assert await me.outcomes() == ["applied"] * 2
+
+
+@story()
+async def test_commands_that_make_no_release_stop_no_other_command(me):
+    me.services["extra"] = service("extra", START_S="0")
+    await me.up()
+    await me.terminal.run(lambda cloud: cloud.apps.stop(APP), 0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(me.up)
+        await eventually(lambda: me.workflow.key)
+        await me.up()
+    assert me.versions() == ["0"] * 3
+
+    def remove_extra(cloud):
+        session = cloud.apps._session(APP)
+        remove_services(session, narrowed(prepare_removal(session, volumes=False), ["extra"]), Reporter(None))
+
+    me.edit("db", "web", VERSION="1")
+    await me.up_until(3)
+    await me.terminal.run(remove_extra, 0)
+    assert (await me.outcomes(), me.versions()) == (["applied"] * 2, ["1", "1"])
+
+
+@story()
+async def test_ctrl_c_stops_a_change_whose_start_is_still_on_its_way(me):
+    await me.up()
+    post = Client.post_intent
+
+    async def deliver(raw):
+        await trio.sleep(0.5)
+        await me.world.client(0).request("POST", "/v1/intents", body=raw)
+
+    def interrupt(_client, raw):
+        me.patch.setattr(Client, "post_intent", post)
+        trio.from_thread.run_sync(nursery.start_soon, deliver, raw)
+        raise Interrupted
+
+    me.patch.setattr(Client, "post_intent", interrupt)
+    async with trio.open_nursery() as nursery:
+        with pytest.raises(Interrupted):
+            await me.terminal.run(lambda cloud: cloud.apps.down(APP, volumes=True), 0)
+    await eventually(lambda: me.workflow.is_ended, 300)
+    assert (me.workflow.kind, me.workflow.result) == ("removal", b"")
+    assert me.world.vms_of("db")
+
+
+@story()
+async def test_a_command_that_loses_its_node_says_that_the_release_goes_on(me):
+    await me.up()
+    me.edit(VERSION="1")
+
+    async def kill_node():
+        await eventually(lambda: "1" in me.versions())
+        await me.world.kill(0)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(kill_node)
+        with pytest.raises(UnavailableError, match=f"the release of {APP} is unfinished") as raised:
+            await me.up()
+    assert "goes on without this command" in raised.value.hint
+    await me.world.boot_machines(0)
     await me.outcomes()
     assert me.versions() in (["0", "0"], ["1", "1"])

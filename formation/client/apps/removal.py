@@ -7,18 +7,19 @@ from dataclasses import dataclass, field, replace
 
 from formation.client.apps.clones.record import clone_status
 from formation.client.apps.data.history import path_volumes
-from formation.client.apps.engine.removal import KIND, RemovalRequest, run_removal
+from formation.client.apps.engine.removal import KIND, RemovalRequest, run_removal, take_down
 from formation.client.apps.engine.scopes import change_scope
 from formation.client.apps.engine.workflows import attach, await_update, carry_out, restriction_of, running_change
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_removal
 from formation.client.apps.planning.targets import deletable_volumes
 from formation.client.apps.progress import OnProgress, Reporter
-from formation.client.apps.records import list_apps
+from formation.client.apps.records import get_workflow, list_apps
 from formation.client.apps.session import Session
 from formation.client.apps.updates.control import forget_logins
 from formation.core.errors import UsageError
 from formation.core.event.apps import AppRemoved
+from formation.core.model.workload.workflow import change_name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,6 +103,11 @@ def start_removal(session: Session, report: Reporter, request: RemovalRequest, o
     if (running := running_change(session, KIND, RemovalRequest)) and running[1] == request:
         attach(session, report, running[0])
         return
+    is_whole = request.services is None
+    if not is_whole and (other := get_workflow(session.api, session.owner, change_name(session.name))) and other.is_active:
+        # A new workflow would end that change halfway.
+        take_down(session, report, request)
+        return
     events = [AppRemoved(name=session.name, after=request.number)] if request.forgets_history else []
     carry_out(
         session,
@@ -112,4 +118,5 @@ def start_removal(session: Session, report: Reporter, request: RemovalRequest, o
         scope=change_scope(observed, None, events=events, deleted_volumes=request.deleted_volumes),
         after=request.number,
         only_on=restriction_of([vm.spec for vm in observed.members()]),
+        is_exclusive=is_whole,
     )

@@ -55,7 +55,7 @@ class Tree:
         vm, volume = self._world.process(self._world.holder(self._vm_id), self._vm_id), self._place[0].rpartition("/")[2]
         return vm is not None and any(volume in each.volumes for each in vm.containers.running.values())
 
-    def undo(self, _digest):
+    def undo(self, _digest, **_):
         self._digests[self._place] = b""
 
 

@@ -60,7 +60,7 @@ class DataSteps:
         with self._transfer(vm, source, started_s) as on_progress:
             tree = _tree(self._session, vm, step.mount.volume, step.mount.subpath)
             if step.local is None:
-                tree.undo(step.undoes)
+                tree.undo(step.undoes, on_progress=on_progress)
                 self._effects.transferred.append(step.mount)
                 return self._report("done", service, f"took back the edits of {source}", since_s=started_s)
             on_edit = partial(self._note_edit, step.mount, step.local.digest)

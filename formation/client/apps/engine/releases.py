@@ -35,6 +35,7 @@ def start_release(session: Session, report: Reporter, request: ReleaseRequest, o
             after=observed.number,
             only_on=restriction_of([each.spec for each in files.target.services]),
             needs_client=bool(request.transfers),
+            is_exclusive=request.event is not None,
         )
 
 

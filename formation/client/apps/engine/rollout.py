@@ -113,7 +113,8 @@ class Rollout:
             raise
         except TRANSIENT_ERRORS as exc:
             message = f"release {request.number} of {session.name} is unfinished: {exc.message}"
-            resume = "it goes on as soon as it can" if self._turn.is_durable else "run the command again to resume"
+            goes_on = self._turn.is_durable and not self._missing_files()
+            resume = "it goes on as soon as it can" if goes_on else "run the command again to resume"
             raise type(exc)(message, hint=f"{resume}; {exc.hint}".removesuffix("; ")) from exc
         return request.number
 
@@ -191,9 +192,12 @@ class Rollout:
         target = self._request.remaining(observed)
         if self._files is not None:
             return replace(target, sends=self._files.target.sends, fetches=self._files.target.fetches)
-        if missing := [each.source for each in self._request.transfers if each not in self._effects.transferred]:
+        if missing := self._missing_files():
             raise FormationError(f"its command ended before it had transferred {missing[0]}", hint="run the command again")
         return target
+
+    def _missing_files(self) -> list[str]:
+        return [each.source for each in self._request.transfers if each not in self._effects.transferred]
 
     def _await_machines(self, observed: Observed, find_lost: Callable[[Observed], set[str]], wait_s: float) -> Observed:
         """Give the machines of some services time to return, or their VMs to fail over."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -109,7 +110,10 @@ class ClaimedTurn(Turn):
     def beat(self) -> None:
         """See `Turn`. A node renews its turns by itself."""
         if not self.workflow.runner and time.monotonic() - self._saved_s >= CLIENT_RENEWAL_S:
-            self._save()
+            # A brief loss of the quorum must not end a long transfer.
+            with suppress(QuorumError):
+                self._save()
+            self._saved_s = time.monotonic()
 
     def set_changing(self, is_changing: bool, *, allows_egress: bool = False) -> None:
         """See `Turn`."""

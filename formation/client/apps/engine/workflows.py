@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 import time
 from collections.abc import Collection, Iterator, Sequence
@@ -16,7 +17,7 @@ from formation.client.apps.engine.turn import TRANSIENT_ERRORS, ClaimedTurn, Con
 from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_workflow, list_workflows
 from formation.client.connections import CURRENT_TRACKER
-from formation.client.polling import poll
+from formation.client.polling import SHORT_INTERVAL_S, poll
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import STATE_REFUSALS, ConflictError, FormationError, NotFoundError, error_from_code
 from formation.core.event import event_body
@@ -32,6 +33,8 @@ __all__ = ["get_workflow", "list_workflows"]
 FOLLOW_VERB = "workflow.follow"
 # A runner tries again within this time, so only an obstacle that lasts ends the command.
 STALL_S_MAX = 10.0
+# How long Ctrl-C waits for a start that the node may have received.
+START_WAIT_S = 2.0
 # Leaves room for the signature in an intent of 64 KiB.
 EVENT_SIZE_MAX_BYTES = 63 * 1024
 UPDATE_POLL_S = 1.0
@@ -59,6 +62,7 @@ def carry_out(
     after: int,
     only_on: Sequence[str] = (),
     needs_client: bool = False,
+    is_exclusive: bool = True,
 ) -> Any:
     """Have a node change an app, and return the handler's result as plain values.
 
@@ -66,6 +70,7 @@ def carry_out(
       after: the app's newest release, as the request assumes it.
       only_on: the only nodes that may see the app's data; empty: any.
       needs_client: the first turn runs here, because it needs local files.
+      is_exclusive: false if it may run beside another change. If one replaces its workflow, it goes on here.
 
     Raises:
       CancelledError: another command has taken over.
@@ -92,12 +97,17 @@ def carry_out(
             report("warning", "", f"{session.name} is too large for a node to take over, so keep this command running")
         return _plain(handler(Turn(session, report, packed)))
     await_update(session, report)
-    with _cancelled_by_user(session, report, event):
-        session.submit(event, session.owner)
-        if runs_here:
-            with suppress(TurnEnded):
-                return _plain(_take_turn(session, report, handler, key))
-        return follow(session, report, event)
+    try:
+        with _cancelled_by_user(session, report, event):
+            session.submit(event, session.owner)
+            if runs_here:
+                with suppress(TurnEnded):
+                    return _plain(_take_turn(session, report, handler, key))
+            return follow(session, report, event)
+    except CancelledError:
+        if is_exclusive:
+            raise
+    return _plain(handler(Turn(session, report, packed)))
 
 
 def await_update(session: Session, report: Reporter) -> None:
@@ -182,15 +192,19 @@ def cancel(session: Session, workflow: Workflow | WorkflowStarted) -> None:
 
 def follow(session: Session, report: Reporter, workflow: Workflow | WorkflowStarted) -> Any:
     """Report a workflow's progress until it ends or is postponed, and return its result. It raises as `carry_out` does."""
-    cursor, moving_s = "", time.monotonic()
+    cursor, stalled_s = "", math.inf
 
     def read() -> WorkflowProgress:
         query, permit = {"after": cursor}, session.permit(FOLLOW_VERB, workflow.workflow_id)
         return session.api.fetch(GET_WORKFLOW_PROGRESS, workflow.workflow_id, query=query, permit=permit)
 
     while True:
-        # The node responds once there is news.
-        progress = next(poll(read))
+        try:
+            # The node responds once there is news.
+            progress = next(poll(read))
+        except TRANSIENT_ERRORS as exc:
+            message = f"the {workflow.kind} of {workflow.app or 'a backup'} is unfinished: {exc.message}"
+            raise type(exc)(message, hint=f"it goes on without this command; {exc.hint}".removesuffix("; ")) from exc
         cursor, state = progress["cursor"], progress["state"]
         for line in progress["reports"]:
             since_s = time.monotonic() - line["elapsed_s"] if line["elapsed_s"] else None
@@ -200,9 +214,9 @@ def follow(session: Session, report: Reporter, workflow: Workflow | WorkflowStar
         if state == "cancelled":
             message = f"another command has interrupted or replaced this change of {session.name}"
             raise CancelledError(message, hint=f"formation app history {session.name}")
-        if state == "running":
-            moving_s = time.monotonic()
-        elif state == "failed" or time.monotonic() - moving_s > STALL_S_MAX:
+        # The time in which the node did not respond is no stall. After a restart, it needs a moment to find its quorum.
+        stalled_s = math.inf if state == "running" else min(stalled_s, time.monotonic())
+        if state == "failed" or time.monotonic() - stalled_s > STALL_S_MAX:
             raise error_from_code(**progress["error"])
 
 
@@ -239,6 +253,18 @@ def _plain(value: object) -> Any:
     return unpack(pack(value), object)
 
 
+def _interrupt(session: Session, workflow: Workflow | WorkflowStarted) -> None:
+    """Cancel a change, even one whose start is not final yet."""
+    read = partial(get_workflow, session.api, session.owner, workflow.name)
+    with suppress(*TRANSIENT_ERRORS):
+        for current in poll(read, timeout_s=START_WAIT_S, interval_s=SHORT_INTERVAL_S):
+            if current is not None and current.workflow_id == workflow.workflow_id:
+                break
+    with suppress(*STATE_REFUSALS):
+        cancel(session, workflow)
+        abandon(session)
+
+
 @contextmanager
 def _cancelled_by_user(session: Session, report: Reporter, workflow: Workflow | WorkflowStarted) -> Iterator[None]:
     """Stop a change on Ctrl-C, a cancel scope or a callback's exception. A lost connection or terminal does not stop it."""
@@ -249,9 +275,7 @@ def _cancelled_by_user(session: Session, report: Reporter, workflow: Workflow | 
         if is_cancelled or not isinstance(exc, FormationError | OSError):
             token = CURRENT_TRACKER.set(None)
             try:
-                with suppress(*STATE_REFUSALS):
-                    cancel(session, workflow)
-                    abandon(session)
+                _interrupt(session, workflow)
             except FormationError as error:
                 report("warning", "", f"the change could not be stopped, and may go on: {error.message}")
             finally:

@@ -24,6 +24,7 @@ from formation.core.event import (
 from formation.core.event.jobs import JobSkipped
 from formation.core.event.volumes import VolumeAttached, VolumeDetached
 from formation.core.spec import Desired, VmSpec, with_definition
+from formation.state.machine.specs.vm_changes import with_policy
 
 # What the planner keeps of a service's name if it must add a digest to that of the stand-in.
 _STEM_LENGTH = 51
@@ -49,6 +50,8 @@ def _whole_vm_after(event: Event, spec: VmSpec) -> VmSpec | None:
         case VmResized(vcpus=0, memory_mib=0) | VolumeGrown() | VolumeDetached() | VmSleepSet():
             return spec
         case VolumeAttached(volume=volume):
+            # The data gets the requested policy, even if the holder has yet to confirm that.
+            spec = with_policy(spec, spec.next_failover) if spec.next_failover else spec
             return replace(spec, volumes=(*spec.volumes, volume), named_volumes=(*spec.named_volumes, volume.name))
         case VmFailoverSet(policy=policy):
             return replace(spec, failover_s=policy.failover_s, when_cut_off=policy.when_cut_off)
