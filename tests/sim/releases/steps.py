@@ -102,12 +102,16 @@ class Steps:
             await world.boot_machines(*{index} - world.destroyed)
 
     def _can_do_without(self, index):
-        """A machine returns if the quorum needs it, or if it has data that only `recover` would bring to another."""
+        """A machine returns if the quorum needs it, or if it has data that no other gets without a command."""
         world, node_id = self._world, self._world.node_ids[index]
         if world.plan.voter_count == 1 and index == 0:
             return False
         volumes = [each for node in world.running.values() for each in node.state.view.volumes()]
         if any(each.node_id == node_id and not each.taken_ms for each in volumes):
+            return False
+        view = world[min(world.running)].state.view if world.running else None
+        unread = filter(None, (view.volume_point(each) for each in volumes if not each.taken_ms))
+        if self._case.action in ("restore", "bad_update") and any(point.holders == (node_id,) for point in unread):
             return False
         return self._case.has_failover or all(world.holder(each.vm_id) != index for each in volumes)
 

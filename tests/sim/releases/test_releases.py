@@ -10,6 +10,7 @@ from tests.sim.releases.mutations import MUTATIONS
 from tests.sim.releases.story import run
 
 pytestmark = pytest.mark.slow
+REGRESSIONS = (15900092, 15900116, 15900123)
 STEPS = [
     f"{action}-{vm}-{step}" for action, count in STEP_COUNTS.items() for vm in ("shared", "own") for step in range(1, count + 1)
 ]
@@ -22,7 +23,7 @@ def check(case):
     return result
 
 
-@pytest.mark.parametrize("seed", sweep(range(40), full=()))
+@pytest.mark.parametrize("seed", sweep([*range(40), *REGRESSIONS], full=()))
 def test_the_checks_hold(seed):
     check(draw_case(seed))
 

@@ -200,13 +200,16 @@ class Replacement:
     def _absent_home(self) -> str:
         """A volume that a VM has may have failed over since."""
         names = {volume.name for volume in self._request.volumes}
-        rows = (row for row in self._session.volumes() if row["name"] in names and not row["vm_id"])
-        return self._absent_node({row["node_id"] for row in rows} - {""})
+        rows = [row for row in self._session.volumes() if row["name"] in names and not row["vm_id"]]
+        unread = {row["name"] for row in rows if row["state"] == "recovered"}
+        volumes = [volume for volume in self._request.volumes if volume.name in unread]
+        return self._absent_node({row["node_id"] for row in rows} - {""}) or self._absent_holder(volumes)
 
     def _absent_data(self) -> str:
         volumes = self._request.volumes
-        if node := self._absent_node({*self._needed_nodes, *(volume.node_id for volume in volumes)}):
-            return node
+        return self._absent_node({*self._needed_nodes, *(volume.node_id for volume in volumes)}) or self._absent_holder(volumes)
+
+    def _absent_holder(self, volumes: Sequence[RestoredVolume]) -> str:
         for ref in dict.fromkeys(volume.point for volume in volumes if volume.point):
             points = self._session.api.fetch(GET_BACKUPS, ref.set_id)["points"]
             if not any(point["number"] == ref.number and is_reachable(point) for point in points):

@@ -26,12 +26,13 @@ from formation.client.apps.planning.service_planner import lost_with
 from formation.client.apps.planning.steps import AwaitVm, DeleteVm, Plan, RedefineVm, SendData, StartVm, Step, TakePoint, Target
 from formation.client.apps.planning.targets import target_of_release
 from formation.client.apps.session import Session
-from formation.client.apps.waiting import LateError
+from formation.client.apps.waiting import LateError, ServiceError
 from formation.client.polling import poll
 from formation.client.trees.sealed_paths import without_paths
 from formation.core.app import REASON_LENGTH_MAX, AppRelease, Outcome
 from formation.core.errors import ConflictError, FormationError, NotFoundError, error_from_code
 from formation.core.event.apps import AppConcluded
+from formation.core.model.workload.runs import RunOutcome
 from formation.core.spec import VmPhase
 
 # Lets the last step of a command that was superseded take effect.
@@ -180,8 +181,10 @@ class Rollout:
             self._deployer.apply(self._plan(self._remaining(observed), observed))
         except SupersededError:
             raise
-        except (ConflictError, NotFoundError):
-            # Something may have changed since the plan was made.
+        except (ConflictError, NotFoundError, ServiceError) as exc:
+            # Something may have changed since the plan was made, or whatever ended the last turn has also ended a job.
+            if isinstance(exc, ServiceError) and not (self._turn.is_resumed and _has_interrupted_job(self._session.observe())):
+                raise
             self._deployer.check_is_newest()
             observed = self._session.observe()
             self._deployer.apply(self._plan(self._remaining(observed), observed))
@@ -321,6 +324,11 @@ def _plan_one_way(target: Target, observed: Observed) -> Plan:
 def _unreachable(observed: Observed) -> set[str]:
     """Return the services that run on an unreachable node."""
     return {service_of(vm.spec) for vm in observed.members() if observed.enclosing(vm).phase is VmPhase.UNKNOWN}
+
+
+def _has_interrupted_job(observed: Observed) -> bool:
+    jobs = (vm for vm in observed.members() if vm.spec.job and not vm.spec.job.schedule and vm.has_ended)
+    return any(run.outcome is RunOutcome.INTERRUPTED for vm in jobs for run in vm.record.status.job.runs[-1:])
 
 
 def _out_of_reach(observed: Observed) -> set[str]:
