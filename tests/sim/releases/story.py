@@ -4,6 +4,8 @@ from collections import Counter
 
 import trio
 
+from formation.client.apps.backups import replacement
+from formation.client.apps.engine import rollout
 from formation.client.apps.updates import stages
 from formation.client.backup_sets.lookup import time_text
 from formation.core.app import Outcome
@@ -19,8 +21,9 @@ from tests.sim.releases.steps import Steps
 from tests.sim.updates.registry import POLICY, Registry, history_of, workflow_of
 from tests.unit.node.nodes import USER
 
-# A runner waits a quarter of an hour for a machine with data, and may then go back.
-END_S_MAX = 1500
+# Shorter than the product's wait for a machine with data, but longer than any outage here.
+RETURN_WAIT_S = 120
+END_S_MAX = 1000
 WHOLE_S_MAX = 120
 TOTALS = Counter()
 
@@ -205,6 +208,8 @@ def run(case, mutation=None):
     async def play(world, user):
         # Waiting is most of what a run costs.
         patches[0].setattr("formation.vmm.lifecycle.trials.STABLE_S", 3.0)
+        for module in (rollout, replacement):
+            patches[0].setattr(module, "RETURN_WAIT_S", RETURN_WAIT_S)
         if mutation is not None:
             mutation(patches[0])
         await Story(world, user, patches[0], case).play()

@@ -25,9 +25,9 @@ from formation.client.apps.engine.request import ReleaseRequest, release_request
 from formation.client.apps.engine.rollout import LAST_RETURN_WAIT_S, RETURN_POLL_S, RETURN_WAIT_S, Rollout
 from formation.client.apps.engine.turn import Turn
 from formation.client.apps.planning.containers import detach_volumes
-from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.observed import Observed, ObservedVm, service_of
 from formation.client.apps.planning.planner import plan_release, plan_removal
-from formation.client.apps.planning.steps import Plan, Target
+from formation.client.apps.planning.steps import Plan, StartVm, Target
 from formation.client.apps.session import Session
 from formation.client.backup_sets.lookup import is_reachable, time_text
 from formation.client.intents import now_ms
@@ -161,6 +161,7 @@ class Replacement:
         if (way_back := self._request.way_back) is not None:
             self._turn.report("note", "", f"going back to {name} as it was")
             try:
+                self._start_stranded(way_back)
                 Rollout(self._turn, way_back, session=self._session, journal=self._journal.part("back")).run()
                 outcome = f"Nothing was restored, and {name} runs as before."
             except FormationError as exc:
@@ -169,6 +170,13 @@ class Replacement:
                 cause = exc.message.partition("\n")[0]
                 outcome = f"Nothing was restored, and {name} has its data, but did not start again: {cause}"
         return error_from_code(error.code, f"{error.message}\n{outcome}", error.hint)
+
+    def _start_stranded(self, way_back: ReleaseRequest) -> None:
+        """Start the VMs that the restore has stopped on a node which is now lost. A stopped VM does not fail over."""
+        left_alone = way_back.options.stopped | way_back.options.untouched
+        vms = (vm for vm in self._session.observe().members() if _can_fail_over(vm) and service_of(vm.spec) not in left_alone)
+        starts = tuple(StartVm(vm.spec.name) for vm in vms if vm.spec.job is None and self._absent_node([vm.node_id]))
+        Deployer(self._session, self._turn.report, number=way_back.number, beat=self._turn.beat).apply(Plan(first=starts))
 
     def _deploy(self) -> int:
         release, target = self._request.release, self._request.release.target()
@@ -184,7 +192,7 @@ class Replacement:
         """Give a machine time to restart. It gets much longer if the app cannot run without it either way."""
         started_s = time.monotonic()
         while absent := find_absent():
-            has_choice = may_go_back and not self._absent_node(self._homes())
+            has_choice = may_go_back and not self._absent_node(self._homes(without_failover=True))
             wait_s = RETURN_WAIT_S if has_choice else LAST_RETURN_WAIT_S
             if not self._turn.is_durable or time.monotonic() - started_s > wait_s:
                 raise DataLostError(f"the backup's data is on {absent}, which is unreachable", hint=f"{_AGAIN} on another node")
@@ -192,10 +200,12 @@ class Replacement:
             self._turn.beat()
             time.sleep(RETURN_POLL_S)
 
-    def _homes(self) -> set[str]:
-        """Return the nodes that have the volumes' data now."""
-        observed = self._session.observe()
-        return {observed.home_of(volume.name) for volume in self._request.volumes} - {""}
+    def _homes(self, *, without_failover: bool = False) -> set[str]:
+        """Return the nodes that have the volumes' data now, or only that data which cannot fail over."""
+        observed, names = self._session.observe(), {volume.name for volume in self._request.volumes}
+        if without_failover:
+            names -= {name for vm in observed.members() if _can_fail_over(vm) for name in vm.spec.named_volumes}
+        return set(map(observed.home_of, names)) - {""}
 
     def _absent_home(self) -> str:
         """A volume that a VM has may have failed over since."""
@@ -337,6 +347,10 @@ class _Swap:
 
     def _superseded(self) -> SupersededError:
         return SupersededError(f"{self._session.name} has changed meanwhile, so the restore has stopped", hint=_AGAIN)
+
+
+def _can_fail_over(vm: ObservedVm) -> bool:
+    return bool(vm.spec.failover_s) and vm.has_points
 
 
 def _has_data(row: ShownVolume, volume: RestoredVolume) -> bool:
