@@ -130,8 +130,8 @@ class World:
 
     def sends_from(self, port: int) -> bool:
         """Whether the service on a published UDP port can send from it to an address that has not contacted it."""
-        asker, other = (self.listen(self.client, CLIENT, 0, socket.SOCK_DGRAM) for _ in range(2))
-        asker.sendto(b"to %s %d" % (CLIENT.encode(), other.getsockname()[1]), (FIRST, port))
+        sender, other = (self.listen(self.client, CLIENT, 0, socket.SOCK_DGRAM) for _ in range(2))
+        sender.sendto(b"to %s %d" % (CLIENT.encode(), other.getsockname()[1]), (FIRST, port))
         other.settimeout(3)
         with suppress(TimeoutError):
             return bool(other.recv(9))

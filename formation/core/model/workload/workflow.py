@@ -87,7 +87,7 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     try_count: int = 0
     """The turns since it was started or last postponed."""
     revision: int = 0
-    """Grows with each event. Nodes take over when it stands still."""
+    """Grows with each event. Nodes take over when it stops growing."""
     started_ms: int = 0
     """When it was started, in consensus time. It moves with the steps of that time, which therefore do not age it."""
     changed_ms: int = 0

@@ -149,7 +149,7 @@ class WorkflowApi:
         return is_elsewhere or (self._runner.is_due(workflow) and reports.has_ended)
 
     def _orphan_error(self, workflow: Workflow) -> FormationError | None:
-        if self._runner.still_s(workflow) < ORPHAN_S_MAX or self._runner.is_queued(workflow):
+        if self._runner.unchanged_s(workflow) < ORPHAN_S_MAX or self._runner.is_queued(workflow):
             return None
         message = f"the {workflow.kind} of {workflow.app or 'a backup'} is unfinished, and no node can carry it out now"
         return UnavailableError(message, hint="it goes on once one of your nodes has a quorum: formation status")

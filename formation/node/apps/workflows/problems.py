@@ -39,7 +39,7 @@ def abandoned_releases(local: LocalNode, runner: WorkflowRunner) -> Iterator[Pro
             yield _unfinished(app.owner, app.name, text, f"resume it: {command}")
     for each in (one for one in workflows if one.kind not in _OF_CLONES):
         is_urgent = each.is_changing or each.name == change_name(each.app)
-        if is_urgent and runner.still_s(each) > ORPHAN_S_MAX and not runner.is_queued(each):
+        if is_urgent and runner.unchanged_s(each) > ORPHAN_S_MAX and not runner.is_queued(each):
             text = f"the {each.kind} of {each.app} is unfinished, and no node can carry it out now"
             yield _unfinished(each.owner, each.app, text, "start the nodes that are down, or run its command again")
 

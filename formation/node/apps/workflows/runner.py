@@ -85,7 +85,7 @@ class WorkflowRunner:
         """Look at the workflows now."""
         self._woken.set()
 
-    def still_s(self, workflow: Workflow) -> float:
+    def unchanged_s(self, workflow: Workflow) -> float:
         """Return how long a due workflow has shown no sign of a runner."""
         revision, since_s = self._revisions.get(_identity(workflow), (-1, 0.0))
         return trio.current_time() - since_s if revision == workflow.revision else 0.0
@@ -104,7 +104,7 @@ class WorkflowRunner:
             own = [each for each in self._running.values() if each.workflow.owner == workflow.owner]
             return len(own) >= CHANGE_COUNT_MAX
         others = (each for each in self._local.state.view.workflows() if each.name != workflow.name)
-        busy = [each for each in others if each.key and self.still_s(each) < PRESENT_PATIENCE_S]
+        busy = [each for each in others if each.key and self.unchanged_s(each) < PRESENT_PATIENCE_S]
         busy += [each.workflow for each in self._running.values()]
         return not workflow.key and any((each.owner, each.kind) == (workflow.owner, workflow.kind) for each in busy)
 
@@ -130,7 +130,7 @@ class WorkflowRunner:
             if current is None or (current.turn > running.workflow.turn and current.key != running.key.public_key):
                 running.handling.cancel()
         due = {identity: each for identity, each in unfinished.items() if self.is_due(each)}
-        self._revisions = {identity: (each.revision, now_s - self.still_s(each)) for identity, each in due.items()}
+        self._revisions = {identity: (each.revision, now_s - self.unchanged_s(each)) for identity, each in due.items()}
         for identity, workflow in sorted(due.items(), key=lambda item: item[1].due_ms):
             if identity not in self._running and self._should_claim(workflow):
                 self._running[identity] = _Running(workflow)
@@ -146,7 +146,7 @@ class WorkflowRunner:
             (is_named or is_admitted)
             and workflow.kind in self._handlers
             and local.is_member(local.node_id)
-            and self.still_s(workflow) >= patience_s(workflow, local.node_id, self._was_just_live)
+            and self.unchanged_s(workflow) >= patience_s(workflow, local.node_id, self._was_just_live)
             and not self.is_queued(workflow)
         )
 

@@ -18,7 +18,7 @@ RENEWAL_S = 45.0
 
 
 def patience_s(workflow: Workflow, node_id: str, is_live: Callable[[str], bool]) -> float:
-    """Return how long a due workflow, which this node is not running, must stand still before this node claims it."""
+    """Return how long a due workflow, which this node is not running, must be unchanged before this node claims it."""
     responsible = responsible_node(workflow)
     if responsible == node_id or not (responsible or workflow.key):
         return 0.0
