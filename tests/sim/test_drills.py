@@ -160,6 +160,27 @@ def test_a_database_that_listens_before_it_gives_up_does_not_pass(tmp_path):
 
 
 @deep
+def test_the_repair_of_a_clones_disk_leaves_no_original(tmp_path):
+    async def story(world, _, do):
+        repaired = []
+
+        async def find_damage(vm_id, name, **_):
+            return "an orphan" if world.clone_of(0, vm_id) and name != "root" and not repaired else ""
+
+        async def repair_disk(_vm_id, name, *, keep):
+            (await keep() / f"volume-{name}.raw").touch()
+            repaired.append(name)
+            return True
+
+        world.hypervisors[0].find_damage, world.hypervisors[0].repair_disk = find_damage, repair_disk
+        await back_up(do, tmp_path, "usb")
+        assert ((await drill(do))["outcome"], len(repaired)) == ("passed", 1)
+        await eventually(lambda: is_tidy(world))
+
+    play(story)
+
+
+@deep
 def test_a_server_error_is_no_answer(tmp_path, monkeypatch):
     def run(guest, arguments, run=Guest.run):
         status, output = run(guest, arguments)

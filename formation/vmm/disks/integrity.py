@@ -15,6 +15,7 @@ import structlog
 
 from formation.core.errors import HostError
 from formation.core.ids import NodeId
+from formation.core.model.workload.clone import original_of
 from formation.core.model.workload.reasons import BEFORE_REPAIR, DAMAGED_ON, MISSING_ON
 from formation.core.spec import ROOT_DISK, VmRecord
 from formation.core.spec.kept_data import has_disposable_root
@@ -67,10 +68,7 @@ class DiskIntegrity:
     async def _repair(self, record: VmRecord, name: str) -> str:
         """Return why the disk was not repaired; empty if it was."""
         vm_id = record.vm_id
-        if (
-            sum((one.vm_id, one.reason) == (vm_id, BEFORE_REPAIR) for one in self.retention.origins.values())
-            >= ORIGINAL_COUNT_MAX
-        ):
+        if len(self._originals(vm_id)) >= ORIGINAL_COUNT_MAX:
             return "earlier originals must be removed before another repair (formation disk list)"
         try:
             if await self.hypervisor.repair_disk(vm_id, name, keep=partial(self._open_set, vm_id)):
@@ -83,9 +81,17 @@ class DiskIntegrity:
         except HostError as exc:
             return f"the repair failed ({exc.message})"
         log.warning("vm.disk_repaired", vm_id=vm_id, disk=name)
+        if record.spec.clone_of and record.spec.app and original_of(record.spec.app.app):
+            # It is only a copy, and each drill or rehearsal would leave another.
+            for disk_id in self._originals(vm_id):
+                await self.retention.remove(disk_id)
+            return ""
         await self.retention.add_notice(record, f"{_title(name)} was {result}; formation disk list has its damaged original")
         await self.on_retained()
         return ""
+
+    def _originals(self, vm_id: str) -> list[str]:
+        return [key for key, one in self.retention.origins.items() if (one.vm_id, one.reason) == (vm_id, BEFORE_REPAIR)]
 
     async def _open_set(self, vm_id: str) -> Path:
         origin = self.retention.origin_of(vm_id, BEFORE_REPAIR)
