@@ -2,12 +2,15 @@
 
 import json
 import signal
+from contextlib import closing
 
 import pytest
 
-from formation.cli.demo.local_network import local_network
+from formation.cli.demo.local_network import LocalCluster, local_network
+from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.core.manifest import Draft
 from tests.e2e.conftest import ROOT, Commands, wait_for
+from tests.e2e.test_client import logged_address
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.deep("apps"), pytest.mark.timeout(900)]
 
@@ -18,8 +21,8 @@ SERVICE = "grep -qs broken /conf/mode && exit 1; trap exit TERM; sleep 9999 & wa
 class Shop:
     """The app runs on the last node, and commands go to the first one."""
 
-    def __init__(self, network, directory):
-        self.formation, self.home = Commands(network), network.nodes[-1]
+    def __init__(self, network, directory, *, env=None):
+        self.formation, self.home = Commands(network, env), network.nodes[-1]
         self.file, self.mode = directory / "compose.yaml", directory / "conf/mode"
         self.up = ("up", "-f", str(self.file), "--timeout", "90s")
         self.mode.parent.mkdir()
@@ -88,3 +91,20 @@ def test_a_release_outlasts_its_client_and_its_runner(tmp_path):
         shop.interrupt("5", at="backed up")
         network.kill(first)
         assert shop.settled() == ("applied", "5", "5")
+
+
+def test_the_key_may_be_only_on_a_laptop_that_connects_over_https(tmp_path):
+    write_key_file(tmp_path / "laptop.key", key := KeyPair.generate())
+    with closing(LocalCluster.found(Draft("one", (("n1", ("/ip4/127.0.0.1/tcp/0",)),)))) as network:
+        (node,) = network.nodes
+        with (node.folder / "config.toml").open("a") as config:
+            config.write(f'api_tcp = "127.0.0.1:0"\nusers = ["{key.account_id}"]\n')
+        network.start(node)
+        network.wait_until_meshed()
+        env = {"FORMATION_HOST": logged_address(node), "FORMATION_ACCOUNT_KEY": str(tmp_path / "laptop.key")}
+        shop = Shop(network, tmp_path, env=env)
+        shop.formation("image", "build", str(ROOT / "examples" / "hello"))
+        shop.write("1")
+        shop.formation(*shop.up)
+        shop.interrupt("2", at="backed up")
+        assert shop.settled() == ("applied", "2", "2")
