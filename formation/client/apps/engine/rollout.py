@@ -17,6 +17,7 @@ from formation.client.apps.data.effects import Effects
 from formation.client.apps.engine.deployer import Deployer, SupersededError, check_is_newest
 from formation.client.apps.engine.heartbeat import Heartbeat, abandon
 from formation.client.apps.engine.journal import Journal
+from formation.client.apps.engine.reach import unreachable_data, unreachable_services
 from formation.client.apps.engine.request import ReleaseRequest
 from formation.client.apps.engine.turn import TRANSIENT_ERRORS, Lingering, Turn
 from formation.client.apps.placement import plan_with_placement
@@ -33,7 +34,6 @@ from formation.core.app import REASON_LENGTH_MAX, AppRelease, Outcome
 from formation.core.errors import ConflictError, FormationError, NotFoundError, error_from_code
 from formation.core.event.apps import AppConcluded
 from formation.core.model.workload.runs import RunOutcome
-from formation.core.spec import VmPhase
 
 # Lets the last step of a command that was superseded take effect.
 TAKEOVER_PAUSE_S = 1.0
@@ -67,7 +67,6 @@ class Rollout:
 
     Args:
       session, journal: those of the turn, unless the release is only a part of its workflow.
-      verify: called once the services are healthy. Its error fails the release.
     """
 
     def __init__(
@@ -77,10 +76,9 @@ class Rollout:
         *,
         session: Session | None = None,
         journal: Journal | None = None,
-        verify: Callable[[], object] | None = None,
         files: LocalFiles | None = None,
     ) -> None:
-        self._turn, self._request, self._verify, self._files = turn, request, verify, files
+        self._turn, self._request, self._files = turn, request, files
         self._session, self._journal, self._report = session or turn.session, journal or turn.journal, turn.report
         self._heartbeat = Heartbeat(self._session, request.command, stopped=request.options.stopped)
         self._effects = self._journal.load("effects", Effects) or Effects()
@@ -129,14 +127,15 @@ class Rollout:
             raise self._fail(error_from_code(failure.code, failure.reason, f"formation app logs {observed.name}"), failure)
         try:
             self._converge(observed)
-            if self._verify is not None:
-                self._verify()
         except SupersededError:
             raise
         except FormationError as exc:
             if exc.retryable and (self._turn.may_retry or not request.reverts):
                 raise
             error = FormationError(exc.message, hint=exc.hint) if exc.retryable else exc
+            if node := self._awaited_node():
+                line = f"Release {request.number} goes on by itself once {node} has returned."
+                raise Lingering(type(error)(f"{error.message}\n{line}", hint=error.hint)) from exc
             # Not the log, which may contain secrets.
             reason = error.message.partition("\n")[0]
             if self._files is not None:
@@ -146,6 +145,14 @@ class Rollout:
             self._journal.save("failure", failure)
             raise self._fail(error, failure) from exc
         self._conclude(Outcome.APPLIED)
+
+    def _awaited_node(self) -> str:
+        """Name an unreachable node for which a later turn should wait, because there is no release to go back to."""
+        request, turn = self._request, self._turn
+        if request.working or self._missing_files() or not (request.reverts and turn.is_durable and turn.may_retry):
+            return ""
+        nodes = unreachable_data(self._session.observe())
+        return next((node for name, node in nodes.items() if name not in request.options.untouched), "")
 
     def _record(self) -> Observed:
         """Record the release, unless an earlier turn has, and return the app to plan from."""
@@ -176,7 +183,7 @@ class Rollout:
         if self._turn.is_resumed:
             is_clone = any(vm.spec.clone_of for vm in observed.members())
             may_give_up = is_clone or (self._request.reverts and self._request.working)
-            observed = self._await_machines(observed, _out_of_reach, RETURN_WAIT_S if may_give_up else LAST_RETURN_WAIT_S)
+            observed = self._await_machines(observed, unreachable_data, RETURN_WAIT_S if may_give_up else LAST_RETURN_WAIT_S)
         try:
             self._deployer.apply(self._plan(self._remaining(observed), observed))
         except SupersededError:
@@ -202,14 +209,14 @@ class Rollout:
     def _missing_files(self) -> list[str]:
         return [each.source for each in self._request.transfers if each not in self._effects.transferred]
 
-    def _await_machines(self, observed: Observed, find_lost: Callable[[Observed], set[str]], wait_s: float) -> Observed:
+    def _await_machines(self, observed: Observed, find_lost: Callable[[Observed], dict[str, str]], wait_s: float) -> Observed:
         """Give the machines of some services time to return, or their VMs to fail over."""
         started_s = time.monotonic()
-        while lost := find_lost(observed) - self._request.options.untouched:
+        while lost := (nodes := find_lost(observed)).keys() - self._request.options.untouched:
             vm = observed.enclosing(observed.members(min(lost))[0])
             if time.monotonic() - started_s > vm.spec.failover_s + wait_s:
                 break
-            self._report("waiting", "", f"{vm.node}, which has {vm.spec.name} and is unreachable", since_s=started_s)
+            self._report("waiting", "", f"{nodes[min(lost)]}, which is unreachable and has {vm.spec.name}", since_s=started_s)
             time.sleep(RETURN_POLL_S)
             observed = next(poll(self._session.observe))
         return observed
@@ -237,7 +244,7 @@ class Rollout:
         reverter = Deployer(session, self._report, number=number, beat=self._beat, effects=Effects(points=self._effects.points))
         if (concluded := observed.releases[-1].outcome) is not Outcome.APPLYING:
             if applied is not None and (left := self._journal.load("left", set[str])):
-                observed = self._await_machines(observed, _unreachable, LAST_RETURN_WAIT_S)
+                observed = self._await_machines(observed, unreachable_services, LAST_RETURN_WAIT_S)
                 self._revert(reverter, applied, observed, untouched=self._service_names(applied) - left)
             self._heartbeat.end()
             return type(error)(f"{error.message}\nRelease {number} is recorded as {concluded}.", hint=error.hint)
@@ -251,7 +258,7 @@ class Rollout:
                 f"See formation app show {session.name}, or run the command again to wait for them and complete the release.",
             ]
         # A service whose data is out of reach must not keep the others from going back.
-        lost = _out_of_reach(observed)
+        lost = set(unreachable_data(observed))
         if applied is not None:
             self._report("note", "", f"going back to release {applied.number}")
             try:
@@ -276,7 +283,7 @@ class Rollout:
 
     def _left_behind(self, applied: AppRelease, outcome: Outcome, lost: set[str]) -> set[str]:
         """Return the services that can go back once an unreachable node has returned."""
-        if outcome is Outcome.FAILED and (lost or _unreachable(self._session.observe())):
+        if outcome is Outcome.FAILED and (lost or unreachable_services(self._session.observe())):
             lost = self._service_names(applied)
         return lost - self._request.options.untouched
 
@@ -321,17 +328,6 @@ def _plan_one_way(target: Target, observed: Observed) -> Plan:
     return replace(plan, first=direct(plan.first), services=services, last=direct(plan.last))
 
 
-def _unreachable(observed: Observed) -> set[str]:
-    """Return the services that run on an unreachable node."""
-    return {service_of(vm.spec) for vm in observed.members() if observed.enclosing(vm).phase is VmPhase.UNKNOWN}
-
-
 def _has_interrupted_job(observed: Observed) -> bool:
     jobs = (vm for vm in observed.members() if vm.spec.job and not vm.spec.job.schedule and vm.has_ended)
     return any(run.outcome is RunOutcome.INTERRUPTED for vm in jobs for run in vm.record.status.job.runs[-1:])
-
-
-def _out_of_reach(observed: Observed) -> set[str]:
-    """Return the services whose data is on an unreachable node."""
-    holders = {service_of(vm.spec): observed.enclosing(vm) for vm in observed.members()}
-    return {name for name, vm in holders.items() if vm.phase is VmPhase.UNKNOWN and vm.spec.volumes}

@@ -125,9 +125,10 @@ class WorkflowApi:
         progress = WorkflowProgress(
             state="running", cursor=reports.cursor if reports else cursor, reports=reports.after(cursor) if reports else []
         )
-        if reports is not None and reports.verdict is not None:
-            reports.is_verdict_seen = True
-            return progress | {"state": "failed", "error": _failure(reports.verdict)}
+        if reports is not None and (verdict := reports.verdict) is not None:
+            # A later command follows what is left.
+            reports.verdict, reports.is_verdict_seen = None, True
+            return progress | {"state": "failed", "error": _failure(verdict)}
         if workflow is not None and is_due:
             error = (reports.stall if reports else None) or self._orphan_error(workflow)
             return progress | {"state": "stalled", "error": _failure(error)} if error else progress

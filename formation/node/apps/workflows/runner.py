@@ -181,7 +181,9 @@ class WorkflowRunner:
         if running.handling.cancel_called or isinstance(outcome, TurnEnded):
             return
         if isinstance(outcome, Lingering):
-            reports.verdict = outcome.error
+            if await reports.is_followed():
+                reports.verdict = outcome.error
+                reports.notify()
             return
         if isinstance(outcome, FormationError):
             reports.error = outcome
