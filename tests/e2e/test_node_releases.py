@@ -81,7 +81,7 @@ def test_a_release_outlasts_its_client_and_its_runner(tmp_path):
         shop.interrupt("3", at="received ./conf")
         assert shop.settled() == ("reverted", "2", "2")
         assert shop.read("db", "cat /conf/mode") == "good"
-        assert "the release of shop failed" in formation("status", "-o", "json", status=None).stdout
+        wait_for(lambda: "the release of shop failed" in str(formation.json("status")), what="status shows the failure")
         shop.mode.write_text("good\n")
 
         assert shop.interrupt("4", at="backed up", by=signal.SIGINT) == 130

@@ -162,6 +162,8 @@ async def test_a_node_reverts_a_release_whose_files_have_not_arrived_and_finishe
         seen.add(outcome := (await me.outcomes())[-1])
         running = str(step_count) if outcome == "applied" else running
         assert me.versions() == [running, running]
+        warnings = await me.terminal.run(lambda cloud: cloud.api.get("/v1/status")["warnings"], 0)
+        assert ("before it had transferred ./site" in str(warnings)) == (outcome == "reverted")
     assert seen == {"applied", "reverted"}
 
 
