@@ -150,14 +150,14 @@ def test_a_good_version_goes_live_and_two_bad_ones_lose_no_write(feeds, webhook)
         assert "nothing has changed" in up().stdout
         assert "nothing has changed" in up("--pull", "always").stdout
 
-        in_miniflux("touch", "/dev/shm/since-its-start")
-        assert move_tag(FAILS_ON_A_LONG_TITLE) == "rejected"
-        in_miniflux("ls", "/dev/shm/since-its-start")
-
         assert move_tag(LOSES_ALL_TITLES_IF_ONE_HAS_A_SLASH, write_what_the_rehearsal_lacks) == "undone"
         assert sql(formation, "feeds-db", "SELECT count(*) FROM pg_constraint WHERE conname = 'no_slash'") == "0"
         assert "nothing has changed" in up().stdout
         assert in_miniflux("cat", "/migration.sql") == ADDS_A_COLUMN
+
+        in_miniflux("touch", "/dev/shm/since-its-start")
+        assert move_tag(FAILS_ON_A_LONG_TITLE) == "rejected"
+        in_miniflux("ls", "/dev/shm/since-its-start")
     writing.result()
     print(*webhook.messages, formation("app", "updates", "feeds").stdout, formation("app", "history", "feeds").stdout, sep="\n")
     assert len(messages()) == 3

@@ -15,7 +15,7 @@ services:
       db: {condition: service_healthy}
     healthcheck:
       test: [CMD, miniflux, -healthcheck, auto]
-      start_period: 5m
+      start_period: 2m
   db:
     image: postgres:15
     restart: unless-stopped
