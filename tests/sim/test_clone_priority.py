@@ -53,7 +53,7 @@ async def test_a_clone_within_its_reservation_pays_for_an_app_that_is_above_its_
         await nodes.settle(live_id := await unsized(nodes, "live"))
         await trio.sleep(2)
         copy, live = process_of(nodes, clone_id), process_of(nodes, live_id)
-        assert copy.priority[1], "the host's kernel kills it first too"
+        assert copy.priority == (0, True), "it yields the CPU, and the host's kernel kills it first too"
         copy.memory_bytes, live.memory_bytes = 1000 * MIB, 3000 * MIB
         nodes.host_memory = lambda _: HostMemory(8192, 1050 if copy.has_ended else 50)
         await trio.sleep(30)

@@ -43,6 +43,8 @@ _CPU_PERIOD_US = 100_000
 _CPU_WEIGHT, _CPU_WEIGHT_MAX = 100, 10_000
 # With less, a VM that reserves next to nothing could not boot beside a busy one.
 _CPU_WEIGHT_MIN = 10
+# A clone reserves nothing. With less, a busy host would make its rehearsal time out.
+_UNRESERVED_CPU_WEIGHT = 3
 # systemd responds in 10 ms; the rest is margin for a busy host.
 _SYSTEMD_DEADLINE_S = 10.0
 # A killed process leaves its cgroup within milliseconds, unless its disk hangs.
@@ -92,6 +94,8 @@ def limit_process(folder: Path, *, vcpus: int, memory_mib: int) -> None:
 def weigh_process(folder: Path, *, cpu_millis: int) -> None:
     """Give a running VM the share of the host's CPUs that it has reserved. It is the scopes that compete. Blocks."""
     weight = min(max(cpu_millis * _CPU_WEIGHT // MILLIS_PER_CPU, _CPU_WEIGHT_MIN), _CPU_WEIGHT_MAX)
+    if not cpu_millis:
+        weight = _UNRESERVED_CPU_WEIGHT
     if (place := cgroup_of(folder)) is None or not (place / "cpu.weight").exists():
         return
     with suppress(OSError):

@@ -119,7 +119,8 @@ class PressureMonitor:
                     is_clone=bool(spec.clone_of) and not isinstance(vm, SleepingVm) and vm not in self._displaced,
                 )
                 found.append(memory)
-                cpu_millis, is_expendable = cpu_millis_of(reserved), memory.borrowed_mib > 0 or bool(spec.clone_of)
+                cpu_millis = 0 if spec.clone_of else cpu_millis_of(reserved)
+                is_expendable = memory.borrowed_mib > 0 or bool(spec.clone_of)
                 self._priorities[vm] = cpu_millis, is_expendable
                 if (spec.sizing or spec.clone_of) and applied.get(vm) != self._priorities[vm]:
                     vm.set_priority(cpu_millis=cpu_millis, is_expendable=is_expendable)

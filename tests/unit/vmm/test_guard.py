@@ -17,7 +17,7 @@ import trio
 
 from formation.core.errors import HostError
 from formation.vmm.guard import ASKED_FILE, LEASE_FILE, LEASE_SOCKET, NICE, STOP_FILE, Lease
-from formation.vmm.hypervisor.process.handle import ProcessHandle, find_processes_in, guard_arguments, prepare_process
+from formation.vmm.hypervisor.process.handle import LOW_NICE, ProcessHandle, find_processes_in, guard_arguments, prepare_process
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.sandbox.confine import Sandbox
 from tests.unit.vmm.hypervisor.process.launch import start_process
@@ -115,6 +115,8 @@ async def test_unreadable_lease_counts_as_expired(folder: VmDirectory, damage: s
 async def test_vm_process_has_lower_priority_than_the_node(folder: VmDirectory) -> None:
     process = start(folder)
     assert os.getpriority(os.PRIO_PROCESS, process.identity.pid) == os.getpriority(os.PRIO_PROCESS, 0) + NICE
+    process.lower_priority()
+    assert os.getpriority(os.PRIO_PROCESS, process.identity.pid) >= LOW_NICE > NICE
     process.close()
 
 

@@ -44,6 +44,8 @@ _GUARD_START_DEADLINE_S = 30.0
 _GUARD_END_DEADLINE_S = 1.0
 # The first is what the guard sets.
 _OOM_SCORE_USUAL, _OOM_SCORE_MAX = 500, 1000
+# A third of another VM's CPU weight.
+LOW_NICE = 10
 _FREEZE_POLL_S = 0.001
 _PROGRAM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -132,6 +134,16 @@ class ProcessHandle:
             Path(f"/proc/{self.identity.pid}/oom_score_adj").write_text(
                 str(_OOM_SCORE_MAX if is_expendable else _OOM_SCORE_USUAL)
             )
+
+    def lower_priority(self) -> None:
+        """Let the process yield the CPU to other VMs on a host without the cgroup controller. A failure is ignored."""
+        pid = self.identity.pid
+        with contextlib.suppress(OSError):
+            for thread in os.listdir(f"/proc/{pid}/task"):
+                os.setpriority(os.PRIO_PROCESS, int(thread), LOW_NICE)
+            # With autogroups, the kernel divides CPU time between sessions first.
+            if os.getsid(pid) != os.getsid(0):
+                Path(f"/proc/{pid}/autogroup").write_text(str(LOW_NICE))
 
     def waited_s(self) -> float:
         """Return the seconds that its threads waited for a CPU; 0 if the kernel does not count that."""

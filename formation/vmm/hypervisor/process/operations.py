@@ -329,6 +329,8 @@ class MutableVm(VmProcess, ABC):
         """See `BootedVm`."""
         self.check()
         weigh_process(self._folder.path, cpu_millis=cpu_millis)
+        if not cpu_millis:
+            self._process.lower_priority()
         self._process.set_expendable(is_expendable)
 
     async def _limit(self, size: Size) -> None:
