@@ -30,8 +30,14 @@ class TagStatus:
     """Why the status is unknown."""
 
 
-def tagged_services(api: Client, release: AppRelease) -> Iterator[tuple[ServiceRelease, DockerReference]]:
-    """Yield each service whose image was pulled by tag, with that tag. An app that is down has none."""
+def tagged_services(
+    api: Client, release: AppRelease, *, includes_lost: bool = False
+) -> Iterator[tuple[ServiceRelease, DockerReference]]:
+    """Yield each service whose image was pulled by tag, with that tag. An app that is down has none.
+
+    Args:
+      includes_lost: also those whose image no node has, which may have been built.
+    """
     names = {image["digest"]: image["name"] for image in api.fetch(LIST_IMAGES)}
     for service in release.services if release.outcome is not Outcome.REMOVED else ():
         try:
@@ -39,14 +45,15 @@ def tagged_services(api: Client, release: AppRelease) -> Iterator[tuple[ServiceR
         except UsageError:
             continue
         # A pull gives the image a name that no build has.
-        if not reference.digest and names.get(service.base_image or service.spec.image) == reference.image_name:
+        name = names.get(service.base_image or service.spec.image)
+        if not reference.digest and (name == reference.image_name or (includes_lost and name is None)):
             yield service, reference
 
 
 def tag_statuses(images: ImageSession, app: AppRecord) -> tuple[TagStatus, ...]:
     """Return a row for each of an app's `tagged_services`."""
     rows, answers = [], dict[tuple[str, str], tuple[Status, str]]()
-    for service, reference in tagged_services(images.api, release_in_use(app.releases)):
+    for service, reference in tagged_services(images.api, release_in_use(app.releases), includes_lost=True):
         key = f"oci:{reference}", service.base_image or service.spec.image
         status, reason = answers[key] = answers.get(key) or _ask(images, *key)
         rows.append(TagStatus(app=app.name, service=service.name, image=service.spec.image_name, status=status, reason=reason))
