@@ -44,6 +44,8 @@ from formation.core.spec import Desired, VmPhase, definition_of
 # A point can fail because its guest is just ending or restarting.
 POINT_ATTEMPT_COUNT = 3
 POINT_PAUSE_S = 2.0
+# On a slow machine, polls must leave most of the CPU to the node and the services that they wait for.
+PAUSE_FACTOR, PAUSE_S_MAX = 4, 2.0
 _LEFT_TO_NODES = (steps.Action.CREATE, steps.Action.WAIT, steps.Action.KEEP)
 _BACKUP_HINT = "to go on without a backup, add --ignore-backup-failure, or ignore_backup_failure=True in Python"
 
@@ -89,6 +91,7 @@ class Deployer:
         self._waiter = Waiter(self.session, self.report, self.timeout_s)
         self._data = DataSteps(self.session, self._waiter, self.report, self.beat, self.effects)
         self._backups = ReleaseBackups(self.session, self.report, self.number, self.beat, self.effects)
+        self._poll_took_s = 0.0
         self.skipped: list[str] = []
         """The services of a first release that were neither changed nor left to their nodes."""
         self.backed_up: set[str] = set()
@@ -137,8 +140,7 @@ class Deployer:
                     self.report("failed", name, exc.message.partition("\n")[0], since_s=started_s)
             if awaited:
                 self.report("waiting", "", ", ".join(awaited), since_s=started_s)
-                time.sleep(POLL_INTERVAL_S)
-                self._poll(is_checked=True)
+                self._poll_later()
         if failures:
             error = next((each for each in failures if not isinstance(each, LateError)), failures[0])
             if self.is_first and isinstance(error, LateError):
@@ -156,8 +158,7 @@ class Deployer:
                 self.skipped.append(service.name)
                 continue
             for _ in self._each(step for step in service.steps if not isinstance(step, steps.AwaitVm | steps.AwaitReplicas)):
-                time.sleep(POLL_INTERVAL_S)
-                self._poll(is_checked=True)
+                self._poll_later()
 
     def _service(self, service: ServicePlan) -> Wait:
         try:
@@ -171,6 +172,12 @@ class Deployer:
                 raise
             cause = exc.message.partition("\n")[0]
             self.report("warning", service.name, f"{cause}; no service requires it, so the release goes on")
+
+    def _poll_later(self) -> None:
+        time.sleep(max(POLL_INTERVAL_S, min(PAUSE_FACTOR * self._poll_took_s, PAUSE_S_MAX)))
+        started_s = time.monotonic()
+        self._poll(is_checked=True)
+        self._poll_took_s = time.monotonic() - started_s
 
     def _poll(self, *, is_checked: bool = False) -> None:
         def read() -> None:
