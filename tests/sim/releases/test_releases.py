@@ -10,7 +10,7 @@ from tests.sim.releases.mutations import MUTATIONS
 from tests.sim.releases.story import run
 
 pytestmark = pytest.mark.slow
-REGRESSIONS = (15900092, 15900116, 15900123, 15900454)
+REGRESSIONS = (15900092, 15900116, 15900123, 15900454, 15900883)
 STEPS = [
     f"{action}-{vm}-{step}" for action, count in STEP_COUNTS.items() for vm in ("shared", "own") for step in range(1, count + 1)
 ]

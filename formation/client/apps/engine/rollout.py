@@ -213,10 +213,10 @@ class Rollout:
         """Give the machines of some services time to return, or their VMs to fail over."""
         started_s = time.monotonic()
         while lost := (nodes := find_lost(observed)).keys() - self._request.options.untouched:
-            vm = observed.enclosing(observed.members(min(lost))[0])
-            if time.monotonic() - started_s > vm.spec.failover_s + wait_s:
+            failover_s = max((vm.spec.failover_s for vm in observed.members()), default=0)
+            if time.monotonic() - started_s > failover_s + wait_s:
                 break
-            self._report("waiting", "", f"{nodes[min(lost)]}, which is unreachable and has {vm.spec.name}", since_s=started_s)
+            self._report("waiting", "", f"{nodes[min(lost)]}, which is unreachable and has {min(lost)}", since_s=started_s)
             time.sleep(RETURN_POLL_S)
             observed = next(poll(self._session.observe))
         return observed
