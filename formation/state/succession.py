@@ -10,7 +10,8 @@
 5. An unplaced VM with data to lose gets `UNKNOWN_PLACEMENT`, because the founder may have missed its placement. A claim
    that is not final may have lost to that placement, so it counts only if its node went on to report on the VM. With failover,
    no placement counts before the VM is known to have disks: it may have moved since, or would now move without them.
-6. An update in progress loses the live app, so that it never puts back old data after traffic had resumed.
+6. A change in progress ends, and an update in progress loses the live app. The lost voters may have finished either, and a
+   second run would start the app with empty volumes or old data.
 """
 
 from __future__ import annotations

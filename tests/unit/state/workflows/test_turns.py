@@ -148,7 +148,7 @@ def test_a_change_lapses_but_not_while_its_machine_is_off():
     assert account.save() == NOT_CURRENT_KEY
 
 
-def test_a_recovered_cluster_keeps_workflows_but_undoes_no_update():
+def test_a_recovered_cluster_repeats_no_change_and_undoes_no_update():
     account, successor = Account().begin("change/bank").begin("update/shop"), Chain()
     assert not account.save(is_changing=True)
     account.chain.items()
@@ -158,7 +158,7 @@ def test_a_recovered_cluster_keeps_workflows_but_undoes_no_update():
         successor.tree.load_bucket(number, content)
     successor.state.load_items((item.section, item.id, item.value) for item in successor.tree.items())
     change, update = successor.state.workflows.all()
-    assert (change.is_active, update.is_active, update.is_overtaken, update.is_changing) == (True, True, True, False)
+    assert (change.is_active, update.is_active, update.is_overtaken, update.is_changing) == (False, True, True, False)
 
 
 def test_a_stale_or_misnamed_workflow_does_not_start():
