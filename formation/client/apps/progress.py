@@ -6,9 +6,10 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
-from formation.client.images.session import OnLine, ProgressLine
+if TYPE_CHECKING:
+    from formation.client.images.session import OnLine, ProgressLine
 
 Kind = Literal["done", "failed", "waiting", "output", "note", "warning"]
 

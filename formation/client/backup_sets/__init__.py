@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from formation.api.backups import GET_BACKUPS, LIST_BACKUPS, ShownBackups
 from formation.client.backup_sets.lookup import stored_id
-from formation.client.node import Client
 from formation.core.errors import UnavailableError
 from formation.core.model.copies import BackupSet, Point
+
+if TYPE_CHECKING:
+    from formation.client.node import Client
 
 
 def get_set(client: Client, set_id: str) -> BackupSet:
