@@ -72,7 +72,9 @@ def test_an_app_runs_beside_its_clones(tmp_path: Path, layout: str) -> None:
         assert run("test-db", script) == ["notes-db", "hush", "sunset"]
         assert run("test-web", "for name in db store notes-db; do wget -qO- http://$name/note; done") == ["changed"] * 3
         assert run("notes-web", "wget -qO- http://notes-db/note") == ["friday"]
-        assert re.search(r"test +running .* notes \(expires in ", cli("app", "list").stdout)
+        listed = cli("app", "list", "--columns", "name,state,clone-of").stdout
+        assert re.search(r"test +running +notes \(expires in ", listed)
+        assert "CLONE OF" not in cli("app", "list").stdout
         assert "is a clone of notes" in cli("up", "-p", "test", "-f", str(project / "compose.yaml"), status=6).stderr
         cli("vm", "sleep", "test-web")
         assert note_at(printed) == "changed"

@@ -217,7 +217,9 @@ def list_apps(cli: Cli) -> None:
     from formation.client.apps.status import app_summaries
 
     rows = app_summaries(cli.client, own_id(cli))
-    columns = (*_LIST_COLUMNS, _CLONE_COLUMN) if any(app["clone"] for app in rows) else _LIST_COLUMNS
+    # A drill makes a clone unasked, which must not change the columns that scripts read.
+    shows_clones = cli.out.has_chosen_columns or (cli.out.is_terminal and any(app["clone"] for app in rows))
+    columns = (*_LIST_COLUMNS, _CLONE_COLUMN) if shows_clones else _LIST_COLUMNS
     cli.out.rows(rows, columns, name="name", empty="No apps yet. In a directory with a Compose file: formation up")
     for app in rows:
         if app["interruption"] and app["newest_release"] and cli.out.is_for_people:
