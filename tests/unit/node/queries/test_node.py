@@ -35,6 +35,7 @@ async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, a
             "host",
             "vms",
             "sleeping_count",
+            "drills",
             "sole_backups",
             "stranded_vms",
             "warnings",
