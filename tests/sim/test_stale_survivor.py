@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 MUTATIONS = {
     "forgotten-volumes-ignored": Mutation("empty", 18, {"client.volumes.Volumes.orphans": lambda _: ()}),
-    "pending-claims-count": Mutation("empty", 204, {"state.succession.VmClaimed": ()}),
+    "pending-claims-count": Mutation("empty", 105, {"state.succession.VmClaimed": ()}),
 }
 
 
@@ -35,7 +35,7 @@ def run_seed(seed, mutation=None):
     return run(replace(draw_plan(seed), node_count=2, voter_count=1, liar=None), mutation, play=play)
 
 
-@pytest.mark.parametrize("seed", [18, *sweep((204, 33, *range(13)))])
+@pytest.mark.parametrize("seed", [18, *sweep((105, 204, 33, *range(13)))])
 def test_the_app_returns_with_its_data(seed):
     result = run_seed(seed)
     assert not result.check, result.describe()
