@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from formation.client.apps.updates.history import Ending, Result, Stage, read_history
 from formation.client.apps.updates.machine import is_final
+from formation.client.backup_sets.lookup import time_text
 from formation.core.units import format_names
 
 if TYPE_CHECKING:
@@ -75,9 +76,6 @@ def _hint(app: str, result: Result) -> str:
         case Ending.NOT_REHEARSED:
             return f"{result.hint}; to update it anyway: formation app updates {app} --unrehearsed".removeprefix("; ")
         case Ending.FAILED_LATER | Ending.HALTED | Ending.INTERRUPTED if result.backup_ms:
-            # Every node imports this module, but few need the HTTP client that comes with that one.
-            from formation.client.backup_sets.lookup import time_text
-
             restore = f"formation app restore {app} --at {time_text(result.backup_ms)}"
             return f"see formation app logs {app}; to go back and give up all writes since the update: {restore}"
         case Ending.FAILED_LATER:
