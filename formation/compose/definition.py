@@ -41,6 +41,20 @@ class Finding:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AccessRequest:
+    """A permission that a service asks for. It grants nothing."""
+
+    permission: str
+    """As in `formation.core.model.access`."""
+    service: str
+    location: Location
+    origin: str
+    """What in the file asks for it, such as `the variable MQTT_URL`."""
+    is_required: bool = False
+    """The service does not start without it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Build:
     """How to build an image from a Dockerfile or a Formfile."""
 
@@ -143,6 +157,7 @@ class ServiceDefinition:
     private: PrivateConfig = field(default_factory=PrivateConfig)
     copied: tuple[CopiedPath, ...] = ()
     folders: tuple[HostFolder, ...] = ()
+    access: tuple[AccessRequest, ...] = ()
     bind_mounts: tuple[BindMount, ...] = ()
     bind_sources: Mapping[str, Path] = field(default_factory=dict)
     """The resolved path of each bind mount, by its path in the guest."""
@@ -201,6 +216,11 @@ class AppDefinition:
     """The settings of the app VM, and the volumes that several containers mount. A release adds what its containers need."""
     updates: UpdatePolicy | Literal["off"] | None = None
     """None: the files do not mention unattended updates."""
+
+    @property
+    def access(self) -> tuple[AccessRequest, ...]:
+        """What its services ask for."""
+        return tuple(request for service in self.services for request in service.access)
 
     def without(self, names: Collection[str]) -> AppDefinition:
         """Return the app with these services left as they are."""

@@ -34,6 +34,7 @@ from formation.core.files.formats import encode_file, read_list
 from formation.core.linux.host_addresses import has_address
 from formation.core.linux.private_ranges import own_addresses
 from formation.core.spec import PortMap
+from formation.net.access import AllowedAccess
 from formation.net.config.acl import Networks
 from formation.net.config.egress import EgressTarget
 from formation.net.config.port_rules import Guest, Publication
@@ -121,6 +122,7 @@ class NetService:
         self.forwarder: PortForwarder | None = None
         self.scopes = Scopes(names=Names(founders={}), networks=Networks())
         """The names and networks by which containers are connected. The node sets it."""
+        self.access = AllowedAccess()
         self._reserving: list[Collection[PortMap]] = []
         self._kernel: KernelPorts | None = None
         self._kernel_retry_at = 0.0

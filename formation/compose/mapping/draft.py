@@ -8,12 +8,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from formation.compose.definition import CopiedPath, Grouping, HostFolder
+from formation.compose.definition import AccessRequest, CopiedPath, Grouping, HostFolder
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping.extension import Setting
 from formation.compose.mapping.key_check import Findings
 from formation.core.app import BindMount, Route
 from formation.core.errors import UsageError
+from formation.core.model.access import parse_permission
 from formation.core.model.workload.private import PrivateFile
 from formation.core.spec import PortMap
 
@@ -44,6 +45,7 @@ class Draft:
     files: list[PrivateFile] = field(default_factory=list)
     copied: list[CopiedPath] = field(default_factory=list)
     folders: list[HostFolder] = field(default_factory=list)
+    access: list[AccessRequest] = field(default_factory=list)
     bind_mounts: list[BindMount] = field(default_factory=list)
     bind_sources: dict[str, Path] = field(default_factory=dict)
     sharing_risks: dict[str, str] = field(default_factory=dict)
@@ -85,6 +87,18 @@ class Draft:
     def warn(self, node: Node, message: str, hint: str = "") -> None:
         """Record how the service will differ from its container."""
         self.findings.warn(node.location, f"service {self.name}: {message}", hint)
+
+    def request_access(self, node: Node, permission: str, origin: str, *, is_required: bool = False) -> None:
+        """Record that the service asks for a permission. The arguments are as in `AccessRequest`."""
+        with self.checking(node):
+            request = AccessRequest(
+                permission=parse_permission(permission),
+                service=self.name,
+                location=node.location,
+                origin=origin,
+                is_required=is_required,
+            )
+            self.access.append(request)
 
     @contextmanager
     def checking(self, node: Node) -> Iterator[None]:

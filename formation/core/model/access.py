@@ -1,0 +1,132 @@
+"""Permissions: what an app may use of its host and that host's LAN. Pure.
+
+A permission is the word that users type, in canonical form:
+
+| permission | the app may |
+|---|---|
+| `host`, `host:PORT` | connect to its node's addresses, except those on loopback |
+| `lan`, `lan:PORT` | connect to other machines in `LAN_NETWORKS` |
+| `ADDRESS[/LENGTH][:PORT]` | connect to that part of `LAN_NETWORKS`, which may include its node |
+| `lan-address` | have an address of its own on the LAN |
+| `docker-api` | read its account's services through the Docker socket |
+| `/dev/NAME` | use that serial device |
+"""
+
+from __future__ import annotations
+
+import posixpath
+import shlex
+from collections.abc import Iterable
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Network
+
+from formation.core.errors import UsageError
+
+HOST, LAN, LAN_ADDRESS, DOCKER_API = "host", "lan", "lan-address", "docker-api"
+HOST_GATEWAY = IPv4Address("172.17.0.1")
+"""The address at which a guest finds its host, as on Docker's default bridge."""
+HOST_NAME = "host.docker.internal"
+LAN_NETWORKS = tuple(map(IPv4Network, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "198.18.0.0/15")))
+METADATA_NETWORK = IPv4Network("100.100.100.0/24")
+"""Alibaba's metadata service and Tailscale's local API are here. No permission includes it."""
+# Each permission adds rules that every datagram passes.
+PERMISSION_COUNT_MAX = 64
+# The names in /dev/serial/by-id have up to 255 characters.
+PERMISSION_LENGTH_MAX = 300
+
+_PORT_MAX = 65535
+_FORMS = f"use {LAN}, {HOST}, an address such as 192.168.1.5:445, {LAN_ADDRESS}, {DOCKER_API}, or a device such as /dev/ttyUSB0"
+
+
+@dataclass(frozen=True, slots=True)
+class Destination:
+    """The parts of a permission to connect."""
+
+    target: IPv4Network | str
+    """A network, `HOST` or `LAN`."""
+    port: int = 0
+    """0: every port."""
+
+    def __str__(self) -> str:
+        return str(self.target).removesuffix("/32") + (f":{self.port}" if self.port else "")
+
+
+def parse_permission(text: str) -> str:
+    """Return a permission in canonical form. Raises `UsageError`."""
+    if is_device(text) and not (posixpath.normpath(text) == text and text.isprintable() and len(text) <= PERMISSION_LENGTH_MAX):
+        raise UsageError(f"{text[:80]!r} is not a plain device path", hint="write it like /dev/ttyUSB0")
+    return str(destination_of(text) or text)
+
+
+def is_device(permission: str) -> bool:
+    """Whether a permission is for a device, which belongs to one node."""
+    return permission.startswith("/dev/")
+
+
+def destination_of(permission: str) -> Destination | None:
+    """Return where a permission lets an app connect; None for the other kinds. Raises `UsageError`."""
+    if permission in (LAN_ADDRESS, DOCKER_API) or is_device(permission):
+        return None
+    target, has_port, digits = permission.partition(":")
+    try:
+        port = int(digits) if has_port else 0
+        if has_port and not 0 < port <= _PORT_MAX:
+            raise ValueError(port)
+        if target in (HOST, HOST_NAME, LAN):
+            return Destination(LAN if target == LAN else HOST, port)
+        network = IPv4Network(target)
+    except ValueError:
+        raise UsageError(f"{permission[:80]!r} is not a permission", hint=_FORMS) from None
+    if not is_on_lan(network):
+        hint = f"public addresses need no permission, and this machine is `{HOST}`; any other needs node.vm_reach"
+        raise UsageError(f"{target} is not a LAN address", hint=hint)
+    return Destination(HOST if network == IPv4Network(HOST_GATEWAY) else network, port)
+
+
+def is_on_lan(network: IPv4Network) -> bool:
+    """Whether a permission can name this network."""
+    return any(map(network.subnet_of, LAN_NETWORKS)) and not network.subnet_of(METADATA_NETWORK)
+
+
+def permissions_to_reach(host: str, port: int = 0) -> tuple[str, ...]:
+    """Return what an app needs to connect to an address, or to a name on the LAN, which may be that of its own node."""
+    if host == HOST_NAME:
+        return (str(Destination(HOST, port)),)
+    try:
+        network = IPv4Network(IPv4Address(host))
+    except ValueError:
+        return str(Destination(LAN, port)), str(Destination(HOST, port))
+    return (parse_permission(str(Destination(network, port))),) if is_on_lan(network) else ()
+
+
+def is_covered(permission: str, allowed: Iterable[str]) -> bool:
+    """Whether a permission is among others, or is a part of one."""
+    inner = destination_of(permission)
+    return any(each == permission or _includes(destination_of(each), inner) for each in allowed)
+
+
+def _includes(outer: Destination | None, inner: Destination | None) -> bool:
+    if outer is None or inner is None or outer.port not in (0, inner.port):
+        return False
+    if isinstance(inner.target, str):
+        return inner.target == outer.target
+    return outer.target == LAN if isinstance(outer.target, str) else inner.target.subnet_of(outer.target)
+
+
+def describe_permission(permission: str) -> str:
+    """Return a phrase that continues `the app may`."""
+    if destination := destination_of(permission):
+        if not isinstance(destination.target, str):
+            return f"connect to {permission}"
+        port = f"port {destination.port} of " if destination.port else ""
+        return f"connect to {port}{'its host' if destination.target == HOST else 'any machine on the LAN'}"
+    if permission == LAN_ADDRESS:
+        return "join the LAN with an address of its own"
+    if permission == DOCKER_API:
+        return "read the state, labels and logs of all of its account's services"
+    return f"use the device {permission}"
+
+
+def allow_command(app: str, permissions: Iterable[str], *, account: str = "") -> str:
+    """Return the command that allows permissions: for the app's owner, or with `account` for a node's operator."""
+    return shlex.join(("formation", "app", "allow", app, *permissions, *(("--account", account) if account else ())))
