@@ -7,6 +7,7 @@ A permission is the word that users type, in canonical form:
 | `host`, `host:PORT` | connect to its node's addresses, except those on loopback |
 | `lan`, `lan:PORT` | connect to other machines in `LAN_NETWORKS` |
 | `ADDRESS[/LENGTH][:PORT]` | connect to that part of `LAN_NETWORKS`, which may include its node |
+| `storage:HOST[:PORT]` | mount the NFS and CIFS shares of that server |
 | `lan-address` | have an address of its own on the LAN |
 | `docker-api` | read its account's services through the Docker socket |
 | `/dev/NAME` | use that serial device |
@@ -15,6 +16,7 @@ A permission is the word that users type, in canonical form:
 from __future__ import annotations
 
 import posixpath
+import re
 import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -23,6 +25,7 @@ from ipaddress import IPv4Address, IPv4Network
 from formation.core.errors import UsageError
 
 HOST, LAN, LAN_ADDRESS, DOCKER_API = "host", "lan", "lan-address", "docker-api"
+STORAGE_PREFIX = "storage:"
 HOST_GATEWAY = IPv4Address("172.17.0.1")
 """The address at which a guest finds its host, as on Docker's default bridge."""
 HOST_NAME = "host.docker.internal"
@@ -35,6 +38,7 @@ PERMISSION_COUNT_MAX = 64
 PERMISSION_LENGTH_MAX = 300
 
 _PORT_MAX = 65535
+_SERVER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}(:[0-9]{1,5})?")
 _FORMS = f"use {LAN}, {HOST}, an address such as 192.168.1.5:445, {LAN_ADDRESS}, {DOCKER_API}, or a device such as /dev/ttyUSB0"
 
 
@@ -55,6 +59,8 @@ def parse_permission(text: str) -> str:
     """Return a permission in canonical form. Raises `UsageError`."""
     if is_device(text) and not (posixpath.normpath(text) == text and text.isprintable() and len(text) <= PERMISSION_LENGTH_MAX):
         raise UsageError(f"{text[:80]!r} is not a plain device path", hint="write it like /dev/ttyUSB0")
+    if text.startswith(STORAGE_PREFIX) and not _SERVER.fullmatch(text.removeprefix(STORAGE_PREFIX)):
+        raise UsageError(f"{text[:80]!r} does not name a file server", hint=f"write it like {STORAGE_PREFIX}nas.lan")
     return str(destination_of(text) or text)
 
 
@@ -65,7 +71,7 @@ def is_device(permission: str) -> bool:
 
 def destination_of(permission: str) -> Destination | None:
     """Return where a permission lets an app connect; None for the other kinds. Raises `UsageError`."""
-    if permission in (LAN_ADDRESS, DOCKER_API) or is_device(permission):
+    if permission in (LAN_ADDRESS, DOCKER_API) or is_device(permission) or permission.startswith(STORAGE_PREFIX):
         return None
     target, has_port, digits = permission.partition(":")
     try:
@@ -124,6 +130,8 @@ def describe_permission(permission: str) -> str:
         return "join the LAN with an address of its own"
     if permission == DOCKER_API:
         return "read the state, labels and logs of all of its account's services"
+    if permission.startswith(STORAGE_PREFIX):
+        return f"mount shares of {permission.removeprefix(STORAGE_PREFIX)}"
     return f"use the device {permission}"
 
 
