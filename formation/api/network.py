@@ -68,6 +68,8 @@ class ShownNetwork(TypedDict):
     """A VM network."""
 
     name: str
+    docker_names: NotRequired[list[str]]
+    """What Compose files call it, if that is known."""
     vms: list[NetworkVm]
     associations: list[NetworkAssociation]
     aliases: NotRequired[list[NetworkAliases]]

@@ -10,6 +10,7 @@ from typing import Any, Literal
 from formation.compose.history import History
 from formation.core.app import BindMount, Route
 from formation.core.model.workload.container import ContainerOptions
+from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.model.workload.private import PrivateConfig
 from formation.core.model.workload.update_policy import UpdatePolicy
 from formation.core.spec import PortMap
@@ -201,6 +202,9 @@ class AppDefinition:
     networks: tuple[str, ...] = ()
     """The names in the account of the networks that the app creates."""
     external_networks: tuple[str, ...] = ()
+    docker_networks: Mapping[str, str] = field(default_factory=dict)
+    """The name in the account of each network that a service joins, even an inactive one, by Docker's name."""
+    project_names: ProjectNames | None = None
     inactive_services: tuple[str, ...] = ()
     """Services that a profile or a selection leaves out. Their VMs, if any, stay as they are."""
     warnings: tuple[Finding, ...] = ()

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from formation.compose.network_table import NetworkTable
 from formation.core.app import BindMount
 
 
@@ -35,3 +36,4 @@ class History:
     nodes_without_app_vms: tuple[str, ...] = ()
     obstacles: Mapping[str, str] = field(default_factory=dict)
     """Why a service cannot be a container, where only its image or the cluster shows that."""
+    networks: NetworkTable = field(default_factory=NetworkTable)

@@ -1,7 +1,8 @@
 """Derives the names in an account from the names in a Compose file.
 
 These functions decide which volume a service gets, so their results must never change between releases. Each depends only on
-its arguments, and different arguments give different names: a name that is not kept as it is ends with a digest.
+its arguments, and different arguments give different names: a name that is not kept as it is ends with a digest. The
+exception is `network_name`, whose collisions `network_table` resolves.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ VM_NAME_LENGTH_MAX = 58
 _DIGEST_LENGTH = 6
 _PLAIN = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
 _DATA_VOLUME = re.compile(r"[a-z0-9-]{1,4}--[a-z0-9-]+-[a-z2-7]{6}")
+_CONVERTED_NETWORK = re.compile(r"[a-z0-9][a-z0-9-]*(--[a-z0-9-]*[a-z0-9]|-[a-z2-7]{6})")
 
 
 def slug(text: str) -> str:
@@ -101,8 +103,18 @@ def network_name(docker_name: str) -> str:
     is_reserved = name == ANY or is_vm_id(name) or (name == DEFAULT_NETWORK and key)
     if is_plain and len(name) <= NETWORK_NAME_LENGTH_MAX and not is_reserved:
         return name
+    return spare_network_name(docker_name)
+
+
+def spare_network_name(docker_name: str, attempt: int = 0) -> str:
+    """Return a name for a network whose `network_name` is taken."""
     readable = _abbreviated(docker_name.removesuffix("_default"), NETWORK_NAME_LENGTH_MAX)
-    return _digested(readable, docker_name, NETWORK_NAME_LENGTH_MAX)
+    return _digested(readable, docker_name + "\0" * attempt, NETWORK_NAME_LENGTH_MAX)
+
+
+def is_converted_network_name(name: str) -> bool:
+    """Whether `network_name` may have made this of a name with an underscore, a capital or too many characters."""
+    return len(name) <= NETWORK_NAME_LENGTH_MAX and _CONVERTED_NETWORK.fullmatch(name) is not None
 
 
 def _abbreviated(docker_name: str, length_max: int) -> str:

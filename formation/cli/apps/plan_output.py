@@ -44,7 +44,9 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
     for volume in plan["volumes"]:
         if volume["action"] != "keep":
             yield head(volume["action"], "volume", volume["name"], _volume_text(volume))
-    yield from (head(network["action"], "network", network["name"]) for network in plan["networks"])
+    for network in plan["networks"]:
+        name, typed = network["name"], network["docker_name"]
+        yield head(network["action"], "network", name, "" if typed in (name, f"{name}_default") else typed)
     yield from (head(route["action"], "route", route["name"], route["to"] and f"to {route['to']}") for route in plan["routes"])
     if updates := plan["updates"]:
         yield head(updates["action"], "unattended", "updates", updates["policy"])

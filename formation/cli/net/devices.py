@@ -72,7 +72,7 @@ def invite(
     address = cli.address if cli.address.startswith("https://") else gateway["address"]
     key = KeyPair.generate()
     record = invite_device(
-        Network(account, network), device, gateway=gateway["node_id"], key=key, expires_s=int(time.time()) + lasts_s
+        Network(account, found["name"]), device, gateway=gateway["node_id"], key=key, expires_s=int(time.time()) + lasts_s
     )
     cli.account.put(record.key, record.value)
     invitation = str(Invitation(address, key))
@@ -89,9 +89,10 @@ def revoke(cli: Cli, device: Device, network: InNetwork = DEFAULT_NETWORK) -> No
     """
     from formation.cli.account.value import remove_value
 
-    if device not in {each["name"] for each in find_network(cli, network)["devices"]}:
+    found = find_network(cli, network)
+    if device not in {each["name"] for each in found["devices"]}:
         raise NotFoundError(f"no device {device!r} in network {network}", hint="formation net list")
-    remove_value(cli, device_key(network, device))
+    remove_value(cli, device_key(found["name"], device))
     cli.out.line(f"{device} is removed from {network}.")
 
 

@@ -5,6 +5,7 @@ Each of these is stored as a signed value of the account. The nodes that run the
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -22,12 +23,15 @@ from formation.api.network import (
 )
 from formation.api.vms import ShownVm
 from formation.cli.actions.lookup import find_account, find_replicas, find_vm, own_id
+from formation.cli.actions.network_names import choose_network, network_table, resolve_network
 from formation.cli.framework.command import command
 from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.net.check import group
+from formation.client.networks import name_network
 from formation.client.vms.condition import label_of
+from formation.compose.names import is_converted_network_name
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.ids import is_vm_id
 from formation.core.model.vm_networks import (
@@ -37,10 +41,10 @@ from formation.core.model.vm_networks import (
     Network,
     Rule,
     check_aliases,
-    check_network_name,
     network_key,
     parse_port,
 )
+from formation.core.model.workload.docker_names import network_names_key
 from formation.core.units import format_duration
 
 Name = Annotated[str, typer.Argument(metavar="NETWORK", help="One of your networks.")]
@@ -55,7 +59,7 @@ Source = Annotated[
 ]
 
 NETWORK_COLUMNS: tuple[Column[ShownNetwork], ...] = (
-    Column("NETWORK", lambda row: row["name"]),
+    Column("NETWORK", lambda row: ", ".join(row.get("docker_names", ())) or row["name"], released_text=lambda row: row["name"]),
     Column("VMS", lambda row: ", ".join(vm["name"] for vm in row["vms"])),
     Column("DEVICES", lambda row: ", ".join(device["name"] for device in row["devices"])),
     Column(
@@ -67,6 +71,7 @@ NETWORK_COLUMNS: tuple[Column[ShownNetwork], ...] = (
 )
 NETWORK_FIELDS: tuple[Column[ShownNetwork], ...] = (
     Column("Name", lambda row: row["name"]),
+    Column("In Compose", lambda row: ", ".join(each for each in row.get("docker_names", ()) if each != row["name"])),
     Column("VMs", lambda row: "\n".join(map(_member, row["vms"])) or "none"),
     Column("Aliases", lambda row: _aliases(row)),
     Column("Devices", lambda row: "\n".join(map(_device, row["devices"])) or "none"),
@@ -85,11 +90,14 @@ def create_network(cli: Cli, name: Name) -> None:
 
     Its VMs can reach each other. Other VMs cannot reach them unless you allow it.
     """
-    check_network_name(name, what="NETWORK")
-    if name in {network["name"] for network in _networks(cli)}:
-        raise ConflictError(f"network {name} already exists", hint=f"formation net show {name}")
-    cli.account.put(network_key(name), b"")
-    _print_result(cli, name, f"Created {name}. Attach VMs to it: formation net attach VM {name}")
+    table = network_table(cli)
+    if (chosen := choose_network(table, name)) in table.existing:
+        raise ConflictError(f"network {name} already exists", hint=f"formation net show {shlex.quote(name)}")
+    # A converted name is left for the first Compose file that leads to it.
+    if chosen not in table.docker_names and not (chosen == name and is_converted_network_name(name)):
+        name_network(cli.account, chosen, [name])
+    cli.account.put(network_key(chosen), b"")
+    _print_result(cli, name, f"Created {name}. Attach VMs to it: formation net attach VM {shlex.quote(name)}")
 
 
 @command(group, "list", examples=("formation net list", "formation net list -o json"), aliases=("ls",))
@@ -125,14 +133,14 @@ def delete_network(cli: Cli, name: Name) -> None:
     if found["devices"]:
         hint = f"formation net revoke {found['devices'][0]['name']} --network {name}"
         raise ConflictError(f"cannot delete {name}: {len(found['devices'])} of your devices are in it", hint=hint)
+    own = Network(own_id(cli), found["name"])
     keys = [
-        Association(Network(own_id(cli), name), Network(other["account"], other["name"])).key
-        for other in found["associations"]
-        if other["is_wanted"]
+        Association(own, Network(other["account"], other["name"])).key for other in found["associations"] if other["is_wanted"]
     ]
-    keys += [Aliases(Network(own_id(cli), name), each["target"]).key for each in found.get("aliases", ())]
-    for key in (*keys, *(rule["key"] for rule in found["rules"]), network_key(name)):
+    keys += [Aliases(own, each["target"]).key for each in found.get("aliases", ())]
+    for key in (*keys, *(rule["key"] for rule in found["rules"]), network_key(own.name)):
         remove_value(cli, key)
+    cli.account.put(network_names_key(own.name), None)
     cli.out.result(f"{name} is deleted.", {"name": name, "deleted": True}, name="name")
 
 
@@ -158,14 +166,15 @@ def attach_vm(
     from formation.cli.actions.aliases import put_aliases
     from formation.core.event import NetworkAttached
 
-    event, aliases = NetworkAttached(name=check_network_name(name, what="NETWORK")), check_aliases(alias or ())
+    aliases = check_aliases(alias or ())
     if aliases and no_alias:
         raise UsageError("--alias and --no-alias contradict each other", hint="give only one of them")
     target, vms = _find_member(cli, vm)
+    name = resolve_network(cli, name, account=vms[0]["owner"])
     # A change of aliases alone does not change the VM.
     for each in vms:
         if not (aliases or no_alias) or name not in each["spec"]["networks"]:
-            cli.account.submit(event, each["vm_id"])
+            cli.account.submit(NetworkAttached(name=name), each["vm_id"])
     put_aliases(cli, target, aliases, networks=(name,))
     if no_alias:
         _remove_aliases(cli, target, name)
@@ -181,6 +190,7 @@ def detach_vm(cli: Cli, vm: Member, name: Name) -> None:
     from formation.core.event import NetworkDetached
 
     target, vms = _find_member(cli, vm)
+    name = resolve_network(cli, name, account=vms[0]["owner"])
     for each in vms:
         cli.account.submit(NetworkDetached(name=name), each["vm_id"])
     _remove_aliases(cli, target, name)
@@ -201,12 +211,11 @@ def associate(cli: Cli, name: Name, other: Other) -> None:
     VMs can then reach the ports that the other side's images expose. If the networks belong to different accounts, both must
     run this command.
     """
-    find_network(cli, name)
-    own, joined = Network(own_id(cli), name), _parse_network(cli, other)
+    own, joined = Network(own_id(cli), find_network(cli, name)["name"]), _parse_network(cli, other)
     if own == joined:
         raise UsageError(f"cannot associate {name} with itself", hint="name two different networks")
-    if joined.account == own.account:
-        find_network(cli, joined.name)
+    if joined.account == own.account and joined.name not in network_table(cli).existing:
+        raise _no_network(other)
     for association in _sides(own, joined):
         cli.account.put(association.key, b"")
     is_joined = any(
@@ -218,7 +227,7 @@ def associate(cli: Cli, name: Name, other: Other) -> None:
     _print_result(cli, name, f"{name} will be associated with {other} once its owner agrees.")
     if cli.out.is_for_people:
         own_name = cli.client.fetch(GET_ACCOUNT, own.account)["handle"] or own.account
-        cli.out.hint(f"The other account runs: formation net associate {joined.name} {own_name}/{name}")
+        cli.out.hint(f"The other account runs: formation net associate {other.partition('/')[2]} {own_name}/{name}")
 
 
 @command(group, "dissociate", examples=("formation net dissociate front back", "formation net dissociate back bob/shop"))
@@ -229,7 +238,7 @@ def dissociate(cli: Cli, name: Name, other: Other) -> None:
     """
     from formation.cli.account.value import remove_value
 
-    own, joined = Network(own_id(cli), name), _parse_network(cli, other)
+    own, joined = Network(own_id(cli), resolve_network(cli, name)), _parse_network(cli, other)
     there = {Network(each["account"], each["name"]) for each in find_network(cli, name)["associations"] if each["is_wanted"]}
     if joined not in there:
         raise NotFoundError(f"you have not associated {name} with {other}", hint=f"formation net show {name}")
@@ -341,8 +350,9 @@ def _print_member(cli: Cli, vms: Sequence[ShownVm]) -> None:
 
     found = [find_vm(cli, vm["vm_id"]) for vm in vms]
     if cli.out.is_for_people:
+        table = network_table(cli, found[0]["owner"])
         for vm in found:
-            cli.out.line(f"{label_of(vm)} is in {', '.join(vm['spec']['networks']) or 'no network'}.")
+            cli.out.line(f"{label_of(vm)} is in {', '.join(map(table.shown, vm['spec']['networks'])) or 'no network'}.")
     elif len(found) == 1:
         cli.out.record(found[0], VM_FIELDS, name="vm_id")
     else:
@@ -355,22 +365,27 @@ def _networks(cli: Cli) -> list[ShownNetwork]:
 
 def find_network(cli: Cli, name: str) -> ShownNetwork:
     """Look up one of the account's networks by name. Raises NotFoundError if there is none."""
+    found = network_table(cli).find(name)
     for network in _networks(cli):
-        if network["name"] == name:
+        if network["name"] == found:
             return network
-    raise NotFoundError(f"your account has no network {name!r}", hint="formation net list")
+    raise _no_network(name)
+
+
+def _no_network(name: str) -> NotFoundError:
+    return NotFoundError(f"your account has no network {name!r}", hint="formation net list")
 
 
 def _find_target(cli: Cli, target: str) -> tuple[str, str]:
     """Return the name and id of a VM or network (whose id is its name). Raises unless exactly one matches."""
-    is_network = target in {network["name"] for network in _networks(cli)}
+    network = network_table(cli).find(target)
     try:
         vm = find_vm(cli, target)
     except NotFoundError as exc:
-        if not is_network:
+        if network is None:
             raise NotFoundError(f"no VM or network matches {target!r}", hint="formation net list") from exc
-        return target, target
-    if is_network:
+        return target, network
+    if network is not None:
         raise ConflictError(f"{target} is both a VM and a network", hint=f"name the VM by its id: {vm['vm_id']}")
     return label_of(vm), vm["vm_id"]
 
@@ -383,8 +398,11 @@ def _rules(cli: Cli, target: str) -> list[NetworkRule]:
 
 
 def _parse_network(cli: Cli, text: str) -> Network:
-    account, slash, name = text.rpartition("/")
-    return Network(find_account(cli, account) if slash else own_id(cli), check_network_name(name, what="network"))
+    if "/" not in text or network_table(cli).find(text):
+        return Network(own_id(cli), resolve_network(cli, text))
+    handle, _, name = text.partition("/")
+    account = find_account(cli, handle)
+    return Network(account, resolve_network(cli, name, account=account))
 
 
 def _sides(own: Network, other: Network) -> tuple[Association, ...]:

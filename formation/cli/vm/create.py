@@ -217,6 +217,7 @@ def create_vm(
     """
     from formation.cli.actions.environment import parse_env
     from formation.cli.actions.named_volumes import volumes_of
+    from formation.cli.actions.network_names import resolve_network
     from formation.cli.image.session import image_session
     from formation.cli.vm.launch import launch_vm
     from formation.cli.vm.request_builder import RequestBuilder
@@ -230,7 +231,9 @@ def create_vm(
     timeout_s = parse_duration_s(timeout, what="--timeout")
     environment = parse_env(env or [], env_file or [], warn=cli.out.warn)
     builder = RequestBuilder(name, cpus, memory, disk, publish or [], no_publish, environment, restart, no_start)
-    builder.fields["networks"] = check_networks(tuple(network or (DEFAULT_NETWORK,)))
+    builder.fields["networks"] = check_networks(
+        tuple(resolve_network(cli, each) for each in network or ()) or (DEFAULT_NETWORK,)
+    )
     builder.set_dependencies(depends_on or [])
     builder.set_placement(require or [], apart=apart, spread=spread)
     builder.set_devices(gpu, cpu_pin=cpu_pin, volumes=volume or [], shares=share or [])

@@ -19,6 +19,7 @@ from formation.client.apps.engine.rollout import LocalFiles
 from formation.client.apps.engine.workflows import await_update
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders, replaceable_folders
+from formation.client.apps.placement.networks import plan_networks, prepare_networks
 from formation.client.apps.planning import targets
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.obstacles import unbound_services
@@ -64,6 +65,8 @@ def plan_files(
     app, notes = folders.app, [*folders.notes, *(each.message for each in app.warnings if each not in loaded.warnings)]
     notes += [f"{path} is empty, so without a terminal or --yes it becomes a volume instead" for path in sorted(optional)]
     notes += [f"{path} is empty and not offered as a host folder, so it becomes a volume" for path in sorted(request.unoffered)]
+    networks = plan_networks(app, observed)
+    observed, notes = networks.applied_to(observed), [*notes, *networks.notes]
     if app.is_selection and not request.may_remove_all:
         app = targets.with_orphans_untouched(app, observed)
     sources = Sources(
@@ -108,6 +111,7 @@ def plan_files(
         *signs,
         *loss_questions(plan),
         *folders.questions,
+        *networks.questions,
         *wanted.questions,
         *orphan_questions(session, target, observed),
     )
@@ -126,6 +130,7 @@ def plan_files(
         definition=app,
         sources=sources,
         folders=folders,
+        networks=networks,
         updates=None if is_files_only else plan_policy(session, app),
         request=request,
         data_questions=wanted.questions,
@@ -167,6 +172,8 @@ def apply_plan(
             _refuse([each for each in wanted.questions if each not in shown.data_questions])
             _refuse(list(orphan_questions(session, target, observed, shown=shown.target)))
         wanted.transfers.record()
+    if shown.definition is not None and shown.networks is not None:
+        observed = prepare_networks(session, shown.networks, shown.definition, observed)
     if shown.folders is not None and (shown.folders.offers or shown.folders.backed_up):
         offer_folders(session, shown.folders)
         observed = dataclasses.replace(observed, node_labels=session.observe().node_labels)

@@ -36,6 +36,7 @@ from formation.core.units import MIB, format_size
 
 if TYPE_CHECKING:
     from formation.client.apps.placement.folders import FolderPlan
+    from formation.client.apps.placement.networks import NetworkPlan
     from formation.client.apps.sources import Source, Sources
     from formation.client.apps.updates.control import PolicyPlan
     from formation.compose.definition import AppDefinition
@@ -63,6 +64,7 @@ class AppPlan:
     definition: AppDefinition | None = field(default=None, repr=False)
     sources: Sources | None = field(default=None, repr=False)
     folders: FolderPlan | None = field(default=None, repr=False)
+    networks: NetworkPlan | None = field(default=None, repr=False)
     updates: PolicyPlan | None = field(default=None, repr=False)
     request: Request = field(default_factory=Request, repr=False)
     data_questions: tuple[str, ...] = field(default=(), repr=False)
@@ -137,11 +139,7 @@ class AppPlan:
                 }
                 for name, action in sorted(actions.items())
             ],
-            "networks": [
-                {"name": step.name, "action": "create" if isinstance(step, CreateNetwork) else "remove"}
-                for step in steps
-                if isinstance(step, CreateNetwork | RemoveNetwork)
-            ],
+            "networks": self._networks(),
             "routes": [
                 {"name": step.key, "action": "create" if step.to else "remove", "to": step.to.target if step.to else ""}
                 for step in steps
@@ -195,6 +193,16 @@ class AppPlan:
             ],
             "receives": [step.text for step in self._sends() if step in plan.steps],
         }
+
+    def _networks(self) -> list[dict[str, str]]:
+        actions = dict.fromkeys(self.networks.created if self.networks else (), "create")
+        for step in self.plan.steps:
+            if isinstance(step, CreateNetwork | RemoveNetwork):
+                actions[step.name] = "create" if isinstance(step, CreateNetwork) else "remove"
+        known = {**self.observed.network_table.docker_names, **(self.networks.docker_names if self.networks else {})}
+        return [
+            {"name": name, "action": action, "docker_name": known.get(name, (name,))[0]} for name, action in actions.items()
+        ]
 
     def _sends(self) -> Collection[SendData]:
         """Each container that uses some data has a step for it, but only the first one sends it."""

@@ -10,6 +10,7 @@ from formation.client.apps.data.history import path_volumes
 from formation.client.apps.engine.removal import KIND, RemovalRequest, run_removal, take_down
 from formation.client.apps.engine.scopes import change_scope
 from formation.client.apps.engine.workflows import attach, await_update, carry_out, restriction_of, running_change
+from formation.client.apps.placement.networks import forget_names
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_removal
 from formation.client.apps.planning.targets import deletable_volumes
@@ -81,6 +82,7 @@ def remove(
     start_removal(session, report, removal_request(removal, timeout_s), removal.observed)
     if removal.forgets_history:
         forget_logins(session)
+        forget_names(session, removal.observed)
     return removal
 
 

@@ -23,11 +23,13 @@ from formation.client.apps.urls import node_ports
 from formation.client.images.platforms import labels_of
 from formation.client.intents import Account, sign_permit
 from formation.client.keystore import Signer
+from formation.client.networks import read_docker_names
 from formation.client.node import Client
 from formation.client.trees.sealed_paths import open_app
 from formation.client.vm_request import nodes_older_than
 from formation.client.volumes import TRANSFER_NAME
 from formation.compose.definition import AppDefinition
+from formation.compose.network_table import NetworkTable
 from formation.core.errors import NotFoundError
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.runs import has_completed
@@ -48,6 +50,7 @@ class Session(Account):
         app = get_app(self.api, self.owner, self.name)
         claims = self.api.fetch(LIST_CLAIMS, query={"space": "ingress"})
         nodes, ports = self.nodes(), node_ports(self.api)
+        table, projects = read_docker_names(self.api, self.owner) if files else (NetworkTable(), {})
         return Observed(
             name=self.name,
             app=None if app is None else open_app(app, self.signer.key, files),
@@ -58,6 +61,8 @@ class Session(Account):
                 row["name"]: {each["target"]: tuple(each["names"]) for each in row.get("aliases", ())}
                 for row in self.networks()
             },
+            network_table=table,
+            project_names=projects.get(self.name),
             routes={
                 row["key"]: ObservedRoute(is_own=row["owner"] == self.owner, to=publication_in(row["note"])) for row in claims
             },

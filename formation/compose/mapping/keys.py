@@ -180,7 +180,7 @@ ROWS = (
     *_rows(f"{SERVICE}.configs", ("source target uid gid mode", FULL, "")),
     *_rows(
         "networks.*",
-        ("name external", FULL, "an external network must exist: `formation net create`"),
+        ("name external", FULL, "`up` offers to create a missing external network"),
         ("driver", PARTIAL, "`bridge` and `overlay`; a VM cannot join the host's LAN"),
         ("internal", FULL, ""),
         ("ipam driver_opts enable_ipv4 enable_ipv6 attachable labels", HARMLESS, "the mesh assigns IPv4 and IPv6 addresses"),

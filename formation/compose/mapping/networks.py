@@ -3,24 +3,63 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
-from formation.compose.load.model import Node
+from formation.compose.load.model import Node, Project
 from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
 from formation.compose.mapping.key_check import removal_hint
-from formation.compose.names import network_name
+from formation.compose.names import app_label, network_name
+from formation.compose.network_table import NetworkTable
 from formation.core.errors import UsageError
 from formation.core.model.vm_networks import check_aliases
+from formation.core.model.workload.docker_names import ProjectNames, check_docker_network_name
 from formation.releases import Capability
 
 _DRIVERS = ("bridge", "overlay", "default")
 _REFERRING_KEYS = ("environment", "command", "entrypoint", "extra_hosts", "dns", "healthcheck")
 
 
-def map_networks(draft: Draft) -> dict[str, bool]:
-    """Set the service's networks and aliases, and return for each network whether it is external."""
+def project_names(project: Project) -> ProjectNames:
+    """Return the names of the project and of its containers, as they were typed."""
+    chosen = {name: node.value_at("container_name") for name, node in _all_services(project).items()}
+    return ProjectNames(project=project.name, containers={name: value for name, value in chosen.items() if value})
+
+
+def choose_networks(project: Project, table: NetworkTable) -> dict[str, str]:
+    """Return the name in the account of each network that a service joins, by Docker's name."""
+    keys = {key for node in _all_services(project).values() for key in node.value_at("networks") or ("default",)}
+    chosen = {}
+    # This order leaves the name `proxy` to the network `proxy`, and not to `proxy_default`.
+    for docker_name, key in sorted((_docker_name(project, key), key) for key in keys):
+        given = _given_name(project, key)
+        usual = network_name(given or f"{app_label(project.name)}_{key}")
+        chosen[docker_name] = table.choose(docker_name, usual=usual, is_private=key == "default" and not given)
+        table = table.with_name(chosen[docker_name], docker_name)
+    return chosen
+
+
+def _all_services(project: Project) -> dict[str, Node]:
+    return {**project.section("services"), **project.inactive_services}
+
+
+def _docker_name(project: Project, key: str) -> str:
+    return _given_name(project, key) or f"{project.name}_{key}"
+
+
+def _given_name(project: Project, key: str) -> str:
+    if (definition := project.section("networks").get(key)) is None:
+        return ""
+    return definition.value_at("name") or (key if definition.value_at("external") else "")
+
+
+def map_networks(draft: Draft, chosen: Mapping[str, str]) -> dict[str, bool]:
+    """Set the service's networks and aliases, and return for each network whether it is external.
+
+    Args:
+      chosen: the result of `choose_networks`.
+    """
     if owner := draft.namespaces.get("network_mode"):
-        return _join_network(draft, owner)
+        return _join_network(draft, owner, chosen)
     mode, at = draft.node.value_at("network_mode", default=""), draft.at("network_mode")
     attached = draft.at("networks").entries if draft.node.get("networks") else {}
     if mode == "host":
@@ -40,23 +79,25 @@ def map_networks(draft: Draft) -> dict[str, bool]:
     for key, attachment in attached.items():
         definition = draft.project.section("networks").get(key) or attachment.derive({})
         is_external = definition.value_at("external", default=False)
-        docker_name = definition.value_at("name") or (key if is_external else f"{draft.app}_{key}")
+        docker_name = _docker_name(draft.project, key)
+        with draft.checking(definition):
+            check_docker_network_name(docker_name, what=f"network {key}")
         driver = "host" if docker_name == "host" else definition.value_at("driver") or "bridge"
         if driver not in _DRIVERS:
             message = f"network {key} has the driver {driver}, but a VM cannot join its host's network"
             draft.error(definition.get("driver") or definition, message, "use a bridge network, and publish ports")
-        name = network_name(docker_name)
+        name = chosen[docker_name]
         networks[name] = is_external
         draft.aliases[name] = _aliases(draft, attachment, draft.aliases.get(name, ()))
     draft.fields["networks"] = tuple(networks)
     return networks
 
 
-def _join_network(draft: Draft, owner: Draft) -> dict[str, bool]:
+def _join_network(draft: Draft, owner: Draft, chosen: Mapping[str, str]) -> dict[str, bool]:
     """As in Docker, the owner of the namespace has the names, the ports and the hostname."""
     if draft.node.value_at("ports") or draft.setting("hostname") or draft.setting("tcp"):
         draft.error(draft.at("ports"), f"it cannot publish ports in the network of {owner.name}", f"move them to {owner.name}")
-    networks = map_networks(owner)
+    networks = map_networks(owner, chosen)
     draft.fields["networks"] = tuple(networks)
     return networks
 
@@ -91,7 +132,7 @@ def _aliases(draft: Draft, attachment: Node, before: Sequence[str]) -> tuple[str
         given.append((f"{draft.node.value_at('hostname') or draft.name}.{domain.value}", domain))
     given += [(node.value, node) for node in (attachment.get("aliases") or attachment).elements]
     # An inactive service may be running, and still needs its links.
-    for _, service in sorted({**draft.project.section("services"), **draft.project.inactive_services}.items()):
+    for _, service in sorted(_all_services(draft.project).items()):
         for link in (service.get("links") or service).elements:
             target, _, alias = link.value.partition(":")
             if target == draft.name:

@@ -23,7 +23,13 @@ from formation.compose.mapping.grouping.layout import Layout
 from formation.compose.mapping.grouping.references import dependencies_of, resolve_references, start_after
 from formation.compose.mapping.key_check import EXTENSION, Findings, check_keys
 from formation.compose.mapping.mounts import Storage
-from formation.compose.mapping.networks import check_networks_of_app, map_networks, map_outside_access
+from formation.compose.mapping.networks import (
+    check_networks_of_app,
+    choose_networks,
+    map_networks,
+    map_outside_access,
+    project_names,
+)
 from formation.compose.mapping.platforms import map_platforms
 from formation.compose.mapping.ports import check_ports_of_app, map_ports
 from formation.compose.mapping.sharing import find_shared, share_in_app_vm, share_on_server
@@ -62,8 +68,9 @@ def map_project(project: Project, history: History) -> AppDefinition:
     app_vm = _group(storage, everyone, server, defaults, history)
     served = _define_server(server, list(everyone.values()), active_count=len(drafts))
     networks: dict[str, bool] = {}
+    docker_networks = choose_networks(project, history.networks)
     for draft in drafts.values():
-        networks |= map_networks(draft)
+        networks |= map_networks(draft, docker_networks)
         map_outside_access(draft, older_nodes=history.nodes_without_app_vms)
         if _is_served(draft):
             networks[file_server.network_of(app)] = False
@@ -98,6 +105,8 @@ def map_project(project: Project, history: History) -> AppDefinition:
         volumes=tuple(replace(each, size_gib=used[name]) for name, each in storage.uses.volumes.items() if name in used),
         networks=tuple(name for name, is_external in networks.items() if not is_external),
         external_networks=tuple(name for name, is_external in networks.items() if is_external),
+        docker_networks=docker_networks,
+        project_names=project_names(project),
         inactive_services=inactive,
         warnings=tuple(dict.fromkeys(findings.warnings)),
     )

@@ -22,7 +22,7 @@ from formation.core.grants import Role
 from formation.core.health import HealthCheck
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.model.process import ProcessSpec
-from formation.core.model.vm_networks import DEFAULT_NETWORK
+from formation.core.model.vm_networks import DEFAULT_NETWORK, OLDER_NETWORK_COUNT_MAX
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.job import JobSpec
@@ -91,6 +91,11 @@ class VmRequested(Event, frozen=True, kw_only=True):
         return (*growing, is_nested, self.architecture, self.other_images)
 
     @property
+    def container_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return (len(self.networks) > OLDER_NETWORK_COUNT_MAX or msgspec.UNSET,)
+
+    @property
     def spec(self) -> VmSpec:
         """The requested spec, not yet validated."""
         return VmSpec(**{name: getattr(self, name) for name in self.__struct_fields__})
@@ -128,6 +133,7 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
     def container_fields(self) -> tuple[object, ...]:
         """See `Event`."""
         return (
+            *super().container_fields,
             self.is_app_vm,
             self.runs_in,
             self.runs_in_id,

@@ -33,8 +33,10 @@ DEFAULT_NETWORK = "default"
 """Every account has this network, and VMs are attached to it by default."""
 # With two names and an account id, a key stays within the limit of 128 characters.
 NETWORK_NAME_LENGTH_MAX = 24
-# Per VM. Each network adds to the state on the nodes of the VM's peers.
-NETWORK_COUNT_MAX = 8
+# Per VM. Each network adds to the state on the nodes of the VM's peers. A reverse proxy may join one for each app.
+NETWORK_COUNT_MAX = 64
+OLDER_NETWORK_COUNT_MAX = 8
+"""The limit without `Capability.MANY_NETWORKS`."""
 # Per VM or service, and network. Compose files use two or three.
 ALIAS_COUNT_MAX = 16
 # RFC 1035 section 2.3.4.

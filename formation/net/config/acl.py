@@ -26,11 +26,19 @@ from formation.core.model.vm_networks import (
     Statement,
     read_statement,
 )
+from formation.core.model.workload.docker_names import (
+    NetworkNames,
+    ProjectNames,
+    network_names_key,
+    project_names_key,
+    read_names,
+)
 from formation.core.spec import VmRecord
 from formation.core.spec.sealing import seal_of
 
 K = TypeVar("K")
 V = TypeVar("V")
+_Entry = Statement | NetworkNames | ProjectNames
 
 # Every node with one of the account's VMs stores the resulting rules. Accounts that need more can add a network.
 ASSOCIATION_COUNT_MAX = 64
@@ -93,7 +101,7 @@ class Networks:
     def __init__(self) -> None:
         self.serial = 0
         """Increases with each change."""
-        self._statements: dict[str, Statement] = {}
+        self._statements: dict[str, _Entry] = {}
         """Keyed by the id of the value that holds the statement."""
         self._others: dict[Network, set[Network]] = {}
         """For each network, the networks that its own account allows it to join."""
@@ -121,7 +129,7 @@ class Networks:
           value: the content, or None if the value was deleted.
         """
         account, _, key = value_id.partition("/")
-        before, after = self._statements.get(value_id), read_statement(account, key, value)
+        before, after = self._statements.get(value_id), read_statement(account, key, value) or read_names(key, value)
         if before == after:
             return False
         self.serial += 1
@@ -190,6 +198,16 @@ class Networks:
         """Return the VM ids and service names that have this alias in a network, sorted."""
         return sorted(self._alias_targets.get((network, name), ()))
 
+    def docker_names(self, network: Network) -> tuple[str, ...]:
+        """Return what Compose files call a network, if that is recorded."""
+        found = self._statements.get(f"{network.account}/{network_names_key(network.name)}")
+        return found.names if isinstance(found, NetworkNames) else ()
+
+    def project_names(self, account: str, app: str) -> ProjectNames | None:
+        """Return what an app's files call it and its containers, if that is recorded."""
+        found = self._statements.get(f"{account}/{project_names_key(app)}")
+        return found if isinstance(found, ProjectNames) else None
+
     def devices(self) -> tuple[Device, ...]:
         """Return the devices of all accounts."""
         return tuple(device for account in sorted(self._devices) for device in self.devices_of(account))
@@ -252,7 +270,7 @@ class Networks:
             self._known[key] = _ruled(given, (*self.rules(*own), *rules), other)
         return self._known[key]
 
-    def _entries(self, statement: Statement) -> Iterator[tuple[dict[Any, set[Any]], object, object]]:
+    def _entries(self, statement: _Entry) -> Iterator[tuple[dict[Any, set[Any]], object, object]]:
         """Yield the index, key and member of each entry that a statement has."""
         match statement:
             case Association(own, other):

@@ -41,13 +41,14 @@ from formation.net.config.firewall import number_groups
 from formation.net.config.ipam import GATEWAY_IPV4, GATEWAY_IPV6, GATEWAY_MAC
 from formation.net.config.plan import MTU
 from formation.net.containers.namespaces import NUMBERS, PRIVATE_RANGE, Membership, private_address
+from formation.net.dns.docker_names import DockerNames, project_app
 
 _USER_MODE_GATEWAY = "10.0.2.2"
 _ANY_IPV4, _ANY_IPV6 = "0.0.0.0/0", "::/0"
 # The kernel reserves the tables 253 to 255. Each group has two tables after these, which are for arriving packets.
 _PRIVATE_TABLE, _MESH_TABLE = 256, 257
 _LISTED = re.compile(rb"^container ([0-9]{3}) (vm-[a-z2-7]{16}) (owner|member)$", re.MULTILINE)
-_NAME = re.compile(r"[a-z0-9_.-]+")
+_NAME = re.compile(r"[a-z0-9_.-]{1,253}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -204,9 +205,14 @@ class _Plan:
             record = originals[0]
         names |= {*_own_names(record), record.spec.app.service.lower() if record.spec.app else ""}
         targets = (record.vm_id, record.spec.scaling.service) if record.spec.scaling else (record.vm_id,)
-        for network, target in product(networks, targets):
-            names.update(self._networks.aliases_of(Network(record.owner, network), target))
-        return set(filter(_NAME.fullmatch, names))
+        docker, found = DockerNames(self._networks, record.owner), set[str]()
+        if record.spec.app:
+            names.update(docker.generated(project_app(record.spec), record.spec.app.service, record.spec.replica))
+        for network in networks:
+            aliases = (self._networks.aliases_of(Network(record.owner, network), target) for target in targets)
+            plain = names.union(*aliases) - {""}
+            found.update(plain, map(".".join, product(plain, docker.network_names(network, record.spec))))
+        return set(filter(_NAME.fullmatch, map(str.lower, found)))
 
     def _address(self, each: Container) -> str:
         """Prefer the mesh address, so that a service that binds to its hostname is reached from other VMs too."""

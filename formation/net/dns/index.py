@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import re
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import InitVar, dataclass, field, replace
@@ -38,6 +39,7 @@ from formation.core.model.ip_address import unmapped
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import NodeRecord, PortMap, VmPhase, VmRecord, VmSpec
 from formation.net.config.acl import drop_from
+from formation.net.dns.docker_names import project_app
 from formation.state.machine.claims import Lease
 
 KEY_LABEL_LENGTH = 20
@@ -91,6 +93,8 @@ class Machine:
     """The service that this VM is a replica of; empty if none."""
     stands_in_for: str = ""
     app: str = ""
+    generated_name: str = ""
+    """For a service of an app, the name that Compose generates for its container, as `_loosely` writes it."""
     node_id: str
     networks: tuple[str, ...] = ()
     created_ms: int = 0
@@ -128,11 +132,23 @@ class NameEntry(NamedTuple):
 
 @dataclass(slots=True)
 class _Owner:
-    """One account's VM ids, by VM name, by service name, and by the name that they stand in for."""
+    """One account's VM ids, by VM name, by service name, by the name that they stand in for, and by generated name."""
 
     vms: dict[str, set[str]] = field(default_factory=dict)
     services: dict[str, set[str]] = field(default_factory=dict)
     stand_ins: dict[str, set[str]] = field(default_factory=dict)
+    generated: dict[str, set[str]] = field(default_factory=dict)
+
+
+def _generated_name(spec: VmSpec) -> str:
+    if spec.app is None or spec.stands_in_for:
+        return ""
+    return _loosely(f"{project_app(spec)}-{spec.app.service}-{spec.replica or 1}")
+
+
+def _loosely(name: str) -> str:
+    """Ignore the differences between a project's name and its app's, and between the separators of Compose 1 and 2."""
+    return re.sub("[-_]+", "-", name.lower())
 
 
 def reach_of(vm: VmRecord) -> MachineAddress:
@@ -236,6 +252,7 @@ class Names:
             service=vm.spec.scaling.service if vm.spec.scaling is not None else "",
             stands_in_for=vm.spec.stands_in_for,
             app=vm.spec.app.app if vm.spec.app is not None else "",
+            generated_name=_generated_name(vm.spec),
             node_id=vm.placement.node_id if vm.placement is not None else "",
             networks=vm.spec.networks,
             created_ms=vm.created_ms,
@@ -351,7 +368,12 @@ class Names:
             address = machine.reach.address
             return [(self._nodes, machine.name), *([] if address is None else [(self._nodes_by_address, address)])]
         owner = self._owners[machine.owner]
-        found = (owner.vms, machine.name), (owner.services, machine.service), (owner.stand_ins, machine.stands_in_for)
+        found = (
+            (owner.vms, machine.name),
+            (owner.services, machine.service),
+            (owner.stand_ins, machine.stands_in_for),
+            (owner.generated, machine.generated_name),
+        )
         return [(index, name) for index, name in found if name]
 
     # --- lookups ---
@@ -497,6 +519,12 @@ class Names:
         if owner is None or not found:
             return ()
         return self._with_stand_ins(found, owner, found[0].name if is_vm_id(target) else target, with_idle=False)
+
+    def of_generated_name(self, account: str, name: str) -> list[Machine]:
+        """Return the VMs that Compose would call `PROJECT-SERVICE-N` or `PROJECT_SERVICE_N`, and their live stand-ins."""
+        owner = self._owners.get(account)
+        vm_ids = sorted(owner.generated.get(_loosely(name), ())) if owner is not None else ()
+        return [each for vm_id in vm_ids for each in self.of_target(account, vm_id)]
 
     def custom_short_name(self, account: str, name: str) -> Alias | None:
         """Return the target of the account's claim on `NAME.OWNER`, or else on `NAME`."""

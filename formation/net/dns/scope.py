@@ -5,23 +5,28 @@ Within each of the two, the first match wins:
 
 1. a network alias, in the order of the client's networks;
 2. a VM, or a service;
-3. a custom name of the account: `NAME.HANDLE`, then `NAME`.
+3. the name that Compose generates for a container;
+4. a custom name of the account: `NAME.HANDLE`, then `NAME`.
+
+For a service of an app, a match in its own app comes before all others, and `NAME.NETWORK` is NAME in only that network.
 
 Short names never lead to another account's VMs. Otherwise that account could take over `db` by creating a VM of that name.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network, IPv6Network
 
+from formation.core.app import AppRecord, Outcome
 from formation.core.model.dns_alias import Address, Alias
 from formation.core.model.vm_networks import Network
-from formation.core.spec import VmRecord
+from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.sealing import is_offline
 from formation.net.config.acl import Networks
 from formation.net.config.egress import EgressTarget, may_reach
+from formation.net.dns.docker_names import DockerNames
 from formation.net.dns.index import Behind, Machine, NameEntry, Names, is_local
 
 
@@ -36,12 +41,13 @@ class Scopes:
     """The private addresses that this node's guests may reach."""
     ranges: Callable[[], Iterable[IPv4Network | IPv6Network | None]] = tuple
     """Returns the ranges of the mesh's addresses."""
+    find_app: Callable[[str, str], AppRecord | None] = lambda _owner, _name: None
 
     def of(self, client: VmRecord | None) -> Scope:
         """Return the scope of a VM or device. An unknown client resolves only public names."""
         if client is None:
             return Scope(self, "", "", ())
-        return Scope(self, client.vm_id, client.owner, client.spec.networks, is_offline=is_offline(client.spec))
+        return Scope(self, client.vm_id, client.owner, client.spec.networks, spec=client.spec)
 
     def short_names(self, machine: Machine) -> list[str]:
         """Return the short names that lead to a VM from at least one of its networks."""
@@ -73,12 +79,13 @@ class Scopes:
 class Scope:
     """One client's view of the names, for the duration of a query."""
 
-    __slots__ = ("_client_id", "_names", "_network_names", "_networks", "_owner", "_scopes", "is_offline")
+    __slots__ = ("_client_id", "_names", "_network_names", "_networks", "_owner", "_scopes", "_spec", "is_offline")
 
     def __init__(
-        self, scopes: Scopes, client_id: str, owner: str, network_names: Sequence[str], *, is_offline: bool = False
+        self, scopes: Scopes, client_id: str, owner: str, network_names: Sequence[str], *, spec: VmSpec | None = None
     ) -> None:
-        self.is_offline = is_offline
+        self._spec = spec
+        self.is_offline = spec is not None and is_offline(spec)
         """Whether its queries must not be forwarded."""
         self._scopes = scopes
         self._names, self._networks = scopes.names, scopes.networks
@@ -143,15 +150,46 @@ class Scope:
     def _associated(self, own: Iterable[Network]) -> set[Network]:
         return {other for network in own for other in self._networks.joined(network)}
 
-    def _look_up_in(self, networks: Sequence[Network], name: str) -> Behind | None:
+    def _matches(self, networks: Sequence[Network], name: str) -> Iterator[tuple[Machine, ...]]:
+        """Yield the VMs that have a name in each of the possible ways, the best first."""
         for network in networks:
             targets = self._networks.alias_targets(network, name)
-            if found := self._members([network], (each for one in targets for each in self._names.of_target(self._owner, one))):
-                return found
-        if "." in name or not networks:
+            yield self._members([network], (each for one in targets for each in self._names.of_target(self._owner, one)))
+        yield self._members(networks, self._names.of_account(self._owner, name) or ())
+        yield self._members(networks, self._names.of_generated_name(self._owner, name))
+
+    def _best_match(self, networks: Sequence[Network], name: str) -> tuple[Machine, ...] | None:
+        matches = list(filter(None, self._matches(networks, name)))
+        if not matches or self._spec is None or self._spec.app is None:
+            return next(iter(matches), None)
+        app = self._spec.app.app
+        for machines in matches:
+            if own := tuple(each for each in machines if each.app == app):
+                return own
+        return tuple(each for each in matches[0] if not each.app) if self._is_expected(app, name, networks) else matches[0]
+
+    def _is_expected(self, app: str, name: str, networks: Sequence[Network]) -> bool:
+        """Whether the app has a service of this name, which has yet to be created or is being replaced."""
+        record = self._scopes.find_app(self._owner, app)
+        releases = [each for each in (record.releases if record else ()) if each.outcome is not Outcome.REVERTED]
+        services = releases[-1].services if releases else ()
+        return any(name in each.aliases.get(network.name, ()) for each in services for network in networks)
+
+    def _qualified_match(self, networks: Sequence[Network], name: str) -> tuple[Machine, ...] | None:
+        if self._spec is None or self._spec.app is None:
             return None
-        if found := self._members(networks, self._names.of_account(self._owner, name) or ()):
+        docker = DockerNames(self._networks, self._owner)
+        for network in networks:
+            for suffix in (f".{each.lower()}" for each in docker.network_names(network.name, self._spec)):
+                if name.endswith(suffix) and (found := self._best_match([network], name.removesuffix(suffix))) is not None:
+                    return found
+        return None
+
+    def _look_up_in(self, networks: Sequence[Network], name: str) -> Behind | None:
+        if (found := self._best_match(networks, name)) is not None:
             return found
+        if "." in name or not networks:
+            return self._qualified_match(networks, name)
         custom = self._names.custom_short_name(self._owner, name)
         if isinstance(custom, Alias) and custom.target:
             return self._members(networks, self._names.of_account(self._owner, custom.target) or ()) or None

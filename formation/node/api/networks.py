@@ -123,6 +123,7 @@ def _show(
     said, asked, joined = set(networks.offers_made(network)), set(networks.offers_received(network)), networks.joined(network)
     return {
         "name": network.name,
+        "docker_names": list(networks.docker_names(network)),
         "vms": [
             {"vm_id": vm.vm_id, "name": vm.name, "mesh_address": vm.mesh_address, "mesh_ipv4": vm.mesh_ipv4} for vm in members
         ],

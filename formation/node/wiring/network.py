@@ -93,6 +93,7 @@ def build_network(
         node_id=node_id,
         egress=settings.vm_reach,
         ranges=lambda: (vm_prefix(manifest.mesh_id), state.view.ipv4_range()),
+        find_app=lambda owner, name: state.view.app(owner, name),
     )
     dns = DnsService(Zone(names, suffix=settings.dns.suffix, server=lambda: net.public_address, scopes=scopes), settings.dns)
     ingress = IngressService(

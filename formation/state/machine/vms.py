@@ -34,6 +34,7 @@ from formation.core.ids import public_key_of_node
 from formation.core.model.copies import PointRef
 from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.sharing import OPEN_POLICY, Sharing
+from formation.core.model.vm_networks import OLDER_NETWORK_COUNT_MAX
 from formation.core.model.workload.trial import Revert
 from formation.core.share import has_volume_inside
 from formation.core.spec import PLACEMENT_TTL_MS, NodeRecord
@@ -295,6 +296,9 @@ class VmRules:
             Capability.NESTED_VOLUMES.since
         ):
             return "a volume inside a host folder needs version 0.3.0 on all nodes"
+        if len(after.networks) > OLDER_NETWORK_COUNT_MAX and not self.has_level(Capability.MANY_NETWORKS.since):
+            # Older nodes give this reason.
+            return f"networks: too many ({len(after.networks)})"
         is_own_disk = isinstance(event, VolumeAdded | VolumeRemoved)
         if (op.account != cell.owner or not op.digest) and (void := void_for_manager(before, after, is_own_disk=is_own_disk)):
             return void

@@ -15,6 +15,7 @@ from formation.compose import names
 from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.history import History
 from formation.compose.mapping.grouping.container import with_former_rights
+from formation.compose.network_table import NetworkTable
 from formation.core.app import AppRelease, Outcome, is_auxiliary, was_reverted
 from formation.core.spec import VmSpec
 
@@ -43,7 +44,19 @@ def history_of(observed: Observed) -> History:
             for mount in service.spec.guest.copied
         ),
         older_nodes=observed.nodes_without_sizing,
+        networks=_networks_of(observed),
     )
+
+
+def _networks_of(observed: Observed) -> NetworkTable:
+    """`down` has deleted those of the app's own networks that were empty, so one of that name is another network."""
+    if not observed.releases:
+        return observed.network_table
+    release = observed.applied or observed.releases[-1]
+    joined = {name for each in (*release.services, *observed.members()) for name in each.spec.networks}
+    in_use = {name for vm in observed.vms.values() for name in vm.spec.networks}
+    joined -= set(release.networks).intersection(observed.network_table.docker_names) - in_use
+    return dataclasses.replace(observed.network_table, joined=frozenset(joined), is_unrecorded=observed.project_names is None)
 
 
 def _layout_of(observed: Observed) -> History:
@@ -97,6 +110,8 @@ def as_deployed(
         app_vm=mapped.app_vm,
         volumes=(*mapped.volumes, *(each for each in app.volumes if each not in (*fresh.volumes, *mapped.volumes))),
         networks=(*mapped.networks, *(each for each in app.networks if each not in (*fresh.networks, *mapped.networks))),
+        external_networks=mapped.external_networks,
+        docker_networks=mapped.docker_networks,
         inactive_services=(*mapped.inactive_services, *left_out),
         warnings=mapped.warnings,
     )

@@ -6,9 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from formation.client.vms.condition import is_failing
+from formation.compose.network_table import NetworkTable
 from formation.core.app import AppRecord, AppRelease, Outcome
 from formation.core.failover import failover_source
 from formation.core.model.ingress import Publication
+from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
 
@@ -169,6 +171,9 @@ class Observed:
     volumes: Mapping[str, ObservedVolume] = field(default_factory=dict)
     networks: Mapping[str, Mapping[str, tuple[str, ...]]] = field(default_factory=dict)
     """For each network, the aliases by VM id or service name."""
+    network_table: NetworkTable = field(default_factory=NetworkTable)
+    """Like `project_names`, it is read only for a plan of files."""
+    project_names: ProjectNames | None = None
     routes: Mapping[str, ObservedRoute] = field(default_factory=dict)
     """The routes of all accounts."""
     node_labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)

@@ -88,5 +88,5 @@ def test_vm_networks_are_unique_limited_and_optional() -> None:
     assert check_networks(()) == ()
     with pytest.raises(UsageError, match="duplicate network"):
         check_networks(("back", "back"))
-    with pytest.raises(UsageError, match=r"too many \(9\)"):
+    with pytest.raises(UsageError, match=r"too many \(65\)"):
         check_networks(tuple(f"n{number}" for number in range(NETWORK_COUNT_MAX + 1)))
