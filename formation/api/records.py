@@ -107,6 +107,7 @@ class ContainerOptionsJson(TypedDict):
     pid_of: NotRequired[str]
     ipc_of: NotRequired[str]
     tmpfs_options: NotRequired[dict[str, str]]
+    docker_sockets: NotRequired[list[str]]
     unfilled_paths: NotRequired[list[str]]
 
 

@@ -177,6 +177,8 @@ void apply_limits(void);
 
 /* ---- setup/files.c */
 
+/* Mount a file over `path`, which is created if it is missing. */
+bool mount_file(const char *source, const char *path);
 /* Mount the private files that are below `directory`. Returns 0, or prints the reason and returns 1. */
 int mount_private_files(const char *directory);
 /* Set the owner of each private file. These ids apply where the file specifies none. */

@@ -78,6 +78,8 @@ def _steps(options: GuestOptions, *, mounts: Sequence[str], has_files: bool) -> 
             yield _LATE if is_inside else _EARLY, *_tmpfs_step(tmpfs, options)
     if has_files:
         yield _LATE, "files", "", ""
+    for path in options.container.docker_sockets if options.container else ():
+        yield _LATE, "docker socket", path, ""
     if options.is_root_read_only:
         yield _LATE, "read-only", "", ""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import Annotated
 
 import msgspec
@@ -33,6 +34,11 @@ _Path = Annotated[str, msgspec.Meta(max_length=4096)]
 _Capability = Annotated[str, msgspec.Meta(pattern=r"\A[A-Z_]{1,32}\Z")]
 _Capabilities = Annotated[tuple[_Capability, ...], msgspec.Meta(max_length=CAPABILITY_COUNT_MAX)]
 _MountOptions = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9_=,%]{0,255}\Z")]
+
+
+def docker_id(identity: str) -> str:
+    """Return the id under which the Docker API shows a VM or a network."""
+    return sha256(identity.encode()).hexdigest()
 
 
 class Hook(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -73,5 +79,7 @@ class ContainerOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """The same for the IPC namespace and /dev/shm."""
     tmpfs_options: Annotated[dict[_Path, _MountOptions], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = {}
     """Mount options such as `mode=700,uid=33,exec`, by the path of one of `GuestOptions.tmpfs`."""
+    docker_sockets: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()
+    """The paths at which it has the read-only Docker API."""
     unfilled_paths: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()
     """The mount points of the volumes that are not filled from the image."""

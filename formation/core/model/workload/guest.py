@@ -183,6 +183,8 @@ def check_guest_options(options: GuestOptions) -> None:
     for bound in options.bound or ():
         check_guest_file(bound.path, what="bound")
         check_guest_file(f"{bound.source}/{bound.subpath}".removesuffix("/"), what="bound")
+    for path in options.container.docker_sockets if options.container else ():
+        check_guest_file(path, what="Docker socket")
     for limit in options.ulimits or ():
         _check_ulimit(*limit)
     _check_size(options.shm_size_mib, what="shm_size")

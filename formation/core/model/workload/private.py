@@ -23,6 +23,8 @@ WORD_COUNT_MAX = 1024
 COMMAND_SIZE_MAX_BYTES = 64 * 1024
 # The command must fit one frame of the guest agent.
 HEALTH_COMMAND_SIZE_MAX_BYTES = 8 * 1024
+# A proxy's own container has about fifty labels. Each list of containers repeats them.
+LABELS_SIZE_MAX_BYTES = 256 * 1024
 _MODE_MAX = 0o7777
 # The next number means "unchanged" to chown.
 _ID_MAX = 2**32 - 2
@@ -55,6 +57,10 @@ class PrivateConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     post_start: tuple[Hook, ...] | msgspec.UnsetType = msgspec.UNSET
     """Only a container has hooks."""
     pre_stop: tuple[Hook, ...] | msgspec.UnsetType = msgspec.UNSET
+    labels: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
+    """Only the Docker API shows these. The service's guest does not get them."""
+    exposed_ports: tuple[tuple[int, str], ...] | msgspec.UnsetType = msgspec.UNSET
+    """The ports and transports in `expose`, among which a proxy chooses if the labels name none."""
 
     def __repr__(self) -> str:
         """Omit the values."""
@@ -75,12 +81,18 @@ def check_private(config: PrivateConfig) -> None:
         raise UsageError("health check: the command is empty", hint="name a program")
     _check_hooks(config.post_start or (), what="post_start")
     _check_hooks(config.pre_stop or (), what="pre_stop")
+    _check_labels(config.labels or {})
 
 
 def private_process(process: ProcessSpec | None, config: PrivateConfig) -> ProcessSpec | None:
     """Return a VM's overrides with its private entrypoint and arguments in place of the public ones."""
     given = {name: words for name, words in (("entrypoint", config.entrypoint), ("args", config.args)) if words is not None}
     return msgspec.structs.replace(process or ProcessSpec(), **given) if given else process
+
+
+def _check_labels(labels: Mapping[str, str]) -> None:
+    if _size_bytes((*labels, *labels.values()), what="a label") > LABELS_SIZE_MAX_BYTES:
+        raise UsageError(f"labels: more than {LABELS_SIZE_MAX_BYTES // 1024} KiB", hint="put large settings into a file")
 
 
 def _check_hooks(hooks: tuple[Hook, ...], *, what: str) -> None:

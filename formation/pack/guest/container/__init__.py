@@ -14,6 +14,7 @@ down. crun runs the service on that root, but without the sub-guest's own mounts
 | `crun.c`, `oci.py`, `seccomp.py` | the call of crun, and its configuration |
 | `launch.c` | `agent launch`, the first program in a container |
 | `join.c`, `hooks.c` | further programs in a running container |
+| `docker_socket.c` | the Docker socket, and its relay to the node |
 | `streams.c` | the service's terminal, input and standard error |
 
 Besides the files of a plain guest, the archive has these below `/formation/container`:
@@ -25,6 +26,7 @@ Besides the files of a plain guest, the archive has these below `/formation/cont
 | `sources` | the app VM's mount points that the container uses |
 | `oci`, `oci_process`, `oci_linux` | the members of crun's configuration that the host knows |
 | `capabilities`, `seccomp`, `no_new_privileges` | the same restrictions for `join.c` |
+| `docker_id` | its id in the Docker API, if it has the socket |
 | `terminal` | whether the service has a terminal |
 | `post_start.N`, `pre_stop.N` | hooks, as payloads of a START frame |
 
@@ -38,7 +40,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from formation.core.model.guest_exec import Program, start_payload
-from formation.core.model.workload.container import SHARES_DIRECTORY, ContainerOptions, Hook
+from formation.core.model.workload.container import SHARES_DIRECTORY, ContainerOptions, Hook, docker_id
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions, SharedMount
 from formation.pack.fs.cpio import CpioEntry, character_device, directory, regular_file, symbolic_link, with_parents, write_cpio
@@ -88,6 +90,8 @@ def _container_values(config: VmGuestConfig, options: GuestOptions, container: C
         values["pid_of"] = container.pid_of.encode()
     if container.ipc_of and not config.is_in_maintenance:
         values["ipc_of"] = container.ipc_of.encode()
+    if container.docker_sockets:
+        values["docker_id"] = docker_id(config.vm_id).encode()
     if container.has_terminal:
         values["terminal"] = b""
     for kind, hooks in (("post_start", config.post_start), ("pre_stop", config.pre_stop)):

@@ -93,6 +93,13 @@ void reopen_terminal(void);
 /* Pass on what the service has written to its terminal. */
 void drain_terminal(int master, int log);
 
+/* ---- docker_socket.c */
+
+/* In a sub-guest's supervisor: make the container's Docker socket appear at `path`. */
+bool mount_docker_socket(const char *path);
+/* `agent docker-socket`: carry its connections over standard input and output. Returns the exit status. */
+int relay_docker_socket(void);
+
 /* ---- tmpfs.c */
 
 /* `options` has the mount flags as a number, a space, and the options of the file system. */

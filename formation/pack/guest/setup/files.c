@@ -21,7 +21,7 @@ static const char *source_of(unsigned number) {
     return in_home(name);
 }
 
-static bool mount_file(const char *source, const char *path) {
+bool mount_file(const char *source, const char *path) {
     char parent[PATH_MAX];
     struct stat own, found;
     if (stat(source, &own)) return false;

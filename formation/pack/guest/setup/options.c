@@ -53,6 +53,7 @@ static int apply(const char *kind, const char *path, const char *value) {
     if (!strcmp(kind, "shm") && mount(NULL, "/dev/shm", NULL, MS_REMOUNT | TMPFS_FLAGS, value)) return refuse("size of", "/dev/shm");
     if (!strcmp(kind, "tmpfs")) return mount_tmpfs(path, value);
     if (!strcmp(kind, "container tmpfs")) return mount_container_tmpfs(path, value) ? 0 : refuse("tmpfs", path);
+    if (!strcmp(kind, "docker socket")) return mount_docker_socket(path) ? 0 : refuse("Docker socket", path);
     if (!strcmp(kind, "files")) return mount_private_files("");
     return strcmp(kind, "read-only") ? 0 : make_root_read_only();
 }
