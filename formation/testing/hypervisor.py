@@ -20,6 +20,7 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
 from formation.core.model.workload.gate import Gate
 from formation.core.spec import Snapshot
+from formation.net.config.egress import Blocked, Rule
 from formation.net.held_traffic import HeldTraffic
 from formation.net.lease import NicLease
 from formation.p2p.transport import ByteStream
@@ -301,6 +302,16 @@ class FakeHypervisor:
 
     async def apply_gate(self, vm_id: str) -> None:
         """See `Hypervisor`."""
+
+    def follow_rules(self, rules_of: Callable[[str], tuple[Rule, ...]]) -> None:
+        """See `Hypervisor`."""
+
+    async def apply_rules(self, vm_id: str) -> None:
+        """See `Hypervisor`."""
+
+    async def blocked(self, vm_id: str) -> list[Blocked]:
+        """See `Hypervisor`."""
+        return []
 
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """See `Hypervisor`. The deadline is only recorded, for tests to check."""

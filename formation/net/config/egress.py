@@ -2,7 +2,7 @@
 
 The host itself and all private ranges, including the LAN and cloud metadata services, are blocked, because services there often
 trust callers by source address. Port 53 of the host's resolvers stays open for the guest's DNS. The VM's sandbox enforces the
-rules.
+rules. `node.vm_reach` makes exceptions for all VMs, and an app's permissions for its own.
 """
 
 from __future__ import annotations
@@ -13,11 +13,14 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
 from formation.core.errors import UsageError
 from formation.core.linux.private_ranges import PRIVATE_NETWORKS
+from formation.core.model.access import HOST, HOST_GATEWAY, LAN, LAN_NETWORKS, METADATA_NETWORK, destination_of
 from formation.core.spec import PORT_MAX
 from formation.net.config.firewall import DNS_PORT
 
 # Every rule is evaluated for every datagram.
 PLACE_COUNT_MAX = 64
+# Each needs a rule for each allowed port, and a host with Docker has dozens of bridges.
+HOST_ADDRESS_COUNT_MAX = 8
 # 0.0.0.0 also reaches this machine.
 _THIS_MACHINE = ("127.0.0.0/8", "0.0.0.0/8")
 _BLOCKED = tuple(map(IPv4Network, (*_THIS_MACHINE, *PRIVATE_NETWORKS)))
@@ -29,6 +32,38 @@ class EgressTarget:
 
     network: IPv4Network
     port: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """What happens to connections to a target. As text, it has the format that the sandbox's `restrict` expects."""
+
+    target: EgressTarget
+    verdict: bool | IPv4Address
+    """Whether they pass, or the address to which they are redirected."""
+
+    def __str__(self) -> str:
+        network = self.target.network
+        return f"{int(network.network_address)}/{int(network.netmask)}/{self.target.port}/{int(self.verdict)}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostNetwork:
+    """What the words of a permission mean on one node."""
+
+    own: tuple[IPv4Address, ...]
+    """The host's addresses, except those on loopback. `HOST_GATEWAY` leads to the first."""
+    mesh: IPv4Network | None = None
+    """The host may have a route into this range, as a device with rights that its guests lack."""
+
+
+@dataclass(frozen=True, slots=True)
+class Blocked:
+    """A destination that a guest was denied."""
+
+    address: IPv4Address
+    port: int
+    age_s: float
 
 
 def parse_egress_targets(texts: Sequence[str], *, what: str) -> tuple[EgressTarget, ...]:
@@ -72,8 +107,28 @@ def reach_rules(allowed: Iterable[EgressTarget], *, own: Iterable[str], resolver
     """
     asked = [EgressTarget(IPv4Network(address), DNS_PORT) for address in resolvers if ":" not in address]
     near = [EgressTarget(network) for network in (*_BLOCKED, *map(IPv4Network, own))]
-    return [
-        f"{int(each.network.network_address)}/{int(each.network.netmask)}/{each.port}/{passes:d}"
-        for passes, places in ((True, (*allowed, *asked)), (False, near))
-        for each in places
-    ]
+    return [str(Rule(each, passes)) for passes, places in ((True, (*allowed, *asked)), (False, near)) for each in places]
+
+
+def permitted_rules(permissions: Iterable[str], host: HostNetwork) -> tuple[Rule, ...]:
+    """Return the rules for an app's permissions. The first match wins."""
+    destinations = list(filter(None, map(destination_of, sorted(permissions))))
+    if not destinations:
+        return ()
+    gateway, own = IPv4Network(HOST_GATEWAY), [IPv4Network(each) for each in host.own if not each.is_link_local]
+    host_ports, lan_ports = ([each.port for each in destinations if each.target == word] for word in (HOST, LAN))
+    return (
+        *(Rule(EgressTarget(gateway, port), first.network_address) for port in host_ports for first in own[:1]),
+        *(Rule(EgressTarget(network, port), True) for port in host_ports for network in own[:HOST_ADDRESS_COUNT_MAX]),
+        *(Rule(EgressTarget(network), False) for network in (METADATA_NETWORK, host.mesh) if network),
+        *(Rule(EgressTarget(each.target, each.port), True) for each in destinations if not isinstance(each.target, str)),
+        *(Rule(EgressTarget(network), False) for network in (gateway, *own)),
+        *(Rule(EgressTarget(network, port), True) for port in lan_ports for network in LAN_NETWORKS),
+    )
+
+
+def combined_rules(first: Sequence[str], permitted: Sequence[Rule]) -> list[str]:
+    """Add an app's rules to the `reach_rules` with which its VM started. What those allow stays allowed."""
+    redirects = [rule for rule in permitted if isinstance(rule.verdict, IPv4Address)]
+    allowed = [rule for rule in first if rule.endswith("/1")]
+    return list(dict.fromkeys(map(str, (*redirects, *allowed, *permitted, *first))))

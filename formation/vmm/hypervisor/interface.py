@@ -28,6 +28,7 @@ from formation.core.errors import ConflictError, HostError
 from formation.core.linux.architecture import NATIVE, Architecture
 from formation.core.model.workload.gate import Gate
 from formation.core.spec import PortMap, Snapshot
+from formation.net.config.egress import Blocked, Rule
 from formation.net.lease import Forward, NicLease
 from formation.p2p.transport import ByteStream
 from formation.supervision import TaskStatus
@@ -404,6 +405,15 @@ class Hypervisor(Protocol):
 
     async def apply_gate(self, vm_id: str) -> None:
         """Make the user-mode network of a VM's process, if any, match its present gate. Raises `HostError`."""
+
+    def follow_rules(self, rules_of: Callable[[str], tuple[Rule, ...]]) -> None:
+        """Name the function that returns the egress rules of a VM's app. A new process gets them before its guest runs."""
+
+    async def apply_rules(self, vm_id: str) -> None:
+        """Give a VM's process, if any, its present rules, and end the connections that they deny. Raises `HostError`."""
+
+    async def blocked(self, vm_id: str) -> list[Blocked]:
+        """Return the destinations that a VM's process was recently denied. Raises `HostError`."""
 
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """Set the deadline of a VM's process, if it has one, on trio's clock. On `HostError` the old deadline applies."""

@@ -19,6 +19,7 @@ import trio
 
 from formation.core.errors import HostError
 from formation.core.model.workload.gate import Gate
+from formation.net.config.egress import Blocked, Rule
 from formation.supervision import TaskStatus
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import Feature
@@ -153,6 +154,19 @@ class MixedHypervisor:
     async def apply_gate(self, vm_id: str) -> None:
         """See `Hypervisor`."""
         await self._drivers[self._kind_in_control(vm_id)].apply_gate(vm_id)
+
+    def follow_rules(self, rules_of: Callable[[str], tuple[Rule, ...]]) -> None:
+        """Tell every driver."""
+        for driver in self._drivers.values():
+            driver.follow_rules(rules_of)
+
+    async def apply_rules(self, vm_id: str) -> None:
+        """See `Hypervisor`."""
+        await self._drivers[self._kind_in_control(vm_id)].apply_rules(vm_id)
+
+    async def blocked(self, vm_id: str) -> list[Blocked]:
+        """See `Hypervisor`."""
+        return await self._drivers[self._kind_in_control(vm_id)].blocked(vm_id)
 
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """Tell every driver; those that do not run the VM ignore it."""

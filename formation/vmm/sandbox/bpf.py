@@ -11,9 +11,12 @@ from formation.core.linux.architecture import host_architecture
 from formation.core.linux.syscalls import OwnedFd
 
 _MAP_CREATE, _PROG_LOAD, _PROG_ATTACH, _PROG_DETACH, _PROG_GET_FD_BY_ID, _PROG_QUERY = 0, 5, 8, 9, 13, 16
+_MAP_LOOKUP, _MAP_NEXT_KEY, _MAP_GET_FD_BY_ID, _GET_INFO = 1, 4, 14, 15
 _MAP_TYPE_ARRAY, _MAP_TYPE_LRU_HASH = 2, 9
 # BPF_F_ALLOW_MULTI: programs attached to parent cgroups run too.
 _ALLOW_MULTI = 2
+# BPF_CGROUP_MAX_PROGS.
+_ATTACHED_COUNT_MAX = 64
 
 Step = tuple[int, int, int, int, int]
 """struct bpf_insn: (opcode, destination register, source register, offset, immediate)."""
@@ -43,12 +46,12 @@ def attach(group_fd: int, program: list[Step], *, kind: int, place: int) -> None
         _bpf(_PROG_ATTACH, struct.pack("<IIII", group_fd, program_fd, place, _ALLOW_MULTI))
 
 
-def attached_id(group_fd: int, *, place: int) -> int:
-    """Return the id of a cgroup's only program of an attach type; 0 if it has none. Raises as `attach`."""
-    found = ctypes.c_uint32()
+def attached_ids(group_fd: int, *, place: int) -> list[int]:
+    """Return the ids of a cgroup's programs of an attach type, oldest first. Raises as `attach`."""
+    found = (ctypes.c_uint32 * _ATTACHED_COUNT_MAX)()
     # target_fd, attach_type, query_flags, attach_flags, prog_ids, prog_cnt, and space for the kernel's further results.
-    _bpf(_PROG_QUERY, struct.pack("<IIIIQI36x", group_fd, place, 0, 0, ctypes.addressof(found), 1))
-    return found.value
+    _bpf(_PROG_QUERY, struct.pack("<IIIIQI36x", group_fd, place, 0, 0, ctypes.addressof(found), len(found)))
+    return [each for each in found if each]
 
 
 def detach(group_fd: int, program_id: int, *, place: int) -> None:
@@ -66,6 +69,29 @@ def make_value_map() -> int:
 def make_lru_map(count_max: int) -> int:
     """Create an LRU hash map with 8-byte keys and values, and return its descriptor. Raises as `attach`."""
     return _bpf(_MAP_CREATE, struct.pack("<IIIII", _MAP_TYPE_LRU_HASH, 8, 8, count_max, 0))
+
+
+def read_first_map(program_id: int, *, count_max: int) -> dict[bytes, int]:
+    """Return the entries of the first map that a program uses, which `make_lru_map` has made. Raises as `attach`."""
+    map_id = ctypes.c_uint32()
+    # struct bpf_prog_info, up to nr_map_ids and map_ids.
+    info = ctypes.create_string_buffer(struct.pack("<52xIQ", 1, ctypes.addressof(map_id)), 64)
+    with OwnedFd(_bpf(_PROG_GET_FD_BY_ID, struct.pack("<I", program_id))) as program_fd:
+        _bpf(_GET_INFO, struct.pack("<IIQ", program_fd, len(info), ctypes.addressof(info)))
+    entries: dict[bytes, int] = {}
+    if not map_id.value:
+        return entries
+    key, value = ctypes.create_string_buffer(8), ctypes.c_uint64()
+    with OwnedFd(_bpf(_MAP_GET_FD_BY_ID, struct.pack("<I", map_id.value))) as map_fd:
+        for index in range(count_max):
+            try:
+                # map_fd, key, and next_key or value.
+                _bpf(_MAP_NEXT_KEY, struct.pack("<I4xQQ", map_fd, ctypes.addressof(key) if index else 0, ctypes.addressof(key)))
+                _bpf(_MAP_LOOKUP, struct.pack("<I4xQQ", map_fd, ctypes.addressof(key), ctypes.addressof(value)))
+            except FileNotFoundError:
+                break
+            entries[key.raw] = value.value
+    return entries
 
 
 def _bpf(command: int, attributes: bytes) -> int:

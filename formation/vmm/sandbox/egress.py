@@ -5,12 +5,14 @@ Guests reach the network through their hypervisor's sockets (libslirp), so they 
 guests use it only on the mesh. Only TCP, UDP and ICMP sockets can be created; ICMP is not filtered, so `OFFLINE` has none.
 
 The programs check the destination of each connect and sendmsg. Accepted TCP connections need no check. For UDP, another program
-records recent senders, to which the VM may reply.
+records recent senders, to which the VM may reply. A rule can also redirect an address, and replies then seem to come from that
+address. Denied destinations are recorded for the VM's owner.
 
 Source: Linux, include/uapi/linux/bpf.h (struct bpf_sock_addr).
 """
 
 import os
+import struct
 
 from formation.core.linux.syscalls import OwnedFd
 from formation.vmm.sandbox import bpf
@@ -19,10 +21,19 @@ from formation.vmm.sandbox import bpf
 HEARD_COUNT_MAX = 4096
 # How long replies are allowed, in units of 2^30 ns, as in NATs (RFC 4787). UDP senders can be forged, so entries expire.
 HEARD_S = 120
+# Denied destinations, and UDP flows to a redirected address. The least recently used is evicted first.
+BLOCKED_COUNT_MAX = REDIRECTED_COUNT_MAX = 256
+DENY, PASS = 0, 1
+"""The verdicts of a rule. Any other is the address to redirect to."""
 OFFLINE = "0/0/0/0"
 """The rule that denies every destination."""
 SUSPENDED_FILE = "node/egress-suspended"
 """Without BPF, this file in a VM's directory has the effect of `suspend`."""
+RULES_FILE = "node/egress-rules"
+"""Unless it is absent or empty, this file has the rules that have replaced those with which the VM started."""
+BLOCKED_FILE = "node/egress-blocked"
+"""Without BPF, this file has the result of `read_blocked`, as a sequence of `BLOCKED_ENTRY`."""
+BLOCKED_ENTRY = struct.Struct("=IId")
 
 _TYPE_CGROUP_SOCK, _TYPE_CGROUP_SOCK_ADDR = 9, 18
 _SOCK_CREATE = 2
@@ -34,32 +45,61 @@ _REFUSE = [(0xB7, 0, 0, 0, 0), (0x95, 0, 0, 0, 0)]
 """Fails the call with EPERM."""
 _ICMP, _TCP, _UDP = 1, 6, 17
 _READ_PLACE = [
+    (0xBF, 9, 1, 0, 0),  # r9 = the context
     (0x61, 6, 1, _IP4, 0),  # r6 = the address
     (0xDC, 6, 0, 0, 32),  # - in host byte order
     (0x61, 7, 1, _PORT, 0),  # r7 = the port
     (0xDC, 7, 0, 0, 16),
 ]
+_READ_TIME = [(0x85, 0, 0, 0, 5), (0x77, 0, 0, 0, 30), (0xBF, 8, 0, 0, 0)]
+"""r8 = bpf_ktime_get_ns() >> 30"""
+_READ_COOKIE = [(0xBF, 1, 9, 0, 0), (0x85, 0, 0, 0, 46)]
+"""r0 = bpf_get_socket_cookie(r9)"""
+_WRITE_ADDRESS = [(0xDC, 8, 0, 0, 32), (0x63, 9, 8, _IP4, 0)]
+"""The call's address = r8"""
 
 
 def restrict(group: str, rules: list[str]) -> None:
     """Attach the egress rules to a cgroup. Raises `OSError` if the kernel does not allow it.
 
     Args:
-      rules: `ADDRESS/MASK/PORT/PASSES` as integers, with port 0 for any. The first match wins; the default is to pass.
+      rules: `ADDRESS/MASK/PORT/VERDICT` as integers, with port 0 for any. The first match wins; the default is to pass.
     """
     with OwnedFd(os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as group_fd:
         protocols = (_TCP, _UDP) if OFFLINE in rules else (_ICMP, _TCP, _UDP)
         bpf.attach(group_fd, _only_protocols(protocols), kind=_TYPE_CGROUP_SOCK, place=_SOCK_CREATE)
-        with OwnedFd(bpf.make_lru_map(HEARD_COUNT_MAX)) as heard_fd:
-            for place, steps in _programs(rules, heard_fd).items():
-                bpf.attach(group_fd, steps, kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
+    replace_rules(group, rules)
+
+
+def replace_rules(group: str, rules: list[str]) -> None:
+    """Change the rules of a restricted cgroup, and forget its recent senders and denials. Raises `OSError`."""
+    with (
+        OwnedFd(os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as group_fd,
+        OwnedFd(bpf.make_lru_map(HEARD_COUNT_MAX)) as heard_fd,
+        OwnedFd(bpf.make_lru_map(BLOCKED_COUNT_MAX)) as blocked_fd,
+        OwnedFd(bpf.make_lru_map(REDIRECTED_COUNT_MAX)) as flows_fd,
+    ):
+        for place, steps in _programs(rules, heard_fd=heard_fd, blocked_fd=blocked_fd, flows_fd=flows_fd).items():
+            # While both are attached, a call must pass both.
+            previous = bpf.attached_ids(group_fd, place=place)
+            bpf.attach(group_fd, steps, kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
+            for program_id in previous:
+                bpf.detach(group_fd, program_id, place=place)
+
+
+def read_blocked(group: str) -> list[tuple[int, int, float]]:
+    """Return each denied address and port, with the `time.monotonic` of its last attempt. Raises `OSError`."""
+    with OwnedFd(os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as group_fd:
+        program_ids = bpf.attached_ids(group_fd, place=_CONNECT4)
+    entries = bpf.read_first_map(program_ids[-1], count_max=BLOCKED_COUNT_MAX) if program_ids else {}
+    return [(*struct.unpack("=II", key), (ticks << 30) / 1e9) for key, ticks in entries.items()]
 
 
 def suspend(parent: str, *, is_suspended: bool) -> None:
     """Deny every destination below the parent of a restricted cgroup, or undo that. Idempotent. Raises `OSError`."""
     with OwnedFd(os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as parent_fd:
         for place in (_CONNECT4, _SENDMSG4):
-            program_id = bpf.attached_id(parent_fd, place=place)
+            program_id = max(bpf.attached_ids(parent_fd, place=place), default=0)
             if is_suspended and not program_id:
                 bpf.attach(parent_fd, _REFUSE, kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
             elif program_id and not is_suspended:
@@ -75,47 +115,78 @@ def _only_protocols(protocols: tuple[int, ...]) -> list[bpf.Step]:
     ]
 
 
-def _programs(rules: list[str], heard_fd: int) -> dict[int, list[bpf.Step]]:
-    check = [step for rule in rules for step in _rule(*map(int, rule.split("/")))] + _PASS
-    key = [
-        (0x85, 0, 0, 0, 5),  # r8 = bpf_ktime_get_ns() >> 30
-        (0x77, 0, 0, 0, 30),
-        (0xBF, 8, 0, 0, 0),
-        (0x63, 10, 6, -8, 0),  # address and port, on the stack
-        (0x63, 10, 7, -4, 0),
-        (0x18, 1, 1, 0, heard_fd),  # r1 = the map of recent senders (two instructions)
-        (0x00, 0, 0, 0, 0),
-        (0xBF, 2, 10, 0, 0),  # r2 = address of that key
-        (0x07, 2, 0, 0, -8),
-    ]
-    note = [
-        (0x07, 8, 0, 0, HEARD_S),  # expiry time, on the stack
-        (0x7B, 10, 8, -16, 0),
-        (0xBF, 3, 10, 0, 0),  # r3 = address of that value
-        (0x07, 3, 0, 0, -16),
-        (0xB7, 4, 0, 0, 0),
-        (0x85, 0, 0, 0, 2),  # bpf_map_update_elem(r1, r2, r3, BPF_ANY)
+def _programs(rules: list[str], *, heard_fd: int, blocked_fd: int, flows_fd: int) -> dict[int, list[bpf.Step]]:
+    parsed = [tuple(map(int, rule.split("/"))) for rule in rules]
+    refuse = [*_READ_TIME, *_store(blocked_fd, key=6, value=8), *_REFUSE]
+    check = [
+        *_find_verdict(parsed),
+        (0x56, 8, 0, len(_PASS), PASS),  # if w8 == PASS
+        *_PASS,
+        (0x56, 8, 0, len(refuse), DENY),  # if w8 == DENY
+        *refuse,
     ]
     pass_if_heard = [
-        (0x85, 0, 0, 0, 1),  # r0 = bpf_map_lookup_elem(r1, r2)
+        *_READ_TIME,
+        *_look_up(heard_fd, key=6),
         (0x15, 0, 0, 2 + len(_PASS), 0),  # if there is an entry
         (0x79, 0, 0, 0, 0),
         (0x2D, 8, 0, len(_PASS), 0),  # and it has not expired
         *_PASS,
     ]
+    note_heard = [*_READ_TIME, (0x07, 8, 0, 0, HEARD_S), *_store(heard_fd, key=6, value=8)]
+    note_flow = [*_READ_COOKIE, *_store(flows_fd, key=0, value=6)]
+    restore = [
+        *_READ_COOKIE,
+        *_look_up(flows_fd, key=0),
+        (0x15, 0, 0, 1 + len(_WRITE_ADDRESS), 0),  # if there is an entry
+        (0x79, 8, 0, 0, 0),  # r8 = the address that the socket has sent to
+        *_WRITE_ADDRESS,
+    ]
+    targets = sorted({verdict for *_, verdict in parsed} - {DENY, PASS})
+    restore_sender = [step for target in targets for step in ((0x56, 6, 0, len(restore), target), *restore)]
     return {
-        _CONNECT4: [*_READ_PLACE, *check],
-        _SENDMSG4: [*_READ_PLACE, *key, *pass_if_heard, *check],
-        _RECVMSG4: [*_READ_PLACE, *key, *note, *_PASS],
+        _CONNECT4: [*_READ_PLACE, *check, *_WRITE_ADDRESS, *_PASS],
+        _SENDMSG4: [*_READ_PLACE, *pass_if_heard, *check, *note_flow, *_WRITE_ADDRESS, *_PASS],
+        _RECVMSG4: [*_READ_PLACE, *note_heard, *restore_sender, *_PASS],
         _CONNECT6: _REFUSE,
         _SENDMSG6: _REFUSE,
     }
 
 
-def _rule(address: int, mask: int, port: int, passes: int) -> list[bpf.Step]:
-    """Return the instructions that exit with a verdict if the rule matches."""
-    rest = _PASS if passes else _REFUSE
-    if port:
-        rest = [(0x56, 7, 0, len(rest), port), *rest]  # if w7 != port: next rule
-    # if w6 & mask != address: next rule
-    return [(0xBC, 2, 6, 0, 0), (0x54, 2, 0, 0, mask), (0x56, 2, 0, len(rest), address), *rest]
+def _find_verdict(rules: list[tuple[int, ...]]) -> list[bpf.Step]:
+    """Return the instructions that put the verdict of the first matching rule into r8."""
+    steps: list[bpf.Step] = [(0xB4, 8, 0, 0, PASS)]
+    for address, mask, port, verdict in reversed(rules):
+        rest = [(0xB4, 8, 0, 0, verdict), (0x05, 0, 0, len(steps), 0)]  # w8 = verdict; skip the other rules
+        if port:
+            rest = [(0x56, 7, 0, len(rest), port), *rest]  # if w7 != port: next rule
+        # if w6 & mask != address: next rule
+        steps[:0] = [(0xBC, 2, 6, 0, 0), (0x54, 2, 0, 0, mask), (0x56, 2, 0, len(rest), address), *rest]
+    return steps
+
+
+def _look_up(map_fd: int, *, key: int) -> list[bpf.Step]:
+    return [*_map_arguments(map_fd, key), (0x85, 0, 0, 0, 1)]  # r0 = bpf_map_lookup_elem(r1, r2)
+
+
+def _store(map_fd: int, *, key: int, value: int) -> list[bpf.Step]:
+    """`key` and `value` are the numbers of registers."""
+    return [
+        *_map_arguments(map_fd, key),
+        (0x7B, 10, value, -16, 0),  # the value, on the stack
+        (0xBF, 3, 10, 0, 0),  # r3 = address of that value
+        (0x07, 3, 0, 0, -16),
+        (0xB7, 4, 0, 0, 0),
+        (0x85, 0, 0, 0, 2),  # bpf_map_update_elem(r1, r2, r3, BPF_ANY)
+    ]
+
+
+def _map_arguments(map_fd: int, key: int) -> list[bpf.Step]:
+    return [
+        (0x63, 10, key, -8, 0),  # the low half of that register and the port, on the stack
+        (0x63, 10, 7, -4, 0),
+        (0x18, 1, 1, 0, map_fd),  # r1 = the map (two instructions)
+        (0x00, 0, 0, 0, 0),
+        (0xBF, 2, 10, 0, 0),  # r2 = address of that key
+        (0x07, 2, 0, 0, -8),
+    ]

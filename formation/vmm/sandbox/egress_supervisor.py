@@ -7,6 +7,9 @@ A seccomp filter suspends the three calls in which libslirp uses an address (`co
 supervisor responds. The supervisor reads the address from the caller's memory, or peeks at the sender of a waiting datagram.
 TCP payload and mesh traffic bypass it. It is a separate process because nothing may block the guard.
 
+To redirect a call, the supervisor overwrites its address, which libslirp has in a temporary variable. It receives the replies
+to a redirected datagram itself, and hands them over with the address that the guest expects.
+
 Source: seccomp_unotify(2), with its notes on SECCOMP_USER_NOTIF_FLAG_CONTINUE.
 """
 
@@ -22,20 +25,20 @@ import struct
 import time
 
 from formation.core.linux.architecture import NATIVE
-from formation.core.linux.syscalls import FilterProgram, die_with_parent, libc, pidfd_open, syscall
-from formation.vmm.sandbox import cgroup
-from formation.vmm.sandbox.egress import HEARD_COUNT_MAX, HEARD_S, SUSPENDED_FILE
+from formation.core.linux.syscalls import FilterProgram, OwnedFd, die_with_parent, libc, pidfd_getfd, pidfd_open, syscall
+from formation.vmm.sandbox import cgroup, egress
+from formation.vmm.sandbox.egress import DENY, HEARD_COUNT_MAX, HEARD_S, PASS
 
 _SYS_SECCOMP, _SYS_CONNECT, _SYS_SENDTO, _SYS_RECVFROM = (
     NATIVE.calls[name] for name in ("seccomp", "connect", "sendto", "recvfrom")
 )
-_SYS_PIDFD_GETFD = 438
 _SET_MODE_FILTER, _NEW_LISTENER = 1, 8
-_NOTIF_RECV, _NOTIF_SEND, _CONTINUE = 0xC050_2100, 0xC018_2101, 1
-# struct seccomp_notif: id, thread, system call number, arguments. struct seccomp_notif_resp: id, error, flags.
-_NOTIFICATION, _RESPONSE = struct.Struct("=QI4xi12x6Q"), struct.Struct("=Q8xiI")
+_NOTIF_RECV, _NOTIF_SEND, _NOTIF_ID_VALID, _CONTINUE = 0xC050_2100, 0xC018_2101, 0x4008_2102, 1
+# struct seccomp_notif: id, thread, system call number, arguments. struct seccomp_notif_resp: id, result, error, flags.
+_NOTIFICATION, _RESPONSE = struct.Struct("=QI4xi12x6Q"), struct.Struct("=QqiI")
 # The beginning of a struct sockaddr_in: family, port, address.
 _ADDRESS = struct.Struct("=HHI")
+_ADDRESS_SIZE_BYTES, _DATAGRAM_SIZE_MAX_BYTES = 16, 65535
 _PEEK = socket.MSG_PEEK | socket.MSG_DONTWAIT
 _FILTER = FilterProgram(
     (0x20, 0, 0, 0),  # A = the call's number
@@ -61,12 +64,16 @@ class EgressPolicy:
         self._rules = [tuple(map(int, rule.split("/"))) for rule in rules]
         self._heard_until_s: dict[Endpoint, float] = {}
 
-    def may_connect(self, place: Endpoint) -> bool:
+    def verdict(self, place: Endpoint) -> int:
         """Apply the first matching rule."""
-        for address, mask, port, passes in self._rules:
+        for address, mask, port, verdict in self._rules:
             if place[0] & mask == address and port in (0, place[1]):
-                return bool(passes)
-        return True
+                return verdict
+        return PASS
+
+    def may_connect(self, place: Endpoint) -> bool:
+        """Whether the rules pass or redirect a destination."""
+        return self.verdict(place) != DENY
 
     def may_send(self, place: Endpoint, *, now_s: float) -> bool:
         """Like `may_connect`, but also allow replies to recent senders."""
@@ -101,7 +108,7 @@ class Supervisor:
                 os.closerange(theirs.fileno() + 1, os.sysconf("SC_OPEN_MAX"))
                 if place:
                     cgroup.join(place)
-                _serve(socket.recv_fds(theirs, 1, 1)[1][0], EgressPolicy(rules))
+                _serve(socket.recv_fds(theirs, 1, 1)[1][0], _Filter(rules))
             finally:
                 os._exit(0)
         theirs.close()
@@ -123,60 +130,134 @@ class Supervisor:
         os.waitpid(self.pid, 0)
 
 
-def _serve(listener_fd: int, policy: EgressPolicy) -> None:
+class _Call:
+    """A suspended system call."""
+
+    def __init__(self, listener_fd: int) -> None:
+        self._listener_fd = listener_fd
+        notification = fcntl.ioctl(listener_fd, _NOTIF_RECV, bytes(_NOTIFICATION.size))
+        self._key, self.thread, self.number, *self.arguments = _NOTIFICATION.unpack(notification)
+        self._address_at = self.arguments[1 if self.number == _SYS_CONNECT else 4]
+
+    def finish(self, result: int | None) -> None:
+        """Give the call a result, which is a negative errno for a failure. With None, the kernel carries it out."""
+        fields = (0, 0, _CONTINUE) if result is None else (max(result, 0), min(result, 0), 0)
+        fcntl.ioctl(self._listener_fd, _NOTIF_SEND, _RESPONSE.pack(self._key, *fields))
+
+    def read_address(self) -> tuple[int, Endpoint]:
+        """Return (family, endpoint); the family is AF_UNSPEC if the address cannot be read."""
+        copy = ctypes.create_string_buffer(_ADDRESS.size)
+        here, there = (struct.pack("PN", start, _ADDRESS.size) for start in (ctypes.addressof(copy), self._address_at))
+        if libc.process_vm_readv(self.thread, here, 1, there, 1, 0) != _ADDRESS.size:
+            return socket.AF_UNSPEC, (0, 0)
+        return _parse_address(copy.raw)
+
+    def write_address(self, address: int, port: int) -> bool:
+        """Replace the call's address, and return whether that worked."""
+        return self.write(self._address_at, _ADDRESS.pack(socket.AF_INET, socket.htons(port), socket.htonl(address)))
+
+    def write(self, at: int, data: bytes) -> bool:
+        """Write to the caller's memory. Raises `FileNotFoundError` if it no longer waits."""
+        copy = ctypes.create_string_buffer(data)
+        here, there = (struct.pack("PN", start, len(data)) for start in (ctypes.addressof(copy), at))
+        fcntl.ioctl(self._listener_fd, _NOTIF_ID_VALID, struct.pack("=Q", self._key))
+        return bool(libc.process_vm_writev(self.thread, here, 1, there, 1, 0) == len(data))
+
+
+class _Filter:
+    """Applies the VM's present rules to its calls. The results are as for `_Call.finish`."""
+
+    def __init__(self, rules: list[str]) -> None:
+        self._first_rules, self._policy, self._text = rules, EgressPolicy(rules), ""
+        self._flows: dict[tuple[int, Endpoint], int] = {}
+        """By descriptor and real destination, the address that the guest has sent to."""
+        self._blocked_slots: dict[Endpoint, int] = {}
+
+    def check(self, call: _Call) -> int | None:
+        """Decide a call."""
+        self._follow_rules()
+        if call.number == _SYS_RECVFROM:
+            return self._receive(call)
+        family, place = call.read_address()
+        if family != socket.AF_INET:
+            return None if family in (socket.AF_UNIX, socket.AF_NETLINK) else -errno.EPERM
+        if os.access(egress.SUSPENDED_FILE, os.F_OK):
+            return -errno.EPERM
+        self._flows.pop((call.arguments[0], place), None)
+        verdict = self._policy.verdict(place)
+        if verdict not in (DENY, PASS):
+            return self._redirect(call, place, verdict)
+        if verdict == PASS or (call.number == _SYS_SENDTO and self._policy.may_send(place, now_s=time.monotonic())):
+            return None
+        self._note_blocked(place)
+        return -errno.EPERM
+
+    def _follow_rules(self) -> None:
+        try:
+            with open(egress.RULES_FILE, "rb", buffering=0) as file:
+                text = file.read().decode()
+        except OSError:
+            text = ""
+        if text != self._text:
+            self._policy, self._text = EgressPolicy(text.split() or self._first_rules), text
+
+    def _redirect(self, call: _Call, place: Endpoint, target: int) -> int | None:
+        if call.number == _SYS_SENDTO:
+            self._flows[call.arguments[0], (target, place[1])] = place[0]
+            if len(self._flows) > egress.REDIRECTED_COUNT_MAX:
+                del self._flows[next(iter(self._flows))]
+        return None if call.write_address(target, place[1]) else -errno.EPERM
+
+    def _note_blocked(self, place: Endpoint) -> None:
+        slots = self._blocked_slots
+        slot = slots.pop(place, len(slots))
+        slots[place] = slot if slot < egress.BLOCKED_COUNT_MAX else slots.pop(next(iter(slots)))
+        try:
+            with OwnedFd(os.open(egress.BLOCKED_FILE, os.O_WRONLY | os.O_CREAT, 0o600)) as fd:
+                os.pwrite(fd, egress.BLOCKED_ENTRY.pack(*place, time.monotonic()), slots[place] * egress.BLOCKED_ENTRY.size)
+        except OSError:
+            pass  # A full disk must not end the filter.
+
+    def _receive(self, call: _Call) -> int | None:
+        """Record the sender of the waiting datagram. Peeking consumes a pending socket error, so that is returned."""
+        try:
+            with OwnedFd(pidfd_open(call.thread)) as pidfd:
+                copy = OwnedFd(pidfd_getfd(pidfd, ctypes.c_int(call.arguments[0]).value))
+        except OSError:
+            return None  # The process has exited, or this is not the main thread, in which libslirp receives.
+        sender, size = ctypes.create_string_buffer(_ADDRESS.size), ctypes.c_uint32(_ADDRESS.size)
+        with copy as copy_fd:
+            if libc.recvfrom(copy_fd, None, 0, _PEEK, sender, ctypes.byref(size)) < 0:
+                return None if ctypes.get_errno() == errno.EAGAIN else -ctypes.get_errno()
+            family, place = _parse_address(sender.raw)
+            if family != socket.AF_INET:
+                return None
+            self._policy.note_heard(place, now_s=time.monotonic())
+            original = self._flows.get((call.arguments[0], place))
+            return None if original is None else _hand_over(call, copy_fd, (original, place[1]))
+
+
+def _hand_over(call: _Call, fd: int, sender: Endpoint) -> int:
+    """Carry out a `recvfrom`, but name another sender."""
+    _, data_at, size_max_bytes, flags, _, address_size_at = call.arguments
+    data = ctypes.create_string_buffer(min(size_max_bytes, _DATAGRAM_SIZE_MAX_BYTES))
+    size: int = libc.recv(fd, data, len(data), flags & socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    if size < 0:
+        return -ctypes.get_errno()
+    has_address = call.write_address(*sender) and call.write(address_size_at, struct.pack("=I", _ADDRESS_SIZE_BYTES))
+    return size if has_address and call.write(data_at, data.raw[:size]) else -errno.EFAULT
+
+
+def _serve(listener_fd: int, filter_: _Filter) -> None:
     """Respond to notifications until all filtered processes have exited."""
     poll = select.poll()
     poll.register(listener_fd, select.POLLIN)
     while poll.poll()[0][1] & select.POLLIN:
         try:
-            key, thread, number, *arguments = _NOTIFICATION.unpack(
-                fcntl.ioctl(listener_fd, _NOTIF_RECV, bytes(_NOTIFICATION.size))
-            )
-            error = _check_call(policy, thread=thread, number=number, arguments=arguments)
-            fcntl.ioctl(listener_fd, _NOTIF_SEND, _RESPONSE.pack(key, -error, 0 if error else _CONTINUE))
+            call = _Call(listener_fd)
+            call.finish(filter_.check(call))
         except (FileNotFoundError, InterruptedError):
             pass  # A signal interrupted the call.
-
-
-def _check_call(policy: EgressPolicy, *, thread: int, number: int, arguments: list[int]) -> int:
-    """Return the errno for a system call; 0 lets it continue."""
-    if number == _SYS_RECVFROM:
-        return _note_sender(policy, pid=thread, fd=arguments[0])
-    family, place = _read_address(thread, at=arguments[1 if number == _SYS_CONNECT else 4])
-    if family != socket.AF_INET:
-        return 0 if family in (socket.AF_UNIX, socket.AF_NETLINK) else errno.EPERM
-    may = policy.may_connect(place) if number == _SYS_CONNECT else policy.may_send(place, now_s=time.monotonic())
-    return 0 if may and not os.access(SUSPENDED_FILE, os.F_OK) else errno.EPERM
-
-
-def _read_address(thread: int, *, at: int) -> tuple[int, Endpoint]:
-    """Return (family, endpoint); the family is AF_UNSPEC if the address cannot be read."""
-    copy = ctypes.create_string_buffer(_ADDRESS.size)
-    here, there = (struct.pack("PN", start, _ADDRESS.size) for start in (ctypes.addressof(copy), at))
-    if libc.process_vm_readv(thread, here, 1, there, 1, 0) != _ADDRESS.size:
-        return socket.AF_UNSPEC, (0, 0)
-    return _parse_address(copy.raw)
-
-
-def _note_sender(policy: EgressPolicy, *, pid: int, fd: int) -> int:
-    """Record the sender of the waiting datagram. Returns a pending socket error, which peeking consumes, or 0."""
-    try:
-        pidfd = pidfd_open(pid)
-    except OSError:
-        return 0  # The process has exited, or this is not the main thread, in which libslirp receives.
-    copy_fd = libc.syscall(ctypes.c_long(_SYS_PIDFD_GETFD), pidfd, ctypes.c_int(fd), 0)
-    os.close(pidfd)
-    if copy_fd < 0:
-        return 0
-    sender, size = ctypes.create_string_buffer(_ADDRESS.size), ctypes.c_uint32(_ADDRESS.size)
-    has_failed = libc.recvfrom(copy_fd, None, 0, _PEEK, sender, ctypes.byref(size)) < 0
-    os.close(copy_fd)
-    if has_failed:
-        return 0 if ctypes.get_errno() == errno.EAGAIN else ctypes.get_errno()
-    family, place = _parse_address(sender.raw)
-    if family == socket.AF_INET:
-        policy.note_heard(place, now_s=time.monotonic())
-    return 0
 
 
 def _parse_address(data: bytes) -> tuple[int, Endpoint]:

@@ -25,6 +25,7 @@ from formation.core.files.starvation import StarvedError
 from formation.core.linux.architecture import Architecture
 from formation.core.model.workload.gate import Gate
 from formation.core.spec import Snapshot
+from formation.net.config.egress import Blocked, Rule
 from formation.supervision import TaskStatus
 from formation.vmm.guest.console import FileLog
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of
@@ -44,6 +45,7 @@ from formation.vmm.hypervisor.process.snapshots import (
     list_snapshots,
     snapshot_path,
 )
+from formation.vmm.hypervisor.process.user_network import egress_rules
 from formation.vmm.hypervisor.process.user_network.gating import set_gate
 from formation.vmm.hypervisor.process.user_network.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.vm import VmProcess
@@ -85,6 +87,7 @@ class ProcessHypervisor(Generic[V]):
         self._starting: set[str] = set()
         self._nursery: trio.Nursery | None = None
         self._gate_of: Callable[[str], Gate] = lambda _: Gate.OPEN
+        self._rules_of: Callable[[str], tuple[Rule, ...]] = lambda _: ()
         self._gate_lock = trio.Lock()
 
     def _runner(self, architecture: Architecture) -> tuple[Path, Capabilities]:
@@ -179,6 +182,7 @@ class ProcessHypervisor(Generic[V]):
             made.write_stop_file()
             vm = await self._watch(made, stderr_fd, deadline_s=START_DEADLINE_S)
             self._drop_after_start(folder)
+            await self.apply_rules(request.vm_id, is_new=True)
             await self.apply_gate(request.vm_id)
             if request.cpus is not None:
                 await vm.bind_cpus(request.cpus)
@@ -239,6 +243,20 @@ class ProcessHypervisor(Generic[V]):
         """See `Hypervisor`."""
         async with self._gate_lock:
             await trio.to_thread.run_sync(set_gate, VmDirectory(self._root, vm_id).path, self._gate_of(vm_id))
+
+    def follow_rules(self, rules_of: Callable[[str], tuple[Rule, ...]]) -> None:
+        """See `Hypervisor`."""
+        self._rules_of = rules_of
+
+    async def apply_rules(self, vm_id: str, *, is_new: bool = False) -> None:
+        """See `Hypervisor`."""
+        async with self._gate_lock:
+            path, rules = VmDirectory(self._root, vm_id).path, self._rules_of(vm_id)
+            await trio.to_thread.run_sync(partial(egress_rules.set_rules, path, rules, reach=self._quota.reach, is_new=is_new))
+
+    async def blocked(self, vm_id: str) -> list[Blocked]:
+        """See `Hypervisor`."""
+        return await trio.to_thread.run_sync(egress_rules.read_blocked, VmDirectory(self._root, vm_id).path)
 
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """See `Hypervisor`."""
@@ -425,6 +443,8 @@ class ProcessHypervisor(Generic[V]):
         read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         try:
             sandbox = self._sandbox(folder, request)
+            if sandbox is not None and sandbox.reach:
+                egress_rules.record_first_rules(folder.path, sandbox.reach)
             return prepare_process(arguments, folder=folder.path, stderr_fd=write_fd, sandbox=sandbox), read_fd
         except FormationError:
             os.close(read_fd)

@@ -266,8 +266,13 @@ def _sandbox(jail: Jail, folder: Path, program: Path, reach: Iterable[EgressTarg
         sandbox.place, sandbox.is_scope = str(cgroup_of(folder)), find_groups().is_systemds
     sandbox.has_bpf = jail.has_bpf
     if jail.blocks_private_ranges:
-        sandbox.reach = reach_rules(reach, own=own_addresses(), resolvers=(host for host, _ in machine_resolvers()))
+        sandbox.reach = default_rules(reach)
     return sandbox
+
+
+def default_rules(reach: Iterable[EgressTarget]) -> list[str]:
+    """Return the egress rules of a VM that starts now."""
+    return reach_rules(reach, own=own_addresses(), resolvers=(host for host, _ in machine_resolvers()))
 
 
 def own_folder(folder: Path) -> None:

@@ -11,7 +11,7 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
@@ -56,6 +56,17 @@ def gate_new_ports(vm_dir: Path) -> None:
         if (vm_dir / GATED_FILE).exists():
             with _processes_in(vm_dir) as processes:
                 _close(processes, keeps_outbound=True)
+
+
+def end_connections(vm_dir: Path, is_denied: Callable[[str, int], bool]) -> None:
+    """Shut down a guest's outbound TCP connections to some addresses and ports. Blocks. Raises `HostError`."""
+    with _processes_in(vm_dir) as processes:
+        published = {(sock.type, sock.getsockname()[1]) for sock in filter(_is_published, _sockets(processes))}
+        for sock in _sockets(processes):
+            # Only a connection has a peer.
+            with suppress(OSError):
+                if (sock.type, sock.getsockname()[1]) not in published and is_denied(*sock.getpeername()):
+                    sock.shutdown(socket.SHUT_RDWR)
 
 
 @contextmanager
