@@ -103,6 +103,8 @@ class ContainerOptionsJson(TypedDict):
     may_gain_privileges: NotRequired[bool]
     has_terminal: NotRequired[bool]
     has_open_input: NotRequired[bool]
+    needs_modules: NotRequired[bool]
+    kernel_files: NotRequired[dict[str, str]]
     network_of: NotRequired[str]
     pid_of: NotRequired[str]
     ipc_of: NotRequired[str]

@@ -178,6 +178,8 @@ class ServiceDefinition:
     """The files state that size. Otherwise those volumes grow."""
     grouping: Grouping = Grouping()
     container: ContainerOptions | None = None
+    needs_modules: bool = False
+    """Its VM needs the kernel's optional modules."""
     volumes_from: Mapping[str, bool] = field(default_factory=dict)
     """The services whose images' volumes it also mounts, each with whether it may only read them."""
     lends_volumes: bool = False

@@ -21,7 +21,7 @@ from formation.core.files.containment import stays_inside
 from formation.core.ids import Digest, NodeId, check_digest, check_label
 from formation.core.linux.architecture import ARCHITECTURES, NATIVE, Architecture
 from formation.core.model.workload.container import CONTAINERS_VARIABLE
-from formation.core.model.workload.guest import NFS_VARIABLE
+from formation.core.model.workload.kernel_modules import MODULE_VARIABLES
 from formation.core.units import format_size
 from formation.p2p.kad.wire import image_key
 from formation.p2p.service import P2pService
@@ -573,8 +573,8 @@ async def _extra_archives(base: BaseFiles, config: ImageConfig) -> list[Path]:
     # The containers of an app VM use its SSH server.
     if has_ssh(config) or CONTAINERS_VARIABLE in variables:
         paths.append(base.ssh_path)
-    if NFS_VARIABLE in variables:
-        paths.append(base.nfs_path)
+    if variables.intersection(MODULE_VARIABLES):
+        paths.append(base.optional_modules_path)
     if CONTAINERS_VARIABLE in variables:
         crun_path = await trio.to_thread.run_sync(base.prepare_crun, abandon_on_cancel=True)  # type: ignore[call-arg]
         paths += [base.container_modules_path, crun_path]

@@ -14,7 +14,7 @@ from formation.core.model.images.kernel import version_order
 from formation.pack.base import ssh_server
 from formation.pack.base.apt import DebianSuite
 from formation.pack.base.packages import BASE_SUITE, BUSYBOX_PACKAGE, download_packages, kernel_package, locked
-from formation.pack.kernel.files import BUSYBOX_PATH, KERNEL_FILE, NFS_FILE, PROGRAM_FILES
+from formation.pack.kernel.files import BUSYBOX_PATH, KERNEL_FILE, OPTIONAL_FILE, PROGRAM_FILES
 from formation.pack.kernel.store import KernelStore
 from formation.pack.store.caches import cache_of
 from tests.cache import CACHE
@@ -88,7 +88,7 @@ def test_a_vm_gets_the_new_kernel_at_its_next_start_and_loses_nothing_before(for
     old, new, inside, key, context = formation.old, formation.new, formation.inside, tmp_path / "key", tmp_path / "context"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
     user = f"USER username:root ssh_authorized_keys:'{key.with_suffix('.pub').read_text().strip()}'"
-    digest = formation.create(context, "ENV FORMATION_NFS=1", user)
+    digest = formation.create(context, "ENV FORMATION_MODULES=1", user)
     formation.assert_runs(old)
     inside("touch", "/dev/shm/mark")
     formation("vm", "snapshot", "create", "web", "before")
@@ -108,7 +108,8 @@ def test_a_vm_gets_the_new_kernel_at_its_next_start_and_loses_nothing_before(for
     formation("vm", "restart", "web")
     formation.assert_runs(new)
     assert formation("vm", "ssh", "web", "-i", str(key), "uname -r").stdout.strip() == new
-    inside("sh", "-ec", f"cd {RUNTIME}/lib/modules/nfs; for name in $(cat client); do insmod $name.ko; done")
+    inside("mount", "-t", "nfsd", "nfsd", "/mnt")
+    assert inside("ls", f"{RUNTIME}/modules") == new
     assert inside("find", f"{RUNTIME}/lib/modules/{old}", "-name", "*.ko", "-size", "+0") == ""
     formation("vm", "restore", "web", "before", "--yes")
     assert inside("ls", "/dev/shm") == "mark"
@@ -132,10 +133,10 @@ def test_a_vm_moves_between_kernels_and_survives_a_bad_update(formation, tmp_pat
     formation.network.stop([second])
     store = KernelStore(second.folder / "kernels", cache_dir=tmp_path)
     good = store.newest(NATIVE.name)
-    kernel, nfs = ((store.directory / good.name / name).read_bytes() for name in (KERNEL_FILE, NFS_FILE))
+    kernel, optional = ((store.directory / good.name / name).read_bytes() for name in (KERNEL_FILE, OPTIONAL_FILE))
     kernel = kernel.replace(f"Debian {good.kernel.version}".encode(), f"Debian 7{good.kernel.version[1:]}".encode())
     busybox = unpacked([store.directory / good.name / PROGRAM_FILES[BUSYBOX_PATH]])[BUSYBOX_PATH]
-    add_update(store, 0, contents=(kernel, nfs, nfs, nfs, nfs, busybox, b""))
+    add_update(store, 0, contents=(kernel, *[optional] * 4, busybox, b""))
     formation.network.start(second)
     formation.network.wait_until_meshed()
     assert inside("ls", "/dev/shm") == "moved"

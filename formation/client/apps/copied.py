@@ -29,7 +29,8 @@ from formation.core.files.user_file import open_user_file
 from formation.core.model.guest_exec import READ_NOTES
 from formation.core.model.workload import copied as archive
 from formation.core.model.workload.copied_layer import layer_formfile
-from formation.core.model.workload.guest import NFS_VARIABLE, CopiedMount
+from formation.core.model.workload.guest import CopiedMount
+from formation.core.model.workload.kernel_modules import MODULES_VARIABLE, module_variables
 from formation.core.model.workload.private import FILES_SIZE_MAX_BYTES, PrivateFile
 from formation.core.units import GIB, KIB, MIB, format_size
 
@@ -93,7 +94,7 @@ class PreparedCopies:
     """The digest of the content that goes into the image; empty if there is none."""
     layer_size_bytes: int = 0
     """The space that this content needs on the guest's disks."""
-    needs_nfs: bool = False
+    module_variables: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     """What a plan should tell the user."""
     layer_parts: tuple[_Part, ...] = field(default=(), repr=False)
@@ -101,20 +102,24 @@ class PreparedCopies:
     @property
     def needs_layer(self) -> bool:
         """Whether the service's image must go through `add_layer`."""
-        return bool(self.layer_parts) or self.needs_nfs
+        return bool(self.layer_parts or self.module_variables)
 
 
-def prepare_copied(paths: Sequence[CopiedPath], *, used_bytes: int = 0, needs_nfs: bool = False) -> PreparedCopies:
+def prepare_copied(
+    paths: Sequence[CopiedPath], *, used_bytes: int = 0, needs_nfs: bool = False, needs_modules: bool = False
+) -> PreparedCopies:
     """Read a service's copied paths. Needs no node.
 
     Args:
       used_bytes: the size of the service's other private files.
       needs_nfs: the service mounts a shared volume, so its image needs the kernel modules for that.
+      needs_modules: it needs all optional modules.
 
     Raises:
       UsageError: a source is missing, unreadable or too large, or is or contains a socket, pipe or device.
     """
-    if not paths and not needs_nfs:
+    variables = module_variables(needs_nfs=needs_nfs, needs_modules=needs_modules)
+    if not paths and not variables:
         return PreparedCopies()
     trees = _scan(paths)
     budget_bytes = min(PRIVATE_SIZE_MAX_BYTES, FILES_SIZE_MAX_BYTES - used_bytes) - len(trees) * archive.HEADER_SIZE_BYTES
@@ -130,15 +135,15 @@ def prepare_copied(paths: Sequence[CopiedPath], *, used_bytes: int = 0, needs_nf
             files.append(PrivateFile(path=archive.archive_path(tree.copied.path), content=content, mode=0o400, uid=0, gid=0))
         notes += _notes(tree, public)
     layer = hashlib.sha256(b"".join(archive.archive_name(part.tree.copied.path).encode() + part.digest for part in parts))
-    layer.update(NFS_VARIABLE.encode() if needs_nfs else b"")
+    layer.update("".join(variables).encode())
     whole = hashlib.sha256(layer.digest() + b"".join(file.path.encode() + file.content for file in files))
     return PreparedCopies(
         digest=f"sha256:{whole.hexdigest()}",
         size_bytes=sum(entry.size_bytes for tree in trees for entry in tree.entries),
         private_files=tuple(files),
         mounts=tuple(CopiedMount(path=each.path, is_read_only=each.is_read_only, volume=each.volume) for each in paths),
-        layer_digest=f"sha256:{layer.hexdigest()}" if parts or needs_nfs else "",
-        needs_nfs=needs_nfs,
+        layer_digest=f"sha256:{layer.hexdigest()}" if parts or variables else "",
+        module_variables=variables,
         layer_size_bytes=sum(entry.size_bytes + 4 * KIB for part in parts for entry in part.entries),
         notes=tuple(notes),
         layer_parts=tuple(parts),
@@ -155,15 +160,22 @@ def write_archives(prepared: PreparedCopies, directory: Path) -> None:
 
 
 def add_layer(images: ImageSession, image: FoundImage, prepared: PreparedCopies, *, on_line: OnLine) -> FoundImage:
-    """Build an image that adds the large files and the NFS modules to another, and return its record."""
+    """Build an image that adds the large files and the kernel modules to another, and return its record."""
     name = unique_name(image["name"], "files")
     with tempfile.TemporaryDirectory(prefix="formation-copied-") as scratch:
         directory = Path(scratch)
         (directory / "archives").mkdir()
         write_archives(prepared, directory / "archives")
-        text = layer_formfile(name, base=image["digest"], has_archives=bool(prepared.layer_parts), needs_nfs=prepared.needs_nfs)
+        text = layer_formfile(
+            name, base=image["digest"], has_archives=bool(prepared.layer_parts), module_variables=prepared.module_variables
+        )
         (directory / "Formfile").write_text(text, encoding="utf-8")
         return build_formfile(images, directory, name=name, on_line=on_line)
+
+
+def has_modules(image: FoundImage) -> bool:
+    """Whether a described image has all optional kernel modules."""
+    return "config" in image and any(variable["key"] == MODULES_VARIABLE for variable in image["config"]["env"])
 
 
 def unapplied_edits(api: Client, signer: Signer, vm_id: str) -> tuple[str, ...]:

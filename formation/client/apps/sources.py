@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from formation import __version__
 from formation.api.images import GET_IMAGE, FoundImage
-from formation.client.apps.copied import PreparedCopies, add_layer, prepare_copied
+from formation.client.apps.copied import PreparedCopies, add_layer, has_modules, prepare_copied
 from formation.client.apps.planning.architectures import needs_of_app_vm, needs_of_service
 from formation.client.apps.planning.observed import Observed, has_failed
 from formation.client.apps.planning.obstacles import OWN_INIT, find_obstacles
@@ -181,6 +181,11 @@ class Sources:
         own = image["config"]["entrypoint"] if image and "config" in image and process.entrypoint is None else []
         return not INITS.isdisjoint([*(process.entrypoint or process.args or ())[:1], *own[:1]])
 
+    def has_modules(self, digest: str) -> bool:
+        """Whether a stored image has the kernel's optional modules."""
+        image = self._describe(digest)
+        return image is not None and has_modules(image)
+
     def fetch(self, reporter: Reporter) -> None:
         """Pull and build what is missing, and add the layers of copied files."""
         for name, source in self.by_service.items():
@@ -222,7 +227,7 @@ class Sources:
     def _add_layers(self, source: Source, reporter: Reporter) -> None:
         self._find_layers(source)
         name = source.service.name
-        done = "copied its files into its image" if source.copies.layer_parts else "added NFS to its image"
+        done = "copied its files into its image" if source.copies.layer_parts else "added kernel modules to its image"
         for base in [each for each in source.bases if source.copies.needs_layer and each["digest"] not in source.layered]:
             architecture, is_other = architecture_in(base), base is not source.base
             try:
@@ -237,7 +242,7 @@ class Sources:
                 reporter("warning", name, f"it loses its image for linux/{architecture}: {exc.message}")
 
     def _find_app_vm(self, service: ServiceDefinition, *, build: bool) -> Source:
-        """Another image would restart all services, so even `build` replaces only one that no reachable node has."""
+        """Another image would restart all services, so even `build` replaces only one that is unreachable or lacks modules."""
         if self._observed.app_vm is None:
             return self._find(service, build=build, pull=None)
         try:
@@ -251,7 +256,8 @@ class Sources:
         source, vm = self._find(service, build=False, pull=None), self._observed.app_vm
         if vm is not None and architecture_of(vm.spec) == source.choice.architectures[0]:
             same = (each.source for each in self._earlier(service.name) if each.spec.image == vm.spec.image)
-            if bases := self._describe_all(images_of(vm.spec), images_of(vm.spec)):
+            bases = self._describe_all(images_of(vm.spec), images_of(vm.spec))
+            if bases and (has_modules(bases[0]) or not service.needs_modules):
                 source.digest, source.bases = next(same, source.digest), bases
         return source
 
@@ -276,7 +282,10 @@ class Sources:
         recipe = service.build or next(filter(None, builds), None)
         guest, used_bytes = service.fields.get("guest"), sum(len(file.content) for file in service.private.files)
         copies = prepare_copied(
-            service.copied, used_bytes=used_bytes, needs_nfs=bool(guest and guest.shared and not service.container)
+            service.copied,
+            used_bytes=used_bytes,
+            needs_nfs=bool(guest and guest.shared and not service.container),
+            needs_modules=service.needs_modules and not is_grouped(service),
         )
         private = replace(service.private, files=(*service.private.files, *copies.private_files))
         salt = source_salt(signer.key)

@@ -15,6 +15,7 @@ from formation.compose.mapping.key_check import Findings
 from formation.core.app import BindMount, Route
 from formation.core.errors import UsageError
 from formation.core.model.access import parse_permission
+from formation.core.model.workload.kernel_modules import KernelFile
 from formation.core.model.workload.private import PrivateFile
 from formation.core.spec import PortMap
 
@@ -56,6 +57,9 @@ class Draft:
     """Where it mounts the host's time zone."""
     mounted_zone: str = ""
     """The zone whose file it mounts there, if it names one."""
+    needs_modules: bool = False
+    """Its VM needs the kernel's optional modules."""
+    kernel_files: dict[str, KernelFile] = field(default_factory=dict)
     grouping: Grouping = field(default_factory=Grouping)
     namespaces: dict[str, Draft] = field(default_factory=dict, repr=False)
     """The service whose namespace it joins, by the key that says so."""

@@ -7,6 +7,7 @@ import re
 
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
+from formation.compose.mapping.grouping.kernel import map_kernel_file
 from formation.compose.mapping.host_paths import is_video_accelerator
 from formation.compose.mapping.key_check import EXTENSION, removal_hint
 from formation.core.model.copies import CopyPolicy
@@ -36,6 +37,8 @@ def map_devices(draft: Draft) -> None:
     accelerators = []
     for node in draft.at("devices").elements:
         source = node.value_at("source", default="")
+        if map_kernel_file(draft, node, source=source, target=node.value_at("target") or source):
+            continue
         if _GPU_DEVICES.fullmatch(source):
             requests.append(node)
         elif is_video_accelerator(source):

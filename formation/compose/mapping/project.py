@@ -17,8 +17,9 @@ from formation.compose.load.model import Node, Project
 from formation.compose.mapping import file_server, image, lifecycle, machine, process, size
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import SERVICE_OPTIONS, TOP_LEVEL_OPTIONS, Setting, read_options
-from formation.compose.mapping.grouping.app_vm import app_vm_draft, define_app_vm
+from formation.compose.mapping.grouping.app_vm import app_vm_draft, define_app_vm, with_modules
 from formation.compose.mapping.grouping.container import map_container
+from formation.compose.mapping.grouping.kernel import map_modules
 from formation.compose.mapping.grouping.layout import Layout
 from formation.compose.mapping.grouping.references import dependencies_of, resolve_references, start_after
 from formation.compose.mapping.key_check import EXTENSION, Findings, check_keys
@@ -77,6 +78,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
             draft.fields["networks"] += (file_server.network_of(app),)
         for step in _STEPS:
             step(draft)
+        map_modules(draft, older_nodes=history.nodes_without_app_vms)
         if history.older_nodes and ("bound" in draft.guest or draft.folders):
             message = f"its mounts need version {Capability.SIZING.since} on all nodes, which {history.older_nodes[0]} lacks"
             draft.error(draft.at("volumes"), message, "upgrade it; formation node list shows the versions")
@@ -89,6 +91,8 @@ def map_project(project: Project, history: History) -> AppDefinition:
         services = (served, *services)
     elif served is not None:
         inactive += (served.name,)
+    if app_vm and any(each.container and each.needs_modules for each in services):
+        app_vm = with_modules(app_vm)
     holders = (*services, *filter(None, [app_vm]))
     used = {volume.name: volume.size_gib for service in holders for volume in service.fields.get("volumes", ())}
     updates = map_updates(project, defaults, findings)
@@ -253,6 +257,7 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Dr
         has_volume_size="volume_size" in draft.settings,
         grouping=draft.grouping,
         container=container,
+        needs_modules=draft.needs_modules,
         volumes_from={lender.name: is_read_only for lender, is_read_only in draft.volumes_from},
         lends_volumes=lends_volumes,
     )

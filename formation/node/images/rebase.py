@@ -12,7 +12,7 @@ from formation.core.files.atomic_write import disk_errors
 from formation.core.ids import NodeId
 from formation.core.model.workload.copied import ARCHIVE_DIRECTORY
 from formation.core.model.workload.copied_layer import layer_formfile
-from formation.core.model.workload.guest import NFS_VARIABLE
+from formation.core.model.workload.kernel_modules import MODULE_VARIABLES
 from formation.core.spec import ImageRecord
 from formation.pack.builder.image import BuildProgress
 from formation.pack.service import FORMFILE_NAME, BuiltImage, PackService
@@ -25,12 +25,12 @@ async def rebase(
     image = await pack.resolve_image(old.digest, holders=tuple(map(NodeId, old.holders)), progress=lambda _: None)
     config = image.manifest.config
     layers = [path for index, path in enumerate(image.layer_paths) if any(step.layer == index for step in config.history)]
-    needs_nfs = any(variable.key == NFS_VARIABLE for variable in config.env)
-    if len(config.history) > 1 or not (layers or needs_nfs):
+    variables = [variable.key for variable in config.env if variable.key in MODULE_VARIABLES]
+    if len(config.history) > 1 or not (layers or variables):
         raise UsageError(f"image {old.digest[:19]} does not add copied files to a base", hint="build it again from its files")
     if layers:
         await pack.copy_from_layer(layers[0], ARCHIVE_DIRECTORY, into=context / "archives")
-    text = layer_formfile(config.name, base=base.digest, has_archives=bool(layers), needs_nfs=needs_nfs)
+    text = layer_formfile(config.name, base=base.digest, has_archives=bool(layers), module_variables=variables)
     with disk_errors(context):
         await trio.Path(context / FORMFILE_NAME).write_text(text)
     return await pack.build_image(

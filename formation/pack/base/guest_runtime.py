@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from importlib import resources
 from pathlib import Path
@@ -83,8 +83,13 @@ def _is_outdated(initramfs: Path) -> bool:
         files = {entry.name: entry.data for entry in read_cpio(initramfs.read_bytes())}
     except DecodeError:
         return False
+    return 0 < runtime_version(files) < RUNTIME_VERSION
+
+
+def runtime_version(files: Mapping[str, bytes]) -> int:
+    """Return the version of the runtime among an untrusted archive's files; 0 if there is none."""
     version = files.get(_VERSION_FILE, b"1")[:8]
-    return _AGENT_FILE in files and version.isdigit() and int(version) < RUNTIME_VERSION
+    return int(version) if _AGENT_FILE in files and version.isdigit() else 0
 
 
 def _runtime_archive(cache_dir: Path, architecture: Architecture, mirror: Sequence[str]) -> Path:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import lzma
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from fnmatch import fnmatchcase
 from itertools import chain
 from pathlib import Path
 
 from formation.core.errors import HostError
+from formation.pack.base.kmod_index import kmod_index
 from formation.pack.base.packages import CACHE_HINT
 from formation.pack.fs.cpio import CpioEntry, regular_file
 
@@ -19,8 +22,19 @@ MODULES_LAYERS = ("erofs",)
 MODULES_LATER = ("vmw_vsock_virtio_transport", "virtio_rng", "virtio_balloon", "virtio_mem", "button", "evdev")
 # Loaded only for a guest with host shares.
 MODULES_SHARES = ("virtiofs",)
-# In an archive of their own, because they are larger than all the rest of the initramfs.
-MODULES_NFS = {"client": "nfsv4", "server": "nfsd"}
+# Patterns of the modules that the kernel loads on demand. Only the images that ask for them have their archive.
+MODULES_OPTIONAL = (
+    *("tun", "wireguard", "fuse", "cuse", "bridge", "br_netfilter", "veth", "macvlan", "ipvlan", "dummy", "8021q", "vxlan"),
+    *("nf_*", "nft_*", "nfnetlink*", "xt_*", "ts_*", "ip_set*", "ip_tables", "ip6_tables", "ipt_*", "ip6t_*", "ip*table_*"),
+    *("tcp_bbr", "sch_fq", "udp_diag"),
+    *("nfsv3", "nfsv4", "nfsd", "cifs", "nls_utf8", "nls_ascii", "nls_cp437", "nls_cp850", "nls_iso8859_1", "nls_iso8859_15"),
+    # SMB requests these by the names of their algorithms.
+    *("ccm", "cmac", "ctr", "ecb", "gcm", "ghash_generic", "md4", "sha512_generic"),
+)
+# The archive lists these in place of its modules, so that no node combines it with a kernel update that has fewer. Add one
+# whenever a release adds to `MODULES_OPTIONAL`.
+OPTIONAL_EDITIONS = ("optional-1",)
+OPTIONAL_LIST = "lib/modules/optional"
 # Only the image of an app VM has these, in a further archive.
 MODULES_CONTAINERS = ("erofs", "virtio_scsi", "sd_mod", "veth", "tcp_diag")
 _BASE_LISTS = {"first": MODULES_FIRST, "layers": MODULES_LAYERS, "later": MODULES_LATER, "shares": MODULES_SHARES}
@@ -42,27 +56,47 @@ def _listed_entries(tree: Path, lists: Mapping[str, tuple[str, ...]]) -> Iterato
     depends: dict[str, tuple[str, ...]] = {}
     for name in chain.from_iterable(lists.values()):
         _collect_module(name, path_of, built_in, depends)
-    lines = []
-    for name, needs in depends.items():
+    for name in depends:
         yield regular_file(f"lib/modules/{release.name}/{name}.ko", path_of[name].read_bytes())
-        # modprobe needs all transitive dependencies, nearest first.
-        lines.append(f"{name}.ko:{''.join(f' {need}.ko' for need in reversed(_all_needs(needs, depends)))}\n")
+    lines = (_dependency_line(name, depends, suffix=".ko") + "\n" for name in depends)
     yield regular_file(f"lib/modules/{release.name}/modules.dep", "".join(lines).encode())
     for file, wanted in lists.items():
         yield regular_file(f"lib/modules/{file}", (" ".join(name for name in wanted if name in depends) + "\n").encode())
 
 
-def nfs_entries(tree: Path) -> Iterator[CpioEntry]:
-    """Yield the modules, and the lists in load order that `guest/net/nfs_modules.c` reads."""
-    _, path_of, built_in = _find_modules(tree)
-    needed: set[str] = set()
-    for role, name in MODULES_NFS.items():
-        depends: dict[str, tuple[str, ...]] = {}
-        _collect_module(name, path_of, built_in, depends)
-        needed |= depends.keys()
-        yield regular_file(f"lib/modules/nfs/{role}", "".join(f"{each}\n" for each in depends).encode())
-    for name in sorted(needed):
-        yield regular_file(f"lib/modules/nfs/{name}.ko", path_of[name].read_bytes())
+def optional_entries(tree: Path) -> Iterator[CpioEntry]:
+    """Yield a directory like /lib/modules, for `guest/setup/modules.c` and for the `modprobe` of busybox or kmod."""
+    release, path_of, built_in = _find_modules(tree)
+    depends: dict[str, tuple[str, ...]] = {}
+    for name in path_of:
+        if any(fnmatchcase(name, pattern) for pattern in MODULES_OPTIONAL):
+            _collect_module(name, path_of, built_in, depends)
+    modules = {name: path_of[name].read_bytes() for name in depends}
+    lines = {name: _dependency_line(name, depends, suffix=".ko.xz") for name in depends}
+    aliases = [(alias, name) for name, module in modules.items() for alias in _module_aliases(module)]
+    # The files stay in the guest's memory. Every distribution's modprobe reads xz, and a higher preset would save little.
+    files = {f"{name}.ko.xz": lzma.compress(module, check=lzma.CHECK_CRC32, preset=0) for name, module in modules.items()}
+    files |= {
+        "modules.dep": "".join(f"{line}\n" for line in lines.values()).encode(),
+        "modules.dep.bin": kmod_index(lines.items()),
+        "modules.alias": "".join(f"alias {alias} {name}\n" for alias, name in aliases).encode(),
+        "modules.alias.bin": kmod_index(aliases),
+        "modules.builtin": (release / "modules.builtin").read_bytes(),
+        "modules.builtin.bin": kmod_index((name, "") for name in built_in),
+    }
+    for name, data in files.items():
+        yield regular_file(f"modules/{release.name}/{name}", data)
+    yield regular_file(OPTIONAL_LIST, " ".join(OPTIONAL_EDITIONS).encode())
+
+
+def _dependency_line(name: str, depends: dict[str, tuple[str, ...]], *, suffix: str) -> str:
+    """Return a line of `modules.dep`, which has all transitive dependencies, nearest first."""
+    return f"{name}{suffix}:" + "".join(f" {need}{suffix}" for need in reversed(_all_needs(depends[name], depends)))
+
+
+def _module_aliases(module: bytes) -> list[str]:
+    """Return the names by which the kernel requests a module. Only those of hardware have wildcards, and are left out."""
+    return [alias.decode().replace("-", "_") for alias in re.findall(rb"alias=([\w:().-]+)\0", module)]
 
 
 def _find_modules(tree: Path) -> tuple[Path, dict[str, Path], set[str]]:

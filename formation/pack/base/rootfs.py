@@ -36,10 +36,10 @@ from formation.pack.base.modules import (
     MODULES_FIRST,
     MODULES_LATER,
     MODULES_LAYERS,
-    MODULES_NFS,
+    MODULES_OPTIONAL,
     MODULES_SHARES,
     container_module_entries,
-    nfs_entries,
+    optional_entries,
 )
 from formation.pack.base.packages import BASE_SUITE, base_packages, crun_packages, locked, unpack_packages
 from formation.pack.base.users import BASE_ETC_FILES
@@ -51,7 +51,7 @@ from formation.pack.store.caches import TEMPORARY, WEEK_S, Cache, cache_of, mark
 # Increment this when the same packages should give different output. Guest files are already part of the key.
 BASE_VERSION = 2
 _KEY_PATTERN = "[0-9a-f]" * 16
-_BASE_FILES = ("vmlinux", "initramfs.cpio", "ssh.cpio", "nfs.cpio", "containers.cpio")
+_BASE_FILES = ("vmlinux", "initramfs.cpio", "ssh.cpio", "optional.cpio", "containers.cpio")
 # A JSON object with the digest of each of these files.
 _SUMS_FILE = "sums.json"
 # Included in the base unchanged, and part of its key.
@@ -68,8 +68,8 @@ class BaseFiles:
     initramfs_path: Path
     ssh_path: Path
     """The extra archive for images with an SSH server."""
-    nfs_path: Path
-    """The extra archive for images that mount or serve shared volumes."""
+    optional_modules_path: Path
+    """The extra archive for images that need the kernel's optional modules."""
     container_modules_path: Path
     """The extra kernel modules for the image of an app VM."""
     prepare_crun: Callable[[], Path]
@@ -110,7 +110,7 @@ def prepare_base(
                 kernel_path=place / "vmlinux",
                 initramfs_path=place / "initramfs.cpio",
                 ssh_path=place / "ssh.cpio",
-                nfs_path=place / "nfs.cpio",
+                optional_modules_path=place / "optional.cpio",
                 container_modules_path=place / "containers.cpio",
                 prepare_crun=partial(_prepare_crun, directory, place, suite, report),
                 sources=tuple(path.name for path in packages[:2]),
@@ -195,7 +195,7 @@ def _build_base(
         agent = compile_agent(agent_sources(), Path(name), compiler)
         _write(result / "initramfs.cpio", write_cpio(with_parents(base_entries(tree, agent, applets))))
         _write(result / "ssh.cpio", write_cpio(with_parents(ssh_server.ssh_entries(tree, guest_file, architecture))))
-        _write(result / "nfs.cpio", write_cpio(with_parents(nfs_entries(tree))))
+        _write(result / "optional.cpio", write_cpio(with_parents(optional_entries(tree))))
         _write(result / "containers.cpio", write_cpio(with_parents(container_module_entries(tree))))
         sums = {path.name: digest_of_file(path) for path in sorted(result.iterdir())}
         _write(result / _SUMS_FILE, json.dumps(sums).encode())
@@ -220,7 +220,7 @@ def _is_whole(place: Path) -> bool:
 def _base_key(packages: Sequence[Path], compiler: Compiler) -> str:
     """Return a hash of all inputs of the base, as 16 hex digits."""
     digest = hashlib.sha256(f"{BASE_VERSION} {MODULES_FIRST} {MODULES_LAYERS} {MODULES_LATER} {MODULES_SHARES}".encode())
-    digest.update(encode([RUNTIME_VERSION, dict(BASE_ETC_FILES), MODULES_NFS, MODULES_CONTAINERS, crun.PACKAGES]))
+    digest.update(encode([RUNTIME_VERSION, dict(BASE_ETC_FILES), MODULES_OPTIONAL, MODULES_CONTAINERS, crun.PACKAGES]))
     for name in GUEST_FILES:
         digest.update(guest_file(name))
     digest.update(agent_key(agent_sources(), compiler))

@@ -191,6 +191,17 @@ bool find_virtio_disk(const char *serial, char *device, size_t size);
 /* The same for an image layer that the host has plugged into an app VM. Waits for the disk to appear. */
 bool find_plugged_layer(const char *serial, char *device, size_t size);
 
+/* ---- setup/modules.c; a sub-guest has no modules in its root */
+
+/* If the image has the optional modules, let the kernel load them on demand. */
+void prepare_modules(void);
+/* `agent -q -- NAME`, which is how the kernel calls modprobe. Returns the exit status. */
+int serve_module_request(char **arguments);
+/* Load optional modules now. Spaces separate their names. */
+bool load_modules(const char *names);
+/* Load those for shared volumes, and free the files if the guest needs no others. */
+bool load_nfs_modules(bool is_server);
+
 /* ---- setup/tree.c, setup/tree_change.c */
 
 /* `agent volumes tree ROOT read|write` serves a client that transfers files. Returns the exit status. */

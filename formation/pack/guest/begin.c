@@ -48,7 +48,7 @@ static char *join(const char *name, const char *value) {
 /* These variables configure the supervisor, and no program sees them. See formation/pack/service_options.py. */
 static bool is_option(const char *item) {
     for (const char *const *name = (const char *[]){"FORMATION_PID_1=", "FORMATION_STOP_SIGNAL=", "FORMATION_CMD_COUNT=",
-                                                   "FORMATION_NFS=", NULL};
+                                                   "FORMATION_NFS=", "FORMATION_MODULES=", NULL};
          *name; name++)
         if (!strncmp(item, *name, strlen(*name))) return true;
     return false;

@@ -30,6 +30,7 @@ int main(int count, char **arguments) {
     if (!strcmp(command, "containers")) return manage_containers(count - 2, arguments + 2);
     if (!strcmp(command, "docker-socket")) return relay_docker_socket();
     if (!strcmp(command, "launch")) return launch_command();
+    if (!strcmp(command, "-q") && count == 4) return serve_module_request(arguments);
     if (count > 2) {
         if (!strcmp(command, "connect")) return connect_to(arguments[2], arguments[3], count > 4 ? arguments[4] : NULL);
         home = arguments[2];

@@ -18,9 +18,19 @@ from formation.core.errors import DecodeError
 from formation.core.files.atomic_write import write_stream
 from formation.core.ids import digest_of
 from formation.core.model.images.kernel import KernelBuild
-from formation.pack.base.guest_runtime import INITRAMFS_SIZE_MAX_BYTES
+from formation.pack.base.guest_runtime import INITRAMFS_SIZE_MAX_BYTES, runtime_version
+from formation.pack.base.modules import OPTIONAL_LIST
 from formation.pack.fs.cpio import read_cpio, regular_file, write_cpio
-from formation.pack.kernel.files import CONTAINERS_FILE, KERNEL_FILE, MODULES_FILE, NFS_FILE, PROGRAM_FILES, Update, kernel_in
+from formation.pack.kernel.files import (
+    CONTAINERS_FILE,
+    KERNEL_FILE,
+    MODULES_FILE,
+    OLDER_NFS_FILE,
+    OPTIONAL_FILE,
+    PROGRAM_FILES,
+    Update,
+    kernel_in,
+)
 
 # Images share their kernels and archives, whose files are named by their digests.
 _REMEMBERED_COUNT_MAX = 64
@@ -28,6 +38,9 @@ _REMEMBERED_COUNT_MAX = 64
 _EMPTYING_COUNT_MAX = 128
 _LIST_SIZE_MAX_BYTES = 1024
 _MODULE_LIST = re.compile(r"lib/modules/[a-z]+")
+_OLDER_NFS_LIST = "lib/modules/nfs/client"
+# Older runtimes cannot load from `OPTIONAL_FILE`. An image keeps such a runtime only on a node without a compiler.
+_OPTIONAL_RUNTIME_VERSION_MIN = 11
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +59,9 @@ class _Archive:
     modules: frozenset[str]
     """The names in its lists of modules to load."""
     program_digests: Mapping[str, str]
-    has_nfs: bool
+    is_optional: bool
+    """It has the optional modules, and no others."""
+    runtime_version: int
     has_container_modules: bool
 
 
@@ -74,7 +89,11 @@ def with_update(own: BootFiles, update: Update, directory: Path) -> BootFiles:
     if not is_newer:
         paths = (*own.initrd_paths, *programs)
         return BootFiles(kernel_path=own.kernel_path, initrd_paths=paths, kernel=kernel, update=update) if programs else own
-    kept = [directory / NFS_FILE if archives[path].has_nfs and not archives[path].modules else path for path in archives]
+    optional = OLDER_NFS_FILE if OLDER_NFS_FILE in update.digests else OPTIONAL_FILE
+    kept = [directory / optional if archive.is_optional else path for path, archive in archives.items()]
+    runtime = max(archive.runtime_version for archive in archives.values())
+    if directory / OPTIONAL_FILE in kept and runtime < _OPTIONAL_RUNTIME_VERSION_MIN:
+        return own
     modules = [directory / MODULES_FILE]
     if any(archive.has_container_modules for archive in archives.values()):
         modules.append(directory / CONTAINERS_FILE)
@@ -102,10 +121,12 @@ def _read_archive(path: Path) -> _Archive:
         entries = read_cpio(path.read_bytes()) if path.stat().st_size <= INITRAMFS_SIZE_MAX_BYTES else ()
     except DecodeError:
         entries = ()
-    lists = b" ".join(entry.data for entry in entries if _MODULE_LIST.fullmatch(entry.name))
+    files = {entry.name: entry.data for entry in entries}
+    lists = b" ".join(data for name, data in files.items() if _MODULE_LIST.fullmatch(name))
     return _Archive(
         modules=frozenset(lists[:_LIST_SIZE_MAX_BYTES].decode(errors="replace").split()),
         program_digests={entry.name: digest_of(entry.data) for entry in entries if entry.name in PROGRAM_FILES},
-        has_nfs=any(entry.name == "lib/modules/nfs/client" for entry in entries),
-        has_container_modules=any(entry.name == "lib/modules/containers" for entry in entries),
+        is_optional=(OPTIONAL_LIST in files or _OLDER_NFS_LIST in files) and "lib/modules/first" not in files,
+        runtime_version=runtime_version(files),
+        has_container_modules="lib/modules/containers" in files,
     )

@@ -21,7 +21,9 @@ from formation.pack.base.packages import BUSYBOX_PACKAGE, download_packages, ker
 from formation.pack.base.vmlinux import read_kernel
 from formation.pack.fs.cpio import read_cpio, regular_file, with_parents, write_cpio
 
-KERNEL_FILE, MODULES_FILE, NFS_FILE, CONTAINERS_FILE = "vmlinux", "modules.cpio", "nfs.cpio", "containers.cpio"
+KERNEL_FILE, MODULES_FILE, OPTIONAL_FILE, CONTAINERS_FILE = "vmlinux", "modules.cpio", "optional.cpio", "containers.cpio"
+OLDER_NFS_FILE = "nfs.cpio"
+"""What the updates of version 0.3.0 have instead of `OPTIONAL_FILE`."""
 BUSYBOX_PATH, SSH_PATH = "base/bin/busybox", "ssh/server.tar.gz"
 CRUN_FILE = "crun.cpio"
 PROGRAM_FILES = {BUSYBOX_PATH: "busybox.cpio", SSH_PATH: "ssh.cpio", **dict.fromkeys(crun.PATHS, CRUN_FILE)}
@@ -35,6 +37,7 @@ MODULES = frozenset(
         *modules.MODULES_LATER,
         *modules.MODULES_SHARES,
         *modules.MODULES_CONTAINERS,
+        *modules.OPTIONAL_EDITIONS,
     )
 )
 # A kernel has this text two or three times. An image from a peer may have it any number of times.
@@ -96,7 +99,7 @@ def _contents(tree: Path, architecture: Architecture) -> tuple[bytes, ...]:
     ssh = next(entry.data for entry in ssh_server.ssh_entries(tree, guest_file, architecture) if entry.name == SSH_PATH)
     parts = (
         modules.module_entries(tree),
-        modules.nfs_entries(tree),
+        modules.optional_entries(tree),
         modules.container_module_entries(tree),
         crun.crun_entries(tree, architecture),
     )
@@ -106,8 +109,8 @@ def _contents(tree: Path, architecture: Architecture) -> tuple[bytes, ...]:
 
 def write_update(directory: Path, contents: Sequence[bytes], *, packages: dict[str, str], checked_s: float) -> Update:
     """Create a directory from the kernel, the archives of three sets of modules and of crun, busybox and the SSH server."""
-    kernel, base, nfs, containers, runtime, busybox, ssh = contents
-    files = {KERNEL_FILE: kernel, MODULES_FILE: base, NFS_FILE: nfs, CONTAINERS_FILE: containers, CRUN_FILE: runtime}
+    kernel, base, optional, containers, runtime, busybox, ssh = contents
+    files = {KERNEL_FILE: kernel, MODULES_FILE: base, OPTIONAL_FILE: optional, CONTAINERS_FILE: containers, CRUN_FILE: runtime}
     programs = {BUSYBOX_PATH: (busybox, 0o755), SSH_PATH: (ssh, 0o644)}
     files |= {PROGRAM_FILES[path]: write_cpio([regular_file(path, data, mode)]) for path, (data, mode) in programs.items()}
     directory.mkdir()

@@ -34,14 +34,14 @@ def small_base(cache_dir: Path, *, report: Callable[[str], None], architecture: 
     (place / "vmlinux").write_bytes(random.Random(1 if architecture is NATIVE else 5).randbytes(700_000))
     (place / "initramfs.cpio").write_bytes(random.Random(2).randbytes(300_000))
     (place / "ssh.cpio").write_bytes(random.Random(3).randbytes(200_000))
-    (place / "nfs.cpio").write_bytes(random.Random(4).randbytes(1000))
+    (place / "optional.cpio").write_bytes(random.Random(4).randbytes(1000))
     (place / "containers.cpio").write_bytes(random.Random(6).randbytes(1100))
     (place / "crun.cpio").write_bytes(random.Random(7).randbytes(1200))
     return BaseFiles(
         kernel_path=place / "vmlinux",
         initramfs_path=place / "initramfs.cpio",
         ssh_path=place / "ssh.cpio",
-        nfs_path=place / "nfs.cpio",
+        optional_modules_path=place / "optional.cpio",
         container_modules_path=place / "containers.cpio",
         prepare_crun=lambda: place / "crun.cpio",
         sources=("kernel.deb",),

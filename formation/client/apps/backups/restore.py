@@ -41,10 +41,11 @@ from formation.client.images.operations import pull_image
 from formation.client.images.session import ImageSession
 from formation.client.images.source import source_salt
 from formation.client.vms.private import send_secrets
-from formation.compose.mapping.grouping.app_vm import APP_VM_BUILD
+from formation.compose.mapping.grouping.app_vm import APP_VM_BUILD, APP_VM_BUILD_WITH_MODULES
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError
 from formation.core.event.volumes import RestoredVolume
 from formation.core.ids import digest_of
+from formation.core.spec.layout import options_of
 from formation.core.units import format_count
 
 
@@ -75,9 +76,11 @@ class Restore:
         for name, reference in plan.conversion.pulled.items():
             with self._report.task(name, f"pulled {reference}", awaited=f"the pull of {reference}") as on_line:
                 digests[name] = pull_image(images, reference, on_line=on_line)["digest"]
+        needs_modules = any(options_of(service.spec).needs_modules for service in plan.target.services)
+        build = APP_VM_BUILD_WITH_MODULES if needs_modules else APP_VM_BUILD
         for name in plan.conversion.app_vms:
             with self._report.task(name, "built its image", awaited=f"the image of {name}") as on_line:
-                digests[name] = build_image(images, APP_VM_BUILD, name=unique_name(plan.name, name), on_line=on_line)["digest"]
+                digests[name] = build_image(images, build, name=unique_name(plan.name, name), on_line=on_line)["digest"]
         services = tuple(converted(service, plan.conversion, digests) for service in plan.target.services)
         self.plan = dataclasses.replace(plan, target=dataclasses.replace(plan.target, services=services))
 

@@ -19,6 +19,7 @@ from formation.compose.mapping import file_server
 from formation.compose.mapping.grouping.container import with_former_rights
 from formation.core.app import ServiceRelease, is_auxiliary, is_file_server, volume_paths
 from formation.core.model.workload.container import ContainerOptions
+from formation.core.model.workload.kernel_modules import KERNEL_FILES
 from formation.core.model.workload.sizing import Sizing
 from formation.core.share import NODE_ID_LABEL, is_folder
 from formation.core.spec import MEMORY_MIB_MIN, VOLUME_COUNT_MAX, VmSpec
@@ -49,7 +50,9 @@ class Regrouping:
         self._own = {each.name: each for each in self.services if not is_auxiliary(each.spec)}
         self._disks = named_disks(each.spec for each in self.services)
 
-    def gather(self, new_app_vm: NewVm, *, with_own_init: Collection[str]) -> list[ServiceRelease]:
+    def gather(
+        self, new_app_vm: NewVm, *, with_own_init: Collection[str], with_modules: Collection[str] = ()
+    ) -> list[ServiceRelease]:
         """Make containers of all services that can be."""
         architecture, moving = self._architecture(), list[ServiceRelease]()
         joined = [each.spec for each in self._own.values() if each.spec.runs_in]
@@ -68,7 +71,7 @@ class Regrouping:
                 moving += group
         if not moving:
             return list(self.services)
-        self._move_in(moving, self._app_vm or new_app_vm(architecture))
+        self._move_in(moving, self._app_vm or new_app_vm(architecture), with_modules)
         return self._result()
 
     def separate(self, new_server: NewVm) -> list[ServiceRelease]:
@@ -122,7 +125,7 @@ class Regrouping:
             ]
         return not held
 
-    def _move_in(self, moving: Sequence[ServiceRelease], app_vm: ServiceRelease) -> None:
+    def _move_in(self, moving: Sequence[ServiceRelease], app_vm: ServiceRelease, with_modules: Collection[str]) -> None:
         specs = [*([self._app_vm.spec] if self._app_vm else []), *(each.spec for each in moving)]
         sleeps_s = [spec.sleep_after_s for spec in specs if spec.job is None]
         if self._server and any(spec.guest and spec.guest.shared for spec in specs):
@@ -138,6 +141,8 @@ class Regrouping:
             spec, unused = service.spec, self._server.spec.networks if self._server else ()
             spec = replace(spec, networks=tuple(name for name in spec.networks if name not in unused))
             options = with_former_rights(ContainerOptions(memory_limit_mib=0 if spec.has_memory_ceiling else spec.memory_mib))
+            if service.name in with_modules:
+                options = replace(options, needs_modules=True, kernel_files=KERNEL_FILES)
             self._own[service.name] = as_container(replace(service, spec=spec), outer, options)
 
     def _result(self) -> list[ServiceRelease]:

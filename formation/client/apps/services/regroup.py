@@ -29,11 +29,12 @@ from formation.client.images.session import ImageSession
 from formation.compose.definition import AppDefinition, Location, Platforms, ServiceDefinition
 from formation.compose.graph import reachable
 from formation.compose.mapping import file_server
-from formation.compose.mapping.grouping.app_vm import app_vm_service
+from formation.compose.mapping.grouping.app_vm import app_vm_service, with_modules
 from formation.core.app import Outcome, ServiceRelease, is_auxiliary, volume_paths
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.spec import Desired
 from formation.core.spec.architectures import architecture_of
+from formation.core.spec.layout import options_of
 from formation.releases import Capability
 
 _PRIVILEGES_NOTE = (
@@ -57,7 +58,6 @@ class Regroup:
             raise ConflictError(message, hint="upgrade it; formation node list shows the versions")
         self._release, self._location = releases[-1], Location(Path(session.name), 0)
         self._before = {each.name: each for each in self._release.services}
-        self._nfs = prepare_copied((), needs_nfs=True)
         self._report: Reporter | None = None
         """Set once the plan is being applied. Until then, no image is made."""
 
@@ -74,11 +74,17 @@ class Regroup:
     def _plan(self) -> AppPlan:
         session, observed, regrouping = self._session, self._observed, Regrouping(self._release.services)
         if self._separates:
-            services = list(map(self._with_nfs, regrouping.separate(self._new_server)))
+            services = list(map(self._with_layer, regrouping.separate(self._new_server)))
         else:
             sources = self._sources()
             inits = [name for name, each in self._before.items() if sources.has_own_init(each.spec.image, each.spec.process)]
-            services = list(map(self._without_nfs, regrouping.gather(self._new_app_vm, with_own_init=inits)))
+            equipped = [name for name, each in self._before.items() if sources.has_modules(each.spec.image)]
+            gathered = regrouping.gather(self._new_app_vm, with_own_init=inits, with_modules=equipped)
+            services = list(map(_without_layer, gathered))
+            if any(options_of(each.spec).needs_modules for each in services):
+                services = [
+                    self._equip(each) if each.spec.is_app_vm and each.name not in equipped else each for each in services
+                ]
         if tuple(services) != self._release.services:
             regrouping.notes.append("the volumes are backed up first; as in an update, services lose what they wrote elsewhere")
             regrouping.notes += [] if self._separates else [_PRIVILEGES_NOTE]
@@ -148,6 +154,12 @@ class Regroup:
     def _new_app_vm(self, architecture: str) -> ServiceRelease:
         return self._built(app_vm_service(self._session.name, self._location, {}, taken=self._before), architecture)
 
+    def _equip(self, app_vm: ServiceRelease) -> ServiceRelease:
+        """Give an app VM the image with the optional modules."""
+        wanted = with_modules(app_vm_service(self._session.name, self._location, {}, taken=self._before))
+        built = self._built(wanted, architecture_of(app_vm.spec))
+        return replace(app_vm, spec=replace(app_vm.spec, image=built.spec.image), source=built.source)
+
     def _new_server(self, architecture: str) -> ServiceRelease:
         return self._built(file_server.server_service(self._session.name, self._location, SERVER_SIZE), architecture)
 
@@ -162,21 +174,29 @@ class Regroup:
         app = AppDefinition(name=self._session.name, services=services)
         return Sources(self._session, self._images, app, self._observed, build=False, pull=None)
 
-    def _with_nfs(self, service: ServiceRelease) -> ServiceRelease:
+    def _with_layer(self, service: ServiceRelease) -> ServiceRelease:
         spec, before = service.spec, self._before.get(service.name, service)
-        if self._report is None or spec.runs_in == before.spec.runs_in or not (spec.guest and spec.guest.shared):
+        layer = prepare_copied(
+            (), needs_nfs=bool(spec.guest and spec.guest.shared), needs_modules=options_of(before.spec).needs_modules
+        )
+        if self._report is None or spec.runs_in == before.spec.runs_in or not layer.needs_layer:
             return service
         images = self._images.only(architecture_of(spec))
-        with self._report.task(service.name, "added NFS to its image", awaited=f"the image of {service.name}") as on_line:
-            image = add_layer(images, describe_image(images, spec.image), self._nfs, on_line=on_line)
+        with self._report.task(
+            service.name, "added kernel modules to its image", awaited=f"the image of {service.name}"
+        ) as on_line:
+            image = add_layer(images, describe_image(images, spec.image), layer, on_line=on_line)
         return replace(
             service,
             spec=replace(spec, image=image["digest"]),
             base_image=service.base_image or spec.image,
-            copied=service.copied or self._nfs.layer_digest,
+            copied=service.copied or layer.layer_digest,
         )
 
-    def _without_nfs(self, service: ServiceRelease) -> ServiceRelease:
-        if not service.spec.runs_in or service.copied != self._nfs.layer_digest:
-            return service
-        return replace(service, spec=replace(service.spec, image=service.base_image), base_image="", copied="")
+
+def _without_layer(service: ServiceRelease) -> ServiceRelease:
+    """Remove a container's layer if that only adds kernel modules."""
+    layers = (prepare_copied((), needs_nfs=True), prepare_copied((), needs_modules=True))
+    if not service.spec.runs_in or all(service.copied != layer.layer_digest for layer in layers):
+        return service
+    return replace(service, spec=replace(service.spec, image=service.base_image), base_image="", copied="")

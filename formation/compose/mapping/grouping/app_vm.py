@@ -21,6 +21,7 @@ from formation.core.spec.merged_settings import COPY_FIELDS, PLACEMENT_KEYS, STR
 
 NAME = "app-vm"
 APP_VM_BUILD = Build(context=Path(__file__).parents[2] / "app_vm", dockerfile="Formfile")
+APP_VM_BUILD_WITH_MODULES = replace(APP_VM_BUILD, dockerfile="modules.Formfile")
 _DEFAULTS_WITH_DATA = {"failover": 0} | {key: getattr(CopyPolicy(), field) for key, field in COPY_FIELDS.items()}
 _SIZE_FIELDS = {"cpus": "vcpus", "memory": "memory_mib", "disk": "disk_gib"}
 
@@ -77,6 +78,11 @@ def app_vm_service(app: str, location: Location, fields: Mapping[str, Any], *, t
         fields={"vcpus": 1, "memory_mib": MEMORY_MIB_MIN, **fields, **fixed},
         may_start_first=False,
     )
+
+
+def with_modules(app_vm: ServiceDefinition) -> ServiceDefinition:
+    """Return an app VM whose image has the kernel's optional modules."""
+    return replace(app_vm, build=APP_VM_BUILD_WITH_MODULES, needs_modules=True)
 
 
 def _placement(key: str, draft: Draft, containers: Sequence[Draft]) -> Setting | None:

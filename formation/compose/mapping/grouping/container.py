@@ -25,7 +25,6 @@ _TMPFS_OPTION = re.compile(
 )
 _NO_TERMINAL = "the service has no terminal and no input, so a shell as its command ends at once"
 _IGNORED_IN_VM = {
-    "privileged": "the service is root only in its own VM, and sees no device of the host",
     "tty": _NO_TERMINAL,
     "stdin_open": _NO_TERMINAL,
 }
@@ -41,9 +40,7 @@ def with_former_rights(options: ContainerOptions) -> ContainerOptions:
 
 def map_container(draft: Draft, *, was_vm: bool) -> ContainerOptions | None:
     """Return a container's options, and set its hooks. It keeps some rights of a former VM until its file states any."""
-    if {"NET_ADMIN", "SYS_MODULE", "ALL"} & set(_capabilities(draft, "cap_add")):
-        draft.warn(draft.at("cap_add"), "cap_add applies only within the VM, whose kernel has no TUN, WireGuard or netfilter")
-    elif (node := draft.node.get("cap_add")) and not draft.grouping.is_container:
+    if (node := draft.node.get("cap_add")) and not (draft.grouping.is_container or draft.needs_modules):
         draft.findings.no_effect("cap_add", node.location)
     if not draft.grouping.is_container:
         _report_unused(draft)
@@ -53,6 +50,8 @@ def map_container(draft: Draft, *, was_vm: bool) -> ContainerOptions | None:
     options = ContainerOptions(
         memory_limit_mib=memory_limit_mib(draft),
         process_count_max=min(max(0, value(*_PIDS_KEYS) or value("pids_limit", default=0)), _PROCESS_COUNT_MAX),
+        needs_modules=draft.needs_modules,
+        kernel_files=draft.kernel_files,
         has_terminal=value("tty", default=False),
         has_open_input=value("stdin_open", default=False),
         tmpfs_options={path: text for path in draft.tmpfs_options if (text := _tmpfs_options(draft, path))},
@@ -116,9 +115,11 @@ def _hook(node: Node) -> Hook:
 
 
 def _report_unused(draft: Draft) -> None:
+    if draft.node.value_at("privileged"):
+        draft.warn(draft.at("privileged"), "privileged applies only within its own VM, which has no device of the host")
     for key, effect in _IGNORED_IN_VM.items():
         if draft.node.value_at(key):
-            draft.warn(draft.at(key), f"{key} has no effect: {effect}", "" if key == "privileged" else _HINT)
+            draft.warn(draft.at(key), f"{key} has no effect: {effect}", _HINT)
     for mount in draft.unfilled_paths.values():
         draft.warn(mount, "volumes.volume.nocopy has no effect: a new volume is always filled from the image", _HINT)
     for keys in (("cap_drop",), ("security_opt",), ("pids_limit",), _PIDS_KEYS):

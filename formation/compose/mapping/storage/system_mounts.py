@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from formation.compose.mapping.grouping.kernel import map_kernel_file
 from formation.compose.mapping.host_paths import ZONE_PATHS, HostPath, host_dependency, is_provided, is_video_accelerator
 from formation.compose.mapping.known_images import feature_of_socket
 from formation.compose.mapping.storage.mount import Mount, map_tmpfs
@@ -17,6 +18,8 @@ def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
     """Handle a mount of the host's own files, and return whether this is one."""
     draft = mount.draft
     path = "" if source.is_unset or source.is_local else str(source.path)
+    if map_kernel_file(draft, mount.node, source=path, target=mount.target):
+        return True
     if path and mount.target in ZONE_PATHS:
         draft.zone_paths.append(mount.target)
         draft.mounted_zone = path.partition("/zoneinfo/")[2] or draft.mounted_zone

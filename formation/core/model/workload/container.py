@@ -7,6 +7,7 @@ from typing import Annotated
 
 import msgspec
 
+from formation.core.model.workload.kernel_modules import KernelFile
 from formation.core.model.workload.member import Name
 
 CONTAINERS_VARIABLE = "FORMATION_CONTAINERS"
@@ -71,6 +72,10 @@ class ContainerOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     may_gain_privileges: bool = True
     has_terminal: bool = False
     has_open_input: bool = False
+    needs_modules: bool = False
+    """It needs the kernel's optional modules in its app VM, and may use TUN and FUSE."""
+    kernel_files: Annotated[dict[_Path, KernelFile], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = {}
+    """What it sees of those, by path."""
     network_of: Name = ""
     """The name of the container whose network namespace this one uses; empty: it has its own."""
     pid_of: Name = ""

@@ -32,8 +32,6 @@ ULIMIT_NAMES = (
 _UNLIMITED, _ULIMIT_MAX = -1, 2**63 - 1
 EXPORTS_DIRECTORY = "/.formation-exports"
 """An app's file server exports the volumes that are mounted in this directory, which must be a tmpfs."""
-NFS_VARIABLE = "FORMATION_NFS"
-"""An image that is built with this variable gets the kernel modules for shared volumes."""
 
 # Linux allows 64 characters. Docker also accepts names that DNS would not.
 _HOSTNAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")

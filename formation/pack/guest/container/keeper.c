@@ -132,6 +132,8 @@ static int run_sub_guest(void) {
 }
 
 static void keep(void) {
+    const char *modules = read_setting(id, "modules", &(size_t){0});
+    if (modules) load_modules(modules);
     if (!choose_pid_namespace()) return;
     pid_t supervisor = fork();
     if (!supervisor) _exit(run_sub_guest());

@@ -36,6 +36,11 @@ _MASKED_PATHS = ("/proc/acpi", "/proc/kcore", "/proc/keys", "/proc/timer_list", 
 _READ_ONLY_PATHS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 # As in container.h.
 _ROOT, _OWN_DEV, _TOOLS = "/run/formation/newroot", "/run/formation/dev", "/run/formation/crun/tools"
+# As in setup/modules.c.
+_MODULES = "/run/formation/modules"
+_DEVICES = {"tun": {"type": "c", "major": 10, "minor": 200}, "fuse": {"type": "c", "major": 10, "minor": 229}}
+# The modules that scripts expect in `lsmod` or /proc before anything has used them, by the capability that such scripts have.
+_PRELOADED = {"NET_ADMIN": "tun wireguard nf_conntrack", "SYS_ADMIN": "fuse"}
 _SHM = "/dev/shm"  # noqa: S108 - in the guest
 _UNLIMITED = 2**64 - 1
 # The kernel's fs.nr_open.
@@ -54,6 +59,8 @@ def oci_values(config: VmGuestConfig, options: GuestOptions, architecture: Archi
         top["annotations"] = {"run.oci.seccomp_bpf_data": base64.b64encode(values["seccomp"]).decode()}
     if not container.may_gain_privileges:
         values["no_new_privileges"] = b""
+    if container.needs_modules:
+        values["modules"] = " ".join(names for needed, names in _PRELOADED.items() if needed in capabilities).encode()
     return values | {
         "oci": _members(top),
         "oci_process": _members(_process(options, container, capabilities)),
@@ -103,11 +110,14 @@ def _linux(container: ContainerOptions, *, cpu_limit_millis: int) -> dict[str, o
         limits["pids.max"] = str(container.process_count_max)
     if cpu_limit_millis:
         limits["cpu.max"] = cpu_max(cpu_limit_millis)
+    files = container.kernel_files.items()
+    devices = [{"path": path, "fileMode": 0o666, **_DEVICES[name]} for path, name in files if name in _DEVICES]
     if container.is_privileged:
-        return {"resources": {"unified": limits}}
-    # crun adds the devices that every container may use.
-    resources = {"unified": limits, "devices": [{"allow": False, "access": "rwm"}]}
-    return {"resources": resources, "maskedPaths": _MASKED_PATHS, "readonlyPaths": _READ_ONLY_PATHS}
+        return {"resources": {"unified": limits}, "devices": devices}
+    # crun adds the devices that every container may use. Some VPN clients create their own device file.
+    allowed = [{"allow": True, "access": "rwm", **device} for device in _DEVICES.values() if container.needs_modules]
+    resources = {"unified": limits, "devices": [{"allow": False, "access": "rwm"}, *allowed]}
+    return {"resources": resources, "devices": devices, "maskedPaths": _MASKED_PATHS, "readonlyPaths": _READ_ONLY_PATHS}
 
 
 def _mounts(container: ContainerOptions) -> list[dict[str, object]]:
@@ -127,6 +137,7 @@ def _mounts(container: ContainerOptions) -> list[dict[str, object]]:
         _mount("/sys", "sysfs", "sysfs", *inert, access),
         _mount("/sys/fs/cgroup", "cgroup", "cgroup", *inert, access),
         _mount("/run/formation", "bind", _TOOLS, "rbind", "ro"),
+        *(_mount(path, "bind", _MODULES, "bind", "ro") for path, name in container.kernel_files.items() if name == "modules"),
     ]
 
 

@@ -73,7 +73,7 @@ const char *mount_shared(const char *source, const char *path, const char *mode)
     char text[PATH_MAX], directory[PATH_MAX], *subpath = text;
     snprintf(text, sizeof text, "%s", source);
     const char *server = strsep(&subpath, ":"), *volume = strsep(&subpath, "/"), *failure = NULL;
-    if (!load_nfs_modules("client")) return "the image has no NFS modules; deploy it with formation up";
+    if (!load_nfs_modules(false)) return "the image has no NFS modules; deploy it with formation up";
     if (access(in_home("vm/mesh_ipv4"), F_OK)) return "its node is not in the mesh, so it cannot reach the file server";
     /* The server tells clients apart by this and their hostname, which replicas may have in common. */
     write_text("/sys/module/nfs/parameters/nfs4_unique_id", read_file(home, "/vm/id", &(size_t){0}));

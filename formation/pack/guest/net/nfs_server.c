@@ -109,7 +109,7 @@ static void require(bool is_done, const char *what) {
 static void set(const char *path, const char *value) { require(write_text(path, value), path); }
 
 static void prepare_kernel(void) {
-    require(load_nfs_modules("server"), "its kernel modules");
+    require(load_nfs_modules(true), "its kernel modules");
     require(!access(CONTROL "threads", F_OK) || !mount("nfsd", CONTROL, "nfsd", 0, NULL), CONTROL);
     /* The threads outlive a process that was killed. */
     set(CONTROL "threads", "0\n");

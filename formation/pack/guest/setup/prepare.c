@@ -92,6 +92,7 @@ int prepare_root(void) {
     const char *name = first_line(home, "/vm/hostname", "guest");
     write_hosts(first_line(home, "/vm/address", NO_NETWORK_ADDRESS), name, first_line("/etc/", "hostname", name));
     prepare_container();
+    prepare_modules();
     if (is_app_vm()) prepare_app_vm();
     start_resolver();
     return 0;

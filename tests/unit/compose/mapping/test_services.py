@@ -104,7 +104,7 @@ def test_service_without_replicas_gets_no_vm(tmp_path: Path) -> None:
 
 
 def test_override_in_a_hint_removes_the_refused_key(tmp_path: Path) -> None:
-    text = one("devices: [/dev/fuse], pid: host, network_mode: container:vpn, use_api_socket: true")
+    text = one("devices: [/dev/kvm], pid: host, ipc: container:vpn, use_api_socket: true")
     keys = [error.hint.split("`")[1] for error in errors(tmp_path, text)]
     (tmp_path / "compose.override.yaml").write_text("services:\n  web:\n" + "".join(f"    {key}\n" for key in keys))
     assert (len(keys), load(tmp_path, text).networks) == (4, ("shop",))
@@ -157,7 +157,7 @@ def test_difference_from_docker_is_a_warning(tmp_path: Path, keys: str, rest: st
         (f"volumes: {[f'/v{n}' for n in range(9)]}", "x-formation: {vm: own}", "too many"),
         ('volumes: ["v:/v"]', "volumes: {v: {driver_opts: {type: nfs}}}", "remote file system"),
         ("volumes: [/v], deploy: {replicas: 2}", "", "replicas cannot share"),
-        ("devices: [/dev/net/tun]", "", "/dev/net/tun"),
+        ("devices: [/dev/kvm]", "", "/dev/kvm"),
         ("gpus: all", "", "name the model"),
         ("network_mode: service:db", "  db: {image: x, scale: 2}", "cannot because it has replicas"),
         ("ipc: container:other", "", "not an active service"),

@@ -24,7 +24,7 @@ async def test_a_pinned_pull_and_a_rebase_make_the_images_that_the_owner_would(t
         return (await here(nodes, verb, query))["image"]["digest"]
 
     async def with_files(base):
-        formfile = layer_formfile("files", base=base, has_archives=True, needs_nfs=False)
+        formfile = layer_formfile("files", base=base, has_archives=True)
         context = make_tar(member("Formfile", formfile), folder("archives"), member("archives/theme", "blue"))
         return (await nodes.client().post("/v1/images/build", context)).lines()[-1]["image"]["digest"]
 

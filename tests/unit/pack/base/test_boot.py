@@ -315,9 +315,9 @@ async def test_the_console_gives_a_shell_and_a_service_that_ignores_sigterm_is_k
 
 
 @pytest.mark.deep("guests")
-async def test_a_guest_of_the_other_architecture_has_a_console_ssh_nfs_and_a_power_button(tmp_path: Path) -> None:
+async def test_a_guest_of_the_other_architecture_has_a_console_ssh_modules_and_a_power_button(tmp_path: Path) -> None:
     tmp_path.joinpath("Formfile").write_text(
-        "NAME other\nFROM busybox\nMEMORY 192\nENV FORMATION_NFS=1\n"
+        "NAME other\nFROM busybox\nMEMORY 192\nENV FORMATION_MODULES=1\n"
         "USER username:ada passwd:secret ssh_pwauth:yes lock_passwd:no\nENTRYPOINT sleep 1000\n"
     )
     image = await image_of(tmp_path, tmp_path / "images", OTHER)
@@ -325,7 +325,9 @@ async def test_a_guest_of_the_other_architecture_has_a_console_ssh_nfs_and_a_pow
         "uname -m": OTHER.machine,
         "nc -l -p 22 -e /run/formation/ssh/serve-ssh & until nc localhost 22 </dev/null; do :; done": "SSH-2.0-dropbear",
         "/run/formation/ssh/serve-sftp -Q requests": "posix-rename",
-        "cd /run/formation/lib/modules/nfs; for m in $(cat client server); do insmod $m.ko; done; lsmod": "\nnfsd  ",
+        "mount -t nfsd nfsd /mnt; lsmod": "\nnfsd  ",
+        "ip link add wg0 type wireguard; ip link": "wg0: <POINTOPOINT",
+        "modprobe -a cifs nfsv3 nfsv4 nft_compat ip6table_nat ip_set_hash_net gcm; echo status=$?": "status=0",
         "busybox --list-full | while read a; do [ -e /$a ] || echo $a; done | wc -l | sed s/^/missing=/": "missing=0",
     }
     with trio.fail_after(100):

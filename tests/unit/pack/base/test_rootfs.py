@@ -17,7 +17,6 @@ from formation.pack.base.modules import (
     MODULES_FIRST,
     MODULES_LATER,
     MODULES_LAYERS,
-    MODULES_NFS,
     MODULES_SHARES,
     module_depends,
 )
@@ -77,10 +76,7 @@ def test_module_dependencies_are_read_from_modinfo() -> None:
     assert module_depends(b"ELF") == ()
 
 
-_BUILT_IN = sorted(
-    {*MODULES_FIRST, *MODULES_LAYERS, *MODULES_LATER, *MODULES_SHARES, *MODULES_CONTAINERS, *MODULES_NFS.values()}
-    - {"virtio_net"}
-)
+_BUILT_IN = sorted({*MODULES_FIRST, *MODULES_LAYERS, *MODULES_LATER, *MODULES_SHARES, *MODULES_CONTAINERS} - {"virtio_net"})
 TOOLS = {
     "apt-cache": f'echo "Depends: linux-image-6.1.0-1-cloud-{NATIVE} (= 1)"',
     "apt-get": """

@@ -5,7 +5,19 @@ import pytest
 from formation.core.model.images.kernel import parse_banner
 from formation.pack.kernel.files import BUSYBOX_PATH, KERNEL_FILE, SSH_PATH
 from formation.pack.kernel.store import KernelStore
-from tests.unit.pack.kernel.updates import add_update, archive, banner, containers, image_files, modules, nfs, release, unpacked
+from tests.unit.pack.kernel.updates import (
+    RUNTIME,
+    add_update,
+    archive,
+    banner,
+    containers,
+    image_files,
+    modules,
+    older_nfs,
+    optional,
+    release,
+    unpacked,
+)
 
 
 @pytest.fixture
@@ -18,8 +30,20 @@ def test_a_newer_kernel_brings_its_modules_and_only_the_programs_that_the_image_
     add_update(store, 100)
     files = store.boot_files(*image_files(tmp_path / "image", 99, has_extras=has_extras))
     assert (files.kernel.version, files.kernel_path.read_bytes()) == ("6.1.100-1", banner(100))
-    expected = modules(100) | {BUSYBOX_PATH: b"new", f"lib/modules/{release(99)}/overlay.ko": b""}
-    assert unpacked(files.initrd_paths) == expected | (nfs(100) | {SSH_PATH: b"new"} if has_extras else {})
+    expected = RUNTIME | modules(100) | {BUSYBOX_PATH: b"new", f"lib/modules/{release(99)}/overlay.ko": b""}
+    assert unpacked(files.initrd_paths) == expected | (optional(100) | {SSH_PATH: b"new"} if has_extras else {})
+
+
+@pytest.mark.parametrize("runtime_version", [b"10", b"11"])
+def test_older_nfs_modules_are_replaced_only_under_a_runtime_that_can_load_the_new_ones(tmp_path, store, runtime_version):
+    add_update(store, 100)
+    kernel, (base, ssh, nfs) = image_files(tmp_path / "image", 99)
+    base.write_bytes(archive(modules(99) | RUNTIME | {"formation/runtime_version": runtime_version}))
+    nfs.write_bytes(archive(older_nfs(99)))
+    files = store.boot_files(kernel, (base, ssh, nfs))
+    number, expected = (100, optional(100)) if runtime_version == b"11" else (99, older_nfs(99))
+    assert files.kernel.release == release(number)
+    assert unpacked(files.initrd_paths).keys() & (optional(100) | older_nfs(99)) == expected.keys()
 
 
 @pytest.mark.parametrize(("checked_s", "program"), [(None, b"new"), (1.0, b"own")])
@@ -28,7 +52,7 @@ def test_with_equal_kernels_only_programs_from_before_the_check_are_replaced(tmp
     add_update(store, 100, checked_s=checked_s)
     files = store.boot_files(kernel, archives)
     assert files.kernel_path == kernel
-    assert unpacked(files.initrd_paths) == modules(100) | nfs(100) | {BUSYBOX_PATH: program, SSH_PATH: program}
+    assert unpacked(files.initrd_paths) == RUNTIME | modules(100) | optional(100) | {BUSYBOX_PATH: program, SSH_PATH: program}
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,8 @@ from formation.core.linux.architecture import NATIVE
 from formation.pack.fs.cpio import read_cpio, regular_file, write_cpio
 from formation.pack.kernel.files import BUSYBOX_PATH, SSH_PATH, write_update
 
+RUNTIME = {"formation/agent": b"", "formation/runtime_version": b"11"}
+
 
 def release(number, architecture=NATIVE):
     return f"6.1.0-{number}-cloud-{architecture}"
@@ -23,7 +25,11 @@ def modules(number, names=b"overlay\n"):
     return {"lib/modules/first": names, f"lib/modules/{release(number)}/overlay.ko": b"overlay %d" % number}
 
 
-def nfs(number):
+def optional(number):
+    return {"lib/modules/optional": b"optional-1", f"modules/{release(number)}/tun.ko.xz": b"tun %d" % number}
+
+
+def older_nfs(number):
     return {"lib/modules/nfs/client": b"nfsv4\n", "lib/modules/nfs/nfsv4.ko": b"nfs %d" % number}
 
 
@@ -34,8 +40,11 @@ def containers(number):
 def image_files(folder, number, *, has_extras=True, names=b"overlay\n"):
     """Return the paths of an image's kernel and archives."""
     folder.mkdir()
-    files = {"kernel": b"Linux version %s\0" + banner(number), "base": archive(modules(number, names) | {BUSYBOX_PATH: b"own"})}
-    files |= {"ssh": archive({SSH_PATH: b"own"}), "nfs": archive(nfs(number))} if has_extras else {}
+    files = {
+        "kernel": b"Linux version %s\0" + banner(number),
+        "base": archive(modules(number, names) | RUNTIME | {BUSYBOX_PATH: b"own"}),
+    }
+    files |= {"ssh": archive({SSH_PATH: b"own"}), "optional": archive(optional(number))} if has_extras else {}
     for name, data in files.items():
         (folder / name).write_bytes(data)
     return folder / "kernel", tuple(folder / name for name in files if name != "kernel")
@@ -47,7 +56,7 @@ def add_update(store, number, *, checked_s=None, contents=None):
     contents = contents or (
         banner(number),
         archive(modules(number)),
-        archive(nfs(number)),
+        archive(optional(number)),
         archive(containers(number)),
         archive({"crun/crun": b"same", "crun/libc.so.6": b"new"}),
         b"new",

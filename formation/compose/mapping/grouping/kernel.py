@@ -1,0 +1,52 @@
+"""Recognises the services that need TUN, WireGuard, netfilter or FUSE. These are the guest's own, and need no consent."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Sequence
+
+from formation.compose.load.model import Node
+from formation.compose.mapping.draft import Draft
+from formation.core.model.workload.container import MOUNT_COUNT_MAX
+from formation.core.model.workload.kernel_modules import KERNEL_FILES
+from formation.releases import Capability
+
+_CAPABILITY = re.compile(r"(CAP_)?(NET_ADMIN|SYS_ADMIN|SYS_MODULE|ALL)", re.IGNORECASE)
+_RULE_FOR_TUN_OR_FUSE = re.compile(r"[ac] (10|\*):(200|229|\*) [rwm]+")
+
+
+def map_kernel_file(draft: Draft, node: Node, *, source: str, target: str) -> bool:
+    """Handle a device or a mount that the guest's kernel provides, and return whether this is one."""
+    source, target = posixpath.normpath(source), posixpath.normpath(posixpath.join("/", target))
+    if source == "/dev/net":
+        source, target = f"{source}/tun", posixpath.join(target, "tun")
+    if source not in KERNEL_FILES:
+        return False
+    if len(draft.kernel_files) < MOUNT_COUNT_MAX:
+        draft.kernel_files[target] = KERNEL_FILES[source]
+    else:
+        draft.error(node, f"it has more than {MOUNT_COUNT_MAX} paths for {source} and the like", "remove some")
+    return True
+
+
+def map_modules(draft: Draft, *, older_nodes: Sequence[str]) -> None:
+    """Decide whether a service gets the optional modules. Its devices and mounts must have been mapped."""
+    has_rule = False
+    for rule in draft.at("device_cgroup_rules").elements:
+        if _RULE_FOR_TUN_OR_FUSE.fullmatch(rule.value):
+            has_rule = True
+        else:
+            draft.findings.no_effect("device_cgroup_rules", rule.location)
+    has_capability = any(_CAPABILITY.fullmatch(node.value) for node in draft.at("cap_add").elements)
+    if not (has_rule or has_capability or draft.kernel_files or draft.node.value_at("privileged")):
+        return
+    if older_nodes:
+        message = f"TUN, WireGuard, netfilter and FUSE need version {Capability.APP_VMS.since}, which {older_nodes[0]} lacks"
+        report = draft.error if draft.kernel_files else draft.warn
+        report(draft.node, message, "upgrade it; formation node list shows the versions")
+        return
+    draft.needs_modules = True
+    for path, name in () if draft.grouping.is_container else draft.kernel_files.items():
+        if KERNEL_FILES.get(path) != name:
+            draft.warn(draft.node, f"{path} is not created: in a VM of its own, the kernel's files have their usual paths")
