@@ -33,12 +33,26 @@ class Location:
 
 
 @dataclass(frozen=True, slots=True)
+class Omission:
+    """A part of a service that an option of `x-formation` can leave out."""
+
+    service: str
+    option: Literal["mounts", "gpus", "without"]
+    name: str
+    """A mount point, a device or a key."""
+
+
+@dataclass(frozen=True, slots=True)
 class Finding:
     """A warning or an error. It never quotes a value that may be a secret."""
 
     location: Location
     message: str
     hint: str = ""
+    is_limitation: bool = False
+    """Although this is only a warning, the service loses one of its functions."""
+    omission: Omission | None = None
+    """What to leave out so that the finding goes away."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -35,7 +35,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from formation.compose.definition import Finding, Location
+from formation.compose.definition import Finding, Location, Omission
 from formation.core.errors import UsageError
 from formation.core.units import MIB
 
@@ -191,16 +191,18 @@ class Report:
             self.spend_on(each, has_text=has_text)
         return node
 
-    def error(self, location: Location, message: str, hint: str = "") -> None:
+    def error(self, location: Location, message: str, hint: str = "", *, omission: Omission | None = None) -> None:
         """Record an error. Raises `ComposeError` if there are too many to go on."""
-        self.errors.append(Finding(location, message, hint))
+        self.errors.append(Finding(location, message, hint, omission=omission))
         if len(self.errors) >= ERROR_COUNT_MAX:
             self.raise_errors()
 
-    def warn(self, location: Location, message: str, hint: str = "") -> None:
+    def warn(
+        self, location: Location, message: str, hint: str = "", *, is_limitation: bool = False, omission: Omission | None = None
+    ) -> None:
         """Record a warning."""
         self.spend(location, size_bytes=len(message))
-        self.warnings.append(Finding(location, message, hint))
+        self.warnings.append(Finding(location, message, hint, is_limitation, omission))
 
     def unset(self, location: Location, name: str, template: str) -> None:
         """Warn that a variable has no value. In `pa$word` the name is probably part of a password, and is not shown."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from formation.compose.definition import AccessRequest, CopiedPath, Grouping, HostFolder
+from formation.compose.definition import AccessRequest, CopiedPath, Grouping, HostFolder, Omission
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping.extension import Setting
 from formation.compose.mapping.key_check import Findings
@@ -88,9 +88,18 @@ class Draft:
         """Record why the service cannot be deployed."""
         self.findings.error(node.location, f"service {self.name}: {message}", hint)
 
-    def warn(self, node: Node, message: str, hint: str = "") -> None:
+    def warn(self, node: Node, message: str, hint: str = "", *, is_limitation: bool = False) -> None:
         """Record how the service will differ from its container."""
-        self.findings.warn(node.location, f"service {self.name}: {message}", hint)
+        self.findings.warn(node.location, f"service {self.name}: {message}", hint, is_limitation=is_limitation)
+
+    def refuse(self, node: Node, message: str, omission: Omission, *, alternative: str = "") -> None:
+        """Record that a VM cannot have something, without which the service may not work."""
+        hint = "if the service works without it, run formation plan --write-override" + (alternative and f"; or {alternative}")
+        self.findings.error(node.location, f"service {self.name}: {message}", hint, omission=omission)
+
+    def omit(self, node: Node, message: str, omission: Omission) -> None:
+        """Record that a VM cannot have something, without which the service is known to run."""
+        self.findings.warn(node.location, f"service {self.name}: {message}", is_limitation=True, omission=omission)
 
     def request_access(self, node: Node, permission: str, origin: str, *, is_required: bool = False) -> None:
         """Record that the service asks for a permission. The arguments are as in `AccessRequest`."""

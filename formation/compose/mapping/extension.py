@@ -33,6 +33,8 @@ from formation.core.share import check_share_name
 from formation.core.units import GIB, MIB, format_duration, format_size, parse_duration_s
 
 ROUTE_COUNT_MAX = 8
+# A disk monitor lists every disk of its host.
+OMISSION_COUNT_MAX = 128
 # Parsers of `core` start their messages with this, and the caller puts the key's path in its place.
 _WHAT = "value"
 
@@ -192,6 +194,9 @@ SERVICE_OPTIONS = {
     "volume_size": Option(_disk_gib, "20GiB", "the size of each volume that has none of its own; by default they grow", True),
     "gpus": Option(_gpus, "RTX5090:2", "[GPUs](devices.md) by model, or `none`"),
     "mounts": Option(_mounts, "{/media: {share: media}}", "what becomes of [a mount](#data), by its path in the guest"),
+    "without": Option(
+        partial(_texts, count_max=OMISSION_COUNT_MAX), "[pid, /dev/kmsg]", "devices, `pid` or `ipc` to leave out"
+    ),
     "require": Option(_require, "{region: eu}", "labels that the node must have", True),
     "only_on": Option(
         partial(_texts, count_max=ONLY_ON_COUNT_MAX), "[attic, cellar]", "the only nodes that get its data", True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 
+from formation.compose.definition import Omission
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
 from formation.compose.mapping.grouping.kernel import map_kernel_file
@@ -46,17 +47,21 @@ def map_devices(draft: Draft) -> None:
         elif _GUEST_DEVICES.fullmatch(source) and node.value_at("target", default=source) == source:
             draft.findings.no_effect(f"the device {source}", node.location)
         else:
-            draft.error(node, f"the device {source} is not available in a VM", removal_hint("devices"))
-    if accelerators and "gpus" not in draft.settings:
-        sources = ", ".join(node.value_at("source") for node in accelerators)
-        draft.warn(accelerators[0], f"a VM has no {sources}, so it runs without hardware acceleration for video")
+            draft.refuse(node, f"the device {source} is not available in a VM", Omission(draft.name, "without", source))
+    for node in accelerators if "gpus" not in draft.settings else ():
+        omission = Omission(draft.name, "without", node.value_at("source"))
+        draft.omit(node, f"a VM has no {omission.name}, so it runs without hardware acceleration for video", omission)
     if "gpus" in draft.settings:
         draft.fields["gpus"] = draft.setting("gpus")
         if requests and draft.fields["gpus"]:
             draft.warn(requests[0], "its image must contain the GPU's kernel driver, because a VM does not use the host's")
     elif requests:
-        hint = f"name the model with `{EXTENSION}: {{gpus: RTX5090}}`, or run without one with `gpus: none` there"
-        draft.error(requests[0], "it asks for a GPU of the host, but a VM gets a whole GPU of a given model", hint)
+        draft.refuse(
+            requests[0],
+            "it asks for a GPU of the host, but a VM gets a whole GPU of a given model",
+            Omission(draft.name, "gpus", "a GPU"),
+            alternative=f"name the model with `{EXTENSION}: {{gpus: RTX5090}}`",
+        )
 
 
 def map_isolation(draft: Draft) -> None:
@@ -66,7 +71,9 @@ def map_isolation(draft: Draft) -> None:
         if node is None or not node.value or node.value.startswith(REFERENCE_PREFIXES):
             continue
         if ":" in node.value or (key, node.value) == ("pid", "host"):
-            draft.error(node, f"{key}: {node.value} is not supported: each VM has its own kernel", removal_hint(key))
+            draft.refuse(
+                node, f"{key}: {node.value} is not supported: each VM has its own kernel", Omission(draft.name, "without", key)
+            )
         elif node.value == "host":
             draft.warn(node, "ipc: host has no effect: the service shares memory with no process outside its VM")
         elif not (draft.grouping.is_container and node.value in ("shareable", "private")):

@@ -31,6 +31,7 @@ from formation.compose.mapping.networks import (
     map_outside_access,
     project_names,
 )
+from formation.compose.mapping.omissions import apply_omissions
 from formation.compose.mapping.platforms import map_platforms
 from formation.compose.mapping.ports import check_ports_of_app, map_ports
 from formation.compose.mapping.sharing import find_shared, share_in_app_vm, share_on_server
@@ -52,6 +53,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
     """Return the app that a project describes, or raise ComposeError with every reason why it cannot be deployed."""
     findings = Findings()
     findings.warnings += project.warnings
+    project = apply_omissions(project, findings)
     check_keys(project.model, project.inactive_services, findings)
     app = names.app_label(project.name)
     defaults = read_options(project.model.get(EXTENSION), TOP_LEVEL_OPTIONS, EXTENSION, findings)

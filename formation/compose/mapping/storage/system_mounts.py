@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from formation.compose.definition import Omission
 from formation.compose.mapping.grouping.kernel import map_kernel_file
 from formation.compose.mapping.host_paths import ZONE_PATHS, HostPath, host_dependency, is_provided, is_video_accelerator
 from formation.compose.mapping.known_images import feature_of_socket
@@ -17,6 +18,7 @@ _SCRATCH = re.compile(r"/tmp|/dev/shm(/.*)?")  # noqa: S108 - it only recognises
 def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
     """Handle a mount of the host's own files, and return whether this is one."""
     draft = mount.draft
+    omission = Omission(mount.lender or draft.name, "mounts", mount.target)
     path = "" if source.is_unset or source.is_local else str(source.path)
     if map_kernel_file(draft, mount.node, source=path, target=mount.target):
         return True
@@ -33,14 +35,13 @@ def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
     elif (mount.target == path and is_provided(source.path)) or {path, mount.target} == {"/dev/random", "/dev/urandom"}:
         draft.findings.no_effect(f"the mount of {path}", mount.node.location)
     elif is_video_accelerator(path):
-        draft.warn(mount.node, f"{path} is not mounted, so it runs without hardware acceleration for video")
+        draft.omit(mount.node, f"{path} is not mounted, so it runs without hardware acceleration for video", omission)
     elif path == "/dev/null":
         draft.files.append(PrivateFile(path=mount.target, content=b""))
     elif path and (feature := feature_of_socket(draft.image_name, source.path.name)):
-        draft.warn(mount.node, f"{path} is not mounted, so it runs without {feature}")
+        draft.omit(mount.node, f"{path} is not mounted, so it runs without {feature}", omission)
     elif why := host_dependency(source, mount.target):
-        hint = f"if the service works without it, add {mount.override('skip')} to it, for example in compose.override.yaml"
-        draft.error(mount.node, f"{source.identity} cannot be mounted: {why}", hint)
+        draft.refuse(mount.node, f"{source.identity} cannot be mounted: {why}", omission)
     else:
         return False
     return True

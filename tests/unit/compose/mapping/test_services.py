@@ -104,10 +104,10 @@ def test_service_without_replicas_gets_no_vm(tmp_path: Path) -> None:
 
 
 def test_override_in_a_hint_removes_the_refused_key(tmp_path: Path) -> None:
-    text = one("devices: [/dev/kvm], pid: host, ipc: container:vpn, use_api_socket: true")
+    text = one("ipc: container:vpn, credential_spec: {file: spec.json}")
     keys = [error.hint.split("`")[1] for error in errors(tmp_path, text)]
     (tmp_path / "compose.override.yaml").write_text("services:\n  web:\n" + "".join(f"    {key}\n" for key in keys))
-    assert (len(keys), load(tmp_path, text).networks) == (4, ("shop",))
+    assert (len(keys), load(tmp_path, text).networks) == (2, ("shop",))
 
 
 def test_all_errors_are_reported_at_once_with_their_lines(tmp_path: Path) -> None:
