@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.cli.framework.output import Format
 from formation.core.errors import UsageError
-from formation.core.units import format_count
 
 if TYPE_CHECKING:
     from formation.cli.apps.suggestions import ProjectOptions
@@ -42,32 +40,10 @@ def load_definition(
     cli: Cli, options: ProjectOptions, services: Sequence[str] | None, *, strict: bool = False
 ) -> AppDefinition:
     """Load the app and print its warnings. Raises UsageError, with every reason, if it cannot be deployed."""
-    return _accepted(cli, *_load(options, services), strict=strict)
+    return accept_definition(cli, *read_definition(options, services), strict=strict)
 
 
-def check(cli: Cli, options: ProjectOptions, services: Sequence[str] | None, *, strict: bool) -> int:
-    """Report whether the app can be deployed, and return the exit status. It needs no node, key or network."""
-    app, errors, warnings = _load(options, services)
-    errors = errors if app is None else _source_errors(app)
-    if cli.format in (Format.JSON, Format.JSONL, Format.YAML):
-        is_ok = not errors and not (strict and warnings)
-        result = {
-            "app": app.name if app else "",
-            "ok": is_ok,
-            "services": [service.name for service in app.services] if app else [],
-            "errors": [_record(finding) for finding in errors],
-            "warnings": [_record(finding) for finding in warnings],
-        }
-        cli.out.record(result, (), name="app")
-        return 0 if is_ok else UsageError.exit_status
-    app = _accepted(cli, app, errors, warnings, strict=strict)
-    if not cli.quiet:
-        counts = (format_count(len(app.services), "service"), format_count(len(app.volumes), "volume"))
-        cli.out.line(f"{app.name} can be deployed: {', '.join(counts)}, {format_count(len(warnings), 'warning')}")
-    return 0
-
-
-def _load(
+def read_definition(
     options: ProjectOptions, services: Sequence[str] | None
 ) -> tuple[AppDefinition | None, Sequence[Finding], Sequence[Finding]]:
     """Return the app if there is one, the errors and the warnings."""
@@ -81,24 +57,7 @@ def _load(
     return app, (), app.warnings
 
 
-def _source_errors(app: AppDefinition) -> list[Finding]:
-    """Return what `up` would find wrong with the images' references and the copied files."""
-    from formation.client.apps.copied import prepare_copied
-    from formation.client.images.names import docker_reference
-    from formation.compose.definition import Finding
-
-    errors = []
-    for service in app.services:
-        try:
-            prepare_copied(service.copied)
-            if service.build is None:
-                docker_reference(service.image)
-        except UsageError as exc:
-            errors.append(Finding(service.location, f"service {service.name}: {exc.message}", exc.hint))
-    return errors
-
-
-def _accepted(
+def accept_definition(
     cli: Cli, app: AppDefinition | None, errors: Sequence[Finding], warnings: Sequence[Finding], *, strict: bool
 ) -> AppDefinition:
     """Print the warnings and return the app, or raise UsageError."""
@@ -120,7 +79,3 @@ def _text(finding: Finding) -> str:
     path, line = finding.location.path, finding.location.line
     shown = path.relative_to(Path.cwd()) if Path.cwd() in path.parents else path
     return f"{shown}{f':{line}' if line else ''}: {finding.message}"
-
-
-def _record(finding: Finding) -> dict[str, str | int]:
-    return {"file": str(finding.location.path), "line": finding.location.line, "message": finding.message, "hint": finding.hint}

@@ -17,7 +17,7 @@ from formation.cli.apps.applying import (
     preview_plan,
     rehearse_plan,
 )
-from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName, Strict, check, load_definition
+from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName, Strict, load_definition
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.command import Yes, command, root
 from formation.cli.framework.context import Cli
@@ -51,6 +51,8 @@ RemoveOrphans = Annotated[
     examples=(
         "formation plan                      what formation up would do here",
         "formation plan --check              only validate the file; needs no node",
+        "formation plan --check ~/stacks     one line for each project in there",
+        "formation plan --write-override     leave out what a VM cannot have",
         "formation plan -f prod.yaml -o json",
     ),
 )
@@ -63,6 +65,9 @@ def plan_app(
     env_files: EnvFiles = None,
     project_directory: ProjectDirectory = None,
     is_check: Annotated[bool, typer.Option("--check", help="Only validate the files, without a node (exit 2).")] = False,
+    write_override: Annotated[
+        bool, typer.Option("--write-override", help="Write an override file that leaves out what a VM cannot have.")
+    ] = False,
     strict: Strict = False,
     build: Build = False,
     pull: PullFlag = None,
@@ -73,11 +78,15 @@ def plan_app(
 ) -> int:
     """Show what up would change.
 
-    Lists what would be pulled, built, created, changed and removed, with placement and total size. Changes nothing.
+    Lists what would be pulled, built, created, changed and removed, with placement and total size. Deploys nothing.
+
+    --check also takes directories, and checks each project in them.
     """
     options = ProjectOptions(name=name, profiles=profiles, files=files, env_files=env_files, directory=project_directory)
-    if is_check:
-        return check(cli, options, services, strict=strict)
+    if is_check or write_override:
+        from formation.cli.apps.check import check, override
+
+        return (override if write_override else check)(cli, options, services or (), strict=strict)
     app = load_definition(cli, options, services, strict=strict)
     request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer)
     with options.in_hints():

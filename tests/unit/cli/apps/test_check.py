@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
+from ruamel.yaml import YAML
 
 from formation.cli.main import run_command_line
 
@@ -58,3 +59,91 @@ def test_what_up_could_not_copy_or_pull_is_an_error(capsys: pytest.CaptureFixtur
     err = capsys.readouterr().err
     assert "compose.yaml:2: service a: cannot copy" in err
     assert "compose.yaml:3: service b: 'app_-1' is not a valid image reference" in err
+
+
+def project(directory: str, keys: str = "", *, name: str = "compose.yaml") -> None:
+    Path(directory).mkdir(parents=True, exist_ok=True)
+    Path(directory, name).write_text(f"services:\n  web: {{image: app, {keys}}}\n")
+
+
+def results(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, str]:
+    status = run_command_line(["plan", "--check", "--json", *arguments])
+    found = {row["directory"]: row["result"] for row in json.loads(capsys.readouterr().out)}
+    assert status == (2 if "blocked" in found.values() else 0)
+    return found
+
+
+@pytest.mark.parametrize("arguments", [(), ("stacks",), ("./stacks/",), ("--project-directory", "stacks")])
+def test_directory_of_projects_gets_a_line_for_each(arguments, capsys: pytest.CaptureFixture[str]) -> None:
+    project("stacks/blog", name="docker-compose.yml")
+    project("stacks/media/films", "devices: [/dev/dri]")
+    project("stacks/monitor", "pid: host, volumes: [/proc:/host/proc, /sys:/host/sys]")
+    project("stacks/typo", "ports: [")
+    assert run_command_line(["plan", "--check", *arguments]) == 2
+    out, err = capsys.readouterr()
+    blog, films, monitor, typo = (line.split(maxsplit=2) for line in out.splitlines()[1:])
+    assert (blog, typo[:2]) == (["stacks/blog", "ready"], ["stacks/typo", "blocked"])
+    assert (films[1], "web: a VM has no /dev/dri" in films[2]) == ("limited", True)
+    assert (monitor[1], "/proc cannot be mounted" in monitor[2], monitor[2].endswith("and 1 more")) == ("blocked", True, True)
+    assert "2 of 4 projects can be deployed." in err
+
+
+def test_included_files_mounted_data_and_loops_are_no_projects(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("compose.yaml").write_text("include: [part/compose.yaml]\n")
+    for directory in ("part", "manager/data/stack", ".trash/old"):
+        project(directory)
+    project("manager", "volumes: [./data:/data]")
+    Path("manager/loop").symlink_to("..")
+    assert results(capsys, ".") == {".": "ready", "manager": "ready"}
+
+
+def test_each_project_has_its_own_variables_and_files(capsys: pytest.CaptureFixture[str]) -> None:
+    project("one", "user: '${OWNER:?}'")
+    project("two", "user: '${OWNER:?}'")
+    project("one", "devices: [/dev/dri]", name="more.yaml")
+    Path("one/.env").write_text("OWNER=1000\nCOMPOSE_FILE=compose.yaml:more.yaml\n")
+    assert results(capsys) == {"one": "limited", "two": "blocked"}
+    Path("common.env").write_text("OWNER=1000\n")
+    assert results(capsys, "--env-file", "common.env") == {"one": "ready", "two": "ready"}
+
+
+def test_service_with_the_name_of_a_directory_stays_a_service(capsys: pytest.CaptureFixture[str]) -> None:
+    project("web", "pid: host")
+    assert check(WARNED, "web") == 0
+    assert capsys.readouterr().out.startswith("shop can be deployed")
+    assert check(WARNED, "./absent") == 2
+    assert "No such file" in capsys.readouterr().err
+
+
+def test_override_leaves_out_only_what_cannot_work(capsys: pytest.CaptureFixture[str]) -> None:
+    devices, mounts = "[/dev/dri, /dev/kmsg, '/dev/a$$b', /dev/net/tun]", "['/proc:/host/#x y', ./data:/data]"
+    project(".", f"pid: host, gpus: all, devices: {devices}, volumes: {mounts}", name="docker-compose.yml")
+    assert run_command_line(["plan", "--write-override"]) == 0
+    out, err = capsys.readouterr()
+    assert ("1 volume, 0 warnings" in out, "web runs without /dev/kmsg" in err) == (True, True)
+    settings = {"mounts": {"/host/#x y": "skip"}, "gpus": "none", "without": ["/dev/kmsg", "/dev/a$$b", "pid", "/dev/dri"]}
+    assert YAML(typ="safe").load(Path("docker-compose.override.yml")) == {"services": {"web": {"x-formation": settings}}}
+
+
+@pytest.mark.parametrize(
+    "earlier", ["", "# empty", "\ufeffservices:\r\n  web: {x-formation: {without: pid}}  # mine", "---\nx-a: 1\n...\n"]
+)
+def test_override_keeps_the_users_own_text(earlier: str) -> None:
+    project(".", "pid: host, devices: [/dev/kmsg]")
+    (path := Path("compose.override.yml")).write_bytes(earlier.encode())
+    path.chmod(0o600)
+    assert run_command_line(["plan", "--write-override"]) == 0
+    written = path.read_bytes()
+    assert (written.startswith(earlier.encode()), path.stat().st_mode & 0o777) == (True, 0o600)
+    assert (run_command_line(["plan", "--write-override"]), path.read_bytes()) == (0, written)
+
+
+def test_override_for_named_files_must_be_named_too(capsys: pytest.CaptureFixture[str]) -> None:
+    project(".", "pid: host", name="prod.yaml")
+    assert run_command_line(["plan", "-f", "prod.yaml", "--write-override"]) == 0
+    assert "formation up -f prod.yaml -f formation.override.yaml" in capsys.readouterr().err
+
+
+def test_override_never_takes_a_service_out_of_its_vpn() -> None:
+    project(".", "network_mode: 'container:vpn', x-formation: {without: network_mode}")
+    assert (run_command_line(["plan", "--write-override"]), Path("compose.override.yaml").exists()) == (2, False)

@@ -1,0 +1,169 @@
+"""`formation plan --check` and `--write-override`, which need no node, key or network."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import chdir
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from formation.cli.apps.options import accept_definition, read_definition
+from formation.cli.apps.suggestions import ProjectOptions
+from formation.cli.framework.context import Cli
+from formation.cli.framework.output import Column, Format
+from formation.client.apps.copied import prepare_copied
+from formation.client.images.names import docker_reference
+from formation.compose.definition import AppDefinition, Finding
+from formation.compose.load.discovery import default_env_files, read_variables
+from formation.compose.load.model import ComposeError, Report
+from formation.compose.load.project import load_project
+from formation.compose.override import override_path, write_override
+from formation.compose.survey import compose_file_in, find_projects
+from formation.core.errors import UsageError
+from formation.core.units import format_count
+
+_SHOWN_REASON_COUNT_MAX = 2
+_COLUMNS: tuple[Column[dict[str, Any]], ...] = (
+    Column("PROJECT", lambda row: row["directory"], whole=True),
+    Column("RESULT", lambda row: row["result"]),
+    Column("DETAILS", lambda row: row["details"], whole=True),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Checked:
+    app: AppDefinition | None
+    errors: Sequence[Finding]
+    warnings: Sequence[Finding]
+
+    def obstacles(self, *, strict: bool) -> Sequence[Finding]:
+        return (*self.errors, *self.warnings) if strict else self.errors
+
+    def record(self, *, strict: bool) -> dict[str, Any]:
+        return {
+            "app": self.app.name if self.app else "",
+            "ok": not self.obstacles(strict=strict),
+            "services": [service.name for service in self.app.services] if self.app else [],
+            "errors": [_record(finding) for finding in self.errors],
+            "warnings": [_record(finding) for finding in self.warnings],
+        }
+
+
+def check(cli: Cli, options: ProjectOptions, arguments: Sequence[str], *, strict: bool) -> int:
+    """Report whether an app can be deployed, or each app in some directories. Return the exit status."""
+    if projects := _surveyed_projects(cli, options, arguments):
+        return _check_all(cli, options, projects, strict=strict)
+    checked = _checked(options, arguments)
+    if cli.format in (Format.JSON, Format.JSONL, Format.YAML):
+        cli.out.record(checked.record(strict=strict), (), name="app")
+        return UsageError.exit_status if checked.obstacles(strict=strict) else 0
+    app = accept_definition(cli, checked.app, checked.errors, checked.warnings, strict=strict)
+    if not cli.quiet:
+        counts = (format_count(len(app.services), "service"), format_count(len(app.volumes), "volume"))
+        cli.out.line(f"{app.name} can be deployed: {', '.join(counts)}, {format_count(len(checked.warnings), 'warning')}")
+    return 0
+
+
+def override(cli: Cli, options: ProjectOptions, services: Sequence[str], *, strict: bool) -> int:
+    """Write the override file that leaves out what a VM cannot have, and check the result."""
+    project = options.read(load_project, profiles=options.profiles or (), services=services)
+    _, errors, warnings = read_definition(options, services)
+    omissions = list(dict.fromkeys(finding.omission for finding in (*errors, *warnings) if finding.omission))
+    if not omissions:
+        cli.out.remark("Nothing needs to be left out, so no file was written.")
+        return check(cli, options, services, strict=strict)
+    is_discovered = not (options.files or project.environment.get("COMPOSE_FILE"))
+    path = override_path(project, is_discovered=is_discovered)
+    write_override(path, project, omissions)
+    cli.out.remark(f"Wrote {os.path.relpath(path)}, which changes nothing in Docker:")
+    for omission in omissions:
+        cli.out.remark(f"  {omission.service} runs without {omission.name}")
+    if not is_discovered and path not in project.files:
+        options = replace(options, files=(*project.files, path))
+        cli.out.remark(f"Name it with the other files: {options.up()}")
+    return check(cli, options, services, strict=strict)
+
+
+def _checked(options: ProjectOptions, services: Sequence[str]) -> _Checked:
+    app, errors, warnings = read_definition(options, services)
+    return _Checked(app, errors if app is None else _source_errors(app), warnings)
+
+
+def _surveyed_projects(cli: Cli, options: ProjectOptions, arguments: Sequence[str]) -> list[Path]:
+    """Return the projects in the directories that the user means; none if they mean one project and its services."""
+    start = Path(os.path.abspath(options.directory or "."))
+    has_paths = any("/" in each or each in (".", "..") for each in arguments)
+    if options.files or (not has_paths and _is_in_project(start, options)):
+        return []
+    projects: list[Path] = []
+    for root in [Path(os.path.abspath(each)) for each in arguments] or [start]:
+        survey = find_projects(root, os.environ)
+        if has_paths and not survey.projects:
+            reason = survey.gaps[0] if survey.gaps else f"no compose.yaml or docker-compose.yml in {root} or below it"
+            raise UsageError(reason, hint="name a directory of projects, or one file with -f")
+        for gap in survey.gaps if survey.projects else ():
+            cli.out.warn(gap)
+        projects += survey.projects
+    return list(dict.fromkeys(projects))
+
+
+def _is_in_project(directory: Path, options: ProjectOptions) -> bool:
+    if any(map(compose_file_in, (directory, *directory.parents))) or os.environ.get("COMPOSE_ENV_FILES"):
+        return True
+    paths = options.env_files or default_env_files(directory, os.environ)
+    try:
+        # A pipe can be read only once.
+        return not all(map(os.path.isfile, paths)) or "COMPOSE_FILE" in read_variables(paths, os.environ, Report())
+    except ComposeError:
+        return True
+
+
+def _check_all(cli: Cli, options: ProjectOptions, projects: Sequence[Path], *, strict: bool) -> int:
+    env_files = [path.absolute() for path in options.env_files or ()]
+    rows = []
+    for directory in projects:
+        name = os.path.relpath(directory)
+        # COMPOSE_FILE in a project's `.env` is relative to the working directory.
+        with chdir(directory):
+            checked = _checked(ProjectOptions(profiles=options.profiles, env_files=env_files), ())
+        result, details = _summary(checked, strict=strict)
+        rows.append({"directory": name, "result": result, "details": details, **checked.record(strict=strict)})
+    cli.out.rows(rows, _COLUMNS, name="directory")
+    passed_count = sum(row["ok"] for row in rows)
+    cli.out.remark(f"{passed_count} of {format_count(len(rows), 'project')} can be deployed.")
+    cli.out.hint("For the lines and their fixes, run formation plan --check in a project's directory.")
+    return 0 if passed_count == len(rows) else UsageError.exit_status
+
+
+def _summary(checked: _Checked, *, strict: bool) -> tuple[str, str]:
+    if (obstacles := checked.obstacles(strict=strict)) or checked.app is None:
+        return "blocked", _reasons(obstacles)
+    if limitations := [finding for finding in checked.warnings if finding.is_limitation]:
+        return "limited", _reasons(limitations)
+    permissions = dict.fromkeys(request.permission for request in checked.app.access)
+    return "ready", f"asks for {', '.join(permissions)}" if permissions else ""
+
+
+def _reasons(findings: Sequence[Finding]) -> str:
+    texts = [*dict.fromkeys(finding.message.removeprefix("service ") for finding in findings)]
+    shown, others = texts[:_SHOWN_REASON_COUNT_MAX], texts[_SHOWN_REASON_COUNT_MAX:]
+    return "; ".join(shown) + (f"; and {len(others)} more" if others else "")
+
+
+def _source_errors(app: AppDefinition) -> list[Finding]:
+    """Return what `up` would find wrong with the images' references and the copied files."""
+    errors = []
+    for service in app.services:
+        try:
+            prepare_copied(service.copied)
+            if service.build is None:
+                docker_reference(service.image)
+        except UsageError as exc:
+            errors.append(Finding(service.location, f"service {service.name}: {exc.message}", exc.hint))
+    return errors
+
+
+def _record(finding: Finding) -> dict[str, str | int]:
+    return {"file": str(finding.location.path), "line": finding.location.line, "message": finding.message, "hint": finding.hint}
