@@ -82,7 +82,7 @@ def test_directory_of_projects_gets_a_line_for_each(arguments, capsys: pytest.Ca
     assert run_command_line(["plan", "--check", *arguments]) == 2
     out, err = capsys.readouterr()
     blog, films, monitor, typo = (line.split(maxsplit=2) for line in out.splitlines()[1:])
-    assert (blog, typo[:2]) == (["stacks/blog", "ready"], ["stacks/typo", "blocked"])
+    assert (blog, typo[:2]) == (["stacks/blog", "ready", "-"], ["stacks/typo", "blocked"])
     assert (films[1], "web: a VM has no /dev/dri" in films[2]) == ("limited", True)
     assert (monitor[1], "/proc cannot be mounted" in monitor[2], monitor[2].endswith("and 1 more")) == ("blocked", True, True)
     assert "2 of 4 projects can be deployed." in err
