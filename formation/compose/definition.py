@@ -126,6 +126,9 @@ class HostFolder:
     is_read_only: bool
     origin: str
     """The path as the user knows it."""
+    is_file: bool = False
+    is_new: bool = False
+    """It does not exist, and its offer creates it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,6 +176,8 @@ class ServiceDefinition:
     copied: tuple[CopiedPath, ...] = ()
     folders: tuple[HostFolder, ...] = ()
     access: tuple[AccessRequest, ...] = ()
+    outside_files: tuple[Path, ...] = ()
+    """The files from outside the project that it would get for the first time, which needs the user's consent."""
     bind_mounts: tuple[BindMount, ...] = ()
     bind_sources: Mapping[str, Path] = field(default_factory=dict)
     """The resolved path of each bind mount, by its path in the guest."""

@@ -24,6 +24,8 @@ class History:
     """The members that have only the mounts of version 0.2.0."""
     unoffered: frozenset[Path] = frozenset()
     """The directories that no node will offer. One that is empty and has no kind yet becomes data."""
+    common: frozenset[Path] = frozenset()
+    """The paths that other projects mount too. One that has no kind yet becomes a host folder."""
     containers: frozenset[str] = frozenset()
     """The services that run in the app VM."""
     own_vms: frozenset[str] = frozenset()

@@ -18,6 +18,7 @@ import msgspec
 from formation.core.errors import UsageError
 from formation.core.ids import check_label
 from formation.core.model.guest_path import check_guest_path
+from formation.core.model.workload.copied import TREE_DIRECTORY
 from formation.releases import Capability
 
 # Each share needs a guest device and a host process.
@@ -25,6 +26,7 @@ SHARE_COUNT_MAX = 8
 # The length limit of a virtio-fs tag.
 SHARE_NAME_LENGTH_MAX = 36
 SHARE_LABEL_PREFIX = "share-"
+SHARED_FILE = "file"
 NODE_ID_LABEL = "node-id"
 """A label that every node has. A service with a host folder requires it."""
 _FOLDER_NAME = re.compile(r"folder-[0-9a-f]{24}")
@@ -50,6 +52,11 @@ def folder_share_name(path: PurePath) -> str:
 def is_folder(share: ShareSpec) -> bool:
     """Whether a share is a host folder, and not one of `node.shares`."""
     return _FOLDER_NAME.fullmatch(share.name) is not None
+
+
+def file_share_path(name: str) -> str:
+    """Return the hidden mount point of a share that has only one file of the host, under the name `SHARED_FILE`."""
+    return f"{TREE_DIRECTORY}/{name}"
 
 
 def share_label(name: str, owner: str) -> str:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from formation.client.apps.data.common_paths import common_path_notes, common_paths, find_other_uses
 from formation.client.apps.data.history import as_deployed
 from formation.client.apps.data.orphans import orphan_questions
 from formation.client.apps.data.renaming import find_renaming, release_origin
@@ -18,7 +19,13 @@ from formation.client.apps.engine.request import release_request
 from formation.client.apps.engine.rollout import LocalFiles
 from formation.client.apps.engine.workflows import await_update
 from formation.client.apps.placement import plan_with_placement
-from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders, replaceable_folders
+from formation.client.apps.placement.folders import (
+    FolderPlan,
+    offer_folders,
+    outside_file_questions,
+    plan_folders,
+    replaceable_folders,
+)
 from formation.client.apps.placement.networks import plan_networks, prepare_networks
 from formation.client.apps.planning import targets
 from formation.client.apps.planning.observed import Observed
@@ -51,7 +58,16 @@ def plan_files(
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
     observed, origin = session.observe(app), release_origin(app)
     refuse_clone(observed.app, "deployed from files")
-    loaded, app = app, as_deployed(app, observed, unoffered=request.unoffered, obstacles=request.obstacles)
+    loaded, app = (
+        app,
+        as_deployed(app, observed, unoffered=request.unoffered, common=request.common, obstacles=request.obstacles),
+    )
+    if request.other_uses is None and request.files_only is None:
+        others = tuple(find_other_uses(session, app, observed))
+        request = dataclasses.replace(request, other_uses=others)
+        # Over SSH, the node's paths are not those that were compared.
+        if not session.api.ssh and (common := common_paths(app, observed, others)):
+            return _plan_with_common(partial(plan_files, session, images, loaded), request, common)
 
     def with_volumes_for(paths: frozenset[Path]) -> AppPlan:
         return plan_files(session, images, loaded, dataclasses.replace(request, unoffered=request.unoffered | paths))
@@ -65,6 +81,7 @@ def plan_files(
     app, notes = folders.app, [*folders.notes, *(each.message for each in app.warnings if each not in loaded.warnings)]
     notes += [f"{path} is empty, so without a terminal or --yes it becomes a volume instead" for path in sorted(optional)]
     notes += [f"{path} is empty and not offered as a host folder, so it becomes a volume" for path in sorted(request.unoffered)]
+    notes += common_path_notes(app, request.other_uses or (), request.common)
     networks = plan_networks(app, observed)
     observed, notes = networks.applied_to(observed), [*notes, *networks.notes]
     if app.is_selection and not request.may_remove_all:
@@ -111,6 +128,7 @@ def plan_files(
         *signs,
         *loss_questions(plan),
         *folders.questions,
+        *outside_file_questions(app),
         *networks.questions,
         *wanted.questions,
         *orphan_questions(session, target, observed),
@@ -136,6 +154,21 @@ def plan_files(
         data_questions=wanted.questions,
         plan_unconfirmed=partial(with_volumes_for, optional) if optional else None,
     )
+
+
+def _plan_with_common(plan: Callable[[Request], AppPlan], request: Request, common: frozenset[Path]) -> AppPlan:
+    """Plan with these paths as host folders. If that is impossible, or nobody confirms it, the app gets its own copies."""
+    try:
+        shared = plan(dataclasses.replace(request, common=common))
+        shared.check()
+    except (ConflictError, UsageError) as exc:
+        apart = plan(request)
+        note = f"the paths that other projects mount too cannot be host folders ({exc.message.splitlines()[0]})"
+        notes = apart.plan.notes if apart.plan.problems else (*apart.plan.notes, note)
+        return dataclasses.replace(apart, plan=dataclasses.replace(apart.plan, notes=notes))
+    if shared.folders and shared.folders.offers:
+        return dataclasses.replace(shared, plan_unconfirmed=lambda: plan(request).unconfirmed())
+    return shared
 
 
 def plan_rollback(session: Session, number: int | None) -> AppPlan:

@@ -47,6 +47,7 @@ class Draft:
     copied: list[CopiedPath] = field(default_factory=list)
     folders: list[HostFolder] = field(default_factory=list)
     access: list[AccessRequest] = field(default_factory=list)
+    outside_files: list[Path] = field(default_factory=list)
     bind_mounts: list[BindMount] = field(default_factory=list)
     bind_sources: dict[str, Path] = field(default_factory=dict)
     sharing_risks: dict[str, str] = field(default_factory=dict)

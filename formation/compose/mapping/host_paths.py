@@ -173,3 +173,8 @@ def is_data_file(path: Path, target: str) -> bool:
     except UsageError:
         # Copying it will report that.
         return False
+
+
+def is_live_file(path: Path, target: str) -> bool:
+    """Whether programs keep writing to a file, so that a reader's copy would soon be outdated."""
+    return path.suffix == ".log" or is_data_file(path, target)

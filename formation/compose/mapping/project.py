@@ -247,6 +247,7 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Dr
         copied=tuple(draft.copied),
         folders=tuple(draft.folders),
         access=tuple(dict.fromkeys(draft.access)),
+        outside_files=tuple(draft.outside_files),
         bind_mounts=tuple(dict.fromkeys(draft.bind_mounts)),
         bind_sources=draft.bind_sources,
         sharing_risks=draft.sharing_risks,

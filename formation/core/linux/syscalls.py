@@ -119,6 +119,11 @@ def open_directory(path: str) -> int:
     return _open_path(_AT_FDCWD, os.fsencode(path), os.O_DIRECTORY, _RESOLVE_NO_SYMLINKS)
 
 
+def open_real_path(path: str) -> int:
+    """The same for a file of any type."""
+    return _open_path(_AT_FDCWD, os.fsencode(path), 0, _RESOLVE_NO_SYMLINKS)
+
+
 def open_beneath(directory_fd: int, path: bytes) -> int:
     """Return an `O_PATH` descriptor of what is below a directory, without following symbolic links or leaving it."""
     return _open_path(directory_fd, path, 0, _RESOLVE_NO_SYMLINKS | _RESOLVE_BENEATH)

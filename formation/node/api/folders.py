@@ -17,7 +17,7 @@ from formation.vmm.devices.folders.owners import describe_owners
 
 
 class OfferRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A request to let an account's VMs mount a directory of this node."""
+    """A request to let an account's VMs mount a directory or a file of this node."""
 
     path: str
     """Absolute, without symbolic links."""
@@ -25,6 +25,8 @@ class OfferRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     is_read_only: bool = True
     is_preview: bool = False
     """Only check whether the offer can be made."""
+    may_create: bool = False
+    """Create the directory if it does not exist."""
 
 
 class Withdrawal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -63,7 +65,7 @@ class FolderApi:
 
         Raises:
           DeniedError: the caller is not on this machine, cannot access the directory, or the directory is protected.
-          UsageError, NotFoundError: the body is invalid, or the path is not that of a directory.
+          UsageError, NotFoundError: the body is invalid, or the path is not that of a directory or a file.
           ConflictError: the directory's file system is not mounted, or there are too many offers.
           HostError: this node cannot serve folders, or cannot store the offer.
           QuorumError: the offer is stored, but not certified yet.
@@ -73,7 +75,7 @@ class FolderApi:
         body = parse_body(request.body, OfferRequest, hint='for example: {"path": "/mnt/photos", "account": "did:key:…"}')
         public_key_of_account(body.account)
         offer = Offer(path=body.path, account=body.account, is_read_only=body.is_read_only, user=user)
-        owners = await self._folders().add(offer, is_preview=body.is_preview)
+        owners = await self._folders().add(offer, is_preview=body.is_preview, may_create=body.may_create)
         if not body.is_preview:
             await self._advertiser.publish_change(what="the folder is offered")
         return OfferResult(share=offer.name, owners=describe_owners(owners))

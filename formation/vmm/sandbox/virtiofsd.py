@@ -1,4 +1,4 @@
-"""Starts the `virtiofsd` that shares a host directory with one guest.
+"""Starts the `virtiofsd` that shares a host directory or file with one guest.
 
 `Sandbox.prepare` calls `serve` in the guard, and the same import rules apply. Each server has a sandbox of its own in the VM's
 cgroup, with only that directory and no network, so the hypervisor never sees the directory. Its parent is pid 1 there: it stays
@@ -36,6 +36,8 @@ PROGRAM = _C_PROGRAM if os.path.exists(_C_PROGRAM) and not os.path.exists(_RUST_
 # The server keeps a descriptor for each file in the guest's cache. This is the kernel's default maximum.
 OPEN_FILE_COUNT = 1 << 20
 _PLACE = "/share"
+# SHARED_FILE of `core.share`. Its directory is part of the read-only root, and has nothing else.
+_FILE_PLACE = f"{_PLACE}/file"
 _LIBRARIES = ("/usr/lib", "/etc/ld.so")
 _SOCKET_FD = 3
 _FAILED_STATUS = 127
@@ -141,13 +143,14 @@ class Server:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         call("mount", None, b"/", None, syscalls.MS_REC | syscalls.MS_PRIVATE, None)
         with syscalls.reaching_as(self._user if self.is_root else 0, self._groups):
-            fd = syscalls.open_directory(self._path)
+            fd = syscalls.open_real_path(self._path)
+        source = f"/proc/self/fd/{fd}"
         # A change of ids clears this.
         syscalls.die_with_parent()
         inert = mounts.NO_SUID | mounts.NO_DEVICES
         attributes = inert | restrictions | mounts.NO_PROGRAMS | (mounts.READ_ONLY if self._is_read_only else 0)
         clones = [(path, mounts.clone(path, inert | mounts.READ_ONLY)) for path in read]
-        clones.append((_PLACE, mounts.clone(f"/proc/self/fd/{fd}", attributes)))
+        clones.append((_FILE_PLACE if os.path.isfile(source) else _PLACE, mounts.clone(source, attributes)))
         os.close(fd)
         if scratch:
             clones.append(("/scratch", mounts.clone(scratch, inert | mounts.NO_PROGRAMS)))

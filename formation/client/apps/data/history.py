@@ -88,10 +88,11 @@ def as_deployed(
     observed: Observed,
     *,
     unoffered: frozenset[Path] = frozenset(),
+    common: frozenset[Path] = frozenset(),
     obstacles: Mapping[str, str] | None = None,
 ) -> AppDefinition:
     """Return the app as its earlier releases imply, and with what the caller has changed since loading it."""
-    history = dataclasses.replace(history_of(observed), unoffered=unoffered, obstacles=obstacles or {})
+    history = dataclasses.replace(history_of(observed), unoffered=unoffered, common=common, obstacles=obstacles or {})
     if app.with_history is None or history == History():
         return app
     fresh, mapped = app.with_history(History()), app.with_history(history)

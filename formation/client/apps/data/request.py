@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from formation.client.apps.data.common_paths import PathUse
 from formation.client.apps.data.files_only import with_files_only
 from formation.client.apps.data.losses import data_questions
 from formation.client.apps.data.sharing import sharing_questions
@@ -34,6 +35,10 @@ class Request:
     prefer: Prefer | None = None
     unoffered: frozenset[Path] = frozenset()
     """The empty directories that become volumes, because no node will offer them."""
+    other_uses: tuple[PathUse, ...] | None = None
+    """The mounts of other projects; None: they have not been read yet."""
+    common: frozenset[Path] = frozenset()
+    """The paths that become host folders, because those projects mount them too."""
     obstacles: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Why services have turned out to need their own VMs."""
 

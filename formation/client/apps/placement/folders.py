@@ -6,6 +6,7 @@ A service requires its node's id, because another machine may have other files u
 from __future__ import annotations
 
 import dataclasses
+import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -92,6 +93,12 @@ def replaceable_folders(session: Session, loaded: AppDefinition, observed: Obser
     return unoffered - {folder.source for service in app.services for folder in service.folders}
 
 
+def outside_file_questions(app: AppDefinition) -> list[str]:
+    """Ask before a file from outside the project is first sent."""
+    paths = dict.fromkeys(path for service in app.services for path in service.outside_files)
+    return [f"this gives the app a copy of {path}, and your edits of it at each up or restart" for path in paths]
+
+
 def offer_folders(session: Session, plan: FolderPlan) -> None:
     """Make a confirmed plan's offers, add its folders to the backups, and return once placement can see the offers."""
     for share in plan.backed_up:
@@ -148,7 +155,8 @@ class _Planner:
                 if not isinstance(exc, ConflictError):
                     self.refused.add(path)
                 continue
-            self.questions.append(f"this gives the app {access} access to {path} on {name}")
+            creates = "creates and " if folder.is_new else ""
+            self.questions.append(f"this {creates}gives the app {access} access to {path} on {name}")
             self.notes += [f"{path}: {owners}"] if owners else []
             yield folder
 
@@ -164,7 +172,8 @@ class _Planner:
         if before in usable:
             return before
         offering = [node_id for node_id in usable if self._offers(node_id, service.folders)]
-        is_local = self._may_offer and not self._session.api.ssh and all(each.source.is_dir() for each in service.folders)
+        is_present = all(each.is_new or os.path.exists(each.source) for each in service.folders)
+        is_local = self._may_offer and not self._session.api.ssh and is_present
         if self._here in usable and (is_local or self._here in offering or not offering):
             return self._here
         if len(choices := offering or usable) == 1:
@@ -186,7 +195,7 @@ class _Planner:
 
 def _offer(session: Session, folder: HostFolder, *, is_preview: bool) -> OfferResult:
     body = {"path": str(folder.source), "account": session.owner, "is_read_only": folder.is_read_only, "is_preview": is_preview}
-    return session.api.post(OFFER_FOLDER, body=body)
+    return session.api.post(OFFER_FOLDER, body=body | ({"may_create": True} if folder.is_new else {}))
 
 
 def _tied_node(observed: Observed, service: str) -> str:

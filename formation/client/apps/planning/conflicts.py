@@ -119,6 +119,11 @@ def _volumes(service: ServiceRelease, target: Target, observed: Observed) -> Ite
                 f"the volume {name} exists, and this app did not create it",
                 f"to use its data, declare it with external: true and name: {name}; otherwise {_RENAME}",
             )
+        elif user is not None and not is_in_app and user.spec.app is not None:
+            yield Problem(
+                f"the volume {name} is in use by the app {user.spec.app.app}, and two apps cannot mount one volume at once",
+                "to share its files, mount one directory of the host in both, or make them one project with `include`",
+            )
         elif user is not None and not is_in_app:
             yield Problem(
                 f"the volume {name} is attached to {user.spec.name}, which is not part of this app",

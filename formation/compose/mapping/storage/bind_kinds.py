@@ -9,6 +9,8 @@ A mount that version 0.2.0 has deployed stays a copy or a plain volume, as it wa
 
 from __future__ import annotations
 
+import posixpath
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,7 +19,7 @@ from msgspec.structs import replace
 
 from formation.compose import names
 from formation.compose.history import History
-from formation.compose.mapping.host_paths import Content, HostPath, is_data_file, resolved
+from formation.compose.mapping.host_paths import Content, HostPath, is_data_file, is_live_file, resolved
 from formation.compose.mapping.known_images import is_database
 from formation.compose.mapping.lifecycle import has_replicas
 from formation.compose.mapping.storage.mount import Mount
@@ -27,6 +29,11 @@ from formation.core.spec import VOLUME_COUNT_MAX
 
 DATA_ACTIONS = ("data", "separate")
 _COPY_ACTIONS = ("copy", "volume")
+_FILE_NAME = re.compile(
+    r".*\.(conf|cfg|cnf|ini|json|ya?ml|toml|xml|env|sh|sql|py|js|php|txt|pem|crt|key|db|sqlite3?|log)|(Caddy|Core)file"
+)
+# A host folder would take these from a service.
+_VOLUME_SETTINGS = frozenset({"copies", "failover", "sleep_after"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -48,6 +55,16 @@ class Bind:
         return self.content is Content.FILE
 
     @property
+    def is_absent_file(self) -> bool:
+        """Whether it does not exist, and has the name of a file."""
+        return self.content is Content.ABSENT and _FILE_NAME.fullmatch(posixpath.basename(self.mount.target)) is not None
+
+    @property
+    def is_outside_file(self) -> bool:
+        """Whether it is a file that the project names by a fixed path outside of itself."""
+        return self.is_file and not (self.source.is_in_project or self.source.is_portable)
+
+    @property
     def may_be_data(self) -> bool:
         """Whether the service is likely to write there. Many configuration files are mounted without `:ro`."""
         return not self.mount.is_read_only and (not self.is_file or is_data_file(self.path, self.mount.target))
@@ -59,6 +76,7 @@ class BindKinds:
     def __init__(self, app: str, directory: Path, binds: Sequence[Bind], history: History) -> None:
         self._app, self._directory, self._binds, self._history = app, resolved(directory), binds, history
         known = {resolved(self._directory / each.source): each for each in history.bind_mounts}
+        self.recorded = known.keys()
         self._copies = {path: each for path, each in known.items() if each.kind is MountKind.COPY}
         self.roots = {path: each for path, each in known.items() if each.kind in (MountKind.DATA, MountKind.HOST)}
         self._databases = {each.path for each in binds if each.may_be_data and is_database(each.mount.draft.image_name)}
@@ -76,6 +94,12 @@ class BindKinds:
         """Return the name of the volume for a mount that `is_copied`."""
         name, known = names.path_volume_name(self._app, bind.source.identity), self._copies.get(bind.path)
         return known.volume if known is not None and known.volume and name not in self._history.volumes else name
+
+    def is_common(self, bind: Bind) -> bool:
+        """Whether it is a new mount in a path that another project uses too."""
+        needs_volume = "size" in bind.mount.options or not _VOLUME_SETTINGS.isdisjoint(bind.mount.draft.settings)
+        is_usable = is_live_file(bind.path, bind.mount.target) if bind.is_file else not bind.is_absent_file
+        return any(map(bind.path.is_relative_to, self._history.common)) and is_usable and not needs_volume
 
     def root_of(self, bind: Bind) -> Path | None:
         """Return the root that has the mount's files."""
@@ -111,7 +135,7 @@ class BindKinds:
             own = None
             del self.roots[bind.path]
         if action == "host":
-            self.roots[bind.path] = BindMount(source=bind.source.name, kind=MountKind.HOST)
+            self.roots[bind.path] = BindMount(source=bind.source.name, kind=MountKind.HOST, is_file=bool(own and own.is_file))
         elif action in DATA_ACTIONS:
             self._choose_data(bind, own)
         elif action in _COPY_ACTIONS or (own is None and self._stays_copied(bind)):
@@ -148,9 +172,11 @@ class BindKinds:
 
     def _choose_kind(self, bind: Bind) -> None:
         mount, source = bind.mount, bind.source
-        if bind.content is Content.SPECIAL or (bind.is_file and not (source.is_in_project or source.is_portable)):
+        if bind.content is Content.SPECIAL:
             # That reports why it cannot be mounted.
             self._copied.append(bind)
+        elif self.is_common(bind) or self._is_written_by_others(bind):
+            self.roots[bind.path] = BindMount(source=source.name, kind=MountKind.HOST, is_file=bind.is_file)
         elif not (source.is_in_project or bind.is_file):
             is_replaceable = bind.content is Content.EMPTY and bind.path in self._history.unoffered
             is_folder = bind.content is not Content.ABSENT and not is_replaceable
@@ -159,6 +185,13 @@ class BindKinds:
             self._copied.append(bind)
         elif not mount.is_read_only or self._contains_data(bind):
             self.roots[bind.path] = self._new_data(bind)
+
+    def _is_written_by_others(self, bind: Bind) -> bool:
+        """Whether it is a store or a log that changes on the host. A file that people edit is replaced, so it is sent."""
+        if not bind.is_outside_file or bind.path in self.recorded or not is_live_file(bind.path, bind.mount.target):
+            return False
+        is_in_folder = any(root.kind is MountKind.HOST and path in bind.path.parents for path, root in self.roots.items())
+        return is_in_folder or not bind.may_be_data
 
     def _has_room_for(self, file: Bind) -> bool:
         """Whether a configuration file can be data without a file server, and within the limits of its service."""

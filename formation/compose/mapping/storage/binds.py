@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import os
 import posixpath
-import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,11 +17,7 @@ from formation.compose.mapping.storage.volume_uses import Use, Uses, add_bound
 from formation.core.app import BindMount, MountKind
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import BoundMount
-from formation.core.share import ShareSpec, check_shares, folder_share_name
-
-_FILE_NAME = re.compile(
-    r".*\.(conf|cfg|cnf|ini|json|ya?ml|toml|xml|env|sh|sql|py|js|php|txt|pem|crt|key|db|sqlite3?|log)|(Caddy|Core)file"
-)
+from formation.core.share import SHARED_FILE, ShareSpec, check_shares, file_share_path, folder_share_name
 
 
 class Binds:
@@ -34,6 +30,9 @@ class Binds:
         """Map one of them."""
         mount, root = bind.mount, self._kinds.root_of(bind)
         mount.draft.bind_sources[mount.target] = bind.path
+        is_in_place = root is not None and self._kinds.roots[root].kind is MountKind.HOST
+        if bind.is_outside_file and not (mount.action or is_in_place or (root or bind.path) in self._kinds.recorded):
+            mount.draft.outside_files.append(bind.source.path)
         is_required = mount.action == "copy" or (not mount.action and mount.node.value_at("bind", "create_host_path") is False)
         if bind.content is Content.ABSENT and is_required:
             hint = f"create it, or use {mount.override('data')}"
@@ -45,8 +44,10 @@ class Binds:
             self._map_copy(bind)
         elif root is None:
             self._map_configuration(bind)
-        elif self._kinds.roots[root].kind is MountKind.HOST:
-            _map_folder(bind)
+        elif is_in_place:
+            # Only root may be able to read it, or it may be on a disk that is not mounted now.
+            is_file = os.path.isfile(bind.path) or (self._kinds.roots[root].is_file and not os.path.isdir(bind.path))
+            _map_folder(bind, is_file=is_file, is_new=bind.content is Content.ABSENT and self._kinds.is_common(bind))
             self._warn_of_separate(bind, shown=())
         else:
             self._map_data(bind, root)
@@ -59,7 +60,9 @@ class Binds:
         mount.draft.copied.append(
             CopiedPath(source=bind.source.path, path=mount.target, is_read_only=True, excluded=inner, may_be_absent=True)
         )
-        mount.draft.bind_mounts.append(BindMount(source=bind.source.name, kind=MountKind.CONFIGURATION))
+        # The link to a certificate leads to another file after each renewal, which needs no new consent.
+        name = str(bind.source.path) if bind.is_outside_file else bind.source.name
+        mount.draft.bind_mounts.append(BindMount(source=name, kind=MountKind.CONFIGURATION))
         self._warn_of_separate(bind, shown=())
 
     def _map_data(self, bind: Bind, path: Path) -> None:
@@ -122,7 +125,7 @@ class Binds:
         if content in (Content.ABSENT, Content.EMPTY):
             if not mount.action and content is Content.ABSENT:
                 _explain_absence(bind, "" if source.is_in_project and not mount.is_read_only else "a new, empty volume")
-            is_file = _is_absent_file(bind)
+            is_file = bind.is_absent_file
             if (mount.is_read_only or is_file) and any(use.volume == volume for use in self._uses.all):
                 # Readers of an empty directory miss nothing if each has its own, and a file will be copied to each.
                 volume = names.anonymous_volume_name(draft.app, draft.name, mount.target)
@@ -130,7 +133,7 @@ class Binds:
             self._uses.add(mount, volume, origin=shown, place=place)
         elif content is Content.UNREADABLE:
             draft.error(mount.node, f"{shown} cannot be read, so it cannot be copied into the VM", f"choose {choices}")
-        elif not (mount.action or source.is_local or (source.is_portable and bind.is_file)):
+        elif not (mount.action or source.is_local or bind.is_file):
             draft.error(mount.node, f"{shown} is outside the project, so it is not copied unasked", f"choose {choices}")
         else:
             is_kept = bind.may_be_data
@@ -148,34 +151,32 @@ class Binds:
         draft.bind_mounts.append(BindMount(source=source.name, kind=MountKind.COPY, volume=own if has_volume else ""))
 
 
-def _map_folder(bind: Bind) -> None:
+def _map_folder(bind: Bind, *, is_file: bool, is_new: bool) -> None:
     mount, draft, name = bind.mount, bind.mount.draft, folder_share_name(bind.path)
-    if bind.is_file:
-        message = f"{bind.source.identity} is a file, and only a directory can be a host folder"
-        return draft.error(mount.node, message, f"mount its directory, or use {mount.override('data')}")
-    draft.bind_mounts.append(BindMount(source=bind.source.name, kind=MountKind.HOST))
-    share = ShareSpec(name=name, path=mount.target, is_read_only=mount.is_read_only)
+    draft.bind_mounts.append(BindMount(source=bind.source.name, kind=MountKind.HOST, is_file=is_file))
+    share = ShareSpec(name=name, path=file_share_path(name) if is_file else mount.target, is_read_only=mount.is_read_only)
     others = [each for each in draft.fields.get("shares", ()) if each.name != name]
     if first := next((each for each in draft.fields.get("shares", ()) if each.name == name), None):
         share, second = (share, first) if first.is_read_only and not share.is_read_only else (first, share)
-        add_bound(mount, BoundMount(source=share.path, path=second.path, is_read_only=second.is_read_only, is_awaited=True))
+        if not is_file:
+            add_bound(mount, BoundMount(source=share.path, path=second.path, is_read_only=second.is_read_only, is_awaited=True))
+    if is_file:
+        file = f"{share.path}/{SHARED_FILE}"
+        add_bound(
+            mount, BoundMount(source=file, path=mount.target, is_read_only=mount.is_read_only, is_file=True, is_awaited=True)
+        )
     with draft.checking(mount.node):
         check_shares((share,), volume_paths=())
         draft.fields["shares"] = (*others, share)
         folder = HostFolder(source=bind.path, path=mount.target, is_read_only=mount.is_read_only, origin=bind.source.name)
-        draft.folders.append(folder)
-    return None
-
-
-def _is_absent_file(bind: Bind) -> bool:
-    return bind.content is Content.ABSENT and _FILE_NAME.fullmatch(posixpath.basename(bind.mount.target)) is not None
+        draft.folders.append(replace(folder, is_file=is_file, is_new=is_new))
 
 
 def _explain_absence(bind: Bind, becomes: str) -> None:
     """Warn that a source does not exist. `becomes` is empty if that is usual."""
     mount, source = bind.mount, bind.source
     shown = source.identity if source.name == source.identity or source.is_in_project else f"{source.identity} ({source.name})"
-    if _is_absent_file(bind):
+    if bind.is_absent_file:
         message = f"{shown} does not exist, so {mount.target} becomes an empty directory, as in Docker"
         mount.draft.warn(mount.node, message, "if the service expects a file, create it first")
     elif becomes:

@@ -109,9 +109,12 @@ static int open_directory(const struct entry *entry, bool is_in_memory, char *di
 
 /* Whether a path leads to a volume or a share, and not to what only a sub-guest may see. */
 static bool is_on_disk(const char *path) {
-    enum { EXT4_MAGIC = 0xEF53, FUSE_MAGIC = 0x65735546 };
+    enum { EXT4_MAGIC = 0xEF53, FUSE_MAGIC = 0x65735546, OVERLAY_MAGIC = 0x794C7630 };
     struct statfs system;
-    return !hides_runtime(path) && !statfs(path, &system) && (system.f_type == EXT4_MAGIC || system.f_type == FUSE_MAGIC);
+    if (hides_runtime(path) || statfs(path, &system)) return false;
+    /* A clone's writable shares are overlays. */
+    if (system.f_type == OVERLAY_MAGIC) return !access(in_home("vm/overlay_shares"), F_OK);
+    return system.f_type == EXT4_MAGIC || system.f_type == FUSE_MAGIC;
 }
 
 static int mount_bound(const struct entry *entry) {

@@ -28,7 +28,7 @@ import structlog
 import trio
 
 from formation.core.errors import DecodeError, FormationError
-from formation.core.linux.syscalls import OwnedFd, libc, open_beneath, open_directory, reaching_as
+from formation.core.linux.syscalls import OwnedFd, libc, open_beneath, open_real_path, reaching_as
 from formation.core.model.guest_exec import Frame, Kind, Program
 from formation.pack.guest import AGENT_PROGRAM
 from formation.vmm.guest.agent import GuestProgram
@@ -110,8 +110,8 @@ class Watches:
             return b""
         try:
             with reaching_as(share.owners.user, share.owners.groups):
-                with OwnedFd(open_directory(str(share.path))) as root_fd:
-                    fd = open_beneath(root_fd, request.path)
+                with OwnedFd(open_real_path(str(share.path))) as root_fd:
+                    fd = os.dup(root_fd) if os.path.isfile(root_fd) else open_beneath(root_fd, request.path)
                 try:
                     return self._watch(request, f"/proc/self/fd/{fd}") if os.fstat(fd).st_ino == request.inode else b""
                 finally:

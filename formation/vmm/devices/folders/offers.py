@@ -16,14 +16,16 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 import trio
 
 from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.files.formats import encode_file, read_file
-from formation.core.linux.syscalls import OwnedFd, open_directory, reaching_as
-from formation.core.share import ShareSpec, access_label, folder_share_name, is_folder, share_label
+from formation.core.linux.syscalls import OwnedFd, open_directory, open_real_path, reaching_as
+from formation.core.model.workload.container import SHARES_DIRECTORY
+from formation.core.share import ShareSpec, access_label, file_share_path, folder_share_name, is_folder, share_label
 from formation.vmm.devices.folders import paths
 from formation.vmm.devices.folders.owners import owners_of
 from formation.vmm.hypervisor.hardware import Owners, Share
@@ -38,6 +40,8 @@ _FILE_NAME = "folders.json"
 STAGING = ".formation-restore"
 """The directory in a folder into which a restore fetches files."""
 
+_Result = TypeVar("_Result")
+
 
 class FolderMissingError(HostError):
     """A VM's folder cannot be mounted now."""
@@ -46,7 +50,7 @@ class FolderMissingError(HostError):
 
 
 class Offer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A directory that one account's VMs may mount."""
+    """A directory or a single file that one account's VMs may mount."""
 
     path: str
     account: str
@@ -55,6 +59,8 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The uid of the operator who made the offer."""
     mount_point: str = "/"
     """The mount point of the file system that contained the directory when the offer was made."""
+    is_file: bool | msgspec.UnsetType = msgspec.UNSET
+    """A directory that takes the place of an offered file is not offered, nor the reverse."""
 
     @property
     def name(self) -> str:
@@ -94,14 +100,17 @@ class FolderOffers:
         own = (each for each in self.offers if each.account == account and each.name == spec.name)
         return next((each for each in own if spec.is_read_only or not each.is_read_only), None)
 
-    async def add(self, offer: Offer, *, is_preview: bool = False) -> Owners:
+    async def add(self, offer: Offer, *, is_preview: bool = False, may_create: bool = False) -> Owners:
         """Check and store an offer, in place of the account's previous one for that path. Raises `FormationError`."""
         async with self._lock:
             others = tuple(each for each in self.offers if (each.path, each.account) != (offer.path, offer.account))
             if len(others) >= OFFER_COUNT_MAX:
                 raise ConflictError(f"this node already offers {len(others)} folders", hint="formation folder withdraw PATH")
             try:
-                owners, mount_point = await self._check(offer, partial(self._check_new, offer))
+                is_file = await self._check(offer, partial(os.path.isfile, offer.path))
+                offer = msgspec.structs.replace(offer, is_file=is_file or msgspec.UNSET)
+                check = partial(self._create, is_preview=is_preview) if may_create else self._check_new
+                owners, mount_point = await self._check(offer, partial(check, offer))
             except FormationError as exc:
                 raise type(exc)(f"cannot offer {offer.path}: {exc.message}", hint=exc.hint) from exc
             if not is_preview:
@@ -140,6 +149,8 @@ class FolderOffers:
             try:
                 if (offer := self.find(account, spec)) is None:
                     raise DeniedError(f"its node does not offer it{'' if spec.is_read_only else ' for writing'}")
+                if offer.is_file and spec.path not in (file_share_path(spec.name), f"{SHARES_DIRECTORY}/{spec.name}"):
+                    raise UsageError("it is a file", hint="run formation up on its machine, as a user who can see the file")
                 owners, _ = await self._check(offer, partial(self._check_usable, offer))
             except FormationError as exc:
                 raise FolderMissingError(f"the host folder at {spec.path}: {exc.message}", hint=exc.hint) from exc
@@ -153,8 +164,8 @@ class FolderOffers:
             self.changed.set()
             self.changed = trio.Event()
 
-    async def _check(self, offer: Offer, check: Callable[[], tuple[Owners, Path]]) -> tuple[Owners, Path]:
-        def work() -> tuple[Owners, Path]:
+    async def _check(self, offer: Offer, check: Callable[[], _Result]) -> _Result:
+        def work() -> _Result:
             try:
                 return check()
             finally:
@@ -174,7 +185,7 @@ class FolderOffers:
         if not (is_normal and offer.path.isprintable()) or len(offer.path.encode()) > PATH_SIZE_MAX_BYTES:
             raise UsageError("it is not a plain absolute path", hint="write it like /mnt/photos")
         owners, mount_point = self._check_present(offer, names_paths=True)
-        if (point := self._unmounted_above(path, mount_point)) and not os.listdir(path):
+        if (point := self._unmounted_above(path, mount_point)) and not (offer.is_file or os.listdir(path)):
             raise ConflictError(f"it is empty, and nothing is mounted at {point}", hint=f"mount {point} first")
         return owners, mount_point
 
@@ -223,7 +234,7 @@ class FolderOffers:
         path, failure = Path(offer.path), None
         try:
             # This also triggers an automount.
-            _open_as(owners, path, is_read_only=offer.is_read_only)
+            _open_as(owners, path, is_read_only=offer.is_read_only, is_file=bool(offer.is_file))
         except OSError as exc:
             failure = _explained(exc, offer)
         mounts, protected = paths.read_mounts(), paths.protected_paths(self._private)
@@ -237,23 +248,30 @@ class FolderOffers:
         return owners, paths.mount_of(path, mounts).point
 
 
-def _open_as(owners: Owners, path: Path, *, is_read_only: bool) -> None:
-    with reaching_as(owners.user, owners.groups), OwnedFd(open_directory(str(path))) as fd:
-        if not os.access(".", os.R_OK | os.X_OK, dir_fd=fd, effective_ids=True):
+def _open_as(owners: Owners, path: Path, *, is_read_only: bool, is_file: bool = False) -> None:
+    with reaching_as(owners.user, owners.groups), OwnedFd((open_real_path if is_file else open_directory)(str(path))) as fd:
+        if is_file and not os.path.isfile(fd):
+            raise OSError(errno.EISDIR, "")
+        name = path if is_file else "."
+        if not os.access(name, os.R_OK if is_file else os.R_OK | os.X_OK, dir_fd=fd, effective_ids=True):
             raise OSError(errno.EACCES, "")
         # A service may have given the directory to one of the user's subordinate ids.
         is_own = any(os.fstat(fd).st_uid - first in range(count) for _, first, count in owners.uid_map)
-        if not (is_read_only or is_own or os.access(".", os.W_OK, dir_fd=fd, effective_ids=True)):
+        if not (is_read_only or is_own or os.access(name, os.W_OK, dir_fd=fd, effective_ids=True)):
             raise OSError(errno.EROFS, "")
 
 
 def _explained(exc: OSError, offer: Offer) -> FormationError:
     if exc.errno == errno.ENOENT:
-        return NotFoundError("it does not exist", hint="create the directory, or mount its disk")
+        return NotFoundError(
+            "it does not exist", hint=f"create the {'file' if offer.is_file else 'directory'}, or mount its disk"
+        )
     if exc.errno == errno.ELOOP:
         return UsageError("its path contains a symbolic link", hint="use the real path")
     if exc.errno == errno.ENOTDIR:
-        return UsageError("it is not a directory", hint="only directories can be offered")
+        return UsageError("it is not a directory", hint="only directories and regular files can be offered")
+    if exc.errno == errno.EISDIR:
+        return UsageError("it is no longer a regular file", hint="put the file back, or offer the path again")
     if exc.errno in (errno.EACCES, errno.EROFS):
         verb = "read" if exc.errno == errno.EACCES else "write to"
         hint = "offer it with sudo" if offer.user and not os.geteuid() else "change its permissions, or use it read-only"

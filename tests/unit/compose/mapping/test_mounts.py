@@ -80,7 +80,6 @@ def test_mounts_overrides_the_kind(tmp_path: Path) -> None:
     assert web(project, mapped % "skip").fields["named_volumes"] == ()
     assert kinds(web(project, mapped % "data")) == [(str(media), "data")]
     assert web(project, 'volumes: ["./in:/in"], x-formation: {mounts: {/in: host}}').folders[0].source == project / "in"
-    assert "not copied unasked" in text_of(errors(project, one(f'volumes: ["{media}/film:/film:ro"]')))
     assert "only a directory" in text_of(errors(project, one('volumes: ["./README:/r"], x-formation: {mounts: {/r: host}}')))
 
 
