@@ -93,6 +93,27 @@ class BoundMountJson(TypedDict):
     is_awaited: NotRequired[bool]
 
 
+class LanLinkJson(TypedDict):
+    parent: NotRequired[str]
+    subnet: NotRequired[str]
+    address: NotRequired[str]
+    gateway: NotRequired[str]
+    mac: NotRequired[str]
+
+
+class LoopbackPortJson(TypedDict):
+    service: str
+    transport: str
+    host_port: int
+    guest_port: int
+
+
+class LanOptionsJson(TypedDict):
+    links: NotRequired[list[LanLinkJson]]
+    is_host_network: NotRequired[bool]
+    loopback_ports: NotRequired[list[LoopbackPortJson]]
+
+
 class ContainerOptionsJson(TypedDict):
     memory_limit_mib: NotRequired[int]
     process_count_max: NotRequired[int]
@@ -108,6 +129,7 @@ class ContainerOptionsJson(TypedDict):
     network_of: NotRequired[str]
     pid_of: NotRequired[str]
     ipc_of: NotRequired[str]
+    lan: NotRequired[LanOptionsJson | None]
     tmpfs_options: NotRequired[dict[str, str]]
     docker_sockets: NotRequired[list[str]]
     unfilled_paths: NotRequired[list[str]]
@@ -598,6 +620,12 @@ class JobStatusJson(TypedDict):
     since_ms: NotRequired[int]
 
 
+class LanStatusJson(TypedDict):
+    addresses: NotRequired[list[str]]
+    ports: NotRequired[list[int]]
+    problem: NotRequired[str]
+
+
 class VmStatusJson(TypedDict):
     phase: str
     reason: NotRequired[str]
@@ -620,6 +648,7 @@ class VmStatusJson(TypedDict):
     job: NotRequired[JobStatusJson]
     is_asleep: NotRequired[bool]
     reserved_percent: NotRequired[int]
+    lan: NotRequired[LanStatusJson]
 
 
 class VmRecordJson(TypedDict):

@@ -51,6 +51,7 @@ from formation.core.event import (
     Ipv4Configured,
     Ipv4RangeProposed,
     KeysSealed,
+    LanReported,
     NetLeased,
     NetworkAttached,
     NetworkDetached,
@@ -142,6 +143,7 @@ from formation.core.model.process import ProcessSpec
 from formation.core.model.sharing import Limits, Sharing, SharingPolicy, UnusedDisk
 from formation.core.model.workload.guest import CopiedMount, GuestOptions, SharedMount, Tmpfs
 from formation.core.model.workload.job import JobSpec
+from formation.core.model.workload.lan import LanStatus
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.model.workload.runs import RunOutcome
 from formation.core.model.workload.workflow import NeededPoint, NeededSecrets, Scope
@@ -384,6 +386,7 @@ EVENTS: tuple[Event, ...] = (
     VmTrialRequested(trial_timeout_s=240),
     VmTrialEnded(fence=(7, 0), revision=4, failure="the service ended with status 1", booted_ms=NOW_MS),
     LocalPortsLeased(trace_id="0" * 16, generation=1, local_ports=PORTS),
+    LanReported(trace_id="0" * 16, generation=1, lan=LanStatus(addresses=("192.168.1.7",), ports=(8123,))),
     VmSleepSet(sleep_after_s=300),
     VmSlept(trace_id="0" * 16, generation=1, is_asleep=True, reserved_percent=25),
     JobRequested(number=2),

@@ -26,13 +26,14 @@ from formation.core.model.workload.sizing import Sizing
 from formation.core.spec import VmSpec, definition_of
 from formation.releases import release_of
 
-FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "c34dcdf9c57527f2", "0.4.0": "dd9adf5157e96bc3"}
+FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "c34dcdf9c57527f2", "0.4.0": "bd60999ba751ef04"}
 """Digest of the events that each version introduced. Never change the entry of a released version."""
 LATER_FIELDS = (
     *("sizing", "Sizing", "is_growing", "is_root_growing", "bound", "BoundMount", "ulimits", "maintenance_generation"),
     *("dial", "architecture", "other_images", "retains_disks", "keeps_volumes", "sets_layout"),
     *("is_app_vm", "runs_in", "runs_in_id", "container", "ContainerOptions", "further_disks", "only_volumes", "root_of"),
     *("clone_of", "is_sealed", "is_offline", "source_name", "discards_point"),
+    *("LanOptions", "LanLink", "LoopbackPort"),
 )
 """Fields that were added to released events, and their types. An event that sets one needs a newer release."""
 

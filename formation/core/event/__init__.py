@@ -86,6 +86,7 @@ from formation.core.event.state import (
 from formation.core.event.updates import LocalPortsLeased, VmRedefined, VmTrialEnded, VmTrialRequested
 from formation.core.event.vm_status import (
     ImageReady,
+    LanReported,
     NetLeased,
     VmBooted,
     VmCreated,
@@ -234,6 +235,7 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     VmTrialRequested,
     VmTrialEnded,
     LocalPortsLeased,
+    LanReported,
     VmSleepSet,
     VmSlept,
     *JOB_EVENT_TYPES,

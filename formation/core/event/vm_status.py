@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from formation.core.event.base import Effect, Event, Percent, RecordKind, Topic, Writer
+from formation.core.model.workload.lan import LanStatus
 from formation.core.spec import PortMap, Resources, Snapshot, VmPhase
 
 
@@ -48,6 +49,14 @@ class NetLeased(HolderEvent, frozen=True, kw_only=True):
 
     address: str
     ports: tuple[PortMap, ...]
+
+
+class LanReported(HolderEvent, frozen=True, kw_only=True):
+    """A container's addresses on the LAN, or the ports on which it listens there, have changed. The phase is unchanged."""
+
+    verb, topic, since = "net.lan_reported", Topic.NET, "0.4.0"
+
+    lan: LanStatus
 
 
 class VmCreated(HolderEvent, frozen=True, kw_only=True):

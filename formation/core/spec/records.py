@@ -17,6 +17,7 @@ from formation.core.model.process import ProcessSpec
 from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.job import JobSpec
+from formation.core.model.workload.lan import LanStatus
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.model.workload.runs import JobStatus
 from formation.core.model.workload.sizing import FIXED, MILLIS_PER_CPU, Sizing
@@ -509,6 +510,7 @@ class VmStatus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Whether the VM is saved to disk until the next connection. Its phase stays `running`."""
     reserved_percent: int = 100
     """The share of its memory and vCPUs that stays reserved while it sleeps."""
+    lan: LanStatus | UnsetType = UNSET
 
 
 class Placement(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -53,6 +53,8 @@ def _without(value: Any, is_later: Callable[[Mapping[str, Any], str], bool]) -> 
 def _is_after_0_3(record: Mapping[str, Any], name: str) -> bool:
     if name == "required_vm":
         return isinstance(record.get("may_start_first"), bool)
+    if name == "lan":
+        return isinstance(record.get("is_asleep"), bool)
     if name == "saved":
         return isinstance(record.get("revision"), int)
     if name == "container":

@@ -8,6 +8,7 @@ from typing import Annotated
 import msgspec
 
 from formation.core.model.workload.kernel_modules import KernelFile
+from formation.core.model.workload.lan import LanOptions
 from formation.core.model.workload.member import Name
 
 CONTAINERS_VARIABLE = "FORMATION_CONTAINERS"
@@ -82,6 +83,7 @@ class ContainerOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """The same for the PID namespace."""
     ipc_of: Name = ""
     """The same for the IPC namespace and /dev/shm."""
+    lan: LanOptions | None = None
     tmpfs_options: Annotated[dict[_Path, _MountOptions], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = {}
     """Mount options such as `mode=700,uid=33,exec`, by the path of one of `GuestOptions.tmpfs`."""
     docker_sockets: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()

@@ -11,6 +11,7 @@ from formation.core.event import (
     Effect,
     Event,
     ImageBuilt,
+    LanReported,
     VmDeleted,
     VmDesired,
     VmFitted,
@@ -121,5 +122,5 @@ def test_each_event_class_declares_its_metadata(cls: type[Event]) -> None:
 def test_only_holder_events_have_a_phase(cls: type[Event]) -> None:
     """A phase is part of the status, which only the lease holder reports. Hot-plug and usage events have none."""
     assert issubclass(cls, HolderEvent) == (cls.writer is Writer.HOLDER)
-    phaseless = (VmFitted, VmUsed, CopyReported, LocalPortsLeased, VmExited, VmSlept)
+    phaseless = (VmFitted, VmUsed, CopyReported, LocalPortsLeased, LanReported, VmExited, VmSlept)
     assert (cls.phase is not None) == (issubclass(cls, HolderEvent) and cls not in phaseless)
