@@ -35,6 +35,7 @@ from formation.vmm.hypervisor.interface import (
 )
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.sleeping import SavedGuest, SleepingVm, UnusableMemoryError
+from formation.vmm.sandbox.egress import FileServers
 
 CAPABILITIES = Capabilities(
     name="fake",
@@ -308,6 +309,10 @@ class FakeHypervisor:
 
     async def apply_rules(self, vm_id: str) -> None:
         """See `Hypervisor`."""
+
+    async def set_file_servers(self, vm_id: str, servers: FileServers) -> bool:
+        """See `Hypervisor`."""
+        return True
 
     async def blocked(self, vm_id: str) -> list[Blocked]:
         """See `Hypervisor`."""

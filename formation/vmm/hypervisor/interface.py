@@ -37,6 +37,7 @@ from formation.vmm.guest.console import Console
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import DiskSpace, Feature, HostUsage, Share, Size, Volume
+from formation.vmm.sandbox.egress import FileServers
 
 # The default stop timeout of 10 s, then syncing a busy disk and delivering the log. A VM's own stop timeout is added to it.
 AGENT_STOP_DEADLINE_S = 20.0
@@ -411,6 +412,12 @@ class Hypervisor(Protocol):
 
     async def apply_rules(self, vm_id: str) -> None:
         """Give a VM's process, if any, its present rules, and end the connections that they deny. Raises `HostError`."""
+
+    async def set_file_servers(self, vm_id: str, servers: FileServers) -> bool:
+        """Let a VM's process reach these, whatever its seal and its gate. Raises `HostError`.
+
+        Returns whether its NFS connections come from ports below 1024.
+        """
 
     async def blocked(self, vm_id: str) -> list[Blocked]:
         """Return the destinations that a VM's process was recently denied. Raises `HostError`."""

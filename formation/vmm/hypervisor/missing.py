@@ -37,7 +37,7 @@ class MissingHypervisor:
     def _ignore_nowait(self, *_: object, **__: object) -> None:
         pass
 
-    boot_vm = find_mismatch = receive_vm = sleep_vm = move_in = keep_disks = blocked = _reject
+    boot_vm = find_mismatch = receive_vm = sleep_vm = move_in = keep_disks = blocked = set_file_servers = _reject
     adopt_vm = remove_vm = move_out = drop_volume = move_volume_out = move_volume_in = bring_disks = drop_snapshot = _ignore
     apply_gate = apply_rules = _ignore
     follow_gates = follow_rules = extend_lease = set_shutdown_grace = check_snapshot_space = _ignore_nowait

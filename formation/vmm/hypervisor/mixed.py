@@ -28,6 +28,7 @@ from formation.vmm.hypervisor.process.disk_files import has_reflinks
 from formation.vmm.hypervisor.process.layout import DISK_FILE, QMP_SOCKET
 from formation.vmm.hypervisor.process.vm_directory import SPEC_FILE, VmDirectory
 from formation.vmm.hypervisor.qemu.snapshot import SHAPE_FILE
+from formation.vmm.sandbox.egress import FileServers
 
 QEMU = "qemu"
 CLOUD_HYPERVISOR = "cloud-hypervisor"
@@ -163,6 +164,10 @@ class MixedHypervisor:
     async def apply_rules(self, vm_id: str) -> None:
         """See `Hypervisor`."""
         await self._drivers[self._kind_in_control(vm_id)].apply_rules(vm_id)
+
+    async def set_file_servers(self, vm_id: str, servers: FileServers) -> bool:
+        """See `Hypervisor`."""
+        return await self._drivers[self._kind_in_control(vm_id)].set_file_servers(vm_id, servers)
 
     async def blocked(self, vm_id: str) -> list[Blocked]:
         """See `Hypervisor`."""

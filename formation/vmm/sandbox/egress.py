@@ -8,6 +8,8 @@ The programs check the destination of each connect and sendmsg. Accepted TCP con
 records recent senders, to which the VM may reply. A rule can also redirect an address, and replies then seem to come from that
 address. Denied destinations are recorded for the VM's owner.
 
+The *file servers* of a VM stay reachable while it is suspended. By default, an NFS server accepts only source ports below 1024.
+
 Source: Linux, include/uapi/linux/bpf.h (struct bpf_sock_addr).
 """
 
@@ -31,9 +33,16 @@ SUSPENDED_FILE = "node/egress-suspended"
 """Without BPF, this file in a VM's directory has the effect of `suspend`."""
 RULES_FILE = "node/egress-rules"
 """Unless it is absent or empty, this file has the rules that have replaced those with which the VM started."""
+SERVERS_FILE = "node/egress-servers"
+"""Has a line `ADDRESS/PORT/IS_NFS` for each file server."""
 BLOCKED_FILE = "node/egress-blocked"
 """Without BPF, this file has the result of `read_blocked`, as a sequence of `BLOCKED_ENTRY`."""
 BLOCKED_ENTRY = struct.Struct("=IId")
+# The kernel's own NFS client begins here too. An attempt fails only for a port on which something listens.
+LOW_PORT_MIN, LOW_PORT_COUNT, LOW_PORT_ATTEMPT_COUNT = 665, 359, 4
+
+FileServers = dict[tuple[int, int], bool]
+"""For each address and TCP port, whether it belongs to NFS."""
 
 _TYPE_CGROUP_SOCK, _TYPE_CGROUP_SOCK_ADDR = 9, 18
 _SOCK_CREATE = 2
@@ -68,10 +77,10 @@ def restrict(group: str, rules: list[str]) -> None:
     with OwnedFd(os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as group_fd:
         protocols = (_TCP, _UDP) if OFFLINE in rules else (_ICMP, _TCP, _UDP)
         bpf.attach(group_fd, _only_protocols(protocols), kind=_TYPE_CGROUP_SOCK, place=_SOCK_CREATE)
-    replace_rules(group, rules)
+    replace_rules(group, rules, {})
 
 
-def replace_rules(group: str, rules: list[str]) -> None:
+def replace_rules(group: str, rules: list[str], servers: FileServers) -> None:
     """Change the rules of a restricted cgroup, and forget its recent senders and denials. Raises `OSError`."""
     with (
         OwnedFd(os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as group_fd,
@@ -79,12 +88,23 @@ def replace_rules(group: str, rules: list[str]) -> None:
         OwnedFd(bpf.make_lru_map(BLOCKED_COUNT_MAX)) as blocked_fd,
         OwnedFd(bpf.make_lru_map(REDIRECTED_COUNT_MAX)) as flows_fd,
     ):
-        for place, steps in _programs(rules, heard_fd=heard_fd, blocked_fd=blocked_fd, flows_fd=flows_fd).items():
-            # While both are attached, a call must pass both.
-            previous = bpf.attached_ids(group_fd, place=place)
-            bpf.attach(group_fd, steps, kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
-            for program_id in previous:
-                bpf.detach(group_fd, program_id, place=place)
+        for place, steps in _programs(rules, servers, heard_fd=heard_fd, blocked_fd=blocked_fd, flows_fd=flows_fd).items():
+            _replace_program(group_fd, place, steps)
+
+
+def read_servers(vm_dir: str) -> FileServers:
+    """Return a VM's file servers. Raises `OSError`."""
+    try:
+        with open(f"{vm_dir}/{SERVERS_FILE}", "rb", buffering=0) as file:
+            lines = [line.split(b"/") for line in file.read().split()]
+    except FileNotFoundError:
+        return {}
+    return {(int(address), int(port)): is_nfs == b"1" for address, port, is_nfs in lines}
+
+
+def server_rules(servers: FileServers) -> list[str]:
+    """Return the rules that pass file servers."""
+    return [f"{address}/{0xFFFF_FFFF}/{port}/{PASS}" for address, port in sorted(servers)]
 
 
 def read_blocked(group: str) -> list[tuple[int, int, float]]:
@@ -95,15 +115,43 @@ def read_blocked(group: str) -> list[tuple[int, int, float]]:
     return [(*struct.unpack("=II", key), (ticks << 30) / 1e9) for key, ticks in entries.items()]
 
 
-def suspend(parent: str, *, is_suspended: bool) -> None:
-    """Deny every destination below the parent of a restricted cgroup, or undo that. Idempotent. Raises `OSError`."""
+def suspend(parent: str, servers: FileServers, *, is_suspended: bool) -> None:
+    """Deny all other destinations below the parent of a restricted cgroup, or undo that. Idempotent. Raises `OSError`."""
     with OwnedFd(os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as parent_fd:
-        for place in (_CONNECT4, _SENDMSG4):
-            program_id = max(bpf.attached_ids(parent_fd, place=place), default=0)
-            if is_suspended and not program_id:
-                bpf.attach(parent_fd, _REFUSE, kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
-            elif program_id and not is_suspended:
-                bpf.detach(parent_fd, program_id, place=place)
+        exceptions = [step for server in servers for step in _only_for(server, _PASS)]
+        for place, steps in ((_CONNECT4, [*_READ_PLACE, *exceptions, *_REFUSE]), (_SENDMSG4, _REFUSE)):
+            _replace_program(parent_fd, place, steps if is_suspended else [])
+
+
+def _replace_program(group_fd: int, place: int, steps: list[bpf.Step]) -> None:
+    """While both are attached, a call must pass both."""
+    previous = bpf.attached_ids(group_fd, place=place)
+    if steps:
+        bpf.attach(group_fd, steps, kind=_TYPE_CGROUP_SOCK_ADDR, place=place)
+    for program_id in previous:
+        bpf.detach(group_fd, program_id, place=place)
+
+
+def _only_for(server: tuple[int, int], steps: list[bpf.Step]) -> list[bpf.Step]:
+    return [(0x56, 6, 0, len(steps) + 1, server[0]), (0x56, 7, 0, len(steps), server[1]), *steps]  # if w6, w7 == server
+
+
+def _bind_low_port() -> list[bpf.Step]:
+    """The attempts after a successful one have no effect."""
+    attempt = [
+        (0x85, 0, 0, 0, 7),  # r0 = a random port, in network byte order
+        (0x94, 0, 0, 0, LOW_PORT_COUNT),
+        (0x04, 0, 0, 0, LOW_PORT_MIN),
+        (0xDC, 0, 0, 0, 16),
+        (0x6B, 10, 0, -14, 0),
+        (0xBF, 1, 9, 0, 0),
+        (0xBF, 2, 10, 0, 0),
+        (0x07, 2, 0, 0, -16),
+        (0xB7, 3, 0, 0, 16),
+        (0x85, 0, 0, 0, 64),  # bpf_bind(r1, r2, r3)
+    ]
+    # A struct sockaddr_in with AF_INET and no address, on the stack.
+    return [(0x7A, 10, 0, -16, 2), (0x7A, 10, 0, -8, 0), *attempt * LOW_PORT_ATTEMPT_COUNT]
 
 
 def _only_protocols(protocols: tuple[int, ...]) -> list[bpf.Step]:
@@ -115,7 +163,9 @@ def _only_protocols(protocols: tuple[int, ...]) -> list[bpf.Step]:
     ]
 
 
-def _programs(rules: list[str], *, heard_fd: int, blocked_fd: int, flows_fd: int) -> dict[int, list[bpf.Step]]:
+def _programs(
+    rules: list[str], servers: FileServers, *, heard_fd: int, blocked_fd: int, flows_fd: int
+) -> dict[int, list[bpf.Step]]:
     parsed = [tuple(map(int, rule.split("/"))) for rule in rules]
     refuse = [*_READ_TIME, *_store(blocked_fd, key=6, value=8), *_REFUSE]
     check = [
@@ -144,8 +194,9 @@ def _programs(rules: list[str], *, heard_fd: int, blocked_fd: int, flows_fd: int
     ]
     targets = sorted({verdict for *_, verdict in parsed} - {DENY, PASS})
     restore_sender = [step for target in targets for step in ((0x56, 6, 0, len(restore), target), *restore)]
+    bind = [step for server, is_nfs in servers.items() if is_nfs for step in _only_for(server, [*_bind_low_port(), *_PASS])]
     return {
-        _CONNECT4: [*_READ_PLACE, *check, *_WRITE_ADDRESS, *_PASS],
+        _CONNECT4: [*_READ_PLACE, *bind, *check, *_WRITE_ADDRESS, *_PASS],
         _SENDMSG4: [*_READ_PLACE, *pass_if_heard, *check, *note_flow, *_WRITE_ADDRESS, *_PASS],
         _RECVMSG4: [*_READ_PLACE, *note_heard, *restore_sender, *_PASS],
         _CONNECT6: _REFUSE,

@@ -181,7 +181,9 @@ class _Filter:
         family, place = call.read_address()
         if family != socket.AF_INET:
             return None if family in (socket.AF_UNIX, socket.AF_NETLINK) else -errno.EPERM
-        if os.access(egress.SUSPENDED_FILE, os.F_OK):
+        if os.access(egress.SUSPENDED_FILE, os.F_OK) and not (
+            call.number == _SYS_CONNECT and place in egress.read_servers(".")
+        ):
             return -errno.EPERM
         self._flows.pop((call.arguments[0], place), None)
         verdict = self._policy.verdict(place)

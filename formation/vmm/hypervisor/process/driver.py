@@ -52,7 +52,7 @@ from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import ARRIVING_FILE, SPEC_FILE, VmDirectory, VmState, vm_ids_in
 from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.sandbox.confine import Sandbox
-from formation.vmm.sandbox.egress import OFFLINE
+from formation.vmm.sandbox.egress import OFFLINE, FileServers
 from formation.vmm.sandbox.limits import end_group, end_orphans, limits_of
 
 log = structlog.get_logger(__name__)
@@ -253,6 +253,13 @@ class ProcessHypervisor(Generic[V]):
         async with self._gate_lock:
             path, rules = VmDirectory(self._root, vm_id).path, self._rules_of(vm_id)
             await trio.to_thread.run_sync(partial(egress_rules.set_rules, path, rules, reach=self._quota.reach, is_new=is_new))
+
+    async def set_file_servers(self, vm_id: str, servers: FileServers) -> bool:
+        """See `Hypervisor`."""
+        await trio.to_thread.run_sync(egress_rules.record_servers, VmDirectory(self._root, vm_id).path, servers)
+        await self.apply_rules(vm_id)
+        await self.apply_gate(vm_id)
+        return find_jail().has_bpf
 
     async def blocked(self, vm_id: str) -> list[Blocked]:
         """See `Hypervisor`."""

@@ -26,7 +26,15 @@ def record_first_rules(vm_dir: Path, rules: Sequence[str]) -> None:
     """Store the rules with which a process is about to start. Raises `HostError`."""
     with disk_errors(vm_dir):
         (vm_dir / egress.RULES_FILE).unlink(missing_ok=True)
+        (vm_dir / egress.SERVERS_FILE).unlink(missing_ok=True)
         _write(vm_dir / _FIRST_RULES_FILE, rules)
+
+
+def record_servers(vm_dir: Path, servers: egress.FileServers) -> None:
+    """Store a process's file servers for `set_rules` and its gate. Raises `HostError`."""
+    # A VM without a sandbox lacks the directory.
+    with disk_errors(vm_dir), suppress(FileNotFoundError):
+        _write(vm_dir / egress.SERVERS_FILE, [f"{address}/{port}/{is_nfs:d}" for (address, port), is_nfs in servers.items()])
 
 
 def set_rules(vm_dir: Path, permitted: Sequence[Rule], *, reach: Iterable[EgressTarget], is_new: bool = False) -> None:
@@ -39,15 +47,15 @@ def set_rules(vm_dir: Path, permitted: Sequence[Rule], *, reach: Iterable[Egress
     path = vm_dir / egress.RULES_FILE
     # A VM without a process lacks the file's directory, or a cgroup.
     with host_errors(f"cannot change what {vm_dir.name} may connect to"), suppress(FileNotFoundError):
-        had_rules = path.exists()
-        if not (permitted or had_rules) or not find_jail().blocks_private_ranges:
+        had_rules, servers = path.exists(), egress.read_servers(str(vm_dir))
+        if not (permitted or servers or had_rules) or not find_jail().blocks_private_ranges:
             return
         first = _read(vm_dir / _FIRST_RULES_FILE) or default_rules(reach)
-        rules = combined_rules(first, permitted)
-        if egress.OFFLINE in first or (rules == _read(path) and not is_new):
+        rules = egress.server_rules(servers) + (first if egress.OFFLINE in first else combined_rules(first, permitted))
+        if rules == _read(path) and not is_new:
             return
         try:
-            _install(vm_dir, rules)
+            _install(vm_dir, rules, servers)
         finally:
             if had_rules:
                 _end_denied(vm_dir, rules)
@@ -64,12 +72,12 @@ def read_blocked(vm_dir: Path) -> list[Blocked]:
     return [Blocked(IPv4Address(address), port, time.monotonic() - at_s) for address, port, at_s in entries if address]
 
 
-def _install(vm_dir: Path, rules: list[str]) -> None:
+def _install(vm_dir: Path, rules: list[str], servers: egress.FileServers) -> None:
     """An empty file makes the next call try again. Emptying it needs no space, so a withdrawal works on a full disk."""
     path = vm_dir / egress.RULES_FILE
     if find_jail().has_bpf:
         path.write_text("")
-        egress.replace_rules(str(cgroup_of(vm_dir) / cgroup.MEMBER), rules)
+        egress.replace_rules(str(cgroup_of(vm_dir) / cgroup.MEMBER), rules, servers)
     try:
         _write(path, rules)
     except OSError:

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from ipaddress import IPv4Address
 from pathlib import Path
 
 from formation.core.errors import HostError
@@ -47,7 +48,7 @@ def set_gate(vm_dir: Path, gate: Gate) -> None:
         elif processes:
             (vm_dir / GATED_FILE).touch()
             _suspend_egress(vm_dir, is_suspended=gate is Gate.CLOSED)
-            _close(processes, keeps_outbound=gate is Gate.OUTBOUND_ONLY)
+            _close(vm_dir, processes, keeps_outbound=gate is Gate.OUTBOUND_ONLY)
 
 
 def gate_new_ports(vm_dir: Path) -> None:
@@ -55,7 +56,7 @@ def gate_new_ports(vm_dir: Path) -> None:
     with _lock:
         if (vm_dir / GATED_FILE).exists():
             with _processes_in(vm_dir) as processes:
-                _close(processes, keeps_outbound=True)
+                _close(vm_dir, processes, keeps_outbound=True)
 
 
 def end_connections(vm_dir: Path, is_denied: Callable[[str, int], bool]) -> None:
@@ -80,14 +81,14 @@ def _suspend_egress(vm_dir: Path, *, is_suspended: bool) -> None:
     if find_jail().has_bpf:
         # A process that is still starting gets its gate afterwards.
         with suppress(FileNotFoundError):
-            egress.suspend(str(cgroup_of(vm_dir)), is_suspended=is_suspended)
+            egress.suspend(str(cgroup_of(vm_dir)), egress.read_servers(str(vm_dir)), is_suspended=is_suspended)
     elif is_suspended:
         (vm_dir / egress.SUSPENDED_FILE).touch()
     else:
         (vm_dir / egress.SUSPENDED_FILE).unlink(missing_ok=True)
 
 
-def _close(processes: Sequence[ProcessHandle], *, keeps_outbound: bool) -> None:
+def _close(vm_dir: Path, processes: Sequence[ProcessHandle], *, keeps_outbound: bool) -> None:
     ports, deadline_s = set(), time.monotonic() + ACCEPT_TIMEOUT_S
     for sock in filter(_is_published, _sockets(processes)):
         block(sock)
@@ -96,12 +97,21 @@ def _close(processes: Sequence[ProcessHandle], *, keeps_outbound: bool) -> None:
             _await_empty_queue(sock, deadline_s)
     # A connection gets its descriptor just after it has left the queue.
     time.sleep(ACCEPT_POLL_S)
+    # A service needs its NAS to stop cleanly, and to start.
+    servers = {(str(IPv4Address(address)), port) for address, port in egress.read_servers(str(vm_dir))}
     for sock in _sockets(processes):
         is_connection = sock.type == socket.SOCK_STREAM and not _is_published(sock)
-        if is_connection and (sock.getsockname()[1] in ports or not keeps_outbound):
+        if is_connection and (sock.getsockname()[1] in ports or not (keeps_outbound or _peer_of(sock) in servers)):
             # It may have ended already.
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
+
+
+def _peer_of(sock: socket.socket) -> object:
+    try:
+        return sock.getpeername()
+    except OSError:
+        return None
 
 
 def _await_empty_queue(listener: socket.socket, deadline_s: float) -> None:
