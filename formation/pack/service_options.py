@@ -19,8 +19,8 @@ from formation.pack.manifest import EnvVar, ImageConfig
 # No image can have this name, because a name has no dot.
 OPTIONS_SCOPE = "service:formation.options"
 _CMD_COUNT, _STOP_SIGNAL, _PID_1 = "FORMATION_CMD_COUNT", "FORMATION_STOP_SIGNAL", "FORMATION_PID_1"
-# The guest gets no variable of this scope. Its one variable has a path on each line.
-VOLUMES_SCOPE, _VOLUME = "image", "VOLUME"
+# The guest gets no variable of this scope. `VOLUME` has a path on each line, and `LABEL` a JSON object.
+IMAGE_SCOPE, _VOLUME, _LABEL = "image", "VOLUME", "LABEL"
 
 # The guest's numbers (Linux on x86-64, with glibc's SIGRTMIN), whatever machine reads the Formfile.
 _SIGNAL_NAMES = (
@@ -54,6 +54,8 @@ class ServiceOptions:
     """The image is or derives from a container image, so its service runs as PID 1 of its own namespace."""
     volumes: tuple[str, ...] = ()
     """The paths that a container image declares with `VOLUME`."""
+    labels: tuple[tuple[str, str], ...] = ()
+    """The names and values that a container image declares with `LABEL`."""
 
 
 def options_of(config: ImageConfig) -> ServiceOptions:
@@ -64,17 +66,27 @@ def options_of(config: ImageConfig) -> ServiceOptions:
         stop_signal=stored.get(_STOP_SIGNAL, 0),
         # Version 0.1.0 recorded a container image only as the base.
         is_pid_1=bool(stored.get(_PID_1)) or config.base.startswith("oci:"),
-        volumes=tuple(path for v in config.env if (v.scope, v.key) == (VOLUMES_SCOPE, _VOLUME) for path in v.value.split("\n")),
+        volumes=tuple(path for v in config.env if (v.scope, v.key) == (IMAGE_SCOPE, _VOLUME) for path in v.value.split("\n")),
+        labels=_stored_labels(config),
     )
+
+
+def _stored_labels(config: ImageConfig) -> tuple[tuple[str, str], ...]:
+    text = next((v.value for v in config.env if (v.scope, v.key) == (IMAGE_SCOPE, _LABEL)), "{}")
+    try:
+        return tuple(msgspec.json.decode(text, type=dict[str, str]).items())
+    except msgspec.DecodeError:
+        return ()
 
 
 def with_options(config: ImageConfig, options: ServiceOptions) -> ImageConfig:
     """The config with exactly these options. They come first, so that a variable of the same name overrides them."""
     values = {_CMD_COUNT: options.cmd_count, _STOP_SIGNAL: options.stop_signal, _PID_1: int(options.is_pid_1)}
     stored = (EnvVar(OPTIONS_SCOPE, key, str(value)) for key, value in values.items() if value)
-    volumes = (EnvVar(VOLUMES_SCOPE, _VOLUME, "\n".join(options.volumes)),) if options.volumes else ()
-    others = (v for v in config.env if v.scope not in (OPTIONS_SCOPE, VOLUMES_SCOPE))
-    return msgspec.structs.replace(config, env=(*stored, *volumes, *others))
+    volumes = (EnvVar(IMAGE_SCOPE, _VOLUME, "\n".join(options.volumes)),) if options.volumes else ()
+    labels = (EnvVar(IMAGE_SCOPE, _LABEL, msgspec.json.encode(dict(options.labels)).decode()),) if options.labels else ()
+    others = (v for v in config.env if v.scope not in (OPTIONS_SCOPE, IMAGE_SCOPE))
+    return msgspec.structs.replace(config, env=(*stored, *volumes, *labels, *others))
 
 
 def split_command(command: tuple[str, ...], cmd_count: int) -> tuple[tuple[str, ...], tuple[str, ...]]:

@@ -19,6 +19,7 @@ from formation.client.apps.engine.request import release_request
 from formation.client.apps.engine.rollout import LocalFiles
 from formation.client.apps.engine.workflows import await_update
 from formation.client.apps.placement import plan_with_placement
+from formation.client.apps.placement.docker_api import proxy_notes, updater_questions
 from formation.client.apps.placement.folders import (
     FolderPlan,
     offer_folders,
@@ -54,6 +55,8 @@ def plan_files(
     session: Session, images: ImageSession, app: AppDefinition, request: Request, earlier: Sources | None = None
 ) -> AppPlan:
     """Plan the deployment of an app's files. `earlier` has the images that a first plan has made."""
+    if not (app.services or app.inactive_services):
+        raise UsageError(f"{app.name} has only an updater, so there is nothing to deploy", hint="formation app updates --help")
     if old := nodes_without_trials(session.nodes()):
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
     observed, origin = session.observe(app), release_origin(app)
@@ -84,6 +87,7 @@ def plan_files(
     notes += common_path_notes(app, request.other_uses or (), request.common)
     networks = plan_networks(app, observed)
     observed, notes = networks.applied_to(observed), [*notes, *networks.notes]
+    notes += proxy_notes(app, observed)
     if app.is_selection and not request.may_remove_all:
         app = targets.with_orphans_untouched(app, observed)
     sources = Sources(
@@ -128,6 +132,7 @@ def plan_files(
         *signs,
         *loss_questions(plan),
         *folders.questions,
+        *(() if is_files_only else updater_questions(app, observed)),
         *outside_file_questions(app),
         *networks.questions,
         *wanted.questions,

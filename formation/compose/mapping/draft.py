@@ -61,6 +61,8 @@ class Draft:
     needs_modules: bool = False
     """Its VM needs the kernel's optional modules."""
     kernel_files: dict[str, KernelFile] = field(default_factory=dict)
+    docker_sockets: dict[str, Node] = field(default_factory=dict)
+    """The paths at which it mounts the Docker socket."""
     grouping: Grouping = field(default_factory=Grouping)
     namespaces: dict[str, Draft] = field(default_factory=dict, repr=False)
     """The service whose namespace it joins, by the key that says so."""

@@ -21,7 +21,7 @@ _PROVIDED = re.compile(
     r"/etc/(hosts|hostname|resolv\.conf|machine-id|passwd|group|ssl/certs(/ca-(certificates|bundle)\.crt)?|ca-certificates)"
     r"|/usr/share/(zoneinfo|ca-certificates)|/var/lib/dbus/machine-id|/dev/(null|zero|u?random)|/sys/fs/cgroup"
 )
-_ENGINE = re.compile(r".*/(docker|podman|containerd|balena(-engine)?)\.sock|.*/pipe/docker_engine")
+_ENGINE = re.compile(r".*/containerd\.sock")
 _ENGINE_DATA = re.compile(r"/var/lib/(docker|containers)(/containers|/volumes)?")
 _HOST = re.compile(
     r"/|/(proc|sys|dev|boot|(usr/)?lib/modules|var/log/journal|tmp/\.X11-unix)(/.*)?|/(etc|usr|var|var/log|(var/)?run)"
@@ -141,7 +141,7 @@ def host_dependency(source: HostPath, target: str) -> str:
     # An unset variable can turn any path into / or /etc.
     path = "" if source.is_unset or source.is_local else str(source.path)
     if _ENGINE.fullmatch(path) or _ENGINE.fullmatch(target) or _ENGINE_DATA.fullmatch(path):
-        return "there is no Docker engine to control or inspect"
+        return "of a container engine, there is only the read-only Docker API"
     if target.endswith((".sock", ".socket")):
         return "a socket cannot lead out of a VM"
     return "a VM cannot see its host's system or devices" if _HOST.fullmatch(path) else ""

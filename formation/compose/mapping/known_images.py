@@ -12,6 +12,51 @@ _OPTIONAL_SOCKETS = {
     ("home-assistant", "dbus"): "Bluetooth",
     ("homeassistant", "dbus"): "Bluetooth",
 }
+_UPDATERS = frozenset(
+    {
+        "watchtower",
+        "diun",
+        "wud",
+        "whats-up-docker",
+        "ouroboros",
+        "dockupdater",
+        "dockcheck",
+        "dockcheck-web",
+        "cup",
+        "tugtainer",
+    }
+)
+# By a part of the whole reference: what a service cannot do with the read-only Docker API, and what replaces that.
+_LOSSES = {
+    r"portainer/|dockge|yacht|komodo|arcane|doco-cd|dockhand|coolify|cosmos-server": (
+        "the Docker API is read-only, so it cannot create, change or stop anything",
+        "use formation compose and formation dashboard",
+    ),
+    r"autoheal|deunhealth": (
+        "the Docker API is read-only, so it cannot restart anything",
+        "remove it; Formation restarts unhealthy services by itself",
+    ),
+    r"runner|woodpecker-agent|jenkins|nextcloud(-releases)?/all-in-one|pterodactyl/wings": (
+        "the Docker API is read-only, so it cannot build images or start containers",
+        "keep it on a machine with Docker",
+    ),
+    r"ofelia|chadburn|deck-chores": (
+        "the Docker API is read-only, so it cannot run commands in containers",
+        "make each of them a service with x-formation.schedule",
+    ),
+    r"sablier|lazymc-docker|lazytainer": (
+        "the Docker API is read-only, so it cannot start or stop anything",
+        "use x-formation.sleep_after",
+    ),
+    r"docker-volume-backup|nautical-backup": (
+        "the Docker API is read-only, so it cannot stop services for a backup",
+        "use formation app backup",
+    ),
+    r"nginx-proxy(?!-manager)|docker-gen|acme-companion": (
+        "the Docker API shows no variables, so it finds no VIRTUAL_HOST",
+        "give the services an x-formation.hostname, or use a proxy that reads labels",
+    ),
+}
 
 DATABASE_PORTS = {
     1433: "SQL Server",
@@ -29,6 +74,16 @@ DATABASE_PORTS = {
 def is_database(image_name: str) -> bool:
     """Whether the image is a database server."""
     return _DATABASE.search(image_name) is not None
+
+
+def is_updater(image_name: str) -> bool:
+    """Whether the image's purpose is to find or apply updates of other containers."""
+    return image_name in _UPDATERS
+
+
+def loss_without_engine(reference: str) -> tuple[str, str] | None:
+    """Return a warning and its hint if an image needs more than the read-only Docker API."""
+    return next((loss for pattern, loss in _LOSSES.items() if re.search(pattern, reference)), None)
 
 
 def feature_of_socket(image_name: str, socket_name: str) -> str:

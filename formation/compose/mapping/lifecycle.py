@@ -141,7 +141,7 @@ def map_dependencies(draft: Draft, drafts: Mapping[str, Draft]) -> None:
     for name, node in draft.at("depends_on").entries.items() if draft.node.get("depends_on") else ():
         other = drafts.get(name)
         if other is None:
-            draft.warn(node, f"it does not wait for {name}, which has no replicas")
+            draft.warn(node, f"it does not wait for {name}, which is not deployed")
             continue
         condition = _CONDITIONS[node.value_at("condition", default="service_started")]
         job = other.fields.get("job")

@@ -19,7 +19,6 @@ from formation.core.units import MIB
 _RESOURCES = ("deploy", "resources")
 _GUEST_DEVICES = re.compile(r"/dev/(null|zero|full|u?random|tty|ptmx|shm)")
 _GPU_DEVICES = re.compile(r"/dev/(nvidia|kfd).*|nvidia\.com/gpu.*")
-_PROXY_LABELS = re.compile(r"traefik\.|caddy([._]|$)")
 
 
 def map_devices(draft: Draft) -> None:
@@ -78,12 +77,6 @@ def map_isolation(draft: Draft) -> None:
             draft.warn(node, "ipc: host has no effect: the service shares memory with no process outside its VM")
         elif not (draft.grouping.is_container and node.value in ("shareable", "private")):
             draft.findings.no_effect(key, node.location)
-    for keys in (("labels",), ("deploy", "labels")):
-        if node := draft.node.get(*keys):
-            if any(_PROXY_LABELS.match(name) for name in node.entries):
-                draft.warn(node, "no reverse proxy reads its labels", f"publish it with `{EXTENSION}: {{hostname: NAME}}`")
-            else:
-                draft.findings.no_effect(".".join(keys), node.location)
 
 
 def map_guest(draft: Draft) -> None:

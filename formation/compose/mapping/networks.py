@@ -19,10 +19,17 @@ _DRIVERS = ("bridge", "overlay", "default")
 _REFERRING_KEYS = ("environment", "command", "entrypoint", "extra_hosts", "dns", "healthcheck")
 
 
-def project_names(project: Project) -> ProjectNames:
+def project_names(project: Project, *, left_out: tuple[str, ...]) -> ProjectNames:
     """Return the names of the project and of its containers, as they were typed."""
     chosen = {name: node.value_at("container_name") for name, node in _all_services(project).items()}
-    return ProjectNames(project=project.name, containers={name: value for name, value in chosen.items() if value})
+    return ProjectNames(
+        project=project.name,
+        containers={name: value for name, value in chosen.items() if value},
+        labelled=tuple(
+            name for name, node in _all_services(project).items() if node.value_at("labels") or node.get("label_file")
+        ),
+        left_out=left_out,
+    )
 
 
 def choose_networks(project: Project, table: NetworkTable) -> dict[str, str]:

@@ -19,6 +19,7 @@ from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import SERVICE_OPTIONS, TOP_LEVEL_OPTIONS, Setting, read_options
 from formation.compose.mapping.grouping.app_vm import app_vm_draft, define_app_vm, with_modules
 from formation.compose.mapping.grouping.container import map_container
+from formation.compose.mapping.grouping.docker_api import leave_out_updaters, map_labels
 from formation.compose.mapping.grouping.kernel import map_modules
 from formation.compose.mapping.grouping.layout import Layout
 from formation.compose.mapping.grouping.references import dependencies_of, resolve_references, start_after
@@ -61,11 +62,15 @@ def map_project(project: Project, history: History) -> AppDefinition:
     for name in [name for name, draft in drafts.items() if lifecycle.replica_range(draft) == (0, 0)]:
         draft = drafts.pop(name)
         draft.warn(draft.node, "it has no replicas, so it gets no VM and loses any that it has; its volumes are kept")
+    if (left_out := leave_out_updaters(drafts)) and not drafts:
+        findings.raise_errors()
+        return AppDefinition(name=app, directory=project.directory, services=(), warnings=tuple(findings.warnings))
     if not 0 < len(drafts) <= SERVICE_COUNT_MAX:
         hint = "enable one with --profile" if not drafts and project.inactive_services else ""
         message = f"an app needs 1 to {SERVICE_COUNT_MAX} active services, and this has {len(drafts)}"
         raise findings.fatal(project.model.entries["services"].location, message, hint)
     storage = Storage(project, findings, history)
+    left_out += leave_out_updaters(_drafts(project, project.inactive_services, defaults, Findings()))
     everyone = _with_unselected(drafts, defaults, history)
     server = file_server.server_draft(next(iter(drafts.values())), defaults)
     app_vm = _group(storage, everyone, server, defaults, history)
@@ -80,6 +85,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
             draft.fields["networks"] += (file_server.network_of(app),)
         for step in _STEPS:
             step(draft)
+        map_labels(draft, older_nodes=history.nodes_without_app_vms)
         map_modules(draft, older_nodes=history.nodes_without_app_vms)
         if history.older_nodes and ("bound" in draft.guest or draft.folders):
             message = f"its mounts need version {Capability.SIZING.since} on all nodes, which {history.older_nodes[0]} lacks"
@@ -112,7 +118,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
         networks=tuple(name for name, is_external in networks.items() if not is_external),
         external_networks=tuple(name for name, is_external in networks.items() if is_external),
         docker_networks=docker_networks,
-        project_names=project_names(project),
+        project_names=project_names(project, left_out=tuple(sorted(left_out))),
         inactive_services=inactive,
         warnings=tuple(dict.fromkeys(findings.warnings)),
     )
@@ -142,7 +148,9 @@ def _with_unselected(drafts: Mapping[str, Draft], defaults: dict[str, Setting], 
         for name, node in project.inactive_services.items()
         if (name in history.containers or not node.value_at("profiles")) and _has_known_volumes(node, project)
     }
-    everyone = {**drafts, **_drafts(project, nodes, defaults, Findings())}.values()
+    unselected = _drafts(project, nodes, defaults, Findings())
+    leave_out_updaters(unselected)
+    everyone = {**drafts, **unselected}.values()
     ordered = sorted(everyone, key=lambda draft: draft.node.location.line)
     return {draft.name: draft for draft in ordered if lifecycle.replica_range(draft) != (0, 0)}
 

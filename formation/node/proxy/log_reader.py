@@ -53,8 +53,8 @@ class LogReader:
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yield the stored lines, and then any live output."""
-        before = self._stored
-        yield before
+        before = self._stored[-1:]
+        yield self._take_stored()
         while True:
             while chunk := await self._receive(before):
                 yield timed_chunk(chunk, self._local.now_ms(), before=before) if self._is_timed else chunk
@@ -67,13 +67,19 @@ class LogReader:
                 await trio.sleep(WAKE_POLL_INTERVAL_S)
             await self.open(LOG_TAIL_LINES_MAX)
             if self._stored:
-                yield (before := self._stored)
+                before = self._stored[-1:]
+                yield self._take_stored()
 
     async def aclose(self) -> None:
         """Detach from the console."""
         live, self._live = self._live, None
         if live is not None:
             await close_console(live)
+
+    def _take_stored(self) -> bytes:
+        """A log may be followed for months, and need not keep its first lines in memory."""
+        stored, self._stored = self._stored, b""
+        return stored
 
     async def _receive(self, before: bytes) -> bytes:
         if self._live is None:

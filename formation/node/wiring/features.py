@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from formation.node.api.diagnostics import DiagnosticsApi
 from formation.node.api.overview import OverviewApi
+from formation.node.apps.docker.readers import Readers
 from formation.node.apps.ingress import IngressApi
 from formation.node.apps.ports import PortsApi
 from formation.node.backups.imports import PointImports
@@ -43,6 +44,7 @@ def list_features(node: Node) -> list[Feature]:
     ingress_api, ports_api = IngressApi(ingress), PortsApi(local, net, routed, network.local_names)
     port_tests = PortTests(local, vm_views, zone, net, mesh, routed, survey, node.dial_backs)
     overview = OverviewApi(local, vm_views, vmm.folders, node.status, ingress_api, ports_api, node.targets)
+    readers = Readers(local, net, vmm, pack)
     reports = DiagnosticsApi(node.diagnostics, node.status, lambda: examine_host(node.settings, vmm.capabilities))
     return [
         process_feature(local, node.faults, reports, node.forward),
@@ -62,7 +64,7 @@ def list_features(node: Node) -> list[Feature]:
         membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks),
         sharing_feature(local, vmm, advertiser),
         ingress_feature(local, ingress, ingress_api, network.rotation),
-        apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate),
+        apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate, readers),
         workflows_feature(local, node.workflows),
         notifications_feature(local, owners, node.notifier),
         dashboard_feature(local, node.dashboard, overview, vmm.uses),

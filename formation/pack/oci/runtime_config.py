@@ -24,13 +24,15 @@ from formation.core.health import (
     HealthCheck,
     check_health,
 )
-from formation.core.units import MIB
+from formation.core.units import KIB, MIB
 from formation.pack.manifest import EXPOSE_COUNT_MAX
 from formation.pack.oci.schema import Health, RunConfig
 from formation.pack.service_options import ServiceOptions, parse_signal
 
 # Linux allows 2 MiB of arguments and variables, and a VM adds its own.
 TEXT_SIZE_MAX_BYTES = 1 * MIB
+# Every list of containers repeats an image's labels. Buildpacks store whole bills of materials in theirs.
+LABELS_SIZE_MAX_BYTES = 64 * KIB
 _NS_PER_S = 1_000_000_000
 _PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp|))?")
 # Holds a check that is too long for a VM's record.
@@ -85,6 +87,7 @@ def run_defaults(config: RunConfig | None, *, what: str) -> RunDefaults:
             stop_signal=parse_signal(config.stop_signal, what=f"{what}: STOPSIGNAL") if config.stop_signal else 0,
             is_pid_1=True,
             volumes=volumes,
+            labels=_labels(config),
         ),
         has_more_ports=len(ports) > EXPOSE_COUNT_MAX,
     )
@@ -100,6 +103,16 @@ def _absolute(path: str) -> str:
 
 def _volumes(config: RunConfig) -> tuple[str, ...]:
     return tuple(sorted({_absolute(path) for path in config.volumes or {} if path.isprintable()} - {"/"}))
+
+
+def _labels(config: RunConfig) -> tuple[tuple[str, str], ...]:
+    """Return the labels without the longest ones, if they exceed their limit."""
+    labels = ((name, value) for name, value in (config.labels or {}).items() if isinstance(value, str))
+    kept, total_bytes = [], 0
+    for size_bytes, label in sorted((len(msgspec.json.encode(label)), label) for label in labels):
+        if (total_bytes := total_bytes + size_bytes) <= LABELS_SIZE_MAX_BYTES:
+            kept.append(label)
+    return tuple(sorted(kept))
 
 
 def _ports(config: RunConfig) -> Iterator[Port]:

@@ -100,6 +100,7 @@ class RunConfig(msgspec.Struct, frozen=True, rename="pascal"):
     stop_signal: str | None = None
     healthcheck: Health | None = None
     volumes: dict[str, object] | None = None
+    labels: dict[str, object] | None = None
 
 
 class RootFs(msgspec.Struct, frozen=True):

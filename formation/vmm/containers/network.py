@@ -127,6 +127,11 @@ class ContainerNetworks:
                     pause_s = min(2 * pause_s, RETRY_S_MAX)
             await trio.sleep(pause_s)
 
+    def private_addresses(self, app_vm_id: str) -> dict[str, str]:
+        """Return the addresses at which an app VM's containers reach each other without the mesh, by id."""
+        memberships = self._routers[app_vm_id].memberships if app_vm_id in self._routers else {}
+        return {vm_id: private_address(each.number) for vm_id, each in memberships.items()}
+
     def _router(self, vm: BootedVm) -> _Router:
         self._routers = {vm_id: each for vm_id, each in self._routers.items() if not each.vm.has_ended}
         if vm.has_ended:

@@ -79,7 +79,7 @@ class GuestContainers:
         It ends once the container has ended and has released its disks, or when the app VM's agent is disconnected.
         """
         async with self._agent.start(_program("connect", container_id), is_for_containers=True) as program:
-            yield _Tunnel(program)
+            yield ProgramPort(program)
 
     async def read_failure(self, container_id: str) -> str:
         """Return why a container that has ended could not start its service; empty if it has left no reason."""
@@ -131,7 +131,7 @@ class GuestContainers:
         raise UnavailableError(f"the app VM did not finish `containers {verb}` within {timeout_s} s", hint=hint)
 
 
-class _Tunnel:
+class ProgramPort:
     """The input and output of a program, as a `Port`."""
 
     def __init__(self, program: GuestProgram) -> None:
@@ -139,6 +139,7 @@ class _Tunnel:
         self._received = b""
 
     async def receive_some(self, max_bytes: int) -> bytes:
+        """Return more output; b"" once the program has ended."""
         await trio.lowlevel.checkpoint()
         while not self._received:
             frame = await self._program.receive()
@@ -150,6 +151,7 @@ class _Tunnel:
         return data
 
     async def send_all(self, data: bytes) -> None:
+        """Send input."""
         await self._program.send(Frame(Kind.DATA, data))
 
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
+from formation.compose.mapping.grouping.docker_api import map_docker_sockets
 from formation.compose.mapping.grouping.layout import HOOK_KEYS
 from formation.compose.mapping.grouping.references import NAMESPACE_FIELDS
 from formation.compose.mapping.key_check import EXTENSION
@@ -42,6 +43,7 @@ def map_container(draft: Draft, *, was_vm: bool) -> ContainerOptions | None:
     """Return a container's options, and set its hooks. It keeps some rights of a former VM until its file states any."""
     if (node := draft.node.get("cap_add")) and not (draft.grouping.is_container or draft.needs_modules):
         draft.findings.no_effect("cap_add", node.location)
+    docker_sockets = map_docker_sockets(draft)
     if not draft.grouping.is_container:
         _report_unused(draft)
         return None
@@ -55,6 +57,7 @@ def map_container(draft: Draft, *, was_vm: bool) -> ContainerOptions | None:
         has_terminal=value("tty", default=False),
         has_open_input=value("stdin_open", default=False),
         tmpfs_options={path: text for path in draft.tmpfs_options if (text := _tmpfs_options(draft, path))},
+        docker_sockets=docker_sockets[:MOUNT_COUNT_MAX],
         unfilled_paths=tuple(draft.unfilled_paths)[:MOUNT_COUNT_MAX],
     )
     options = replace(options, **{NAMESPACE_FIELDS[key]: other.vm_name for key, other in draft.namespaces.items()})

@@ -23,6 +23,7 @@ from formation.compose.graph import connected
 from formation.compose.history import History
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import Setting
+from formation.compose.mapping.grouping.docker_api import needs_docker_api
 from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.lifecycle import has_replicas, replica_range
 from formation.compose.mapping.storage.volume_uses import Use
@@ -155,6 +156,7 @@ class Layout:
         reasons = [f"its {key} is that of {other.name}" for key, other in draft.namespaces.items()]
         reasons += [f"it mounts the volumes of {other.name}" for other, _ in draft.volumes_from]
         reasons += [f"it has {key} hooks" for key in HOOK_KEYS if draft.node.value_at(key)]
+        reasons += ["it uses the Docker socket"] if needs_docker_api(draft) else []
         reasons += [f"it sets {EXTENSION}.vm to shared"] if draft.own_setting("vm") == "shared" else []
         # A file server has only the volumes of several services.
         servable = {use.volume for uses in self.shared for use in uses}

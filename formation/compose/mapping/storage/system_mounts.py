@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from formation.compose.definition import Omission
+from formation.compose.mapping.grouping.docker_api import is_docker_socket
 from formation.compose.mapping.grouping.kernel import map_kernel_file
 from formation.compose.mapping.host_paths import ZONE_PATHS, HostPath, host_dependency, is_provided, is_video_accelerator
 from formation.compose.mapping.known_images import feature_of_socket
@@ -22,7 +23,9 @@ def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
     path = "" if source.is_unset or source.is_local else str(source.path)
     if map_kernel_file(draft, mount.node, source=path, target=mount.target):
         return True
-    if path and mount.target in ZONE_PATHS:
+    if is_docker_socket(mount.node):
+        draft.docker_sockets[mount.target] = mount.node
+    elif path and mount.target in ZONE_PATHS:
         draft.zone_paths.append(mount.target)
         draft.mounted_zone = path.partition("/zoneinfo/")[2] or draft.mounted_zone
     elif _SCRATCH.fullmatch(path):

@@ -40,6 +40,10 @@ class ProjectNames(msgspec.Struct, frozen=True, kw_only=True):
     project: str
     containers: dict[str, str] = {}
     """The `container_name` of each service that has one."""
+    labelled: tuple[str, ...] = ()
+    """The services that have labels. A VM of theirs that has none is from an earlier release, or from an older client."""
+    left_out: tuple[str, ...] = ()
+    """The updaters that are not deployed. `up` asks only about new ones."""
 
 
 def network_names_key(network: str) -> str:

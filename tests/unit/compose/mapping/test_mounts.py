@@ -172,8 +172,8 @@ def test_time_zone_replaces_the_mount_of_the_hosts(tmp_path: Path) -> None:
 
 
 def test_socket_is_left_out_only_for_an_image_that_runs_without_it(tmp_path: Path) -> None:
-    text = 'services: {web: {image: "%s", volumes: ["/var/run/docker.sock:/var/run/docker.sock"]}}'
-    app = load(tmp_path, text % "louislam/uptime-kuma:1")
+    text = 'services: {web: {image: "%s", volumes: ["/run/dbus:/run/dbus"]}}'
+    app = load(tmp_path, text % "homeassistant/home-assistant")
     assert "volumes" not in app.services[0].fields
-    assert "runs without the status of containers" in app.warnings[0].message
-    assert "no Docker engine" in str(errors(tmp_path, text % "portainer/portainer-ce"))
+    assert "runs without Bluetooth" in app.warnings[0].message
+    assert "cannot be mounted" in str(errors(tmp_path, text % "app"))

@@ -122,9 +122,9 @@ def test_misspelt_key_is_named_beside_the_error_that_it_causes(tmp_path: Path) -
 
 
 def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
-    keys = "logging: {driver: local}, labels: [a=b], cap_drop: [ALL], deploy: {resources: {limits: {pids: 9}}}"
+    keys = "logging: {driver: local}, annotations: [a=b], cap_drop: [ALL], deploy: {resources: {limits: {pids: 9}}}"
     (warning,) = load(tmp_path, one(keys, f"  db: {{image: x, {keys}}}\nx-formation: {{vm: own}}")).warnings
-    assert all(f"{key} (line 2 and 1 more)" in warning.message for key in ("logging", "labels", "cap_drop", "limits.pids"))
+    assert all(f"{key} (line 2 and 1 more)" in warning.message for key in ("logging", "annotations", "cap_drop", "limits.pids"))
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,6 @@ def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
         ("networks: [n], ports: [80]", "networks: {n: {internal: true}}", "not published"),
         ("networks: {default: {ipv4_address: 10.0.0.2}}", "", "ipv4_address has no effect"),
         ("extra_hosts: [host.docker.internal:host-gateway]", "", "cannot reach its host"),
-        ("labels: [traefik.enable=true]", "", "hostname"),
         ("devices: [/dev/dri]", "", "without hardware acceleration"),
         ("gpus: all, x-formation: {gpus: A100}", "", "kernel driver"),
         ("privileged: true", "", "privileged applies only within the app VM"),
@@ -150,8 +149,7 @@ def test_difference_from_docker_is_a_warning(tmp_path: Path, keys: str, rest: st
 @pytest.mark.parametrize(
     ("keys", "rest", "expected"),
     [
-        ('volumes: ["/var/run/docker.sock:/var/run/docker.sock:ro"]', "", "no Docker engine"),
-        ('volumes: ["${SOCKET:-./s}:/var/run/docker.sock"]', "", "no Docker engine"),
+        ('volumes: ["/var/lib/docker:/docker:ro"]', "", "only the read-only Docker API"),
         ('volumes: ["/proc:/host/proc"]', "", "cannot see its host"),
         ('volumes: ["./a:/proc/a"]', "", "reserved"),
         (f"volumes: {[f'/v{n}' for n in range(9)]}", "x-formation: {vm: own}", "too many"),

@@ -1,0 +1,67 @@
+"""Decides which services a reader may see. Pure."""
+
+from __future__ import annotations
+
+import msgspec
+
+from formation.core.app import is_auxiliary
+from formation.core.errors import DeniedError
+from formation.core.ids import NodeId
+from formation.core.model.restriction import permits
+from formation.core.model.workload.docker_names import ProjectNames
+from formation.core.spec import VmRecord
+from formation.core.spec.layout import options_of
+
+
+class Labels(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """What the replicated state does not have about a service."""
+
+    of_service: dict[str, str]
+    of_image: dict[str, str]
+    exposed_ports: tuple[tuple[int, str], ...]
+    started_ms: int
+    """0: it does not run, or its node has yet to find it after a restart."""
+
+    def __repr__(self) -> str:
+        """Omit the values."""
+        return "Labels()"
+
+
+def is_reader(record: VmRecord) -> bool:
+    """Whether a record is that of a container with a Docker socket."""
+    return bool(record.spec.runs_in and options_of(record.spec).docker_sockets)
+
+
+def is_copy(record: VmRecord) -> bool:
+    """Whether a VM is part of a clone, a drill or a rehearsal. Its labels would claim the routes of its original."""
+    return bool(record.spec.clone_of or record.spec.is_sealed)
+
+
+def node_of(record: VmRecord) -> NodeId:
+    """Return the node that has a VM's log and secrets, even if it is stopped; empty if there is none."""
+    return NodeId(record.placement.node_id if record.placement else "")
+
+
+def is_in_view(reader: VmRecord, record: VmRecord) -> bool:
+    """Whether a VM is a service of the reader's owner. A copy sees nothing, and nothing sees it."""
+    is_service = record.spec.app is not None and not is_auxiliary(record.spec)
+    return is_service and record.owner == reader.owner and not is_copy(reader) and not is_copy(record)
+
+
+def are_complete(labels: Labels, record: VmRecord, project: ProjectNames | None) -> bool:
+    """Whether a service has its file's labels. A client before version 0.4.0 dropped them, and had no Docker socket."""
+    if labels.of_service or is_reader(record):
+        return True
+    return project is not None and record.spec.app is not None and record.spec.app.service not in project.labelled
+
+
+def check_may_read(reader: VmRecord, record: VmRecord) -> None:
+    """Raise `DeniedError` unless a service's labels and log may go to a reader's node."""
+    if not (is_reader(reader) and is_in_view(reader, record)):
+        raise DeniedError("a Docker socket shows only the services of its own account", hint="")
+    # Any member can claim an unrestricted reader, so the owner must have named the node for one of the two.
+    if not permits(record.spec.only_on, node_of(reader)) and node_of(reader) not in reader.spec.only_on:
+        raise DeniedError(
+            f"only_on keeps its labels from the node of {reader.spec.name}",
+            hint=f"name that node in the x-formation.only_on of {reader.spec.name}, and run formation up",
+        )
