@@ -39,6 +39,7 @@ from formation.net.config.fabric import Fabric
 from formation.net.config.firewall import Grant, local_taps, tap_of
 from formation.net.config.ipam import name_server_address, node_address, vm_address_text, vm_prefix
 from formation.net.config.plan import MTU, SILENT_MS, derive, plan, recorded_address_of, tunnel_endpoint_of, tunnel_of
+from formation.net.config.visitor_rules import Visits
 from formation.net.linux.icmp import ping_through
 from formation.net.nat.peer import PeerEnd
 from formation.net.nat.service import PathService
@@ -117,6 +118,7 @@ class MeshService:
         self._attached = set(attached)
         self.grants: Callable[[], Collection[Grant]] = frozenset
         """Returns the routed ports to open."""
+        self.visits: Callable[[], Visits] = Visits
         self.gates: Callable[[], Gates] = dict
         self._deleted = DeletedVms()
         self._secret = b""
@@ -440,6 +442,7 @@ class MeshService:
             ipv4_range=self.ipv4_range() if fabric.tunnel_error is None else None,
             published=published,
             grants=grants,
+            visits=self.visits(),
             gates=self.gates(),
         )
         changes = plan(wanted, await fabric.observe(), now_ms=self.clock.now_ns() // NS_PER_MS)

@@ -6,11 +6,10 @@ import itertools
 import socket
 from pathlib import Path
 
+LAN_NETWORKS = ("10.0.0.0/8", "100.64.0.0/10", "169.254.0.0/16", "172.16.0.0/12", "192.168.0.0/16")
+"""The ranges of LANs and VPNs."""
 # Private and special-purpose ranges (RFC 6890). Services on these networks often trust callers by source address.
-PRIVATE_NETWORKS = (
-    *("10.0.0.0/8", "100.64.0.0/10", "169.254.0.0/16", "172.16.0.0/12", "192.168.0.0/16", "198.18.0.0/15"),
-    *("224.0.0.0/4", "240.0.0.0/4"),
-)
+PRIVATE_NETWORKS = (*LAN_NETWORKS, "198.18.0.0/15", "224.0.0.0/4", "240.0.0.0/4")
 DEFAULT_MESH_RANGE = "10.213.0.0/16"
 """The mesh's IPv4 range. It avoids the defaults of Docker, Podman, Kubernetes, home routers and the large clouds."""
 

@@ -6,7 +6,8 @@ answers only pings, and DNS for its own VMs and devices; (4) traffic is forwarde
 (5) a node's address reaches only the TCP ports that are published for ingress, and so does a process without capabilities in
 the namespace, except that an owner's nodes reach the routed ports of its apps; (6) IPv4 and IPv6 have separate sets and chains,
 which are generated from one text. The addresses of an app VM include those of its containers.
-(7) An app's closed gate overrides everything that would let a packet cross the app's boundary.
+(7) An app's closed gate overrides everything that would let a packet cross the app's boundary. (8) The node's own process
+reaches any port of its guests on behalf of a visitor; see `visitors`.
 
 Each packet is marked with the number of its sender's group. If two groups are fully open to each other, as within a network,
 the mark and destination are in the set `whole`. Otherwise a packet passes if its sender may reach the port, or if it is a
@@ -32,6 +33,7 @@ from formation.core.model.workload.gate import Gate, Gates, gate_of
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import enclosing_vm_id
 from formation.net.config.acl import EVERYTHING, NOTHING, Access, Group, Networks
+from formation.net.config.visitor_rules import HAS_OPTION, REPLY_MARK, write_flow_table, write_visitor_rules
 from formation.net.linux.netns_client import ALIAS_PORT, PROBE_PORT, TUNNEL_PORT
 
 TABLE = "formation"
@@ -281,7 +283,7 @@ def write_changes(added: Iterable[Element], removed: Iterable[Element]) -> str:
     return "\n".join(lines)
 
 
-def write_table(policy: Policy, *, tunnel: str, may_reject: bool = True) -> str:
+def write_table(policy: Policy, *, tunnel: str, may_reject: bool = True, is_rootless: bool = False) -> str:
     """Return the nft(8) commands for one transaction that replaces the whole table.
 
     Args:
@@ -299,6 +301,7 @@ delete table inet {TABLE}
 table inet {TABLE} {{
 {_write_family(_IPV6, tunnel=tunnel)}
 {_write_family(_IPV4, tunnel=tunnel)}
+{write_visitor_rules(f"{TAP_PREFIX}*", uses_nat=is_rootless)}
   # Before defragmentation (-400), which would join a spoofed fragment to another VM's datagram.
   chain on_tap {{
     type filter hook prerouting priority -450
@@ -313,9 +316,10 @@ table inet {TABLE} {{
   }}
   chain on_arrival {{
     type filter hook prerouting priority raw
-    meta mark set 0
     notrack
     tcp flags & syn == syn jump clamp
+    iifname "{TAP_PREFIX}*" meta mark {REPLY_MARK} accept
+    meta mark set 0
     {by_family("arriving")}
   }}
   chain refuse {{
@@ -349,6 +353,7 @@ table inet {TABLE} {{
     {by_family("from_node")}
   }}
 }}
+{"" if is_rootless else write_flow_table(f"{TAP_PREFIX}*")}
 {write_changes(policy, ())}
 """
 
@@ -406,10 +411,10 @@ def _write_family(family: _Family, *, tunnel: str) -> str:
     meta mark . {daddr} @whole{v} accept
     {saddr} @nodes{v} {daddr} . tcp dport @published{v} accept
     {daddr} @nodes{v} {saddr} . tcp sport @published{v} tcp flags & (syn | ack) != syn accept
-    # Never matches, but a ct rule enables defragmentation, and only the first fragment has ports.
-    ct state invalid drop
     {routed} accept
     jump routed_reply{v}
+    # A ct rule enables defragmentation, and only the first fragment has ports.
+    ct state invalid drop
     jump questions{v}
     jump answers{v}
   }}
@@ -444,15 +449,16 @@ def _write_family(family: _Family, *, tunnel: str) -> str:
   }}
   chain to_node{v} {{
     {saddr} @gated{v} goto refuse
+    meta mark {REPLY_MARK} accept
     {saddr} . tcp sport @published{v} tcp flags & (syn | ack) != syn accept
     jump routed_reply{v}
     {icmp} type {{ echo-request, echo-reply, destination-unreachable }} accept
     {saddr} @laptops{v} meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept
   }}
   chain from_node{v} {{
-    {daddr} @sealed{v} tcp flags & rst == rst accept
-    {daddr} @gated{v} tcp flags & rst == rst accept
+    oifname "{TAP_PREFIX}*" tcp flags & rst == rst accept
     {daddr} @gated{v} drop
+    oifname "{TAP_PREFIX}*" {HAS_OPTION} accept
     {saddr} @own{v} {daddr} . tcp dport @published{v} accept
     {routed} accept
   }}"""

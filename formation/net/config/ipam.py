@@ -26,6 +26,11 @@ GATEWAY_IPV6 = IPv6Interface("fe80::1/64")
 GATEWAY_MAC = bytes.fromhex("020000000001")
 NAME_SERVER_IPV4 = IPv4Address("169.254.1.53")
 """The DNS server for VMs, on every node."""
+LOCAL_CLIENT_IPV4 = IPv4Address("169.254.1.2")
+"""The address that a guest sees for a client on the host's loopback, or in a range that the guest routes elsewhere."""
+LINK_NETWORK = "169.254.1.0/24"
+"""Every guest routes these addresses to its tap."""
+USER_MODE_NETWORK = "10.0.2.0/24"
 
 _PREFIX_LENGTH = 48
 _HOST_SIZE_BYTES = 10

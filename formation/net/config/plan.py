@@ -31,6 +31,7 @@ from formation.net.config.firewall import (
     tap_of,
 )
 from formation.net.config.ipam import node_address, vm_address
+from formation.net.config.visitor_rules import NO_VISITS, Visits, visitor_elements
 from formation.net.wireguard.device import KEEPALIVE_S, Address, Endpoint, Peer, PeerChange
 from formation.p2p.wire.multiaddrs import Scope, endpoint_of, ip_of, scope_of
 
@@ -145,6 +146,7 @@ def derive(
     ipv4_range: IPv4Network | None = None,
     published: Mapping[str, frozenset[int]] = MappingProxyType({}),
     grants: Collection[Grant] = (),
+    visits: Visits = NO_VISITS,
     gates: Gates = MappingProxyType({}),
 ) -> DesiredMesh:
     """Return a node's desired mesh state.
@@ -195,6 +197,8 @@ def derive(
     if ports:
         policy |= make_ingress_policy(ports, own_id=own_id, node_ids=peer_ids, addresses=texts)
     policy |= make_routed_policy(grants, addresses=texts)
+    if attached:
+        policy |= set(visitor_elements(visits, node_ids=(own_id, *peer_ids), ipv4_of=ipv4_of))
     taps = local_taps(attached, known.values())
     policy |= make_boundary_policy(known.values(), here=taps, gates=gates, addresses=texts)
     held = (vm_id for vm_id in taps if vm_id in known and holder_of(known[vm_id]) == own_id)

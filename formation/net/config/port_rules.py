@@ -22,22 +22,18 @@ from formation.core.linux.private_ranges import PRIVATE_NETWORKS
 from formation.core.spec import PortMap
 from formation.net.config.egress import EgressTarget
 from formation.net.config.firewall import TAP_PREFIX, TRUSTED_MARK
-from formation.net.config.ipam import GATEWAY_IPV4, NAME_SERVER_IPV4
+from formation.net.config.ipam import GATEWAY_IPV4, LINK_NETWORK, LOCAL_CLIENT_IPV4, NAME_SERVER_IPV4, USER_MODE_NETWORK
 
 MESH_TABLE = "formation_ports"
 UPLINK = "host0"
 """The veth's end in the mesh namespace."""
 ROUTE_MARK = TRUSTED_MARK - 0x100
 """Routes an IPv4 packet to `UPLINK`."""
-LOCAL_CLIENT_IPV4 = IPv4Address("169.254.1.2")
-"""The address that a guest sees for a client on the host's loopback, or in a range that the guest routes elsewhere."""
 LOCAL_CLIENT_IPV6 = IPv6Address("100::1")
 """The address that a guest sees for ::1. It is in the discard prefix (RFC 6666), so no real client has it."""
 
 # Loopback addresses cannot be routed, so 127.x.y.z crosses the veth as this reserved range's 240.x.y.z.
 _LOOPBACK_ALIAS = "240.0.0.0"
-_USER_MODE_NETWORK = "10.0.2.0/24"
-_LINK_NETWORK = "169.254.1.0/24"
 _NEVER_REACHED = ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3")
 # After the input chains of iptables (0), firewalld (10), SELinux (50) and source NAT (100).
 _AFTER_FIREWALL = 1000
@@ -218,7 +214,7 @@ def write_mesh_rules(wanted: Publication) -> str:
     blocked = "; ".join(f"ip daddr {network} drop" for network in (*_NEVER_REACHED, *PRIVATE_NETWORKS, *wanted.own))
     disguised = "; ".join(
         f'iifname "{UPLINK}" ip saddr {network} snat ip to {LOCAL_CLIENT_IPV4}'
-        for network in (f"{_LOOPBACK_ALIAS}/8", wanted.mesh_ipv4, _LINK_NETWORK, _USER_MODE_NETWORK)
+        for network in (f"{_LOOPBACK_ALIAS}/8", wanted.mesh_ipv4, LINK_NETWORK, USER_MODE_NETWORK)
     )
     return f"""{clear_mesh_rules()}
 table inet {MESH_TABLE} {{

@@ -23,6 +23,7 @@ from formation.core.errors import HostError
 from formation.core.linux.packages import install_hint
 from formation.core.linux.syscalls import memfd_create
 from formation.net.config.firewall import Element, Policy, in_parts, write_changes, write_table
+from formation.net.host.visitor_copy import copy_rule
 from formation.net.linux.namespace import within
 from formation.net.linux.netlink import Netlink, attributes_in
 from formation.net.linux.netns_client import request_helper
@@ -39,6 +40,8 @@ _lock = threading.Lock()
 _NETFILTER = 12
 # NFNL_SUBSYS_NFTABLES and NFT_MSG_GETGEN; struct nfgenmsg; NFTA_GEN_ID.
 _GET_GENERATION, _HEAD, _GENERATION = 10 << 8 | 16, bytes(4), 1
+# NFT_MSG_NEWRULE; NLM_F_CREATE.
+_NEW_RULE, _CREATE = 10 << 8 | 6, 0x400
 
 
 class PacketFilter:
@@ -79,13 +82,15 @@ class PacketFilter:
           HostError: the change was rejected; the rules are then unchanged or stricter than intended.
         """
         self._generation = await self._read_generation()
-        first, *others = in_parts(policy, PART_COUNT_MAX) if self._namespace.is_socket() else [policy]
-        additions = [write_changes(part, ()) for part in others]
+        is_rootless = self._namespace.is_socket()
+        first, *others = in_parts(policy, PART_COUNT_MAX) if is_rootless else [policy]
+        table = functools.partial(write_table, first, tunnel=self._tunnel, is_rootless=is_rootless)
+        additions: list[str | bytes] = [*(write_changes(part, ()) for part in others), copy_rule(uses_nat=is_rootless)]
         try:
-            await self._run([write_table(first, tunnel=self._tunnel), *additions], policy)
+            await self._run([table(), *additions], policy)
         except HostError:
             # The kernel may lack the module nft_reject_inet.
-            await self._run([write_table(first, tunnel=self._tunnel, may_reject=False), *additions], policy)
+            await self._run([table(may_reject=False), *additions], policy)
 
     async def change(self, *, added: frozenset[Element], removed: frozenset[Element]) -> None:
         """Add and remove elements. Call this only directly after `policy` returned a policy.
@@ -96,18 +101,25 @@ class PacketFilter:
         assert self._policy is not None
         await self._run([write_changes(added, removed)], self._policy - removed | added)
 
-    async def _run(self, transactions: list[str], after: Policy) -> None:
+    async def _run(self, transactions: list[str | bytes], after: Policy) -> None:
+        """Run commands, or add encoded rules."""
         self._policy = None
         self._runner = self._runner or self._opened.enter_context(_open_runner(self._namespace))
         for commands in transactions:
-            await trio.to_thread.run_sync(self._runner, commands)
+            if isinstance(commands, str):
+                await trio.to_thread.run_sync(self._runner, commands)
+            else:
+                await self._netlink().request(_NEW_RULE, commands, flags=_CREATE, what="add a rule", is_transaction=True)
         before, self._generation = self._generation, await self._read_generation()
         # A larger increase means that something else changed the rules in between.
         self._policy = after if self._generation == before + len(transactions) else None
 
-    async def _read_generation(self) -> int:
+    def _netlink(self) -> Netlink:
         self._kernel = self._kernel or self._opened.enter_context(Netlink(self._namespace, protocol=_NETFILTER))
-        (body,) = await self._kernel.request(_GET_GENERATION, _HEAD, what="read the packet filter's generation")
+        return self._kernel
+
+    async def _read_generation(self) -> int:
+        (body,) = await self._netlink().request(_GET_GENERATION, _HEAD, what="read the packet filter's generation")
         return int.from_bytes(dict(attributes_in(body[len(_HEAD) :]))[_GENERATION])
 
 

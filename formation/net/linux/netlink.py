@@ -182,7 +182,9 @@ class Netlink:
             (told("RTA_OIF"), IPv4Address(told("RTA_GATEWAY", to)), IPv4Address(own)) if (own := told("RTA_PREFSRC")) else None
         )
 
-    async def request(self, kind: int, body: bytes, *, flags: int = 0, what: str, passes: int = 0) -> list[bytes]:
+    async def request(
+        self, kind: int, body: bytes, *, flags: int = 0, what: str, passes: int = 0, is_transaction: bool = False
+    ) -> list[bytes]:
         """Send a request and return the bodies of the response messages.
 
         Args:
@@ -190,6 +192,7 @@ class Netlink:
           flags: flags to add to REQUEST and ACK.
           what: the operation for error messages, such as "list routes".
           passes: an errno to treat as success.
+          is_transaction: whether it changes nftables, which accepts that only in a batch.
 
         Raises:
           KernelError: the kernel rejected the request.
@@ -198,7 +201,7 @@ class Netlink:
             sequence = next(self._sequence)
             header = _HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | _ACK | flags, sequence, 0)
             with trio.CancelScope(shield=True, deadline=trio.current_time() + ANSWER_DEADLINE_S):
-                await self._socket.send(header + body)
+                await self._socket.send(_batch(header + body, sequence) if is_transaction else header + body)
                 return await self._read_response(sequence, what=what, passes=passes)
         raise HostError(f"cannot {what}: the kernel did not respond", hint="check whether the machine is overloaded")
 
@@ -214,6 +217,12 @@ class Netlink:
                         raise KernelError(f"cannot {what}: {_error_text(number, body, flags)}", number=number)
                     return found
                 found.append(body)
+
+
+def _batch(message: bytes, sequence: int) -> bytes:
+    # NFNL_MSG_BATCH_BEGIN and NFNL_MSG_BATCH_END, with a struct nfgenmsg for NFNL_SUBSYS_NFTABLES.
+    begin, end = (_HEADER.pack(_HEADER.size + 4, kind, _REQUEST, sequence, 0) + (10).to_bytes(4) for kind in (16, 17))
+    return begin + message + end
 
 
 def _open(namespace: Path | None, protocol: int) -> socket.socket:

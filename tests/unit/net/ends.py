@@ -13,6 +13,7 @@ from formation.net.config.acl import Networks
 from formation.net.config.firewall import tap_of
 from formation.net.config.ipam import node_address, vm_address
 from formation.net.config.plan import derive, holder_of, plan
+from formation.net.config.visitor_rules import NO_VISITS
 from formation.net.host.fabric import HostFabric
 from formation.net.host.rootless import HELPER_SOCKET_FILE, RootlessFabric
 from tests.unit.net.guests import guest
@@ -35,6 +36,8 @@ class End:
         self.published: Mapping[str, frozenset[int]] = {}
         """The ports that this node opens to the ingress, by VM id."""
         self.grants = ()
+        self.visits = NO_VISITS
+        self.gates = {}
 
     async def follow(self, members: list[Member], vms: list[VmRecord], *, devices: Mapping[str, bytes] = NO_DEVICES) -> int:
         """Reconcile as a node does after a state change, and return the number of changes.
@@ -58,6 +61,8 @@ class End:
             ipv4_range=IPV4_RANGE if self.fabric.tunnel_error is None else None,
             published=self.published,
             grants=self.grants,
+            visits=self.visits,
+            gates=self.gates,
         )
         changes = plan(wanted, await self.fabric.observe(), now_ms=0)
         await self.fabric.apply(changes)

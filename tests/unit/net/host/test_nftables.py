@@ -34,7 +34,7 @@ def elements(namespace: Path) -> set[tuple[str, str, str]]:
     found = set()
     for item in listed:
         for key, value in (item.get("map") or {}).get("elem", ()):
-            found.add((item["map"]["name"], key, _mark(value)))
+            found.add((item["map"]["name"], *(_mark(each) if isinstance(each, int) else each for each in (key, value))))
         for element in (item.get("set") or {}).get("elem", ()):
             first, *others = element["concat"] if isinstance(element, dict) else (element,)
             text = _mark(first) if isinstance(first, int) else f'"{first}"' if first.startswith("vm") else first
