@@ -47,6 +47,7 @@ class Capability(Enum):
     ROLLOUT_RECORDS = "0.3.0", "A node reads which rollouts are in progress."
     SIZING = "0.3.0", "A VM may have a reservation, a ceiling and growing disks."
     STRICT_DISMISSAL = "0.3.0", "A voter that is being removed cannot undo that through the nodes it admits."
+    APP_ACCESS = "0.4.0", "A node lets single apps use its host and LAN."
     APP_VMS = "0.4.0", "An app's services can run as containers in one VM."
     COMMON_CAPTURE = "0.4.0", "Nodes capture all of an app's volumes at one moment."
     FOLDER_BACKUPS = "0.4.0", "A node backs up host folders to its targets."

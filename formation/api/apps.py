@@ -167,10 +167,54 @@ class ShownGate(TypedDict):
     """The app's nodes that have not confirmed this, by name, with the reasons."""
 
 
+class BlockedConnection(TypedDict):
+    """A destination that an app was denied."""
+
+    permission: str
+    """The permission for exactly this destination."""
+    at_ms: int
+    """The time of the last attempt."""
+
+
+class NodeAccess(TypedDict):
+    """What one node allows an app."""
+
+    node_id: str
+    name: str
+    is_owned: bool
+    """Whether the app's account owns the node."""
+    has_app: bool
+    allowed: list[str]
+    denied: list[str]
+    """The permissions that were withdrawn, and that a deployment does not ask for again."""
+    vm_reach: list[str]
+    """The LAN addresses that the node allows every VM."""
+    obstacles: dict[str, str]
+    """Why the node could not honour a permission."""
+    blocked: list[BlockedConnection]
+    """The newest is first."""
+    problem: str
+    """Why the node has not put the permissions in force; empty if it has."""
+
+
+class ShownAccess(TypedDict):
+    """An app's permissions on some nodes. See docs/reference/access.md."""
+
+    node_id: str
+    is_local: bool
+    """The caller is a user of the node's own machine."""
+    nodes: list[NodeAccess]
+    unknown: dict[str, str]
+    """The nodes that have not responded, by name, with the reasons."""
+
+
 LIST_APPS = Operation("GET", "/v1/apps", list[ShownApp])
 GET_APP = Operation("GET", "/v1/apps/{name}", ShownApp)
 # The node gives each of the app's nodes 20 s.
 GET_GATE = Operation("GET", "/v1/apps/{name}/gate", ShownGate, timeout_s=45.0)
+GET_ACCESS = Operation("GET", "/v1/apps/{name}/access", ShownAccess, timeout_s=30.0)
+# The node waits for the owner's other nodes, and for a quorum.
+CHANGE_ACCESS = Operation("POST", "/v1/apps/{name}/access", ShownAccess, timeout_s=45.0)
 GET_NODE_PORTS = Operation("GET", "/v1/net/ports", NodePorts)
 # The node gives each member 6 s.
 GET_ROUTING = Operation("GET", "/v1/vms/{ref}/routing", Routing, timeout_s=30.0)

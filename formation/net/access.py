@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Mapping, Set
 
 import trio
 
-from formation.core.model.access import allow_command, is_covered
+from formation.core.model.access import allow_command, is_covered, is_permission
 from formation.core.spec import VmRecord
+from formation.core.spec.access import access_label
 
 Permissions = Mapping[str, int | None]
-"""For each permission, the uid that allowed it on this machine; None if the node's owner signed it."""
+"""For each permission, the uid that allowed it on this machine; None if it applies on all of the owner's nodes."""
 
 
 class AllowedAccess:
@@ -21,8 +22,17 @@ class AllowedAccess:
         """The keys are the owner and the name."""
         self.owners: Set[str] = frozenset()
         """The accounts that may allow access to their own apps."""
+        self.confirmed_here: Set[tuple[str, str]] = frozenset()
+        """The apps whose permissions were first confirmed on this node."""
+        self.obstacles: dict[str, Callable[[], str]] = {}
+        """For a permission, returns why this node could not honour it, or "". A plan shows that."""
         self.changed = trio.Event()
         """Set, and replaced, at each change. Take it before you read the permissions, and then wait for it."""
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The node labels that advertise the permissions."""
+        return dict(access_label(*key, each, is_confirmed_here=key in self.confirmed_here) for key, each in self.by_app.items())
 
     def replace(self, by_app: Mapping[tuple[str, str], Permissions]) -> None:
         """Put other permissions in force."""
@@ -38,8 +48,8 @@ class AllowedAccess:
         return self.by_app.get((record.owner, record.spec.app.app), {})
 
     def allows(self, record: VmRecord, permission: str) -> bool:
-        """Whether a VM or container has a permission, which must be in canonical form."""
-        return is_covered(permission, self.of(record))
+        """Whether a VM or container has a permission, which may be any text from its spec."""
+        return is_permission(permission) and is_covered(permission, self.of(record))
 
     def device_user(self, record: VmRecord, path: str) -> int | None:
         """Return the uid with whose rights a device must be opened; None if it is not allowed."""

@@ -36,7 +36,7 @@ from formation.core.linux.private_ranges import own_addresses
 from formation.core.spec import PortMap
 from formation.net.access import AllowedAccess
 from formation.net.config.acl import Networks
-from formation.net.config.egress import EgressTarget
+from formation.net.config.egress import EgressTarget, Rule
 from formation.net.config.port_rules import Guest, Publication
 from formation.net.config.ports import DYNAMIC_PORT_COUNT, plan_ports
 from formation.net.dns.index import Names
@@ -123,6 +123,8 @@ class NetService:
         self.scopes = Scopes(names=Names(founders={}), networks=Networks())
         """The names and networks by which containers are connected. The node sets it."""
         self.access = AllowedAccess()
+        self.rules_of: Callable[[str], tuple[Rule, ...]] = lambda _: ()
+        """Returns the egress rules of a VM's app. The node sets it."""
         self._reserving: list[Collection[PortMap]] = []
         self._kernel: KernelPorts | None = None
         self._kernel_retry_at = 0.0

@@ -90,7 +90,10 @@ def apply_plan(
     if cli.out.is_for_people and (plan.has_changes or plan.plan.problems):
         _print_plan(cli, plan)
     plan.check()
-    if plan.questions and not yes:
+    if plan.asks_only_for_optional_access and not (yes or plan.cautions):
+        if not typer.confirm(f"Allow this? Otherwise {plan.name} is deployed without that access.", err=True):
+            plan = plan.unconfirmed()
+    elif plan.questions and not yes:
         hint = "confirm it with --yes"
         if plan.may_be_other_project:
             hint += ", or name this app with -p NAME"

@@ -15,13 +15,14 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format
 from formation.client.apps.copied import prepare_copied
 from formation.client.images.names import docker_reference
-from formation.compose.definition import AppDefinition, Finding
+from formation.compose.definition import AccessRequest, AppDefinition, Finding
 from formation.compose.load.discovery import default_env_files, read_variables
 from formation.compose.load.model import ComposeError, Report
 from formation.compose.load.project import load_project
 from formation.compose.override import override_path, write_override
 from formation.compose.survey import compose_file_in, find_projects
 from formation.core.errors import UsageError
+from formation.core.model.access import allow_command, describe_permission, destination_of
 from formation.core.units import format_count
 
 _SHOWN_REASON_COUNT_MAX = 2
@@ -46,6 +47,7 @@ class _Checked:
             "app": self.app.name if self.app else "",
             "ok": not self.obstacles(strict=strict),
             "services": [service.name for service in self.app.services] if self.app else [],
+            "access": [_access_record(request) for request in self.app.access] if self.app else [],
             "errors": [_record(finding) for finding in self.errors],
             "warnings": [_record(finding) for finding in self.warnings],
         }
@@ -61,6 +63,7 @@ def check(cli: Cli, options: ProjectOptions, arguments: Sequence[str], *, strict
         return UsageError.exit_status if checked.obstacles(strict=strict) else 0
     app = accept_definition(cli, checked.app, checked.errors, checked.warnings, strict=strict)
     if not cli.quiet:
+        _print_access(cli, app)
         counts = (format_count(len(app.services), "service"), format_count(len(app.volumes), "volume"))
         cli.out.line(f"{app.name} can be deployed: {', '.join(counts)}, {format_count(len(checked.warnings), 'warning')}")
     return 0
@@ -163,6 +166,28 @@ def _source_errors(app: AppDefinition) -> list[Finding]:
         except UsageError as exc:
             errors.append(Finding(service.location, f"service {service.name}: {exc.message}", exc.hint))
     return errors
+
+
+def _print_access(cli: Cli, app: AppDefinition) -> None:
+    """These are no warnings, because nothing in the file needs to change."""
+    for each in app.access:
+        place, verb = f"{os.path.relpath(each.location.path)}:{each.location.line}", "needs" if each.is_required else "asks"
+        cli.out.remark(f"{place}: service {each.service} {verb} to {describe_permission(each.permission)}, for {each.origin}")
+    if permissions := dict.fromkeys(each.permission for each in app.access):
+        cli.out.remark(f"That is blocked until you confirm it in formation up, or run: {allow_command(app.name, permissions)}")
+    if any(map(destination_of, permissions)):
+        cli.out.remark("Addresses in the setting node.vm_reach are open to every VM, and need no permission.")
+
+
+def _access_record(request: AccessRequest) -> dict[str, str | int]:
+    return {
+        "file": str(request.location.path),
+        "line": request.location.line,
+        "service": request.service,
+        "permission": request.permission,
+        "origin": request.origin,
+        "is_required": request.is_required,
+    }
 
 
 def _record(finding: Finding) -> dict[str, str | int]:

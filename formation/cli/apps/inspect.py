@@ -119,6 +119,21 @@ def _urls(app: AppStatus) -> str:
     return "\n".join(f"{each.url}  {each.service}" + (f" ({each.remark})" if each.remark else "") for each in endpoints)
 
 
+def _allowed(app: AppStatus) -> str:
+    return "\n".join(f"{', '.join(node['allowed'])} on {node['name']}" for node in app["access"] if node["allowed"])
+
+
+def _blocked(app: AppStatus) -> str:
+    from formation.client.apps.access import how_to_allow
+
+    return "\n".join(
+        f"{each['permission']}, {since_text(each['at_ms'])} ago; "
+        + how_to_allow(node, app["name"], [each["permission"]], owner=app["owner"])
+        for node in app["access"]
+        for each in node["blocked"]
+    )
+
+
 def _changes(release: ReleaseStatus) -> str:
     changes = ", ".join(release["changes"])
     if release["is_unattended"]:
@@ -161,6 +176,8 @@ _FIELDS: tuple[Column[AppStatus], ...] = (
     Column("Last attempt", lambda app: "" if app["newest_release"] == app["release"] else _release(app["newest_release"])),
     Column("Last update", _last_update),
     Column("URLs", _urls),
+    Column("Allowed", _allowed),
+    Column("Blocked", _blocked),
     Column("Left over", _left_over),
     Column("App VM", _app_vm),
 )

@@ -16,6 +16,8 @@ _MARKS = {
     "replace": ("!", "yellow"),
     "start": (">", "green"),
     "wait": (">", "yellow"),
+    "allow": ("+", "yellow"),
+    "lack": ("!", "yellow"),
     "remove": ("-", "red"),
 }
 _NODE_COUNT_MAX = 4
@@ -48,6 +50,7 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
         name, typed = network["name"], network["docker_name"]
         yield head(network["action"], "network", name, "" if typed in (name, f"{name}_default") else typed)
     yield from (head(route["action"], "route", route["name"], route["to"] and f"to {route['to']}") for route in plan["routes"])
+    yield from (head(each["action"], "permission", each["permission"], each["reason"]) for each in plan["access"])
     if updates := plan["updates"]:
         yield head(updates["action"], "unattended", "updates", updates["policy"])
     total = plan["total"]

@@ -38,7 +38,8 @@ SECTIONS = {
         "down": _entry("Stop and remove an app.", "apps.down"),
         "app": _entry(
             "Inspect, roll back and restore apps.",
-            "apps.inspect apps.logs apps.outdated apps.updates apps.rollback apps.regroup apps.backup apps.clone apps.drill",
+            "apps.inspect apps.logs apps.access apps.outdated apps.updates apps.rollback apps.regroup apps.backup apps.clone "
+            "apps.drill",
         ),
         "compose": _entry(
             "Manage an app with the verbs of Docker Compose.",

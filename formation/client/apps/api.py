@@ -23,6 +23,7 @@ from formation.core.errors import NotFoundError, UsageError, error_from_code
 from formation.core.model.workload.clone import LIFETIME_S_DEFAULT
 
 if TYPE_CHECKING:
+    from formation.api.apps import ShownAccess
     from formation.api.backups import SentBackup, ShownDrill
     from formation.api.restores import DamagedFile
     from formation.client.apps.backups.catalog import Source
@@ -317,6 +318,20 @@ class Apps:
 
         session = self._session(name)
         return remove(session, prepare_removal(session, volumes=volumes), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+
+    def allow(self, name: str, *permissions: str, account: str = "") -> ShownAccess:
+        """Give an app permissions, such as `lan` or `host:11434`. A node's operator names another owner with `account`."""
+        from formation.client.apps.access import change_access
+
+        owner = account or self._find_signer().account_id
+        return change_access(self._api, self._find_signer, name, owner=owner, allow=permissions)
+
+    def deny(self, name: str, *permissions: str, account: str = "") -> ShownAccess:
+        """Undo `allow`, and end the connections that needed these permissions."""
+        from formation.client.apps.access import change_access
+
+        owner = account or self._find_signer().account_id
+        return change_access(self._api, self._find_signer, name, owner=owner, deny=permissions)
 
     def stop(
         self,

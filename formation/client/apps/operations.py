@@ -19,6 +19,7 @@ from formation.client.apps.engine.request import release_request
 from formation.client.apps.engine.rollout import LocalFiles
 from formation.client.apps.engine.workflows import await_update
 from formation.client.apps.placement import plan_with_placement
+from formation.client.apps.placement.access import apply_access, needs_of_files, needs_of_release, plan_access
 from formation.client.apps.placement.docker_api import proxy_notes, updater_questions
 from formation.client.apps.placement.folders import (
     FolderPlan,
@@ -127,6 +128,16 @@ def plan_files(
     origin_to_check = origin if app.has_default_name else ""
     signs = list(targets.takeover_questions(plan, observed, origin=origin_to_check, may_remove_all=request.may_remove_all))
     renaming = find_renaming(app, target, observed, () if observed.members() else list_apps(session.api, session.owner))
+    access = plan_access(
+        session,
+        [] if is_files_only else needs_of_files(app.access),
+        observed,
+        placement,
+        declines_optional=request.declines_access,
+        is_other_project=bool(signs) or (not observed.members() and targets.has_other_origin(observed, origin)),
+    )
+    plan = dataclasses.replace(plan, problems=(*plan.problems, *access.problems))
+    unconfirmed = dataclasses.replace(request, unoffered=request.unoffered | optional, declines_access=True)
     signs += renaming.questions
     questions = (
         *signs,
@@ -135,6 +146,7 @@ def plan_files(
         *(() if is_files_only else updater_questions(app, observed)),
         *outside_file_questions(app),
         *networks.questions,
+        *access.questions,
         *wanted.questions,
         *orphan_questions(session, target, observed),
     )
@@ -153,11 +165,12 @@ def plan_files(
         definition=app,
         sources=sources,
         folders=folders,
+        access=access,
         networks=networks,
         updates=None if is_files_only else plan_policy(session, app),
         request=request,
         data_questions=wanted.questions,
-        plan_unconfirmed=partial(with_volumes_for, optional) if optional else None,
+        plan_unconfirmed=partial(plan_files, session, images, loaded, unconfirmed) if optional or access.has_optional else None,
     )
 
 
@@ -183,6 +196,8 @@ def plan_rollback(session: Session, number: int | None) -> AppPlan:
     target = targets.target_of_release(release, observed)
     plan, placement = plan_with_placement(session, target, observed)
     notes = [f"job {name} has succeeded, and does not run again" for name in sorted(target.untouched | target.succeeded)]
+    access = plan_access(session, needs_of_release(target.services), observed, placement, may_grant=False)
+    plan = dataclasses.replace(plan, problems=(*plan.problems, *access.problems))
     return AppPlan(
         name=session.name,
         questions=(*loss_questions(plan), *orphan_questions(session, target, observed)),
@@ -215,6 +230,7 @@ def apply_plan(
     if shown.folders is not None and (shown.folders.offers or shown.folders.backed_up):
         offer_folders(session, shown.folders)
         observed = dataclasses.replace(observed, node_labels=session.observe().node_labels)
+    has_new_access = shown.access is not None and apply_access(session, shown.access, report)
     if number := join_release(session, report, target, timeout_s=timeout_s, needs_backups=needs_backups):
         return number, True
     plan, _ = plan_with_placement(session, target, observed)
@@ -243,7 +259,7 @@ def apply_plan(
     if is_release:
         return observed.number + 1, True
     assert observed.applied is not None
-    return observed.applied.number, bool(plan.steps)
+    return observed.applied.number, has_new_access or bool(plan.steps)
 
 
 def rehearse_plan(

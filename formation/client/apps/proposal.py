@@ -35,6 +35,7 @@ from formation.core.spec.size_text import describe_size
 from formation.core.units import MIB, format_size
 
 if TYPE_CHECKING:
+    from formation.client.apps.placement.access import AccessPlan
     from formation.client.apps.placement.folders import FolderPlan
     from formation.client.apps.placement.networks import NetworkPlan
     from formation.client.apps.sources import Source, Sources
@@ -65,12 +66,13 @@ class AppPlan:
     sources: Sources | None = field(default=None, repr=False)
     folders: FolderPlan | None = field(default=None, repr=False)
     networks: NetworkPlan | None = field(default=None, repr=False)
+    access: AccessPlan | None = field(default=None, repr=False)
     updates: PolicyPlan | None = field(default=None, repr=False)
     request: Request = field(default_factory=Request, repr=False)
     data_questions: tuple[str, ...] = field(default=(), repr=False)
     """Those of `questions` that are asked again once the images are known."""
     plan_unconfirmed: Callable[[], AppPlan] | None = field(default=None, repr=False, compare=False)
-    """Plans again with volumes in place of the empty directories that this plan would offer."""
+    """Plans again without optional permissions, and with volumes in place of the empty directories that it would offer."""
     plan_again: Callable[[], AppPlan] | None = field(default=None, repr=False, compare=False)
     """Plans the same files for the app as it is now."""
     make_images: Callable[[Reporter], AppPlan | None] | None = field(default=None, repr=False, compare=False)
@@ -88,9 +90,16 @@ class AppPlan:
         return replace(self.plan_unconfirmed(), command=self.command, observed=self.observed)
 
     @property
+    def asks_only_for_optional_access(self) -> bool:
+        """Whether `unconfirmed` differs only in its permissions, and has no questions."""
+        if self.access is None or not self.questions or self.questions != self.access.questions:
+            return False
+        return not any(need.is_required for need in self.access.granted)
+
+    @property
     def has_changes(self) -> bool:
         """Whether applying it would do anything."""
-        if self.updates and self.updates.action != "keep":
+        if (self.updates and self.updates.action != "keep") or (self.access and self.access.granted):
             return True
         return bool(self.plan.steps or (self.folders and self.folders.offers)) or any(
             source.work for source in self._sources.values()
@@ -145,6 +154,7 @@ class AppPlan:
                 for step in steps
                 if isinstance(step, SetRoute)
             ],
+            "access": self.access.rows() if self.access else [],
             "updates": {"action": self.updates.action, "policy": str(self.updates)} if self.updates else None,
             "total": {
                 "vm_count": sum(not spec.runs_in for spec in specs),

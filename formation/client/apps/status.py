@@ -31,6 +31,7 @@ from formation.core.model.workload.workflow import update_name
 from formation.core.spec.architectures import images_of
 
 if TYPE_CHECKING:
+    from formation.api.apps import NodeAccess
     from formation.client.backups.folders import AppFolder
     from formation.client.node import Client
 
@@ -112,6 +113,8 @@ class AppStatus(AppSummary):
     urls: list[dict[str, str]]
     volumes: list[ShownVolume]
     folders: list[AppFolder]
+    access: list[NodeAccess]
+    """Its permissions and its blocked connections, on each of its nodes."""
     last_update: dict[str, Any] | None
     """The last result of its unattended updates, with the fields of a `Message`."""
 
@@ -145,6 +148,7 @@ def app_summaries(api: Client, owner: str) -> list[AppSummary]:
 
 def app_status(api: Client, owner: str, name: str) -> AppStatus:
     """Describe an app: its state, release, services with their VMs, URLs and volumes. Raises NotFoundError."""
+    from formation.client.apps.access import app_access
     from formation.client.apps.updates.messages import last_result
     from formation.client.apps.urls import app_urls
     from formation.client.backups.folders import app_folders
@@ -162,6 +166,7 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
         "urls": urls,
         "volumes": sorted(volumes, key=lambda v: v["name"]),
         "folders": app_folders(api, owner, [record]),
+        "access": app_access(api, owner, name),
         "last_update": None if last_update is None else dataclasses.asdict(last_update),
     }
 

@@ -11,6 +11,7 @@ from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
 from formation.compose.mapping.grouping.kernel import map_kernel_file
 from formation.compose.mapping.host_paths import is_video_accelerator
 from formation.compose.mapping.key_check import EXTENSION, removal_hint
+from formation.core.model.access import HOST_GATEWAY
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import FAILOVER_S_DEFAULT, WhenCutOff
 from formation.core.spec.merged_settings import COPY_FIELDS
@@ -84,11 +85,7 @@ def map_guest(draft: Draft) -> None:
     value = draft.node.value_at
     hosts, owner = [], draft.namespaces.get("network_mode")
     for name, node in draft.at("extra_hosts").entries.items() if draft.node.get("extra_hosts") else ():
-        for address in node.plain():
-            if address == "host-gateway":
-                draft.warn(node, f"{name} is not defined, because a guest cannot reach its host", "use a service's name")
-            else:
-                hosts.append((name, address))
+        hosts += [(name, str(HOST_GATEWAY) if address == "host-gateway" else address) for address in node.plain()]
     draft.guest |= {
         "hostname": owner.node.value_at("hostname", default=owner.vm_name) if owner else value("hostname", default=""),
         "extra_hosts": tuple(hosts),

@@ -35,6 +35,7 @@ from formation.compose.mapping.networks import (
 from formation.compose.mapping.omissions import apply_omissions
 from formation.compose.mapping.platforms import map_platforms
 from formation.compose.mapping.ports import check_ports_of_app, map_ports
+from formation.compose.mapping.reach import map_reach
 from formation.compose.mapping.sharing import find_shared, share_in_app_vm, share_on_server
 from formation.compose.mapping.updates import map_updates
 from formation.core.app import SERVICE_COUNT_MAX
@@ -133,6 +134,7 @@ _STEPS = (
     machine.map_devices,
     machine.map_isolation,
     machine.map_guest,
+    map_reach,
     machine.map_placement,
     lifecycle.map_restart,
     lifecycle.map_replicas,

@@ -26,6 +26,8 @@ from formation.core.errors import UsageError
 
 HOST, LAN, LAN_ADDRESS, DOCKER_API = "host", "lan", "lan-address", "docker-api"
 STORAGE_PREFIX = "storage:"
+ACCESS_VERB = "access.change"
+"""The verb of the permit with which an owner changes permissions from another machine."""
 HOST_GATEWAY = IPv4Address("172.17.0.1")
 """The address at which a guest finds its host, as on Docker's default bridge."""
 HOST_NAME = "host.docker.internal"
@@ -62,6 +64,14 @@ def parse_permission(text: str) -> str:
     if text.startswith(STORAGE_PREFIX) and not _SERVER.fullmatch(text.removeprefix(STORAGE_PREFIX)):
         raise UsageError(f"{text[:80]!r} does not name a file server", hint=f"write it like {STORAGE_PREFIX}nas.lan")
     return str(destination_of(text) or text)
+
+
+def is_permission(text: str) -> bool:
+    """Whether a text is a permission in canonical form."""
+    try:
+        return parse_permission(text) == text
+    except UsageError:
+        return False
 
 
 def is_device(permission: str) -> bool:

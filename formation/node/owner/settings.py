@@ -12,7 +12,7 @@ nothing. A verified node stays trusted after a rotation of the account's key, fo
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -33,7 +33,7 @@ from formation.state.service import StateService
 
 PROTOCOL = "/formation/owner-settings/1"
 FILE_NAME = "owner-settings.json"
-# Four kinds of settings at their limits.
+# Five kinds of settings at their limits.
 MESSAGE_SIZE_MAX_BYTES = 1024 * 1024
 # Two round trips and a synchronous write.
 EXCHANGE_TIMEOUT_S = 8.0
@@ -68,6 +68,8 @@ class OwnerSettings:
         self._lock = trio.Lock()
         self._seen: dict[str, dict[str, tuple[Entry, ...] | None]] = {}
         """By connected member and account, the entries that the member has; None: the account does not own it."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when the owners, or the settings that `put` stores, may have changed."""
         self._retry_s: dict[str, float] = {}
         self._unreadable: UnreadableFileError | None = None
         try:
@@ -134,6 +136,7 @@ class OwnerSettings:
         async with self._lock:
             known = self._owners.get(account, _Owner(ownership=ownership))
             self._owners[account] = replace(known, ownership=ownership)
+        self.on_change()
         self._seen.clear()
         self._retry_s.clear()
         await self._sync(account)
@@ -151,6 +154,7 @@ class OwnerSettings:
             with trio.CancelScope(shield=True):
                 await self._write(owners)
             self._owners = owners
+        self.on_change()
         await self._sync(account)
 
     async def note(self, account: str, kind: str, changes: Mapping[str, bytes | None]) -> None:
@@ -228,6 +232,7 @@ class OwnerSettings:
             if len(encode(entries)) > MESSAGE_SIZE_MAX_BYTES:
                 raise UsageError("the account's settings are too large", hint="remove some")
             self._owners[account] = replace(owner, peers=owner.peers | {peer}, entries=entries)
+        self.on_change()
         self._seen.setdefault(peer, {})[account] = message.entries
         await self._save()
 

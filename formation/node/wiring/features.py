@@ -24,7 +24,7 @@ from formation.node.features.notifications import notifications_feature
 from formation.node.features.peers import peers_feature
 from formation.node.features.process import process_feature
 from formation.node.features.scaling import scaling_feature
-from formation.node.features.sharing import sharing_feature
+from formation.node.features.sharing import access_feature, sharing_feature
 from formation.node.features.sleep import sleep_feature
 from formation.node.features.state import state_feature
 from formation.node.features.storage import storage_feature
@@ -63,6 +63,7 @@ def list_features(node: Node) -> list[Feature]:
         backup_targets_feature(local, node.targets, vmm.copies, vmm.disks, vmm.folders, pack, imports, advertiser),
         membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks),
         sharing_feature(local, vmm, advertiser),
+        access_feature(local, owners, net, vmm.context.hypervisor, advertiser),
         ingress_feature(local, ingress, ingress_api, network.rotation),
         apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate, readers),
         workflows_feature(local, node.workflows),

@@ -10,7 +10,9 @@ from collections.abc import Iterable, Sequence
 
 from formation.core.app import Outcome, release_in_use
 from formation.core.failover import is_eligible
+from formation.core.model.access import allow_command
 from formation.core.spec import NodeRecord, PortMap, VmRecord, VmSpec
+from formation.core.spec.access import advertised_access, kind_of, required_access
 from formation.vmm.allocator.volumes import volume_rejections
 from formation.vmm.dependencies import StateView
 
@@ -44,11 +46,14 @@ def app_ranks(
 ) -> dict[str, tuple[int, ...]]:
     """Rank nodes by the app VMs of this app that they have, then by its other VMs, then by the services that they could take.
 
+    Last comes how much they allow the app.
+
     Args:
       others: the other placed VMs. The members of a spread group say nothing about where their app is.
     """
-    if not (key := app_key(owner, spec)):
+    if spec.app is None:
         return {}
+    key = app_key(owner, spec)
     app_vm_counts, vm_counts = Counter[str](), Counter[str]()
     for vm in others:
         if vm.placement is not None and app_key(vm.owner, vm.spec) == key and (vm.spec.is_app_vm or not vm.spec.spread):
@@ -60,8 +65,21 @@ def app_ranks(
         for node in nodes
         if not planned.runs_in and is_eligible(node, planned, owner) and not volume_rejections(view, owner, planned, (node,))
     )
-    node_ids = (node.node_id for node in nodes)
-    return {each: (app_vm_counts[each], vm_counts[each], possible_counts[each]) for each in node_ids}
+    access_counts = {node.node_id: len(advertised_access(node, owner, spec.app.app)) for node in nodes}
+    return {each: (app_vm_counts[each], vm_counts[each], possible_counts[each], count) for each, count in access_counts.items()}
+
+
+def access_rejections(view: StateView, owner: str, spec: VmSpec) -> dict[str, str]:
+    """Return the nodes that lack a permission which an app VM's containers require. If all lack it, the containers wait."""
+    if spec.app is None or not spec.is_app_vm:
+        return {}
+    rejections = {}
+    for permission in (each for planned in _planned_specs(view, owner, spec) for each in required_access(planned)):
+        lacking = [node for node in view.nodes() if kind_of(permission) not in advertised_access(node, owner, spec.app.app)]
+        if len(lacking) < len(view.nodes()):
+            why = f"has not allowed it with `{allow_command(spec.app.app, [permission], account=owner)}`"
+            rejections |= {node.node_id: why for node in lacking}
+    return rejections
 
 
 def _planned_specs(view: StateView, owner: str, member: VmSpec) -> list[VmSpec]:

@@ -31,7 +31,7 @@ from formation.core.spec.kept_data import is_disposable, keeps_data
 from formation.core.units import MIB
 from formation.net.config.ports import routed_conflict
 from formation.vmm.allocator.absence import Absence
-from formation.vmm.allocator.apps import app_key, app_ranks, planned_ports, spread_group
+from formation.vmm.allocator.apps import access_rejections, app_key, app_ranks, planned_ports, spread_group
 from formation.vmm.allocator.cordon import LocalCordon
 from formation.vmm.allocator.data import awaits_first_copy, copy_ranks, data_blocker, start_points_of
 from formation.vmm.allocator.limits import NO_USAGE, usage_of
@@ -479,6 +479,7 @@ class Placer:
             app_key=own_app,
             app_ranks=app_ranks(self.state.view, owner, spec, others=others, nodes=nodes),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
+            | access_rejections(self.state.view, owner, spec)
             | volume_rejections(self.state.view, owner, spec, nodes)
             | {
                 node.node_id: why

@@ -127,9 +127,10 @@ class VmmService:
 
     @property
     def labels(self) -> dict[str, str]:
-        """The node labels that advertise its shared directories and its second hypervisor."""
+        """The node labels that advertise its shared directories, the apps' permissions and its second hypervisor."""
         labels = labels_of_shares(self.context.host_devices.shares.values()) if self.context.host_devices is not None else {}
         labels |= self.folders.labels if self.folders else {}
+        labels |= self.context.net.access.labels
         other = self.context.hypervisor.capabilities.other
         return labels | {OTHER_HYPERVISOR_LABEL: other} if other else labels
 

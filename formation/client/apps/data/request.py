@@ -39,6 +39,8 @@ class Request:
     """The mounts of other projects; None: they have not been read yet."""
     common: frozenset[Path] = frozenset()
     """The paths that become host folders, because those projects mount them too."""
+    declines_access: bool = False
+    """Nobody has confirmed the optional permissions, so the app goes without them."""
     obstacles: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Why services have turned out to need their own VMs."""
 

@@ -189,9 +189,14 @@ def takeover_questions(plan: Plan, observed: Observed, *, origin: str, may_remov
 
 def is_from_elsewhere(observed: Observed, origin: str) -> bool:
     """Whether the app has VMs or volumes, and was last deployed from another directory."""
+    return has_other_origin(observed, origin) and bool(observed.own_volumes or observed.members())
+
+
+def has_other_origin(observed: Observed, origin: str) -> bool:
+    """Whether the app was last deployed from another directory."""
     origin = origin.partition("/")[0]
     last = observed.releases[-1].origin.partition("/")[0] if observed.releases else ""
-    return bool(origin and last and origin != last and (observed.own_volumes or observed.members()))
+    return bool(origin and last and origin != last)
 
 
 def deletable_volumes(observed: Observed, apps: Sequence[AppRecord]) -> list[str]:

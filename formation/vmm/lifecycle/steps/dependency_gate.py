@@ -1,7 +1,7 @@
 """Delays each boot of a VM until its dependencies allow it (`start_order`) and its host folders are there, and reports why.
 
 The wait comes right before the process starts, so no deadline runs meanwhile. A running or migrating guest is never affected.
-A container first waits for its app VM, and last for its mounts there. Neither wait has a limit.
+A container first waits for its app VM and its permissions, and last for its mounts. None of these waits has a limit.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from formation.core.event import NetLeased
 from formation.core.model.workload.reasons import WAITING_PREFIX
 from formation.core.share import is_folder
 from formation.core.spec import VmRecord
+from formation.core.spec.access import required_access
 from formation.core.units import format_duration
 from formation.vmm.devices.folders.offers import FolderMissingError
 from formation.vmm.lifecycle.context import LifecycleContext
@@ -64,7 +65,11 @@ class DependencyGate:
                 current, now_s = self._state.view.vm(vm_id), trio.current_time()
                 if current is None or current.spec != record.spec or not self._is_next(vm_id, step):
                     return None
-                if obstacle := self._containers.vm_obstacle(current) if current.spec.runs_in else "":
+                if (
+                    obstacle := (self._containers.vm_obstacle(current) or self._missing_access(current))
+                    if current.spec.runs_in
+                    else ""
+                ):
                     began_s = now_s
                 unmet = self._find_unmet(current, step)
                 awaited = [each for each in unmet if now_s - began_s < each.wait_s_max]
@@ -90,6 +95,11 @@ class DependencyGate:
             log.warning("vm.dependencies_unmet", vm_id=vm_id, reason=remark)
             runtime.notices[Notice.DEPENDENCIES] = remark
         return current
+
+    def _missing_access(self, record: VmRecord) -> str:
+        access = self._net.access
+        missing = [each for each in required_access(record.spec) if not access.allows(record, each)]
+        return f"a permission, which this command gives on its node: {access.command(record, missing[0])}" if missing else ""
 
     def _find_unmet(self, record: VmRecord, step: Step) -> list[Unmet]:
         if step is Step.BOOT and record.spec.active_job is not None:

@@ -134,7 +134,6 @@ def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
         ("network_mode: host", "", "publishes the ports that it or its image exposes"),
         ("networks: [n], ports: [80]", "networks: {n: {internal: true}}", "not published"),
         ("networks: {default: {ipv4_address: 10.0.0.2}}", "", "ipv4_address has no effect"),
-        ("extra_hosts: [host.docker.internal:host-gateway]", "", "cannot reach its host"),
         ("devices: [/dev/dri]", "", "without hardware acceleration"),
         ("gpus: all, x-formation: {gpus: A100}", "", "kernel driver"),
         ("privileged: true", "", "privileged applies only within the app VM"),

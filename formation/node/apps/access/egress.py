@@ -1,0 +1,108 @@
+"""Turns the apps' permissions to connect into the egress rules of their VMs, and follows the host's addresses."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Network
+
+import structlog
+import trio
+
+from formation.api.apps import BlockedConnection
+from formation.core.errors import HostError
+from formation.core.linux.private_ranges import own_addresses
+from formation.core.model.access import HOST, HOST_GATEWAY, Destination, is_on_lan
+from formation.core.spec import VmRecord
+from formation.core.spec.sealing import is_offline
+from formation.net.config.egress import HostNetwork, Rule, permitted_rules
+from formation.net.host.public_address import ANY_IPV4, source_address
+from formation.net.service import NetService
+from formation.node.queries.local import LocalNode
+from formation.vmm.hypervisor.interface import Hypervisor
+
+log = structlog.get_logger(__name__)
+
+# How soon a new address of the host, or a VM's new owner, is noticed. A node on which no app has a permission does not poll.
+POLL_S = 3.0
+# A daily job's attempt is still shown on the next day.
+BLOCKED_AGE_S_MAX = 2 * 24 * 3600
+# An app that scans the LAN has hundreds.
+SHOWN_COUNT_MAX = 16
+
+
+class EgressKeeper:
+    """Keeps the rules of the running VMs current. A new process gets its rules from `rules_of`."""
+
+    def __init__(self, local: LocalNode, net: NetService, hypervisor: Hypervisor) -> None:
+        self._local, self._net, self._hypervisor = local, net, hypervisor
+        self._lock = trio.Lock()
+        self._host: HostNetwork | None = None
+        self._applied: dict[str, tuple[Rule, ...]] = {}
+        hypervisor.follow_rules(self.rules_of)
+        net.rules_of = self.rules_of
+
+    def rules_of(self, vm_id: str) -> tuple[Rule, ...]:
+        """Return the rules that a VM or container has by its app's permissions."""
+        record = self._local.state.view.vm(vm_id)
+        if record is None or is_offline(record.spec) or not (permissions := self._net.access.of(record)):
+            return ()
+        self._host = self._host or self._read_host()
+        return permitted_rules(permissions, self._host)
+
+    async def run(self) -> None:
+        """Follow the permissions until cancelled."""
+        error = ""
+        while True:
+            changed = self._net.access.changed
+            try:
+                await self.apply()
+                error = ""
+            except HostError as exc:
+                if exc.message != error:
+                    log.warning("app.access_not_applied", error=exc.message, hint=exc.hint)
+                error = exc.message
+            with trio.move_on_after(POLL_S if error or self._net.access.by_app else math.inf):
+                await changed.wait()
+
+    async def apply(self) -> None:
+        """Return when the present permissions are in force. Raises `HostError` after applying all that it can."""
+        async with self._lock:
+            self._host, before, self._applied, failures = None, self._applied, {}, []
+            # A deleted VM keeps its rules while it shuts down.
+            for vm_id in filter(self._local.state.view.vm, self._hypervisor.inventory()):
+                try:
+                    if (rules := self.rules_of(vm_id)) != before.get(vm_id):
+                        await self._hypervisor.apply_rules(vm_id)
+                    # The hypervisor has read the rules later than this loop.
+                    if rules == self.rules_of(vm_id):
+                        self._applied[vm_id] = rules
+                except HostError as exc:
+                    failures.append(exc)
+            if failures:
+                raise failures[0]
+
+    async def blocked(self, vms: list[VmRecord]) -> list[BlockedConnection]:
+        """Return the newest of these VMs' denied connections that a permission would allow."""
+        entries = []
+        for vm in (each for each in vms if not (each.spec.runs_in or is_offline(each.spec))):
+            with suppress(HostError):
+                entries += await self._hypervisor.blocked(vm.vm_id)
+        if not entries:
+            return []
+        host, found = self._read_host(), dict[str, BlockedConnection]()
+        for each in sorted(entries, key=lambda each: each.age_s):
+            network, is_host = IPv4Network(each.address), each.address in (HOST_GATEWAY, *host.own)
+            is_lan = is_on_lan(network) and not (host.mesh and each.address in host.mesh)
+            if (is_host or is_lan) and each.age_s < BLOCKED_AGE_S_MAX:
+                permission = str(Destination(HOST if is_host else network, each.port))
+                at_ms = self._local.now_ms() - round(each.age_s * 1000)
+                found.setdefault(permission, BlockedConnection(permission=permission, at_ms=at_ms))
+        return list(found.values())[:SHOWN_COUNT_MAX]
+
+    def _read_host(self) -> HostNetwork:
+        """The first address is one on which published ports listen. Docker's own gateway is best, if this host has it."""
+        own = own_addresses()
+        preferred = (self._net.listening.bound, str(HOST_GATEWAY), source_address(ANY_IPV4))
+        ordered = dict.fromkeys((*(each for each in preferred if each in own), *own))
+        return HostNetwork(own=tuple(map(IPv4Address, ordered)), mesh=self._local.state.view.ipv4_range())
