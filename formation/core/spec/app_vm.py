@@ -42,7 +42,7 @@ def with_containers(app_vm: VmSpec, containers: Sequence[VmSpec], disks: Mapping
         shares=tuple(union.values()),
         require=app_vm.require | tied,
         when_cut_off=WhenCutOff.STOP if must_stop else app_vm.when_cut_off,
-        sleep_after_s=0 if union else app_vm.sleep_after_s,
+        sleep_after_s=0 if union or any(spec.has_attachments for spec in containers) else app_vm.sleep_after_s,
     )
 
 

@@ -15,6 +15,10 @@ from formation.core.health import HealthCheck
 from formation.core.model.copies import CopyPolicy, CopyStatus, PointRef
 from formation.core.model.process import ProcessSpec
 from formation.core.model.vm_networks import DEFAULT_NETWORK
+from formation.core.model.workload.attached import (
+    NasMount,
+    SerialDevice,
+)
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.lan import LanStatus
@@ -425,6 +429,27 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def may_borrow_memory(self) -> bool:
         """Whether its guest may see more memory than it reserves."""
         return self.has_memory_ceiling or self.reserved().memory_mib < self.memory_mib
+
+    @property
+    def nas_mounts(self) -> tuple[NasMount, ...]:
+        """A container's volumes on a NAS."""
+        return self.guest.container.nas_mounts if self.guest and self.guest.container else ()
+
+    @property
+    def serial_devices(self) -> tuple[SerialDevice, ...]:
+        """A container's serial ports."""
+        return self.guest.container.serial_devices if self.guest and self.guest.container else ()
+
+    @property
+    def has_attachments(self) -> bool:
+        """Whether it has either. Its VM then stays awake, because it would lose its locks or its input."""
+        return bool(self.nas_mounts or self.serial_devices)
+
+    @property
+    def outside_paths(self) -> tuple[str, ...]:
+        """The mount points at which it can change files that are in no volume: on its host, or on a NAS."""
+        shared = (each.path for each in self.shares if not each.is_read_only)
+        return (*shared, *(each.path for each in self.nas_mounts if not each.is_read_only))
 
     @property
     def host_ports(self) -> tuple[PortMap, ...]:

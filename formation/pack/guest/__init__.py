@@ -20,6 +20,7 @@
 | `service.c`, `begin.c` | the service's cgroup and namespaces; a command's user, environment and directory |
 | `setup/one_off.c`, `setup/one_off_root.c` | `agent run`: a command beside the service, in a root that is discarded |
 | `container/` | `agent containers`: the containers of an app VM, which has the file `/formation/vm/app_vm` |
+| `attached/` | `agent nas` and `agent serial`: the NAS volumes and serial devices of containers |
 | `ready.c` | decides when the service is ready |
 | `host/` | the connection to the host: exec, the service's log, time and randomness |
 | `button.c` | turns the power button into a stop request |
@@ -102,8 +103,9 @@ from formation.pack.service_options import apply_process, options_of
 AGENT_PROGRAM = guest_exec.AGENT
 """The agent's path in a guest. The host also runs it, as `agent volumes`."""
 BUSYBOX_PROGRAM = guest_exec.BUSYBOX
-SYNC_PROGRAM = (BUSYBOX_PROGRAM, "sync")
-"""Flushes the guest's page cache."""
+_SYNC = f'[ ! -e {guest_exec.GUEST_HOME}/nas ] || exec {AGENT_PROGRAM} volumes flush; exec "$0" "$1"'
+SYNC_PROGRAM = (BUSYBOX_PROGRAM, "sh", "-c", _SYNC, BUSYBOX_PROGRAM, "sync")
+"""Flushes the guest's page cache, except to a NAS, which may not respond."""
 OVERDUE_PROGRAM = (BUSYBOX_PROGRAM, "touch", "/run/formation/formation/overdue")
 """Tells the guest to stop waiting for exposed ports that the service has not opened."""
 LIFT_CPU_LIMIT_PROGRAM = (BUSYBOX_PROGRAM, "sh", "-c", "echo max >/run/formation/formation/cgroup/service/cpu.max")

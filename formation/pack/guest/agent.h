@@ -220,6 +220,8 @@ bool remove_tree(const char *name);
 const char *fill_volume(const char *root, const char *source);
 /* The same for a directory that services share, which is new while it is empty. The caller holds the lock. */
 const char *fill_shared_volume(const char *root, const char *source);
+/* The same on a NAS, which need not let root write. It fails only if the copy has begun. */
+const char *fill_nas_volume(const char *root, const char *source);
 /* Run an applet, and return whether it succeeded. */
 bool run_busybox(char *const *arguments);
 

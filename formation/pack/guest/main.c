@@ -5,6 +5,7 @@
 #include <unistd.h>
 
 #include "agent.h"
+#include "attached/attached.h"
 #include "container/container.h"
 #include "net/router.h"
 
@@ -31,7 +32,9 @@ int main(int count, char **arguments) {
     if (!strcmp(command, "docker-socket")) return relay_docker_socket();
     if (!strcmp(command, "launch")) return launch_command();
     if (!strcmp(command, "-q") && count == 4) return serve_module_request(arguments);
+    if (!strcmp(command, "nas")) return manage_nas(count - 2, arguments + 2);
     if (count > 2) {
+        if (!strcmp(command, "serial")) return connect_serial_device(arguments[2]);
         if (!strcmp(command, "connect")) return connect_to(arguments[2], arguments[3], count > 4 ? arguments[4] : NULL);
         home = arguments[2];
         if (!strcmp(command, "cache")) return trim_cache();

@@ -49,6 +49,7 @@ def option_values(options: GuestOptions, *, mounts: Sequence[str], files: Sequen
     check_guest_options(options)
     others = [mount.path for mount in options.copied] + [mount.path for mount in options.shared]
     others += [mount.path for mount in options.bound or ()]
+    others += [mount.path for mount in options.container.nas_mounts] if options.container else []
     steps = _steps(options, mounts=[*mounts, *others], has_files=bool(files))
     values = {
         "vm/hostname": options.hostname and f"{options.hostname}\n",

@@ -136,6 +136,8 @@ def _activity(record: VmRecord, runtime: RuntimeState) -> str:
         return "is starting or stopping"
     if isinstance(guest, Absent | Paused):
         return ""
+    if spec.has_attachments:
+        return "uses a NAS or a serial device"
     if spec.job is not None:
         return "is running its job"
     if spec.trial is not None or spec.is_in_maintenance:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -29,6 +31,9 @@ from formation.vmm.migration.target import MigrationTarget
 from formation.vmm.plan import Goal
 from formation.vmm.secrets import SecretStore
 
+if TYPE_CHECKING:
+    from formation.vmm.containers.attached.service import Attachments
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LifecycleContext:
@@ -44,6 +49,8 @@ class LifecycleContext:
     workers: Workers
     admission: Admission
     apps: AppVms
+    attachments: Callable[[], Attachments]
+    """Loads that service at its first use."""
     observer: VmObserver
     reporter: StatusReporter
     traffic: TrafficGate

@@ -178,6 +178,8 @@ class ProcessSupervisor:
             nursery.start_soon(watch_problems, self._context, vm)
             nursery.start_soon(self._watch_guest, vm, nursery)
             nursery.start_soon(self._watch_folders, vm)
+            if isinstance(vm, Container) and (record := self._state.view.vm(vm.vm_id)) and record.spec.has_attachments:
+                nursery.start_soon(self._watch_attachments, vm, record)
             self._context.post(vm, Exited(await wait_end(vm)))
             nursery.cancel_scope.cancel()
 
@@ -197,6 +199,16 @@ class ProcessSupervisor:
         while True:
             # Like an unhealthy guest, it may shut down in order. A save ignores the event.
             self._context.post(vm, Failed(End(Cause.UNHEALTHY, f"the host folder at {gone[0].path} is no longer offered")))
+            await trio.sleep(POLL_S)
+
+    async def _watch_attachments(self, container: Container, record: VmRecord) -> None:
+        """Serve a container's NAS volumes and serial devices, and end it once it has lost one."""
+        if (guest := self._context.apps.guest_of(record)) is None:
+            return
+        loss = await self._context.attachments().serve(record, guest, container)
+        log.warning("vm.attachment_lost", vm_id=record.vm_id, reason=loss)
+        while True:
+            self._context.post(container, Failed(End(Cause.INTERRUPTED, loss)))
             await trio.sleep(POLL_S)
 
     def _owner(self, record: VmRecord) -> str:

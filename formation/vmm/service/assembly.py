@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cache, partial
+from typing import TYPE_CHECKING
 
 from formation.net.dns.index import Names
 from formation.net.rotation.announcer import Announcer
-from formation.supervision import Task
+from formation.supervision import Task, supervise
 from formation.vmm.allocator.autoscaler import Scaler
 from formation.vmm.allocator.placement import Placer
 from formation.vmm.containers.app_vms import AppVms
@@ -37,6 +38,9 @@ from formation.vmm.service.pressure import PressureMonitor
 from formation.vmm.service.storage import Storage
 from formation.vmm.service.sweeper import Sweeper
 from formation.vmm.service.use import Uses
+
+if TYPE_CHECKING:
+    from formation.vmm.containers.attached.service import Attachments
 
 
 def build_vmm(basis: Basis) -> VmmService:
@@ -187,6 +191,7 @@ def _build_context(basis: Basis, storage: Storage) -> LifecycleContext:
         admission=storage.admission,
         apps=apps,
         observer=observer,
+        attachments=cache(partial(_build_attachments, basis, workers)),
         reporter=StatusReporter(node_id=node_id, state=state, net=net, ledger=ledger, observer=observer, clock=clock),
         kernels=GuestKernels(basis.kernels, hypervisor=hypervisor, catalog=storage.retention.catalog, runtimes=runtimes),
         placer=placer,
@@ -196,6 +201,15 @@ def _build_context(basis: Basis, storage: Storage) -> LifecycleContext:
         secrets=basis.secrets,
         host_devices=basis.host_devices,
         traffic=TrafficGate(state=state, names=names, announcer=announcer, runtimes=runtimes, spawn=workers.spawn),
+    )
+
+
+def _build_attachments(basis: Basis, workers: Workers) -> Attachments:
+    from formation.vmm.containers.attached.service import Attachments
+
+    spawn = partial(workers.spawn, supervise, "NAS volumes")
+    return Attachments(
+        state=basis.state, access=basis.net.access, hypervisor=basis.hypervisor, secrets=basis.secrets, spawn=spawn
     )
 
 

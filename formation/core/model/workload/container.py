@@ -7,6 +7,11 @@ from typing import Annotated
 
 import msgspec
 
+from formation.core.model.workload.attached import (
+    SERIAL_DEVICE_COUNT_MAX,
+    NasMount,
+    SerialDevice,
+)
 from formation.core.model.workload.kernel_modules import KernelFile
 from formation.core.model.workload.lan import LanOptions
 from formation.core.model.workload.member import Name
@@ -88,5 +93,7 @@ class ContainerOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """Mount options such as `mode=700,uid=33,exec`, by the path of one of `GuestOptions.tmpfs`."""
     docker_sockets: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()
     """The paths at which it has the read-only Docker API."""
+    nas_mounts: Annotated[tuple[NasMount, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()
+    serial_devices: Annotated[tuple[SerialDevice, ...], msgspec.Meta(max_length=SERIAL_DEVICE_COUNT_MAX)] = ()
     unfilled_paths: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()
     """The mount points of the volumes that are not filled from the image."""

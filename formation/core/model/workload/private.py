@@ -9,6 +9,10 @@ import msgspec
 from formation.core.errors import UsageError
 from formation.core.model.guest_path import check_guest_file
 from formation.core.model.process import ProcessSpec
+from formation.core.model.workload.attached import (
+    NAS_OPTION_COUNT_MAX,
+    NAS_OPTION_SIZE_MAX_BYTES,
+)
 from formation.core.model.workload.container import HOOK_COUNT_MAX, Hook
 
 # With the spec's variables, these fit the guest's limits: 2048 variables, in a file of 256 KiB (pack/guest/begin.c, home.c).
@@ -57,6 +61,8 @@ class PrivateConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     post_start: tuple[Hook, ...] | msgspec.UnsetType = msgspec.UNSET
     """Only a container has hooks."""
     pre_stop: tuple[Hook, ...] | msgspec.UnsetType = msgspec.UNSET
+    nas_options: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
+    """The mount options of each `NasVolume`, by its name. Only the app VM gets these."""
     labels: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     """Only the Docker API shows these. The service's guest does not get them."""
     exposed_ports: tuple[tuple[int, str], ...] | msgspec.UnsetType = msgspec.UNSET
@@ -81,6 +87,7 @@ def check_private(config: PrivateConfig) -> None:
         raise UsageError("health check: the command is empty", hint="name a program")
     _check_hooks(config.post_start or (), what="post_start")
     _check_hooks(config.pre_stop or (), what="pre_stop")
+    _check_nas_options(config.nas_options or {})
     _check_labels(config.labels or {})
 
 
@@ -93,6 +100,15 @@ def private_process(process: ProcessSpec | None, config: PrivateConfig) -> Proce
 def _check_labels(labels: Mapping[str, str]) -> None:
     if _size_bytes((*labels, *labels.values()), what="a label") > LABELS_SIZE_MAX_BYTES:
         raise UsageError(f"labels: more than {LABELS_SIZE_MAX_BYTES // 1024} KiB", hint="put large settings into a file")
+
+
+def _check_nas_options(by_volume: Mapping[str, tuple[str, ...]]) -> None:
+    for name, options in by_volume.items():
+        what = f"volume {name[:60]}: `o`"
+        sizes_bytes = [_size_bytes([each], what=what) for each in options]
+        if len(options) > NAS_OPTION_COUNT_MAX or max(sizes_bytes, default=0) > NAS_OPTION_SIZE_MAX_BYTES:
+            limits = f"more than {NAS_OPTION_COUNT_MAX} options, or one of {NAS_OPTION_SIZE_MAX_BYTES} bytes or more"
+            raise UsageError(f"{what} has {limits}", hint="shorten it")
 
 
 def _check_hooks(hooks: tuple[Hook, ...], *, what: str) -> None:

@@ -10,6 +10,9 @@ import re
 from enum import Enum, auto
 
 WAITING_PREFIX = "waiting for "
+NAS_VOLUME = "the NAS volume "
+SERIAL_DEVICE = "the serial device "
+REFUSED = ", which is refused: "
 RESTORED = "restored from point"
 CANNOT_RESTORE = "cannot restore"
 MISSING_ON = " is missing on "
@@ -111,6 +114,16 @@ def describe_restart(cause: str, *, pause: str, count: int) -> str:
 def reports_unusable_disk(text: str) -> bool:
     """Whether any part of a status reason or a copy's problem says that one of the VM's disks is missing or damaged."""
     return MISSING_ON in text or DAMAGED_ON in text
+
+
+def reports_missing_attachment(text: str) -> bool:
+    """Whether a status reason says that a container waits for a NAS or a serial device."""
+    return text.startswith((WAITING_PREFIX + NAS_VOLUME, WAITING_PREFIX + SERIAL_DEVICE))
+
+
+def reports_refused_mount(text: str) -> bool:
+    """Whether a container waits for a NAS volume that will not work until someone changes a setting."""
+    return reports_missing_attachment(text) and REFUSED in text
 
 
 def reports_kill_for_memory(text: str) -> bool:

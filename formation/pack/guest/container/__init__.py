@@ -40,11 +40,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from formation.core.model.guest_exec import Program, start_payload
+from formation.core.model.workload.attached import NasMount
 from formation.core.model.workload.container import SHARES_DIRECTORY, ContainerOptions, Hook, docker_id
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions, SharedMount
 from formation.pack.fs.cpio import CpioEntry, character_device, directory, regular_file, symbolic_link, with_parents, write_cpio
 from formation.pack.guest import VmGuestConfig, access_of, config_entries, encode_list
+from formation.pack.guest.container.attached import serial_entries
 from formation.pack.guest.container.oci import oci_values
 from formation.pack.manifest import ImageManifest
 
@@ -73,12 +75,14 @@ def container_cpio(config: VmGuestConfig, image: ImageManifest, *, layer_serials
         regular_file("formation/vm/volumes", _volume_list(options, options.container), 0o600),
         *(regular_file(f"formation/container/{name}", data, 0o600) for name, data in values.items()),
         *_runtime_entries(options.container),
+        *serial_entries(config.vm_id, options.container.serial_devices),
     ]
     return write_cpio(with_parents(entries))
 
 
 def _container_values(config: VmGuestConfig, options: GuestOptions, container: ContainerOptions) -> dict[str, bytes]:
     sources = {f"{EXPORTS_DIRECTORY}/{mount.volume}" for mount in options.shared}
+    sources |= {f"{EXPORTS_DIRECTORY}/{mount.volume.guest_name}" for mount in container.nas_mounts}
     sources |= {f"{SHARES_DIRECTORY}/{name}" for name, _, _ in config.shares}
     values = {
         "name": config.hostname.encode(),
@@ -107,8 +111,14 @@ def _hook_payload(hook: Hook) -> bytes:
 
 def _volume_list(options: GuestOptions, container: ContainerOptions) -> bytes:
     """Encode the rows for `volumes.c`. They are sorted by path, so that a parent is mounted before a volume inside it."""
-    rows = sorted({_volume_row(mount, options, container) for mount in options.shared})
-    return encode_list([text for row in rows for text in row])
+    rows = {_volume_row(mount, options, container) for mount in options.shared}
+    rows |= {_nas_row(mount, container) for mount in container.nas_mounts}
+    return encode_list([text for row in sorted(rows) for text in row])
+
+
+def _nas_row(mount: NasMount, container: ContainerOptions) -> tuple[str, ...]:
+    is_filled = not mount.is_read_only and mount.path not in container.unfilled_paths
+    return mount.path, mount.volume.guest_name, mount.subpath, access_of(mount.is_read_only), "try" if is_filled else ""
 
 
 def _volume_row(mount: SharedMount, options: GuestOptions, container: ContainerOptions) -> tuple[str, ...]:

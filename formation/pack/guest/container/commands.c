@@ -19,6 +19,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "../attached/attached.h"
 #include "container.h"
 
 static int refuse(const char *verb) {
@@ -50,6 +51,7 @@ static int print_uses(void) {
 static int kill_container(const char *id) {
     pid_t keeper = lock_holder(id, KEEPER_LOCK);
     if (!keeper) return 0;
+    abandon_dead_nas(id);
     kill(keeper, SIGQUIT);
     return take_lock(id, KEEPER_LOCK, true) ? 0 : refuse("kill");
 }

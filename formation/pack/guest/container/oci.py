@@ -17,6 +17,7 @@ from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.units import MIB
 from formation.pack.guest import VmGuestConfig, cpu_max
+from formation.pack.guest.container.attached import SERIAL_MAJOR, serial_minor
 from formation.pack.guest.container.seccomp import seccomp_filter
 
 CAPABILITIES = (
@@ -51,8 +52,9 @@ def oci_values(config: VmGuestConfig, options: GuestOptions, architecture: Archi
     """Return the files that restrict a container, by name. Raises UsageError for an unknown capability."""
     container = options.container or ContainerOptions()
     capabilities = capabilities_of(container)
+    ports = {each.path: serial_minor(config.vm_id, each.source) for each in container.serial_devices}
     root = {"path": _ROOT, "readonly": options.is_root_read_only}
-    top: dict[str, object] = {"ociVersion": "1.0.2", "root": root, "mounts": _mounts(container)}
+    top: dict[str, object] = {"ociVersion": "1.0.2", "root": root, "mounts": _mounts(container, ports)}
     values = {"capabilities": b"%x" % sum(1 << CAPABILITIES.index(name) for name in capabilities)}
     if container.has_seccomp and not container.is_privileged:
         values["seccomp"] = seccomp_filter(architecture, capabilities)
@@ -64,7 +66,7 @@ def oci_values(config: VmGuestConfig, options: GuestOptions, architecture: Archi
     return values | {
         "oci": _members(top),
         "oci_process": _members(_process(options, container, capabilities)),
-        "oci_linux": _members(_linux(container, cpu_limit_millis=config.cpu_limit_millis)),
+        "oci_linux": _members(_linux(container, ports, cpu_limit_millis=config.cpu_limit_millis)),
     }
 
 
@@ -102,7 +104,7 @@ def _limit(name: str, value: int) -> int:
     return ceiling if value < 0 else min(value, ceiling)
 
 
-def _linux(container: ContainerOptions, *, cpu_limit_millis: int) -> dict[str, object]:
+def _linux(container: ContainerOptions, ports: Mapping[str, int], *, cpu_limit_millis: int) -> dict[str, object]:
     limits = {}
     if container.memory_limit_mib:
         limits["memory.max"] = str(container.memory_limit_mib * MIB)
@@ -116,11 +118,12 @@ def _linux(container: ContainerOptions, *, cpu_limit_millis: int) -> dict[str, o
         return {"resources": {"unified": limits}, "devices": devices}
     # crun adds the devices that every container may use. Some VPN clients create their own device file.
     allowed = [{"allow": True, "access": "rwm", **device} for device in _DEVICES.values() if container.needs_modules]
+    allowed += [{"allow": True, "access": "rw", "type": "c", "major": SERIAL_MAJOR, "minor": each} for each in ports.values()]
     resources = {"unified": limits, "devices": [{"allow": False, "access": "rwm"}, *allowed]}
     return {"resources": resources, "devices": devices, "maskedPaths": _MASKED_PATHS, "readonlyPaths": _READ_ONLY_PATHS}
 
 
-def _mounts(container: ContainerOptions) -> list[dict[str, object]]:
+def _mounts(container: ContainerOptions, ports: Mapping[str, int]) -> list[dict[str, object]]:
     inert = ("nosuid", "noexec", "nodev")
     # crun replaces the flags of what it binds.
     shm_flags = ("nosuid", "nodev") if "exec" in container.tmpfs_options.get(_SHM, "").split(",") else inert
@@ -137,6 +140,7 @@ def _mounts(container: ContainerOptions) -> list[dict[str, object]]:
         _mount("/sys", "sysfs", "sysfs", *inert, access),
         _mount("/sys/fs/cgroup", "cgroup", "cgroup", *inert, access),
         _mount("/run/formation", "bind", _TOOLS, "rbind", "ro"),
+        *(_mount(path, "bind", f"{_OWN_DEV}/serial-{minor}", "bind") for path, minor in ports.items()),
         *(_mount(path, "bind", _MODULES, "bind", "ro") for path, name in container.kernel_files.items() if name == "modules"),
     ]
 

@@ -16,6 +16,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "../attached/attached.h"
 #include "../net/router.h"
 #include "container.h"
 
@@ -53,7 +54,7 @@ static const char *take_sources(void) {
     for (char *list = read_file(home, "/container/sources", &size), *end = list + size; list < end;) {
         struct stat own, parent;
         const char *source = next_string(&list);
-        if (stat(source, &own) || stat(formatted("%s/..", source), &parent) || own.st_dev == parent.st_dev)
+        if (stat(source, &own) || stat(strndup(source, strrchr(source, '/') - source), &parent) || own.st_dev == parent.st_dev)
             return formatted("%s is not attached to the app VM", strrchr(source, '/') + 1);
         make_directories(source + 1);
         if (!bind_mount(source, source + 1)) return failure_of("cannot mount", source);
@@ -200,6 +201,7 @@ bool enter_sub_guest(const char *id, int shm) {
     if (!apply_early_options() || !check(mount_secrets()) || !check(mount_container_volumes(locks))) return false;
     if (mount_shares() || manage_copied("mount") || apply_options("late") || manage_copied("seal")) return false;
     close(locks);
+    if (!check(create_serial_devices())) return false;
     take_errors_as_notes();
     /* Whatever the steps have printed was no failure. */
     return !ftruncate(1, 0) && !chdir("/");

@@ -1,4 +1,4 @@
-/* Mounts a container's volumes. Each row of `vm/volumes` has a path, a volume, a subpath, `ro` or `rw`, and `fill` or nothing. */
+/* Mounts a container's volumes. Each row of `vm/volumes` has a path, a volume, a subpath, `ro` or `rw`, and `fill`, `try` or nothing. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -32,6 +32,8 @@ static bool lock_sources(int locks) {
 
 /* Open a part of a volume, which is created if it is missing. A link in the volume cannot lead out of it. */
 static int open_subpath(const char *root, const char *subpath) {
+    /* A NAS need not let root search the directory. */
+    if (!*subpath) return open(root, O_PATH | O_CLOEXEC);
     uint64_t how[] = {O_PATH | O_CLOEXEC, 0, STAYS_BENEATH};
     int volume = open(root, O_PATH | O_CLOEXEC), part = dup(volume);
     const char *walked = ".";
@@ -55,7 +57,8 @@ static const char *mount_row(const struct row *row) {
     if (hides_runtime(row->path)) return "its path is a link to a directory of the guest's system";
 
     const char *source = formatted("/proc/%d/fd/%d", getpid(), part);
-    const char *failure = *row->fill && S_ISDIR(status.st_mode) ? fill_shared_volume(source, row->path) : NULL;
+    const char *failure = NULL;
+    if (*row->fill && S_ISDIR(status.st_mode)) failure = (strcmp(row->fill, "try") ? fill_shared_volume : fill_nas_volume)(source, row->path);
     if (!failure && mount(source, row->path, NULL, MS_BIND, NULL)) failure = strerror(errno);
     close(part);
     return failure;

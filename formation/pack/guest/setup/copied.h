@@ -41,4 +41,7 @@ void make_mount_point(const char *path, bool is_file);
 /* Bind `source` at `path`, and move the mounts below `path` on top of it. Returns NULL, or why not. */
 const char *cover(const char *path, const char *source, bool is_file);
 
+/* shares.c: mount an overlay whose upper layer is on the root disk, and is empty at first. */
+bool mount_scratch_overlay(const char *name, const char *lower, const char *path, int flags);
+
 #endif

@@ -21,12 +21,11 @@
 #define STAGING RUNTIME "/formation/share"
 #define SHARE_LAYERS RUNTIME "/disk/shares"
 
-static bool stage_overlay(const char *name, int flags) {
+bool mount_scratch_overlay(const char *name, const char *lower, const char *path, int flags) {
     struct stat root;
-    const char *lower = formatted(STAGING "-%s", name), *upper = formatted(SHARE_LAYERS "/%s", name);
+    const char *upper = formatted(SHARE_LAYERS "/%s", name);
     const char *work = formatted("%s.work", upper);
-    mkdir(lower, 0700);
-    if (mount(name, lower, "virtiofs", flags | MS_RDONLY, NULL) || stat(lower, &root)) return false;
+    if (stat(lower, &root)) return false;
     remove_tree(upper);
     make_directories(upper);
     make_directories(work);
@@ -34,7 +33,14 @@ static bool stage_overlay(const char *name, int flags) {
     if (chown(upper, root.st_uid, root.st_gid) || chmod(upper, root.st_mode & 07777)) return false;
     /* With these options, neither a recursive chown nor a renamed directory copies any data. */
     const char *options = formatted("lowerdir=%s,upperdir=%s,workdir=%s,redirect_dir=on,metacopy=on", lower, upper, work);
-    return !mount("overlay", STAGING, "overlay", flags, options) && !umount2(lower, MNT_DETACH);
+    return !mount("overlay", path, "overlay", flags, options);
+}
+
+static bool stage_overlay(const char *name, int flags) {
+    const char *lower = formatted(STAGING "-%s", name);
+    mkdir(lower, 0700);
+    return !mount(name, lower, "virtiofs", flags | MS_RDONLY, NULL) && mount_scratch_overlay(name, lower, STAGING, flags)
+           && !umount2(lower, MNT_DETACH);
 }
 
 /* A container takes the share from its app VM. */

@@ -130,3 +130,8 @@ static const char *with_volume(const char *root, const char *source, const char 
 const char *fill_volume(const char *root, const char *source) { return with_volume(root, source, fill); }
 
 const char *fill_shared_volume(const char *root, const char *source) { return with_volume(root, source, fill_shared); }
+
+const char *fill_nas_volume(const char *root, const char *source) {
+    const char *failure = fill_shared_volume(root, source);
+    return failure && (has(AT_FDCWD, formatted("%s/" COPYING, root)) || has(AT_FDCWD, formatted("%s/" COPIED, root))) ? failure : NULL;
+}

@@ -7,6 +7,7 @@
  *   grow                     grow every file system, including the root, to its disk's current size
  *   trim                     after a minute, give the free space of every file system back to the host
  *   sync                     write out every file system on the VM's own disks
+ *   flush                    the same, and the host's directories
  *   tree PATH read|write     transfer files for a client (tree.c)
  *   seal                     stop all writes before power-off
  *
@@ -208,11 +209,20 @@ static int for_each(void (*action)(const char *device, const char *path)) {
     return 0;
 }
 
+/* `sync` would also wait for a NAS. */
+static int flush(void) {
+    FILE *table = setmntent("/proc/self/mounts", "re");
+    for (struct mntent *row; table && (row = getmntent(table));)
+        if (!strcmp(row->mnt_type, "virtiofs")) sync_disk(row->mnt_fsname, row->mnt_dir);
+    if (table) endmntent(table);
+    return for_each(sync_disk);
+}
+
 void sync_guest(void) {
     static bool is_server_gone;
     /* A container need not wait for the volumes of others. */
-    if (is_sub_guest() && access(in_home("vm/shares"), F_OK)) {
-        for_each(sync_disk);
+    if (is_sub_guest() || !access(in_home("nas"), F_OK)) {
+        flush();
         return;
     }
     if (access(in_home("has_shared"), F_OK)) return sync();
@@ -232,6 +242,7 @@ int manage_volumes(int count, char **arguments) {
     if (!strcmp(verb, "grow")) return for_each(grow);
     if (!strcmp(verb, "trim")) return sleep(TRIM_DELAY_S), for_each(trim);
     if (!strcmp(verb, "sync")) return for_each(sync_disk);
+    if (!strcmp(verb, "flush")) return flush();
     if (!strcmp(verb, "seal")) return for_each(seal);
     return !strcmp(verb, "remove") && count == 2 ? remove_disk(arguments[1]) : 2;
 }

@@ -140,13 +140,15 @@ class ContainerSteps:
         return f"volume {missing[0]} to be attached to {name}{_cause(app)}" if missing else ""
 
     async def missing_mount(self, record: VmRecord) -> str:
-        """Return the volume or share of a container that the guest has not mounted; empty if it has all."""
-        if (guest := self._apps.guest_of(record)) is None or not _unmounted(record, guest):
+        """Return the volume, share or device that a container cannot have yet; empty if it can have all."""
+        if (guest := self._apps.guest_of(record)) is None:
             return ""
-        with suppress(FormationError):
-            await guest.read_mounts()
-        missing, app = _unmounted(record, guest), self._state.view.vm(guest.vm_id)
-        return missing and f"{missing} to be mounted in {record.spec.runs_in}{_cause(app)}"
+        if _unmounted(record, guest):
+            with suppress(FormationError):
+                await guest.read_mounts()
+        if missing := _unmounted(record, guest):
+            return f"{missing} to be mounted in {record.spec.runs_in}{_cause(self._state.view.vm(guest.vm_id))}"
+        return await self._context.attachments().prepare(record, guest) if record.spec.has_attachments else ""
 
     async def boot(self, record: VmRecord) -> None:
         """Start a container, unless its app VM has changed since the dependency gate let it pass."""

@@ -8,7 +8,7 @@ import structlog
 
 from formation.core.clock import NS_PER_MS
 from formation.core.event import VmFailed, VmStopped
-from formation.core.model.workload.reasons import WAITING_PREFIX, describe_restart
+from formation.core.model.workload.reasons import WAITING_PREFIX, Reason, describe_restart, parse_reason
 from formation.core.model.workload.runs import RunOutcome, describe_result
 from formation.core.spec import Desired, VmRecord
 from formation.core.units import format_duration
@@ -51,12 +51,14 @@ class Restarts:
             return
         if is_falling_back and record.spec.desired is Desired.RUNNING:
             return
+        if vm is not None and self._context.clock.now_ns() // NS_PER_MS - vm.started_ms >= RESTART_FORGIVEN_AFTER_S * 1000:
+            runtime.backoff.restart_count = 0
         if end.cause is Cause.INTERRUPTED:
             if isinstance(vm, Container) and vm.app.is_reachable:
                 # Only its guest claims to be shutting down, and could otherwise cause restarts at any rate.
                 self._context.back_off(vm_id, Goal.RUNNING, restart_pause_s(runtime.backoff.restart_count))
                 runtime.backoff.restart_count += 1
-            await self._report_interruption(record)
+            await self._report_interruption(record, end)
         elif vm is None:
             if end.generation == record.spec.generation:
                 await self._apply_policy(record, end)
@@ -64,17 +66,16 @@ class Restarts:
         elif end.cause is not Cause.REQUESTED and not (record.spec.desired is Desired.RUNNING and is_outdated(vm, record.spec)):
             if self._observer.goal(vm_id) is Goal.RUNNING and end.cause is not Cause.SERVICE_EXITED:
                 runtime.setback = Setback(vm.recipe, end.reason, vm.started_ms)
-            if self._context.clock.now_ns() // NS_PER_MS - vm.started_ms >= RESTART_FORGIVEN_AFTER_S * 1000:
-                runtime.backoff.restart_count = 0
             await self._apply_policy(record, end)
 
-    async def _report_interruption(self, record: VmRecord) -> None:
+    async def _report_interruption(self, record: VmRecord, end: End) -> None:
         is_over = self._observer.reported(record.vm_id, record.spec.generation) in (
             ReportedStatus.STOPPED,
             ReportedStatus.FAILED,
         )
         if self._observer.goal(record.vm_id) is Goal.RUNNING and not is_over:
-            await self._context.reporter.report_restart(record, f"{WAITING_PREFIX}{record.spec.runs_in}")
+            reason = end.reason if parse_reason(end.reason) is Reason.WAITING else f"{WAITING_PREFIX}{record.spec.runs_in}"
+            await self._context.reporter.report_restart(record, reason)
 
     async def give_up_step(self, record: VmRecord, end: End) -> None:
         """Handle a step whose retries are exhausted."""
