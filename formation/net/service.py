@@ -548,6 +548,7 @@ class NetService:
                 ipv6=IPv6Address(lease.mesh.address),
                 ports=lease.ports,
                 is_offline=lease.is_offline,
+                rules=self.rules_of(lease.vm_id) if any(port.transport == "udp" for port in lease.ports) else (),
             )
             for lease in self.leases()
             if lease.mesh and lease.offer and lease.answer and lease.answer.is_accepted and self._has_ports(lease)

@@ -66,7 +66,7 @@ ROWS = (
         ("ports", PARTIAL, "see [ports](#ports-and-networks)"),
         ("restart", PARTIAL, "`unless-stopped` is `always`, the default is `on-failure`, and retries are not counted"),
         ("tmpfs", PARTIAL, "in a VM of its own, only the option `size` applies"),
-        ("extra_hosts", PARTIAL, "not `host-gateway`, because a guest cannot reach its host"),
+        ("extra_hosts", FULL, "`host-gateway` and LAN addresses need a [permission](access.md)"),
         ("network_mode", PARTIAL, "`host` publishes the exposed ports; `container:` must name a service of the app"),
         ("pid ipc", PARTIAL, "`pid: host` is refused"),
         (

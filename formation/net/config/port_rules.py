@@ -20,7 +20,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 from formation.core.linux.private_ranges import PRIVATE_NETWORKS
 from formation.core.spec import PortMap
-from formation.net.config.egress import EgressTarget
+from formation.net.config.egress import EgressTarget, Rule
 from formation.net.config.firewall import TAP_PREFIX, TRUSTED_MARK
 from formation.net.config.ipam import GATEWAY_IPV4, LINK_NETWORK, LOCAL_CLIENT_IPV4, NAME_SERVER_IPV4, USER_MODE_NETWORK
 
@@ -62,6 +62,8 @@ class Guest:
     ports: tuple[PortMap, ...]
     is_offline: bool = False
     """Whether it may send only replies."""
+    rules: tuple[Rule, ...] = ()
+    """Its app's exceptions to the egress policy. This path does not redirect."""
 
     @property
     def zone(self) -> int:
@@ -208,8 +210,12 @@ def write_mesh_rules(wanted: Publication) -> str:
         f'oifname "{UPLINK}" ip saddr {guest.ipv4} udp sport {port.guest_port} snat ip to {wanted.source}:{port.host_port}'
         for guest, port in senders
     )
-    allowed = "; ".join(
-        f"ip daddr {target.network} {f'udp dport {target.port}' if target.port else ''} goto trust" for target in wanted.allowed
+    allowed = "; ".join(f"{_sent_to(target)} goto trust" for target in wanted.allowed)
+    permitted = "; ".join(
+        f"ip saddr {guest.ipv4} {_sent_to(rule.target)} {'goto trust' if rule.verdict else 'drop'}"
+        for guest in dict(senders)
+        for rule in guest.rules
+        if isinstance(rule.verdict, bool)
     )
     blocked = "; ".join(f"ip daddr {network} drop" for network in (*_NEVER_REACHED, *PRIVATE_NETWORKS, *wanted.own))
     disguised = "; ".join(
@@ -270,6 +276,7 @@ table inet {MESH_TABLE} {{
   chain egress {{
     ct state invalid,untracked drop
     {allowed}
+    {permitted}
     {blocked}
     goto trust
   }}
@@ -278,6 +285,10 @@ table inet {MESH_TABLE} {{
   }}
 }}
 """
+
+
+def _sent_to(target: EgressTarget) -> str:
+    return f"ip daddr {target.network} {f'udp dport {target.port}' if target.port else ''}"
 
 
 def _set(elements: Iterable[str]) -> str:

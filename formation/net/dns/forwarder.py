@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 import trio
 
 from formation.net.dns.cache import UpstreamAnswer, UpstreamCache
+from formation.net.dns.lan_names import search
+from formation.net.dns.records import Kind
 from formation.net.dns.upstream import Upstream
 from formation.net.dns.wire import HEADER_SIZE_BYTES, Code, Question, write_code, write_upstream
 
@@ -37,13 +39,16 @@ class Forwarder:
 
     Args:
       find_resolvers: returns the (IP address, port) of each upstream resolver, in order of preference.
+      find_domains: returns the search domains for names without a dot; None: such names are forwarded as they are.
     """
 
-    def __init__(self, find_resolvers: Callable[[], Sequence[tuple[str, int]]]) -> None:
+    def __init__(
+        self, find_resolvers: Callable[[], Sequence[tuple[str, int]]], find_domains: Callable[[], Sequence[str]] | None = None
+    ) -> None:
         self.asked_count = 0
         self.failed_count = 0
         self.resolvers = tuple(find_resolvers())
-        self._find_resolvers = find_resolvers
+        self._find_resolvers, self._find_domains = find_resolvers, find_domains
         self._refresh_at_s = float("-inf")
         self._upstreams: dict[tuple[str, int], Upstream] = {}
         self._cache = UpstreamCache()
@@ -80,7 +85,7 @@ class Forwarder:
         asked = self._under_way[key] = _PendingQuery()
         self.asked_count += 1
         try:
-            asked.answer = await self._query_all(data, question)
+            asked.answer = await self._resolve(data[HEADER_SIZE_BYTES : question.end], question)
             if asked.answer is None:
                 self.failed_count += 1
             else:
@@ -90,12 +95,17 @@ class Forwarder:
             asked.done.set()
         return asked.answer
 
-    async def _query_all(self, data: bytes, question: Question) -> UpstreamAnswer | None:
+    async def _resolve(self, section: bytes, question: Question) -> UpstreamAnswer | None:
+        if self._find_domains is not None and len(question.labels) == 1 and question.kind in (Kind.A, Kind.AAAA):
+            return await search(section, question, self._find_domains(), lambda each: self._query_all(each, question))
+        return await self._query_all(section, question)
+
+    async def _query_all(self, section: bytes, question: Question) -> UpstreamAnswer | None:
         if trio.current_time() >= self._refresh_at_s:
             self._refresh_at_s = trio.current_time() + REFRESH_S
             self.resolvers = tuple(self._find_resolvers())
             self._upstreams = {place: self._upstreams.get(place) or Upstream(place) for place in self.resolvers}
-        section, upstreams = data[HEADER_SIZE_BYTES : question.end], tuple(self._upstreams.values())
+        upstreams = tuple(self._upstreams.values())
         for round_index in range(ROUND_COUNT):
             for upstream in upstreams:
                 answer = await upstream.query(section, question, is_retry=round_index > 0, timeout_s=ANSWER_TIMEOUT_S)

@@ -16,14 +16,16 @@ Short names never lead to another account's VMs. Otherwise that account could ta
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network, IPv6Network
 
 from formation.core.app import AppRecord, Outcome
+from formation.core.model.access import LAN_ADDRESS, destination_of
 from formation.core.model.dns_alias import Address, Alias
 from formation.core.model.vm_networks import Network
 from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.sealing import is_offline
+from formation.net.access import AllowedAccess
 from formation.net.config.acl import Networks
 from formation.net.config.egress import EgressTarget, may_reach
 from formation.net.dns.docker_names import DockerNames
@@ -39,6 +41,7 @@ class Scopes:
     node_id: str = ""
     egress: Sequence[EgressTarget] = ()
     """The private addresses that this node's guests may reach."""
+    access: AllowedAccess = field(default_factory=AllowedAccess)
     ranges: Callable[[], Iterable[IPv4Network | IPv6Network | None]] = tuple
     """Returns the ranges of the mesh's addresses."""
     find_app: Callable[[str, str], AppRecord | None] = lambda _owner, _name: None
@@ -100,6 +103,12 @@ class Scope:
         if found is None:
             found = self._look_up_in(sorted(each for each in self._associated(own) if each.account == self._owner), name)
         return found
+
+    def may_reach_lan(self) -> bool:
+        """Return whether the client may reach anything on its host's LAN."""
+        app = self._spec.app.app if self._spec and self._spec.app else ""
+        permissions = self._scopes.access.by_app.get((self._owner, app), ())
+        return bool(self._scopes.egress) or any(each == LAN_ADDRESS or destination_of(each) for each in permissions)
 
     def may_see(self, account: str) -> bool:
         """Return whether the client may resolve an account's names under `mesh`."""

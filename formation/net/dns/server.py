@@ -31,6 +31,7 @@ from formation.core.errors import HostError
 from formation.core.linux.host_addresses import has_address
 from formation.core.units import format_endpoint
 from formation.net.dns.forwarder import Forwarder
+from formation.net.dns.lan_names import search_domains
 from formation.net.dns.scope import Scope
 from formation.net.dns.wire import (
     QUESTION_SIZE_MAX_BYTES,
@@ -107,7 +108,8 @@ class DnsService:
     """Returns the view of the client at a mesh address."""
 
     def __post_init__(self) -> None:
-        self.forwarder = Forwarder(lambda: self.settings.resolvers or self.settings.default_resolvers())
+        find_domains = None if self.namespace is None else search_domains
+        self.forwarder = Forwarder(lambda: self.settings.resolvers or self.settings.default_resolvers(), find_domains)
         self.responder = Responder(self.zone, recurses=self.forwarder.is_on)
         self.places: tuple[Place, ...] = ()
         """The current listen addresses."""

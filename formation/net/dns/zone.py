@@ -23,6 +23,7 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address
 from math import gcd
 
+from formation.core.model.access import HOST_GATEWAY, HOST_NAME
 from formation.core.model.dns_alias import MESH_LABEL, SERVER_LABEL, Address, Alias
 from formation.core.spec import PortMap
 from formation.net.config.acl import Networks
@@ -170,13 +171,15 @@ class Zone:
     def _find_short(self, labels: tuple[bytes, ...], kind: int, scope: Scope, *, seed: int) -> LookupResult | None:
         """Look up a name outside the suffix.
 
-        An unknown single label does not exist, unless guests may reach a LAN, whose resolver may know names such as `nas`.
+        An unknown single label does not exist, unless the guest may reach a LAN, whose resolver may know names such as `nas`.
         """
         if not labels or labels == (b"localhost",) or (len(labels) == 1 and kind in _DELEGATION_KINDS):
             return None
         behind = scope.look_up(b".".join(labels).decode("latin-1"))
+        if behind is None and b".".join(labels) == HOST_NAME.encode() and not scope.is_offline:
+            return LookupResult(answers=tuple(_of_kind([HOST_GATEWAY], kind, TTL_S)), apex=b"")
         if behind is None:
-            return LookupResult(exists=False, apex=b"") if len(labels) == 1 and not self.scopes.egress else None
+            return LookupResult(exists=False, apex=b"") if len(labels) == 1 and not scope.may_reach_lan() else None
         if isinstance(behind, tuple):
             behind = scope.on_mesh(behind, has_both_families=False)
         return replace(self._find_target(behind, (), kind, is_here=False, seed=seed), apex=b"")

@@ -92,6 +92,7 @@ def build_network(
         networks=mesh.networks,
         node_id=node_id,
         egress=settings.vm_reach,
+        access=net.access,
         ranges=lambda: (vm_prefix(manifest.mesh_id), state.view.ipv4_range()),
         find_app=lambda owner, name: state.view.app(owner, name),
     )

@@ -21,6 +21,7 @@ from formation.client.apps.backups.selection import Wanted, parse_at
 from formation.client.apps.backups.workflow import KIND, RestoreRequest
 from formation.client.apps.engine.workflows import UPDATE_POLL_S, UPDATE_SILENCE_S_MAX, running_change
 from formation.client.apps.placement import plan_with_placement
+from formation.client.apps.placement.access import AccessPlan, needs_of_release, plan_access
 from formation.client.apps.planning.conflicts import shared_ports
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_release, plan_removal
@@ -88,6 +89,7 @@ class RestorePlan:
     salvages: bool = False
     folder_mode: str = "missing"
     folders: FolderRestorePlan = field(default_factory=FolderRestorePlan)
+    access: AccessPlan = field(default_factory=AccessPlan, repr=False)
     targets: tuple[str, ...] = ()
     """The targets that may provide an object which is damaged at `source`."""
     substitutes: tuple[Found, ...] = field(default=(), repr=False)
@@ -281,8 +283,20 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
         )
     homes = _choose_nodes(session, target, observed, here, architecture)
     homes = {name: homes.get(name, here) for name in volumes}
+    hosts = {name: [live[node_id]["node"]] for name, node_id in homes.items() if node_id in live}
+    access = plan_access(session, needs_of_release(services), observed, hosts)
+    if access.problems:
+        raise ConflictError(f"cannot restore {session.name}: {access.problems[0].message}", hint=access.problems[0].hint)
+    questions += access.questions
     return dataclasses.replace(
-        plan, questions=tuple(questions), homes=homes, conversion=conversion, target=target, secrets=secrets, folders=folders
+        plan,
+        questions=tuple(questions),
+        homes=homes,
+        conversion=conversion,
+        target=target,
+        secrets=secrets,
+        folders=folders,
+        access=access,
     )
 
 

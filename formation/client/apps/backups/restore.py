@@ -26,6 +26,7 @@ from formation.client.apps.engine.deployer import SupersededError
 from formation.client.apps.engine.scopes import change_scope
 from formation.client.apps.engine.turn import Turn
 from formation.client.apps.engine.workflows import attach, carry_out, restriction_of, running_change
+from formation.client.apps.placement.access import apply_access
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_removal
 from formation.client.apps.planning.targets import event_of
@@ -93,6 +94,7 @@ class Restore:
         # The nodes keep them for as long as the workflow lasts.
         self._send_keys(restored)
         include_folders(session, plan.folders)
+        apply_access(session, plan.access, self._report)
         request = self._request(observed, restored)
         number: int = carry_out(
             session,

@@ -204,7 +204,7 @@ def _check_host(name: str, address: str) -> None:
         is_gateway = address == "host-gateway"
         raise UsageError(
             f"extra_hosts: {address[:80]!r} is not an IP address",
-            hint="a guest cannot reach its host; run that service in a VM" if is_gateway else "write one such as 192.0.2.1",
+            hint="an app finds its host at 172.17.0.1" if is_gateway else "write one such as 192.0.2.1",
         ) from exc
 
 

@@ -24,7 +24,7 @@ import pytest
 
 from formation.core.spec import PortMap
 from formation.net.config.acl import Networks
-from formation.net.config.egress import EgressTarget
+from formation.net.config.egress import EgressTarget, HostNetwork, permitted_rules
 from formation.net.config.firewall import tap_of
 from formation.net.config.ipam import node_prefix, vm_prefix
 from formation.net.config.port_rules import LOCAL_CLIENT_IPV4, LOCAL_CLIENT_IPV6, Guest, Publication
@@ -339,7 +339,9 @@ async def test_no_client_appears_with_a_mesh_address(lab: Lab) -> None:
 
 
 async def test_a_guest_sends_only_replies_and_datagrams_that_the_egress_policy_allows(lab: Lab) -> None:
-    assert lab.publish(replace(EVERYWHERE, allowed=(EgressTarget(IPv4Network(LAN_CLIENT), 7001),))) == ""
+    rules = permitted_rules(["lan:7002", "host:7003"], HostNetwork(own=(IPv4Address(HOST4),)))
+    guests = tuple(replace(each, rules=rules) for each in EVERYWHERE.guests)
+    assert lab.publish(replace(EVERYWHERE, guests=guests, allowed=(EgressTarget(IPv4Network(LAN_CLIENT), 7001),))) == ""
     sender = lab.guests["a"]
     for namespace, target in ((lab.host, HOST4), (lab.host, HOST6), (lab.client, CLIENT4), (lab.client, CLIENT6)):
         with listener(namespace, target, 7000):
@@ -348,6 +350,8 @@ async def test_a_guest_sends_only_replies_and_datagrams_that_the_egress_policy_a
     for namespace, target, port, source_port, passes in (
         (lab.client, CLIENT4, 7000, UDP.guest_port, True),
         (lab.client, LAN_CLIENT, 7001, UDP.guest_port, True),
+        (lab.client, LAN_CLIENT, 7002, UDP.guest_port, True),
+        (lab.host, HOST4, 7002, UDP.guest_port, False),
         (lab.client, CLIENT4, 7000, UDP.guest_port + 1, False),
         (lab.client, LAN_CLIENT, 7000, UDP.guest_port, False),
         (lab.client, CLIENT6, 7000, UDP.guest_port, False),
