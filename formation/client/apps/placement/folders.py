@@ -90,7 +90,11 @@ def replaceable_folders(session: Session, loaded: AppDefinition, observed: Obser
     except UsageError:
         # A service cannot have that many volumes, or none at all.
         return frozenset()
-    return unoffered - {folder.source for service in app.services for folder in service.folders}
+    return unoffered & (_sources(as_deployed(loaded, observed)) - _sources(app))
+
+
+def _sources(app: AppDefinition) -> set[Path]:
+    return {folder.source for service in app.services for folder in service.folders}
 
 
 def outside_file_questions(app: AppDefinition) -> list[str]:

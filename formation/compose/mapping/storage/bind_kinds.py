@@ -191,7 +191,7 @@ class BindKinds:
         if not bind.is_outside_file or bind.path in self.recorded or not is_live_file(bind.path, bind.mount.target):
             return False
         is_in_folder = any(root.kind is MountKind.HOST and path in bind.path.parents for path, root in self.roots.items())
-        return is_in_folder or not bind.may_be_data
+        return is_in_folder or bind.mount.is_read_only or bind.path.suffix == ".log"
 
     def _has_room_for(self, file: Bind) -> bool:
         """Whether a configuration file can be data without a file server, and within the limits of its service."""

@@ -80,7 +80,7 @@ def test_mounts_overrides_the_kind(tmp_path: Path) -> None:
     assert web(project, mapped % "skip").fields["named_volumes"] == ()
     assert kinds(web(project, mapped % "data")) == [(str(media), "data")]
     assert web(project, 'volumes: ["./in:/in"], x-formation: {mounts: {/in: host}}').folders[0].source == project / "in"
-    assert "only a directory" in text_of(errors(project, one('volumes: ["./README:/r"], x-formation: {mounts: {/r: host}}')))
+    assert web(project, 'volumes: ["./README:/r"], x-formation: {mounts: {/r: host}}').folders[0].is_file
 
 
 def test_the_single_files_of_a_service_share_a_volume_unless_that_needs_a_file_server(tmp_path: Path) -> None:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network, ip_address
+from types import SimpleNamespace
 
 import dns.message
 import pytest
 from msgspec.structs import replace
 
+from formation.core.app import Outcome, ServiceRelease
 from formation.core.errors import UsageError
 from formation.core.model.vm_networks import Aliases, Association, Network, check_aliases, read_statement
+from formation.core.model.workload.clone import clone_network_name
+from formation.core.model.workload.member import AppMember
 from formation.core.spec import MeshEnd, VmPhase, VmRecord
 from formation.net.config.acl import Networks
 from formation.net.config.egress import EgressTarget
@@ -254,3 +258,42 @@ def test_invalid_aliases_are_rejected(names: tuple[str, ...]) -> None:
 def test_an_invalid_stored_alias_is_ignored() -> None:
     assert read_statement(ADA, "net/default/alias/api", b"a_1 b.c") == Aliases(Network(ADA, "default"), "api", ("a_1", "b.c"))
     assert read_statement(ADA, "net/default/alias/api", b"a \xff") is None
+
+
+def add_service(world: World, number: int, app: str, service: str, *networks: str, **fields: object) -> VmRecord:
+    record = world.add(number, f"vm{number}", *networks)
+    record = replace(record, spec=replace(record.spec, app=AppMember(app=app, service=service), **fields))
+    world.names.put_vm(record.vm_id, record)
+    for network in networks:
+        world.alias(network, record.vm_id, service.lower())
+    return record
+
+
+def test_another_app_never_answers_for_a_service_of_the_clients_own() -> None:
+    world = World()
+    web = add_service(world, 1, "shop", "web", "proxy", "shop")
+    add_service(world, 2, "blog", "db", "proxy")
+    own = add_service(world, 3, "shop", "db", "shop")
+    assert (world.resolve(web, "db"), world.resolve(web, "db.proxy")) == (["10.213.0.3"], ["10.213.0.2"])
+    world.names.put_vm(own.vm_id, None)
+    assert world.resolve(web, "db") == ["10.213.0.2"]
+    release = SimpleNamespace(
+        outcome=Outcome.APPLYING, services=[ServiceRelease(name="db", spec=own.spec, aliases={"shop": ("db",)})]
+    )
+    world.zone.scopes = Scopes(
+        names=world.names, networks=world.networks, find_app=lambda *_: SimpleNamespace(releases=[release])
+    )
+    assert world.resolve(web, "db") == []
+
+
+def test_generated_and_qualified_names_lead_to_one_replica_and_stay_within_a_clone() -> None:
+    world = World()
+    world.networks.put(f"{ADA}/net/edge/docker", b'{"names": ["My.Edge"]}')
+    proxy, apart = add_service(world, 1, "proxy", "app", "edge"), add_service(world, 2, "blog", "app", "blog")
+    for replica in (1, 2):
+        add_service(world, 10 + replica, "my-shop", "Web_App", "edge", replica=replica)
+    copy = add_service(world, 20, "copy", "Web_App", clone_network_name("copy", "edge"), replica=2, clone_of="my-shop")
+    for name in ("my_shop-Web_App-2", "my_shop_web_app_2", "my_shop-Web_App-2.My.Edge"):
+        assert (world.resolve(proxy, name), world.resolve(copy, name)) == (["10.213.0.12"], ["10.213.0.20"])
+    assert world.resolve(apart, "my_shop-Web_App-2") == world.resolve(proxy, "my_shop-Web_App-3") == UNKNOWN
+    assert world.is_forwarded(proxy, "www.my.edge")
