@@ -15,6 +15,7 @@ from formation.compose.mapping.key_check import Findings
 from formation.core.app import BindMount, Route
 from formation.core.errors import UsageError
 from formation.core.model.access import parse_permission
+from formation.core.model.workload.attached import NasMount, SerialDevice
 from formation.core.model.workload.kernel_modules import KernelFile
 from formation.core.model.workload.private import PrivateFile
 from formation.core.spec import PortMap
@@ -72,6 +73,8 @@ class Draft:
     """The services that start before it although its `depends_on` does not list them."""
     tmpfs_options: dict[str, dict[str, Node]] = field(default_factory=dict)
     """For each tmpfs, its options other than a size in bytes, and where they are written."""
+    nas_mounts: list[NasMount] = field(default_factory=list)
+    serial_devices: list[SerialDevice] = field(default_factory=list)
     unfilled_paths: dict[str, Node] = field(default_factory=dict)
     """The mount points of its volumes with `nocopy`."""
 

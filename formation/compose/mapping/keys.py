@@ -72,7 +72,8 @@ ROWS = (
         (
             "devices",
             PARTIAL,
-            "refused, except `/dev/net/tun`, `/dev/fuse`, `/dev/urandom` and the like; `/dev/dri` is left out, with a warning",
+            "refused, except [serial ports](serial.md), `/dev/net/tun`, `/dev/fuse`, `/dev/urandom` and the like; "
+            "`/dev/dri` is left out, with a warning",
         ),
         ("gpus runtime", PARTIAL, "a GPU needs its model in `x-formation.gpus`; other runtimes have no effect"),
         ("platform", PARTIAL, "`linux/amd64` or `linux/arm64`"),
@@ -193,7 +194,7 @@ ROWS = (
     *_rows(
         "volumes.*",
         ("name external", FULL, "an external volume must exist: `formation volume create`"),
-        ("driver driver_opts", PARTIAL, "`local`, also with a bind or tmpfs; NFS and others need a share"),
+        ("driver driver_opts", PARTIAL, "`local`, also with a bind, tmpfs, or [NFS and CIFS](nas.md); others need a share"),
         ("labels", HARMLESS, ""),
     ),
     *_rows(

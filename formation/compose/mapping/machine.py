@@ -11,6 +11,7 @@ from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
 from formation.compose.mapping.grouping.kernel import map_kernel_file
 from formation.compose.mapping.host_paths import is_video_accelerator
 from formation.compose.mapping.key_check import EXTENSION, removal_hint
+from formation.compose.mapping.storage.serial import is_serial_entry
 from formation.core.model.access import HOST_GATEWAY
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import FAILOVER_S_DEFAULT, WhenCutOff
@@ -38,7 +39,7 @@ def map_devices(draft: Draft) -> None:
     accelerators = []
     for node in draft.at("devices").elements:
         source = node.value_at("source", default="")
-        if map_kernel_file(draft, node, source=source, target=node.value_at("target") or source):
+        if is_serial_entry(node) or map_kernel_file(draft, node, source=source, target=node.value_at("target") or source):
             continue
         if _GPU_DEVICES.fullmatch(source):
             requests.append(node)

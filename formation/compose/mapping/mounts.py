@@ -15,6 +15,8 @@ from formation.compose.mapping.key_check import EXTENSION, Findings
 from formation.compose.mapping.storage.bind_kinds import DATA_ACTIONS, Bind, BindKinds
 from formation.compose.mapping.storage.binds import Binds
 from formation.compose.mapping.storage.mount import Mount, add_tmpfs, map_tmpfs, normalised, read_mounts
+from formation.compose.mapping.storage.nas import is_on_nas, map_nas_mount
+from formation.compose.mapping.storage.serial import map_serial_entries
 from formation.compose.mapping.storage.system_mounts import map_system_mount
 from formation.compose.mapping.storage.volume_uses import Uses
 from formation.core.share import ShareSpec, check_shares
@@ -33,7 +35,7 @@ class Storage:
         }
 
     def map_mounts(self, drafts: Sequence[Draft]) -> None:
-        """Map the services' `volumes` and `tmpfs`."""
+        """Map the services' `volumes`, `tmpfs` and serial devices."""
         mounts = [mount for draft in drafts for mount in read_mounts(draft)]
         found = {mount: self._read_bind(mount) for mount in mounts if _source_of(mount) is not None}
         binds = [bind for bind in found.values() if bind is not None]
@@ -45,6 +47,7 @@ class Storage:
             elif bind := found[mount]:
                 mapper.map(bind)
         for draft in drafts:
+            map_serial_entries(draft)
             for node in draft.at("tmpfs").elements:
                 path, _, options = node.value.partition(":")
                 map_tmpfs(draft, normalised(path), node, options)
@@ -92,6 +95,8 @@ class Storage:
             draft.error(mount.node, f"a subpath of {key} cannot be mounted", "mount the whole volume or share")
         elif "share" in own:
             self._add_share(mount, own["share"])
+        elif mount.action != "volume" and is_on_nas(definition):
+            map_nas_mount(mount, key, definition.entries["driver_opts"], subpath="" if subpath == "." else subpath)
         elif mount.action == "volume" or _is_disk(mount, key, definition):
             name = names.volume_name(definition.value_at("name") or (key if is_external else f"{draft.app}_{key}"))
             place, origin = f"volume:{name}", key
@@ -144,5 +149,5 @@ def _is_disk(mount: Mount, key: str, definition: Node) -> bool:
         draft.error(node, f"volume {key} is bound to a path of this machine with content, which a VM cannot mount", hint)
         return False
     if driver != "local" or options:
-        draft.error(node, f"volume {key} needs a driver or a remote file system, which a VM cannot mount", hint)
+        draft.error(node, f"volume {key} needs a driver or a file system other than NFS and CIFS", hint)
     return driver == "local" and not options

@@ -122,6 +122,9 @@ def _sleep_after_s(containers: Sequence[Draft]) -> int:
     if other := next((each for each in containers if each.fields.get("shares")), None):
         first.warn(node, f"it does not sleep, because {other.name} uses a host directory in the same VM")
         return 0
+    if other := next((each for each in containers if each.nas_mounts or each.serial_devices), None):
+        first.warn(node, f"it does not sleep, because {other.name} uses a NAS or a serial device in the same VM")
+        return 0
     if other := next((each for each in containers if each not in sleepers and not is_job(each)), None):
         hint = f"set sleep_after in the top-level {EXTENSION}"
         first.warn(node, f"it does not sleep, because {other.name} stays awake in the same VM", hint)

@@ -58,6 +58,8 @@ def map_container(draft: Draft, *, was_vm: bool) -> ContainerOptions | None:
         has_open_input=value("stdin_open", default=False),
         tmpfs_options={path: text for path in draft.tmpfs_options if (text := _tmpfs_options(draft, path))},
         docker_sockets=docker_sockets[:MOUNT_COUNT_MAX],
+        nas_mounts=tuple(draft.nas_mounts),
+        serial_devices=tuple(draft.serial_devices),
         unfilled_paths=tuple(draft.unfilled_paths)[:MOUNT_COUNT_MAX],
     )
     options = replace(options, **{NAMESPACE_FIELDS[key]: other.vm_name for key, other in draft.namespaces.items()})

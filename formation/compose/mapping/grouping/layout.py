@@ -155,6 +155,8 @@ class Layout:
         """Return why a service can only be a container."""
         reasons = [f"its {key} is that of {other.name}" for key, other in draft.namespaces.items()]
         reasons += [f"it mounts the volumes of {other.name}" for other, _ in draft.volumes_from]
+        reasons += [f"it mounts {each.volume.source}" for each in draft.nas_mounts]
+        reasons += [f"it uses {each.source}" for each in draft.serial_devices]
         reasons += [f"it has {key} hooks" for key in HOOK_KEYS if draft.node.value_at(key)]
         reasons += ["it uses the Docker socket"] if needs_docker_api(draft) else []
         reasons += [f"it sets {EXTENSION}.vm to shared"] if draft.own_setting("vm") == "shared" else []

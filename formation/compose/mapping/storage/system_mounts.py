@@ -10,6 +10,7 @@ from formation.compose.mapping.grouping.kernel import map_kernel_file
 from formation.compose.mapping.host_paths import ZONE_PATHS, HostPath, host_dependency, is_provided, is_video_accelerator
 from formation.compose.mapping.known_images import feature_of_socket
 from formation.compose.mapping.storage.mount import Mount, map_tmpfs
+from formation.compose.mapping.storage.serial import add_serial_device, is_serial
 from formation.compose.mapping.storage.volume_uses import Use, Uses
 from formation.core.model.workload.private import PrivateFile
 
@@ -39,6 +40,8 @@ def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
         draft.findings.no_effect(f"the mount of {path}", mount.node.location)
     elif is_video_accelerator(path):
         draft.omit(mount.node, f"{path} is not mounted, so it runs without hardware acceleration for video", omission)
+    elif path != "/dev/null" and is_serial(path, mount.target):
+        add_serial_device(draft, mount.node, source=path, target=mount.target)
     elif path == "/dev/null":
         draft.files.append(PrivateFile(path=mount.target, content=b""))
     elif path and (feature := feature_of_socket(draft.image_name, source.path.name)):

@@ -152,7 +152,7 @@ def test_difference_from_docker_is_a_warning(tmp_path: Path, keys: str, rest: st
         ('volumes: ["/proc:/host/proc"]', "", "cannot see its host"),
         ('volumes: ["./a:/proc/a"]', "", "reserved"),
         (f"volumes: {[f'/v{n}' for n in range(9)]}", "x-formation: {vm: own}", "too many"),
-        ('volumes: ["v:/v"]', "volumes: {v: {driver_opts: {type: nfs}}}", "remote file system"),
+        ('volumes: ["v:/v"]', "volumes: {v: {driver_opts: {type: ceph}}}", "other than NFS"),
         ("volumes: [/v], deploy: {replicas: 2}", "", "replicas cannot share"),
         ("devices: [/dev/kvm]", "", "/dev/kvm"),
         ("gpus: all", "", "name the model"),
