@@ -202,7 +202,7 @@ def to_older_service(service: ServiceRelease) -> ServiceRelease:
     """Return a service of a release in the form that clients before version 0.4.0 can repeat."""
     spec, guest = service.spec, service.spec.guest or GuestOptions()
     # An older planner takes every mount for a file server's, and would start a second database on the same files.
-    is_exclusive = guest.container and (guest.writes_to_shared or guest.container.network_of)
+    is_exclusive = guest.container and (guest.writes_to_shared or guest.container.network_of or spec.has_attachments)
     may_start_first = service.may_start_first and not is_exclusive
     return msgspec.structs.replace(
         service, spec=to_older_form(spec), may_start_first=may_start_first, required_vm=msgspec.UNSET

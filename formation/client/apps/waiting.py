@@ -17,7 +17,7 @@ from formation.client.vms.ports import port_warnings
 from formation.client.vms.updates import reverted_log
 from formation.client.vms.waiting import last_lines, read_log_tail
 from formation.core.errors import FormationError
-from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching
+from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching, reports_refused_mount
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.units import MIB, format_duration, format_size
 
@@ -128,7 +128,7 @@ class Waiter:
 
     def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
         """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""
-        started_s = up_s = well_s = serving_s = time.monotonic()
+        started_s = up_s = well_s = serving_s = accepted_s = time.monotonic()
         limit_s, is_broken = self.timeout_s(spec), False
         while True:
             now_s, vm = time.monotonic(), self._checked(spec)
@@ -150,6 +150,10 @@ class Waiter:
                 self._starting_s = now_s
             if is_failing and not (is_patient or vm.is_on_trial) and now_s - max(well_s, self._starting_s) > FAILING_S_MAX:
                 raise self.failure(vm, f"does not stay up: {vm.reason}")
+            # At first, the status may still be about the previous settings.
+            accepted_s = accepted_s if reports_refused_mount(vm.reason) else now_s
+            if now_s - accepted_s > FAILING_S_MAX:
+                raise self.failure(vm, f"is {vm.reason}")
             # The node ends a trial by itself, and its verdict says more than a timeout.
             verdict_wait_s = VERDICT_WAIT_S if vm.is_on_trial else 0.0
             if self._waited_s(started_s) > limit_s + verdict_wait_s:

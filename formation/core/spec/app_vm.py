@@ -32,8 +32,8 @@ def with_containers(app_vm: VmSpec, containers: Sequence[VmSpec], disks: Mapping
     shares = sorted((each for spec in containers for each in spec.shares), key=lambda each: (each.name, not each.is_read_only))
     union = {each.name: replace(each, path=f"{SHARES_DIRECTORY}/{each.name}") for each in shares}
     tied = {key: value for spec in containers for key, value in spec.require.items() if key == NODE_ID_LABEL}
-    # Two runs of a job must not overlap.
-    must_stop = app_vm.failover_s and any(spec.job and spec.job.schedule for spec in containers)
+    # Two runs of a job must not overlap, nor two writers to a NAS.
+    must_stop = app_vm.failover_s and any((spec.job and spec.job.schedule) or spec.nas_mounts for spec in containers)
     return replace(
         _sized(app_vm, [replica for spec in containers for replica in replicas_of(spec)]),
         volumes=volumes,

@@ -133,8 +133,8 @@ def _taken(name: str) -> ConflictError:
 
 def _shared_writes(target: Target) -> Iterator[str]:
     for service in (each for each in target.services if not each.spec.is_app_vm):
-        for share in (each for each in service.spec.shares if not each.is_read_only):
-            yield f"without the seal, {service.name} would change the original's files in {share.path}"
+        for path in service.spec.outside_paths:
+            yield f"without the seal, {service.name} would change the original's files in {path}"
 
 
 @contextmanager

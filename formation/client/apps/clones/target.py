@@ -120,6 +120,10 @@ def _differences(service: ServiceRelease) -> Iterator[str]:
         yield f"the replicas of {service.name} start with empty volumes, as new replicas do"
     if any(route.has_proxy_protocol for route in service.routes):
         yield f"{service.name} expects the PROXY protocol, so its route gets no URL"
+    if spec.serial_devices:
+        yield f"the serial devices of {service.name} stay silent in a clone"
+    if spec.nas_mounts:
+        yield f"{service.name} sees the files on its NAS as they are now"
     if spec.shares and not spec.is_app_vm:
         yield f"{service.name} sees its host folders as they are now, and they keep its VM from sleeping"
 

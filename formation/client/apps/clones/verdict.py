@@ -21,6 +21,7 @@ from formation.core.model.workload.reasons import (
     parse_reason,
     reports_displacement,
     reports_kill_for_memory,
+    reports_missing_attachment,
     reports_unusable_disk,
 )
 from formation.core.spec import Desired, VmPhase
@@ -133,6 +134,8 @@ def await_steady(session: Session, beat: Callable[[], None] = lambda: None) -> N
 
 def _lacks_machine(vm: ObservedVm) -> bool:
     """Whether a VM's node has kept its service from running."""
+    if reports_missing_attachment(vm.reason):
+        return True
     if vm.is_waiting or (vm.spec.job and vm.spec.job.schedule) or reports_unusable_disk(vm.reason):
         return False
     if vm.phase is VmPhase.UNKNOWN or parse_reason(vm.reason) in _MACHINE_REASONS:

@@ -16,6 +16,7 @@ from formation.client.apps.planning.steps import Target
 from formation.compose.names import is_data_volume
 from formation.core.app import MountKind, ServiceRelease
 from formation.core.model.guest_path import is_at_or_below
+from formation.core.model.workload.attached import NasMount
 from formation.core.model.workload.copied import TREE_DIRECTORY, hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
 from formation.core.spec import VmSpec
@@ -36,6 +37,8 @@ class _Files:
 
 
 _View = dict[str, _Files]
+# No share has this name.
+_NAS = "NAS"
 
 
 def data_questions(target: Target, observed: Observed, *, moved: Collection[str] = ()) -> Iterator[str]:
@@ -75,9 +78,15 @@ def _view(spec: VmSpec) -> _View:
     view |= {each.path: _Files(each.name) for each in spec.volumes}
     view |= {each.path: _Files(each.volume, f"/{each.subpath}".rstrip("/")) for each in guest.shared}
     view |= {each.path: _Files(each.name, is_share=True) for each in spec.shares}
+    view |= {each.path: _nas_files(each) for each in spec.nas_mounts}
     sources = view | {hidden_path(each.volume): _Files(each.volume) for each in guest.copied if each.volume}
     view |= {each.path: _at(sources, f"{each.source}/{each.subpath}".rstrip("/")) or _Files() for each in guest.bound or ()}
     return {path: files for path, files in view.items() if posixpath.dirname(path) not in (TREE_DIRECTORY, EXPORTS_DIRECTORY)}
+
+
+def _nas_files(mount: NasMount) -> _Files:
+    """The server does not count, because a NAS may get another name or address."""
+    return _Files(_NAS, f"{mount.volume.export.rstrip('/')}/{mount.subpath}".rstrip("/"), is_share=True)
 
 
 def _at(view: _View, path: str) -> _Files | None:
@@ -120,6 +129,8 @@ def _repository(service: ServiceRelease) -> str:
 
 def _question(name: str, old: ServiceRelease, path: str, files: _Files, observed: Observed, *, is_hidden: bool) -> str:
     subject = f"service {name} would start without {'any' if is_hidden else 'the'} data that {old.name} has at {path}"
+    if files.store == _NAS:
+        return f"{subject}, which stays in {files.subpath or '/'} on its NAS"
     if files.is_share:
         is_folder = any(each.kind is MountKind.HOST for each in old.bind_mounts or ())
         return f"{subject}, which stays in its {'host folder' if is_folder else f'share {files.store}'}"

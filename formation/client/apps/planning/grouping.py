@@ -62,7 +62,9 @@ def with_borrowed_volumes(container: VmSpec, lender: VmSpec, *, is_read_only: bo
     assert guest.container is not UNSET
     stated = [each for each in guest.shared if not _is_anonymous(container, each)]
     taken = {
-        each.path for mounts in (stated, guest.tmpfs, guest.copied, guest.bound or (), container.shares) for each in mounts
+        each.path
+        for mounts in (stated, guest.tmpfs, guest.copied, guest.bound or (), container.shares, container.nas_mounts)
+        for each in mounts
     }
     borrowed = {
         each.path: replace(each, is_read_only=each.is_read_only or is_read_only)

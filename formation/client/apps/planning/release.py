@@ -156,6 +156,7 @@ def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Seq
     guest = fields.get("guest") or GuestOptions()
     mounts = (*fields.get("volumes", ()), *fields.get("shares", ()), *guest.tmpfs, *guest.shared, *copied)
     mounts += guest.bound or ()
+    mounts += service.container.nas_mounts if service.container else ()
     covered = [each.path for each in mounts]
     count = len(fields.get("volumes", ()))
     for path in sorted({path.rstrip("/") for path in paths} - {""}):

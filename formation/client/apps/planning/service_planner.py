@@ -430,6 +430,8 @@ class ServicePlanner:
             return why
         if spec.gpus:
             return "it has a GPU"
+        if spec.serial_devices:
+            return "it has a serial device"
         outer = self._observed.vms.get(spec.runs_in or "")
         if outer is not None and 2 * spec.memory_mib > max(outer.spec.memory_mib, _USUAL_CEILING_MIB):
             return "its app VM may lack the memory for two versions"
@@ -445,7 +447,7 @@ class ServicePlanner:
         guests = [spec.guest or GuestOptions() for spec in specs]
         if volumes := [volume.name for spec in specs for volume in spec.volumes] or self._unshared_volumes(specs):
             return f"its data is in volume {volumes[0]}"
-        if any(not share.is_read_only for spec in specs for share in spec.shares):
+        if any(spec.outside_paths for spec in specs):
             return "it writes to a shared directory"
         if paths := [mount.path for guest in guests for mount in guest.copied if not mount.is_read_only]:
             return f"it can write to {paths[0]}, which is mounted without :ro"

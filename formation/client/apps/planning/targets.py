@@ -83,7 +83,8 @@ def _grouped(
         return list(found.values()), untouched | {base.name}
     disks = named_disks([*before, *(each.spec for each in services)])
     spec = with_containers(base.spec, list(containers.values()), disks)
-    if (spec.volumes or spec.shares) and "failover_s" not in app.app_vm.fields:
+    has_data = spec.volumes or spec.shares or any(each.has_attachments for each in containers.values())
+    if has_data and "failover_s" not in app.app_vm.fields:
         spec = replace(spec, failover_s=0, when_cut_off=None)
     return [replace(base, spec=spec), *found.values()], untouched
 

@@ -7,7 +7,6 @@ came from a file.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -34,12 +33,12 @@ from formation.core.errors import ConflictError, DeniedError, FormationError, No
 from formation.core.model.workload.clone import rehearsal_name
 from formation.core.model.workload.update_policy import UpdatePolicy, check_policy
 from formation.core.model.workload.workflow import Scope, Workflow, update_name
-from formation.core.share import ShareSpec
 from formation.releases import Capability
 
 if TYPE_CHECKING:
     from formation.compose.definition import AppDefinition
 
+_DEVICE = "a rehearsal gets no serial device, so an app that cannot start without one is updated only with `unrehearsed`"
 _OTHER_DATA = "undoing an update cannot put back what it has written to the app's host folders or shares"
 
 
@@ -73,7 +72,10 @@ def plan_policy(session: Session, app: AppDefinition) -> PolicyPlan | None:
             return None
         return PolicyPlan("remove" if app.updates == "off" or present.is_from_file else "keep", present)
     wanted = UpdateRequest(policy=_with_zone(app.updates, present), is_from_file=True)
-    remarks = _cautions(wanted.policy, (share for each in app.services for share in each.fields.get("shares", ())))
+    mounts = [share for each in app.services for share in each.fields.get("shares", ())]
+    mounts += [mount for each in app.services if each.container for mount in each.container.nas_mounts]
+    has_device = any(each.container and each.container.serial_devices for each in app.services)
+    remarks = _cautions(wanted.policy, has_other_data=not all(each.is_read_only for each in mounts), has_device=has_device)
     if present is None:
         _check_version(session)
         return PolicyPlan("create", wanted, remarks)
@@ -111,7 +113,9 @@ def turn_on(session: Session, report: Reporter, policy: UpdatePolicy) -> None:
     if unknown := {*check_policy(policy).excluded, policy.check_service} - known:
         hint = f"its services: {', '.join(sorted(services))}"
         raise NotFoundError(f"app {app.name} has no service {min(unknown)[:64]!r}", hint=hint)
-    for text in _cautions(policy, (share for spec in services.values() for share in spec.shares)):
+    has_other_data = any(spec.outside_paths for spec in services.values())
+    has_device = any(spec.serial_devices for spec in services.values())
+    for text in _cautions(policy, has_other_data=has_other_data, has_device=has_device):
         report("warning", "", text)
     request = UpdateRequest(policy=_with_zone(policy, present), asked="check")
     follow(session, report, _start(session, report, request))
@@ -189,8 +193,9 @@ def _send_logins(session: Session, logins: dict[str, Credentials]) -> None:
     session.api.post(SET_LOGINS, session.owner, body=msgspec.to_builtins(AppLogins(session.name, logins)))
 
 
-def _cautions(policy: UpdatePolicy, shares: Iterable[ShareSpec]) -> tuple[str, ...]:
-    return (_OTHER_DATA,) if policy.mode == "apply" and not all(each.is_read_only for each in shares) else ()
+def _cautions(policy: UpdatePolicy, *, has_other_data: bool, has_device: bool) -> tuple[str, ...]:
+    cautions = {_OTHER_DATA: has_other_data, _DEVICE: has_device and not policy.allows_unrehearsed}
+    return tuple(text for text, applies in cautions.items() if applies and policy.mode == "apply")
 
 
 def _with_zone(policy: UpdatePolicy, present: UpdateRequest | None) -> UpdatePolicy:

@@ -71,7 +71,7 @@ def _check_volumes(service: ServiceRelease, *, old: set[str], new: set[str]) -> 
             raise ConflictError(f"the new image of {service.name} no longer keeps its data in {path}", hint=_BY_HAND)
     if (spec.job is not None or spec.scaling is not None) and not volume_paths(spec):
         return
-    kinds = (spec.volumes, spec.shares, guest.tmpfs, guest.shared, guest.copied, guest.bound or ())
+    kinds = (spec.volumes, spec.shares, spec.nas_mounts, guest.tmpfs, guest.shared, guest.copied, guest.bound or ())
     for path in sorted(new - old):
         if needs_volume(path, [each.path for mounts in kinds for each in mounts]):
             raise ConflictError(f"the new image of {service.name} keeps data in {path}, where it has no volume", hint=_BY_HAND)

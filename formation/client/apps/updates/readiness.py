@@ -55,7 +55,7 @@ def has_other_data(release: AppRelease, observed: Observed) -> bool:
     """Whether the app can write to anything but its release's volumes."""
     specs = [vm.spec for vm in observed.members()]
     released = {name for service in release.services for name in service.spec.named_volumes}
-    has_share = any(not share.is_read_only for spec in specs for share in spec.shares)
+    has_share = any(spec.outside_paths for spec in specs)
     return has_share or any(volume.name not in released for spec in specs for volume in spec.volumes)
 
 
