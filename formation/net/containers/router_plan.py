@@ -17,6 +17,8 @@ its node, so a line's meaning must not change.
 | `address N ADDRESS` | a mesh address in a namespace |
 | `range N PREFIX SOURCE MTU` | its routes to the mesh |
 | `udp N PORT` | its IPv6 replies from this port leave through the mesh |
+| `forwarding N [ADDRESS]` | it forwards packets, and keeps the replies from this mesh address out of its tunnels |
+| `guarded N [masquerade]` | its owner may be a VPN; see `pack/guest/net/vpn/guard.c` |
 | `route TABLE PREFIX [INTERFACE [GATEWAY]]` | a route of the VM; without an interface, it drops |
 | `rule TABLE SOURCE INTERFACE` | such packets use that table |
 | `offline 0 INTERFACE` | packets from this interface are refused, whatever its `rule` says |
@@ -36,6 +38,7 @@ from itertools import product
 
 from formation.core.model.vm_networks import Network
 from formation.core.spec import VmRecord
+from formation.core.spec.layout import options_of
 from formation.net.config.acl import Group, Networks
 from formation.net.config.firewall import number_groups
 from formation.net.config.ipam import GATEWAY_IPV4, GATEWAY_IPV6, GATEWAY_MAC
@@ -85,7 +88,16 @@ class Container:
 def write_plan(containers: Sequence[Container], *, networks: Networks, mesh: MeshRoutes | None) -> bytes:
     """Return the input of `agent router apply`."""
     plan = _Plan(containers, networks, mesh)
-    lines = (*plan.names(), *plan.members(), *plan.uplinks(), *plan.namespaces(), *plan.tables(), *plan.rules(), "end")
+    lines = (
+        *plan.names(),
+        *plan.members(),
+        *plan.uplinks(),
+        *plan.namespaces(),
+        *plan.vpns(),
+        *plan.tables(),
+        *plan.rules(),
+        "end",
+    )
     return "".join(f"{line}\n" for line in dict.fromkeys(lines)).encode()
 
 
@@ -143,6 +155,15 @@ class _Plan:
                 if source:
                     yield f"range {each.number} {prefix} {source} {MTU}"
             yield from (f"udp {each.number} {port.guest_port}" for port in each.record.spec.publish if port.transport == "udp")
+
+    def vpns(self) -> Iterator[str]:
+        for vpn in (each for each in self._containers if _may_change_network(each.record)):
+            sharing = (each for each in self._containers if each.number == vpn.number)
+            yield from (f"forwarding {vpn.number} {each.ipv4}".rstrip() for each in sharing)
+            if vpn.membership.is_owner and (guest := vpn.record.spec.guest):
+                # A server such as wg-easy sets up NAT only for eth0, which in Docker also leads to the other containers.
+                is_server = guest.sysctls.get("net.ipv4.ip_forward") == "1"
+                yield f"guarded {vpn.number}{' masquerade' if is_server else ''}"
 
     def tables(self) -> Iterator[str]:
         for each in self._containers:
@@ -220,6 +241,11 @@ class _Plan:
 
     def _group(self, each: Container) -> Group:
         return self._groups[each.record.vm_id]
+
+
+def _may_change_network(record: VmRecord) -> bool:
+    options = options_of(record.spec)
+    return options.needs_modules and (options.is_privileged or not {"NET_ADMIN", "ALL"}.isdisjoint(options.added_capabilities))
 
 
 def _own_names(record: VmRecord) -> tuple[str, ...]:

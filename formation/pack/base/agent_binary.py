@@ -76,7 +76,7 @@ def compile_agent(sources: Mapping[str, bytes], directory: Path, compiler: Compi
     """Compile the agent in a scratch directory and return the binary. Raises HostError on failure."""
     compiler = compiler or _host_compiler()
     for name, data in sources.items():
-        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(data)
     env = _unpack_tools(compiler.packages, directory) if compiler.packages else {}
     command = [*compiler.command, *_FLAGS, "-o", "agent", *(name for name in sources if name.endswith(".c"))]

@@ -193,9 +193,11 @@ bool find_plugged_layer(const char *serial, char *device, size_t size);
 
 /* ---- setup/modules.c; a sub-guest has no modules in its root */
 
+#define MODPROBE RUNTIME "/formation/modprobe"
+
 /* If the image has the optional modules, let the kernel load them on demand. */
 void prepare_modules(void);
-/* `agent -q -- NAME`, which is how the kernel calls modprobe. Returns the exit status. */
+/* What the agent does when it is called as MODPROBE. Returns the exit status. */
 int serve_module_request(char **arguments);
 /* Load optional modules now. Spaces separate their names. */
 bool load_modules(const char *names);

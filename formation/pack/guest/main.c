@@ -21,6 +21,7 @@ int main(int count, char **arguments) {
     if (count < 2) return 2;
     const char *command = arguments[1];
     home = RUNTIME "/formation";
+    if (!strcmp(arguments[0], MODPROBE)) return serve_module_request(arguments);
     if (!strcmp(command, "router")) return manage_router(count - 2, arguments + 2);
     if (!strcmp(command, "watches")) return connect_watches();
     if (!strcmp(command, "use")) return print_use();
@@ -31,7 +32,6 @@ int main(int count, char **arguments) {
     if (!strcmp(command, "containers")) return manage_containers(count - 2, arguments + 2);
     if (!strcmp(command, "docker-socket")) return relay_docker_socket();
     if (!strcmp(command, "launch")) return launch_command();
-    if (!strcmp(command, "-q") && count == 4) return serve_module_request(arguments);
     if (!strcmp(command, "nas")) return manage_nas(count - 2, arguments + 2);
     if (count > 2) {
         if (!strcmp(command, "serial")) return connect_serial_device(arguments[2]);

@@ -16,10 +16,13 @@
 #include "agent.h"
 #include "net/netlink.h"
 #include "net/router.h"
+#include "net/vpn/vpn.h"
 
 /* From linux/if_addr.h and linux/rtnetlink.h. */
 enum { NO_DUPLICATE_CHECK = 2, ADDRESS_LOCAL = 2, METRIC_MTU = 2 };
 enum { REPLY_TABLE = 100, REPLY_PRIORITY = 1000, UDP_PRIORITY = 1001, RULE_PORT_MAX = 65534 };
+/* gluetun's rules begin at 98. */
+enum { EARLY_REPLY_PRIORITY = 90 };
 
 #define INTERFACE "eth1"
 #define GATEWAY_4 "169.254.1.1"
@@ -41,10 +44,12 @@ static void add_address(struct prefix own) {
 static void add_route(const char *destination, uint8_t table, const char *source, uint32_t mtu) {
     struct prefix to = parse_prefix(destination), via = parse_prefix(to.family == AF_INET ? GATEWAY_4 : GATEWAY_6);
     struct route route = {to.family, to.length, .table = table, .protocol = PROTOCOL_STATIC, .type = UNICAST};
-    route.flags = to.family == AF_INET ? ON_LINK : 0;
+    /* A VPN's firewall admits the networks that it finds without a gateway. A container's link has no ARP, and needs none. */
+    bool has_gateway = !source || table != MAIN_TABLE;
+    route.flags = has_gateway && to.family == AF_INET ? ON_LINK : 0;
     begin_request(NEW_ROUTE, &route, sizeof route);
     add_attribute(ROUTE_DESTINATION, to.address, to.size);
-    add_attribute(ROUTE_GATEWAY, via.address, via.size);
+    if (has_gateway) add_attribute(ROUTE_GATEWAY, via.address, via.size);
     add_attribute(ROUTE_INTERFACE, &(uint32_t){interface_index(INTERFACE)}, 4);
     if (source) add_attribute(ROUTE_SOURCE, parse_prefix(source).address, to.size);
     if (mtu) {
@@ -55,10 +60,10 @@ static void add_route(const char *destination, uint8_t table, const char *source
 }
 
 /* Send packets from `source` to the reply table; with a protocol, only those from these ports. */
-static void add_rule(struct prefix source, uint8_t protocol, uint16_t first_port, uint16_t last_port) {
+static void add_rule(uint32_t priority, struct prefix source, uint8_t protocol, uint16_t first_port, uint16_t last_port) {
     struct route rule = {source.family, .source_length = source.length, .table = REPLY_TABLE, .type = TO_TABLE};
     begin_request(NEW_RULE, &rule, sizeof rule);
-    add_attribute(RULE_PRIORITY, &(uint32_t){REPLY_PRIORITY}, 4);
+    add_attribute(RULE_PRIORITY, &priority, 4);
     if (source.length) add_attribute(RULE_SOURCE, source.address, source.size);
     if (protocol) {
         add_attribute(RULE_PROTOCOL, &protocol, 1);
@@ -72,12 +77,18 @@ void add_mesh_address(const char *address) {
     add_address(own);
     /* When no IPv6 route matches, the kernel picks a source address and looks again. A rule for the address alone would
      * therefore catch new connections to the IPv6 internet, which must fail at once. They have no source port yet. */
-    add_rule(own, own.family == AF_INET6 ? IPPROTO_TCP : 0, 1, RULE_PORT_MAX);
+    add_rule(REPLY_PRIORITY, own, own.family == AF_INET6 ? IPPROTO_TCP : 0, 1, RULE_PORT_MAX);
+}
+
+void add_early_reply_rule(const char *address) { add_rule(EARLY_REPLY_PRIORITY, parse_prefix(address), 0, 0, 0); }
+
+bool is_mesh_priority(uint32_t priority) {
+    return priority == EARLY_REPLY_PRIORITY || (priority >= REPLY_PRIORITY && priority <= UDP_PRIORITY + 1);
 }
 
 /* A UDP server on the wildcard address replies without a source address. */
 void add_mesh_udp_port(long port) {
-    if (port <= RULE_PORT_MAX) add_rule(parse_prefix("::/0"), IPPROTO_UDP, port, port);
+    if (port <= RULE_PORT_MAX) add_rule(REPLY_PRIORITY, parse_prefix("::/0"), IPPROTO_UDP, port, port);
 }
 
 void add_mesh_routes(const char *range, const char *source, uint32_t mtu) {
@@ -103,6 +114,11 @@ int join_mesh(void) {
     if (ipv4 && sscanf(ipv4, "%63s %63s", address, prefix) == 2) {
         add_mesh_address(address);
         add_mesh_routes(prefix, NULL, 0);
+        if (is_forwarding_allowed()) {
+            add_early_reply_rule(address);
+            /* This route has no gateway, so a VPN's firewall admits what arrives for the address. */
+            add_route(address, MAIN_TABLE, address, 0);
+        }
         if (!netlink.failure) write_text(in_home("ipv4"), ipv4);
     }
     if (ipv6 && sscanf(ipv6, "%63s %63s", address, prefix) == 2) {
@@ -189,7 +205,8 @@ int answer_ports(char **arguments) {
     snprintf(own, sizeof own, "%s ", arguments[0]);
     if (!starts_with(in_home("ipv4"), own)) return puts("it does not have its mesh address"), remove_udp_rules(), 1;
     /* The replies of a container or nested VM are routed by its own address, so they would leave through eth0. */
-    if (starts_with("/proc/sys/net/ipv4/ip_forward", "1")) return puts("it forwards packets"), remove_udp_rules(), 1;
+    bool forwards = is_forwarding_allowed() ? has_added_interface() : starts_with("/proc/sys/net/ipv4/ip_forward", "1");
+    if (forwards) return puts("it forwards packets"), remove_udp_rules(), 1;
     for (char **each = arguments + 2; *each && sscanf(*each, "%3[a-z]:%u", transport, &port) == 2; each++) {
         int found = listeners_of(transport, port);
         if (found == ON_ETH0) return printf("port %u listens only on eth0\n", port), remove_udp_rules(), 1;

@@ -25,6 +25,7 @@
 
 #include "agent.h"
 #include "container/container.h"
+#include "net/vpn/vpn.h"
 
 enum {
     /* The restart delay doubles up to the maximum, and starts over once the service has run for STEADY_MS. */
@@ -145,9 +146,11 @@ static void start(void) {
     restart_at_ms = oom_at_ms = oom_victim = 0;
     has_oom_kill = false;
     if (is_container) forget_closed_connections();
+    begin_network_run();
     service = start_service(service_streams);
     if (service < 0) {
         service = 0;
+        end_network_run();
         if (restarts_on_failure) schedule_restart("could not be started: no memory or too many processes");
         else finish(CANNOT_RUN_STATUS, " oom");
         return;
@@ -198,6 +201,7 @@ static void read_oom_events(void) {
 static void handle_service_exit(int wait_status) {
     char cause[64];
     int status = last_status = exit_status_of(wait_status);
+    end_network_run();
     end_probe();
     kill_service();
     if (terminal >= 0) drain_terminal(terminal, output);
@@ -244,6 +248,7 @@ static void run_pre_stop(int64_t until_ms) {
 static void stop_service(void) {
     int timeout_s = stop_timeout_s(home), number = service_option("FORMATION_STOP_SIGNAL", SIGTERM);
     int64_t until_ms = now_ms() + timeout_s * 1000LL;
+    end_network_run();
     if (!access(in_home("container/pre_stop.0"), F_OK)) {
         run_pre_stop(until_ms);
         until_ms = MAX(until_ms, now_ms() + AFTER_HOOKS_MS);

@@ -78,9 +78,11 @@ class ContainerNetworks:
         router = self._router(app_vm)
         async with router.lock:
             await self._update_guest(router)
-            if container_id not in router.memberships:
+            # A namespace without its owner would lead a VPN's client straight to the internet.
+            own = router.memberships.get(container_id)
+            if own is None or Membership(own.number, is_owner=True) not in router.memberships.values():
                 raise _no_namespace_error(self._state.view.vm(container_id))
-            await _renew(router, router.memberships[container_id].number)
+            await _renew(router, own.number)
             await self._forward(router, container_id)
 
     async def configure_ports(self, app_vm: BootedVm, container_id: str) -> str:

@@ -16,6 +16,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "../net/vpn/vpn.h"
 #include "container.h"
 
 enum {
@@ -69,12 +70,17 @@ static const char *find_running(const char *name) {
     return NULL;
 }
 
+static bool pause_unless_stopped(void) {
+    int number = sigtimedwait(&handled, NULL, &(struct timespec){.tv_nsec = OWNER_POLL_NS});
+    return number != SIGTERM && number != SIGQUIT;
+}
+
 /* Wait until the service of this name runs, and return the id of its container. A failure is printed. */
 static const char *await_owner(const char *name) {
     for (int64_t until_ms = now_ms() + OWNER_TIMEOUT_MS; now_ms() < until_ms;) {
         const char *owner = find_running(name);
         if (owner) return owner;
-        if (sigtimedwait(&handled, NULL, &(struct timespec){.tv_nsec = OWNER_POLL_NS}) > 0) return NULL;
+        if (!pause_unless_stopped()) return NULL;
     }
     printf("cannot share a namespace with %s, which is not running\n", name);
     return NULL;
@@ -120,6 +126,15 @@ static bool choose_ipc_namespace(int *shm) {
     return false;
 }
 
+/* Many services need the internet when they start. After the timeout, one starts without it. */
+static bool await_network(void) {
+    const char *why = join_guard(id);
+    if (why) puts(why);
+    for (int64_t until_ms = now_ms() + OWNER_TIMEOUT_MS; !why && awaits_tunnel() && now_ms() < until_ms;)
+        if (!pause_unless_stopped()) return false;
+    return !why;
+}
+
 /* ---- the sub-guest */
 
 static int run_sub_guest(void) {
@@ -133,6 +148,7 @@ static int run_sub_guest(void) {
 
 static void keep(void) {
     const char *modules = read_setting(id, "modules", &(size_t){0});
+    if (!await_network()) return;
     if (modules) load_modules(modules);
     if (!choose_pid_namespace()) return;
     pid_t supervisor = fork();
@@ -186,6 +202,7 @@ static int run_keeper(const char *note, int started) {
     dup2(failure, 2);
     write(started, "", 1);
     keep();
+    leave_guard();
     clean_up();
     return 0;
 }

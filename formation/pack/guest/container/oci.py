@@ -41,7 +41,8 @@ _ROOT, _OWN_DEV, _TOOLS = "/run/formation/newroot", "/run/formation/dev", "/run/
 _MODULES = "/run/formation/modules"
 _DEVICES = {"tun": {"type": "c", "major": 10, "minor": 200}, "fuse": {"type": "c", "major": 10, "minor": 229}}
 # The modules that scripts expect in `lsmod` or /proc before anything has used them, by the capability that such scripts have.
-_PRELOADED = {"NET_ADMIN": "tun wireguard nf_conntrack", "SYS_ADMIN": "fuse"}
+# The kernel never requests the two of iptables-legacy.
+_PRELOADED = {"NET_ADMIN": "tun wireguard nf_conntrack ip_tables ip6_tables", "SYS_ADMIN": "fuse"}
 _SHM = "/dev/shm"  # noqa: S108 - in the guest
 _UNLIMITED = 2**64 - 1
 # The kernel's fs.nr_open.

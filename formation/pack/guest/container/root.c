@@ -18,6 +18,7 @@
 
 #include "../attached/attached.h"
 #include "../net/router.h"
+#include "../net/vpn/vpn.h"
 #include "container.h"
 
 enum {
@@ -164,7 +165,9 @@ static const char *set_names(void) {
     prepare_root();
     if (!share_listeners()) return failure_of("cannot join", "its two addresses");
     const char *failure = copy_setting("/vm/hostname", "/etc/hostname");
-    return failure ? failure : copy_setting("/vm/dns", "/etc/resolv.conf");
+    if (!failure) failure = copy_setting("/vm/dns", "/etc/resolv.conf");
+    if (failure || access(in_home(SHARED_DNS_FILE), F_OK)) return failure;
+    return bind_mount(in_home(SHARED_DNS_FILE), "/etc/resolv.conf") ? NULL : failure_of("cannot mount", "/etc/resolv.conf");
 }
 
 static const char *mount_secrets(void) {

@@ -94,6 +94,12 @@ bool visit_namespace(unsigned number) {
     return true;
 }
 
+void end_visits(void) {
+    visit_namespace(0);
+    shut(&own_namespace);
+    shut(&netlink.fd);
+}
+
 bool set_interface_option(const char *family, const char *interface, const char *name, const char *value) {
     char path[PATH_MAX];
     snprintf(path, sizeof path, "/proc/sys/net/%s/conf/%s/%s", family, interface, name);
@@ -223,20 +229,27 @@ static void leave_kernel_path(void) {
     shut(&netlink.fd);
 }
 
-const char *enter_container_network(const char *id) {
-    const char *why = "the node has not prepared its network";
-    int lock = lock_namespaces();
+struct membership find_membership(const char *id) {
+    struct membership membership = {0};
     char *plan = read_file(ROUTER_PLAN, "", &(size_t){0}), found[64], role[8];
-    for (char *rest = plan, *line; (line = strsep(&rest, "\n"));) {
+    for (char *rest = plan, *line; !membership.number && (line = strsep(&rest, "\n"));) {
         unsigned number;
         int at = 0;
-        if (sscanf(line, "container %u %63s %7s %n", &number, found, role, &at) != 3 || strcmp(found, id)) continue;
-        if (!join(number)) why = "cannot enter its network namespace";
-        else why = write_settings(number, line + at) ? NULL : "cannot write its network settings";
-        if (!why && !strcmp(role, "owner")) leave_kernel_path();
-        break;
+        if (sscanf(line, "container %u %63s %7s %n", &number, found, role, &at) == 3 && !strcmp(found, id))
+            membership = (struct membership){number, !strcmp(role, "owner"), strdup(line + at)};
     }
     free(plan);
+    return membership;
+}
+
+const char *enter_container_network(const char *id) {
+    const char *why = NULL;
+    int lock = lock_namespaces();
+    struct membership own = find_membership(id);
+    if (!own.number) why = "the node has not prepared its network";
+    else if (!join(own.number)) why = "cannot enter its network namespace";
+    else if (!write_settings(own.number, own.words)) why = "cannot write its network settings";
+    else if (own.is_owner) leave_kernel_path();
     shut(&lock);
     return why;
 }

@@ -23,6 +23,7 @@
 
 #include "dns.h"
 #include "router.h"
+#include "vpn/vpn.h"
 
 enum {
     /* The port that is really bound; see `redirect.c`. */
@@ -104,8 +105,21 @@ static void release(struct query *query) {
     query->asked_at_ms = 0;
 }
 
+/* The node and the host are outside a VPN's tunnel, so they must not learn which public names its users look up. */
+static int connect_beside_vpn(enum server server, int type) {
+    static bool is_reported;
+    if (is_tunnelled()) {
+        if (!is_reported) report("note " RESOLVER_ADDRESS " resolves no public name outside the tunnel; set the VPN's DNS server, or dns:");
+        is_reported = true;
+        return -1;
+    }
+    /* Many kill switches cover only IPv4, which is all that a container has in Docker. */
+    return server == NODE && *servers[NODE] ? connect_dns(NODE_IPV4, type) : connect_server(server, type);
+}
+
 static void ask(struct query *query, enum server server) {
-    query->fds[server] = connect_server(server, SOCK_DGRAM | SOCK_NONBLOCK);
+    bool may_leak = !is_cluster_name(query->data, query->end) && is_forwarding_allowed();
+    query->fds[server] = (may_leak ? connect_beside_vpn : connect_server)(server, SOCK_DGRAM | SOCK_NONBLOCK);
     if (send(query->fds[server], query->data, query->size, 0) < 0) hang_up(query, server);
 }
 

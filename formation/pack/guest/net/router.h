@@ -29,10 +29,19 @@ unsigned namespace_of_step(const char *line);
 
 /* ---- namespaces.c */
 
+struct membership {
+    unsigned number; /* 0: the plan lacks the container */
+    bool is_owner;
+    char *words; /* the rest of its line */
+};
+
+struct membership find_membership(const char *id);
 /* Move the caller into a container's namespace, and write its addresses and name server to `vm/`. Returns NULL, or why not. */
 const char *enter_container_network(const char *id);
 /* Switch this process, its `home` and its netlink socket to a namespace; 0 is the VM's own. */
 bool visit_namespace(unsigned number);
+/* Return to the VM's namespace, and close the descriptors that lead there. */
+void end_visits(void);
 /* Keep other processes from changing or entering a namespace. Returns a descriptor to close, or -1. */
 int lock_namespaces(void);
 /* Whether it has a process other than its name server. */
@@ -46,8 +55,12 @@ bool set_interface_option(const char *family, const char *interface, const char 
 /* ---- ../mesh.c; these send netlink requests for eth1 */
 
 void add_mesh_address(const char *address);
-/* `source` may be NULL, and `mtu` may be 0. */
+/* Only a container's routes have a `source` and an `mtu`. */
 void add_mesh_routes(const char *range, const char *source, uint32_t mtu);
+/* Keep the replies from an IPv4 address on the mesh, whatever a VPN's rules say. */
+void add_early_reply_rule(const char *address);
+/* Whether the rules of this priority are ours. */
+bool is_mesh_priority(uint32_t priority);
 void add_mesh_udp_port(long port);
 /* Undo what `answer_ports` has added. */
 void remove_udp_rules(void);

@@ -10,6 +10,7 @@
 
 #include "netlink.h"
 #include "router.h"
+#include "vpn/vpn.h"
 
 /* From linux/neighbour.h and linux/fib_rules.h. */
 enum { NEIGHBOUR_ADDRESS = 1, NEIGHBOUR_MAC = 2, PERMANENT = 0x80, PROXY = 8, INVERTED = 2 };
@@ -57,6 +58,16 @@ static void set_namespace(const struct step *step) {
 static void set_address(const struct step *step) { add_mesh_address(step->words[0]); }
 
 static void set_udp(const struct step *step) { add_mesh_udp_port(atoi(step->words[0])); }
+
+static void set_forwarding(const struct step *step) {
+    allow_forwarding();
+    if (*step->words[0]) add_early_reply_rule(step->words[0]);
+}
+
+static void set_guarded(const struct step *step) {
+    unlink(in_home(GUARDED_FILE));
+    if (!netlink.is_deleting) check(write_text(in_home(GUARDED_FILE), step->words[0]));
+}
 
 static void set_range(const struct step *step) {
     const char *range = step->words[0], *source = step->words[1];
@@ -156,6 +167,8 @@ static const struct kind {
     {"address", set_address, true},
     {"range", set_range, true},
     {"udp", set_udp, true},
+    {"forwarding", set_forwarding, true},
+    {"guarded", set_guarded, true},
     {"route", set_route, false},
     {"rule", set_rule, false},
     {"offline", set_offline, false},

@@ -17,6 +17,7 @@
 #include <unistd.h>
 
 #include "../agent.h"
+#include "../net/vpn/vpn.h"
 
 /* As in container/oci.py. */
 #define MODULES RUNTIME "/modules"
@@ -85,12 +86,15 @@ bool load_modules(const char *names) {
 }
 
 int serve_module_request(char **arguments) {
-    char *name = strdup(arguments[3]);
+    /* The kernel passes `-q -- NAME`, and iptables `NAME -q`. */
+    char **operand = arguments + 1;
+    while (operand[1] && **operand == '-') operand++;
+    char *name = strdup(*operand);
     for (char *dash; (dash = strchr(name, '-'));) *dash = '_';
     const char *aliased = look_up("modules.alias", formatted("alias %s ", name));
     if (load_module(aliased ? aliased : name)) return 0;
     /* An image can have modules of its own, such as a GPU's driver. */
-    if (!is_app_vm()) execv("/sbin/modprobe", (char *[]){"modprobe", "-q", "--", arguments[3], NULL});
+    if (!is_app_vm()) execv("/sbin/modprobe", (char *[]){"modprobe", "-q", "--", *operand, NULL});
     return 1;
 }
 
@@ -114,11 +118,13 @@ static void create_device(const char *path, int minor) {
 
 void prepare_modules(void) {
     if (access(MODULES, F_OK) || !keeps_modules()) return;
-    write_text("/proc/sys/kernel/modprobe", AGENT);
+    link(AGENT, MODPROBE);
+    write_text("/proc/sys/kernel/modprobe", MODPROBE);
     mkdir("/dev/net", 0755);
     create_device("/dev/net/tun", TUN_MINOR);
     create_device("/dev/fuse", FUSE_MINOR);
     if (is_app_vm()) return;
+    if (!access(in_home("image/container"), F_OK)) allow_forwarding();
     /* For the image's modprobe, unless the image has its own modules for this kernel. */
     const char *usual = directory_in("/lib/modules");
     rmdir(usual);
@@ -127,5 +133,5 @@ void prepare_modules(void) {
         bind_read_only(directory_in(MODULES), usual);
     }
     /* As `_PRELOADED` in container/oci.py. */
-    load_modules("tun wireguard nf_conntrack");
+    load_modules("tun wireguard nf_conntrack ip_tables ip6_tables");
 }

@@ -1,0 +1,208 @@
+/* Keeps the containers that use a VPN's network, its *members*, from reaching the internet without it.
+ *
+ * Docker gives the VPN a new namespace for each run, and leaves the members without a network until they restart too. Here the
+ * namespace stays. A *guard* process beside the VPN's keeper empties it before each run, and blocks a member:
+ *
+ *   - while the VPN is stopping or does not run;
+ *   - while it is starting, which lasts until the internet is routed into a tunnel, or it has gone idle without that;
+ *   - whenever there is no such route, if the member has ever had one. That is recorded on the member's disk.
+ *
+ * The state and the blocks change only under the lock of the namespaces, so a member that starts misses no change.
+ */
+#define _GNU_SOURCE
+#include <poll.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "../../container/container.h"
+#include "../dns.h"
+#include "../router.h"
+#include "vpn.h"
+
+enum state { STOPPED = 'x', STARTING = 's', DIRECT = 'd', TUNNELLED = 't' };
+enum {
+    /* A VPN that uses less than a hundredth of a processor for this long has set up its firewall. */
+    IDLE_MS = 5000,
+    IDLE_CPU_US = IDLE_MS * 10,
+    STARTING_MS_MAX = 60 * 1000,
+    /* RTMGRP_LINK, RTMGRP_IPV4_ROUTE and RTMGRP_IPV4_RULE of linux/rtnetlink.h. */
+    ROUTING_EVENTS = 0x01 | 0x40 | 0x80,
+    PATH_SIZE_MAX = 256,
+};
+
+#define BLOCKED_NOTE "no internet until its VPN's tunnel is up; if the tunnel is gone for good, run formation down and up"
+
+static const char *id;
+/* The `home` of the container's namespace; NULL if that is not guarded. */
+static const char *directory;
+static unsigned number;
+static pid_t guard;
+/* The supervisor sends STARTING and STOPPED to the guard, which confirms each. */
+static int requests = -1;
+
+static enum state read_state(void) {
+    char *text = read_file(directory, "/state", &(size_t){0});
+    enum state state = text && *text ? *text : STOPPED;
+    free(text);
+    return state;
+}
+
+/* ---- in the namespace, with the lock */
+
+static bool apply_state(const char *member, enum state state) {
+    char record[PATH_SIZE_MAX], cgroup[PATH_SIZE_MAX];
+    snprintf(record, sizeof record, UPPER_LAYERS "/%s/tunnelled", member);
+    snprintf(cgroup, sizeof cgroup, CGROUPS "/%s", member);
+    bool needs_tunnel = !access(record, F_OK), is_blocked = state != TUNNELLED && (state != DIRECT || needs_tunnel);
+    if (state == TUNNELLED && !needs_tunnel) {
+        make_directories(formatted(UPPER_LAYERS "/%s", member));
+        write_text(record, "");
+    }
+    bool is_changed = set_blocked(cgroup, is_blocked);
+    const char *words = state_path(member, "runtime/formation/words");
+    if (is_changed && needs_tunnel && state != STARTING)
+        write_text(words, is_blocked ? "note " BLOCKED_NOTE "\n" : "note its VPN's tunnel is up\n");
+    return is_changed || !is_blocked;
+}
+
+static void write_shared_dns(const char *text) {
+    write_text(in_home(SHARED_DNS_FILE), text);
+    truncate(in_home(SHARED_DNS_FILE), strlen(text));
+    chmod(in_home(SHARED_DNS_FILE), 0644);
+}
+
+static void prepare_run(void) {
+    char *dns = read_file(state_path(id, "runtime/formation/vm/dns"), "", &(size_t){0});
+    char *options = read_file(home, "/" GUARDED_FILE, &(size_t){0});
+    if (!access(in_home("used"), F_OK)) reset_network();
+    write_text(in_home("used"), "");
+    if (dns) write_shared_dns(dns);
+    if (options && !strcmp(options, "masquerade") && !masquerade_to_mesh())
+        report("note its peers cannot reach other services, because the kernel has rejected the NAT rule");
+    free(dns);
+    free(options);
+}
+
+/* ---- the guard */
+
+static void enter_state(enum state state) {
+    int lock = lock_namespaces();
+    char *plan = read_file(ROUTER_PLAN, "", &(size_t){0}), member[64];
+    for (char *rest = plan, *line; (line = strsep(&rest, "\n"));) {
+        unsigned found;
+        if (sscanf(line, "container %u %63s", &found, member) != 2 || found != number || !strcmp(member, id)) continue;
+        if (!access(state_path(member, "runtime/formation/words"), F_OK)) apply_state(member, state);
+    }
+    if (state == STARTING) prepare_run();
+    write_text(in_home("state"), (char[]){state, 0});
+    free(plan);
+    shut(&lock);
+}
+
+static bool has_settled(int64_t started_at_ms) {
+    static int64_t busy_at_ms, used_us;
+    char path[PATH_SIZE_MAX];
+    snprintf(path, sizeof path, CGROUPS "/%s/service/cpu.stat", id);
+    int64_t at_ms = now_ms(), total_us = read_field(path, "usage_usec ", 10);
+    if (busy_at_ms < started_at_ms || llabs(total_us - used_us) > IDLE_CPU_US) {
+        busy_at_ms = at_ms;
+        used_us = total_us;
+    }
+    return at_ms - busy_at_ms >= IDLE_MS || at_ms - started_at_ms >= STARTING_MS_MAX;
+}
+
+static _Noreturn void run_guard(int supervisor) {
+    int events = socket(AF_NETLINK, SOCK_RAW | SOCK_NONBLOCK, 0);
+    uint32_t address[] = {AF_NETLINK, 0, ROUTING_EVENTS};
+    bind(events, (struct sockaddr *)address, sizeof address);
+    set_oom_score("-1000");
+    int64_t started_at_ms = 0;
+    for (char state = STOPPED;;) {
+        struct pollfd polls[] = {{supervisor, POLLIN, 0}, {events, POLLIN, 0}};
+        poll(polls, 2, state == STARTING ? IDLE_MS / 10 : -1);
+        while (recv(events, &(char){0}, 1, 0) > 0) continue;
+        char next = state;
+        if (polls[0].revents) {
+            if (read(supervisor, &next, 1) != 1) break;
+            started_at_ms = now_ms();
+        } else if (state != STOPPED) {
+            next = is_tunnelled() ? TUNNELLED : state == STARTING && !has_settled(started_at_ms) ? STARTING : DIRECT;
+        }
+        if (next != state) enter_state(next);
+        state = next;
+        if (polls[0].revents) send(supervisor, "", 1, MSG_NOSIGNAL);
+    }
+    if (read_state() != STOPPED) enter_state(STOPPED);
+    _exit(0);
+}
+
+/* ---- the keeper */
+
+static bool start_guard(void) {
+    int ends[2];
+    /* What the guard and the namespace's name server report goes to the VPN's log. */
+    unlink(in_home("words"));
+    link(state_path(id, "runtime/formation/words"), in_home("words"));
+    write_text(in_home("state"), (char[]){STARTING, 0});
+    guard = socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends) ? -1 : fork();
+    if (guard < 0) return false;
+    close(ends[!guard]);
+    if (!guard) run_guard(ends[0]);
+    requests = ends[1];
+    return true;
+}
+
+static bool join_namespace(bool is_owner) {
+    if (access(in_home(SHARED_DNS_FILE), F_OK)) write_shared_dns("nameserver " RESOLVER_ADDRESS "\n");
+    if (link(in_home(SHARED_DNS_FILE), state_path(id, "runtime/formation/" SHARED_DNS_FILE))) return false;
+    if (is_owner) return start_guard();
+    enum state state = read_state();
+    if (state == STOPPED || (state == DIRECT && !access(formatted(UPPER_LAYERS "/%s/tunnelled", id), F_OK)))
+        write_text(state_path(id, "runtime/formation/notes"), "formation: " BLOCKED_NOTE "\n");
+    return apply_state(id, state);
+}
+
+const char *join_guard(const char *container_id) {
+    const char *own_home = home, *why = NULL;
+    int lock = lock_namespaces();
+    struct membership own = find_membership(container_id);
+    id = container_id;
+    number = own.number;
+    if (!access(formatted(ROUTER_DIRECTORY "/%u/" GUARDED_FILE, number), F_OK)) {
+        directory = formatted(ROUTER_DIRECTORY "/%u", number);
+        if (!visit_namespace(number) || !join_namespace(own.is_owner)) why = failure_of("cannot guard", "its network");
+        end_visits();
+        home = own_home;
+    }
+    shut(&lock);
+    return why;
+}
+
+bool awaits_tunnel(void) { return directory && !guard && read_state() == STARTING; }
+
+void leave_guard(void) {
+    if (guard <= 0) return;
+    shutdown(requests, SHUT_RDWR);
+    waitpid(guard, NULL, 0);
+}
+
+/* ---- the supervisor */
+
+static void request(char state) {
+    if (requests >= 0 && send(requests, &state, 1, MSG_NOSIGNAL) == 1) read(requests, &state, 1);
+}
+
+void begin_network_run(void) {
+    static bool has_run;
+    request(STARTING);
+    /* A service in a VM of its own has no members, and no guard. */
+    if (has_run && is_forwarding_allowed()) reset_network();
+    has_run = true;
+}
+
+void end_network_run(void) { request(STOPPED); }
