@@ -52,6 +52,7 @@ class Capability(Enum):
     COMMON_CAPTURE = "0.4.0", "Nodes capture all of an app's volumes at one moment."
     FOLDER_BACKUPS = "0.4.0", "A node backs up host folders to its targets."
     LASTING_RECOVERY = "0.4.0", "A volume keeps the point chosen for its VM, if it leaves before that VM is placed."
+    LOCAL_ORIGINS = "0.4.0", "A node records the digests that an uploaded image has in registries."
     MANY_NETWORKS = "0.4.0", "A VM may be in more than eight networks."
     MOVE_PREFLIGHT = "0.4.0", "A node says whether it can take a running guest, and reserves capacity for a move."
     SALVAGE = "0.4.0", "A node restores what is intact of a damaged backup."

@@ -64,10 +64,18 @@ def load_app(
             selected_files=selected_files,
             usual_name=usual_name.replace("_", "-"),
             is_selection=bool(services),
+            docker_volumes=_docker_volumes(project),
             with_history=mapped,
         )
 
     return mapped(History())
+
+
+def _docker_volumes(project: Project) -> dict[str, str]:
+    return {
+        key: node.value_at("name") or (key if node.value_at("external") else f"{project.name}_{key}")
+        for key, node in project.section("volumes").items()
+    }
 
 
 def _is_named_by_caller(project: Project, env_files: Sequence[Path]) -> bool:

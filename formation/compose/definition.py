@@ -225,6 +225,8 @@ class AppDefinition:
     external_networks: tuple[str, ...] = ()
     docker_networks: Mapping[str, str] = field(default_factory=dict)
     """The name in the account of each network that a service joins, even an inactive one, by Docker's name."""
+    docker_volumes: Mapping[str, str] = field(default_factory=dict)
+    """Docker's name of each volume that the files declare, by its key."""
     project_names: ProjectNames | None = None
     inactive_services: tuple[str, ...] = ()
     """Services that a profile or a selection leaves out. Their VMs, if any, stay as they are."""

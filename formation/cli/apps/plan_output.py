@@ -76,7 +76,9 @@ def _summary(service: Mapping[str, Any], *, shows_architectures: bool) -> str:
 
 
 def _details(service: Mapping[str, Any]) -> Iterator[str]:
-    if service["image_action"]:
+    if service["image_action"] == "copy":
+        yield "copies its image from Docker"
+    elif service["image_action"]:
         yield "builds its image" if service["image_action"] == "build" else f"pulls {service['image']}"
     if service["action"] in ("keep", "remove"):
         return

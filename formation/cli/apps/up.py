@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -21,6 +22,7 @@ from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirecto
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.command import Yes, command, root
 from formation.cli.framework.context import Cli
+from formation.cli.framework.termination import interrupted_by_termination
 
 if TYPE_CHECKING:
     from formation.client.apps.proposal import AppPlan
@@ -39,6 +41,9 @@ NoDeps = Annotated[bool, typer.Option("--no-deps", help="Leave the dependencies 
 Prefer = Annotated[
     Literal["local", "service"] | None,
     typer.Option("--prefer", help="Whose version counts if both you and a service have changed a bind-mounted file."),
+]
+FromDocker = Annotated[
+    bool, typer.Option("--from-docker", help="Stop the project in Docker, and copy its images and volumes from there.")
 ]
 RemoveOrphans = Annotated[
     bool, typer.Option("--remove-orphans", help="Do not ask even if every existing service has left the file.")
@@ -75,6 +80,7 @@ def plan_app(
     no_deps: NoDeps = False,
     remove_orphans: RemoveOrphans = False,
     prefer: Prefer = None,
+    from_docker: FromDocker = False,
 ) -> int:
     """Show what up would change.
 
@@ -88,7 +94,7 @@ def plan_app(
 
         return (override if write_override else check)(cli, options, services or (), strict=strict)
     app = load_definition(cli, options, services, strict=strict)
-    request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer)
+    request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer, from_docker)
     with options.in_hints():
         preview_plan(cli, plan := request.plan(cli, app))
     cli.out.hint(f"Apply it: {options.up(*request.words())}" if plan.has_changes else "Nothing would change.")
@@ -103,6 +109,7 @@ def plan_app(
         "formation up --build web            only web, with a new build",
         "formation up --pull always          take the newest image of each tag",
         "formation up --rehearse             only if it works on a copy of the data",
+        "formation up --from-docker          move the project here with its data",
         "formation up -f prod.yaml -p shop",
     ),
     unsupported={
@@ -126,6 +133,7 @@ def deploy_app(
     no_deps: NoDeps = False,
     remove_orphans: RemoveOrphans = False,
     prefer: Prefer = None,
+    from_docker: FromDocker = False,
     rehearse: Annotated[
         bool, typer.Option("--rehearse", help="First try the change on a sealed clone with the app's data.")
     ] = False,
@@ -144,8 +152,9 @@ def deploy_app(
     timeout_s = parse_timeout_s(timeout)
     options = ProjectOptions(name=name, profiles=profiles, files=files, env_files=env_files, directory=project_directory)
     app = load_definition(cli, options, services, strict=strict)
-    request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer)
-    with options.in_hints():
+    request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer, from_docker)
+    # The nodes finish an ordinary deployment by themselves, but only this command can go back to Docker.
+    with options.in_hints(), interrupted_by_termination() if from_docker else nullcontext():
         plan = replace(request.plan(cli, app), command=replace(options, name=app.name).up(*request.words()))
         if dry_run:
             return rehearse_plan(cli, plan, timeout_s=timeout_s) if rehearse else preview_plan(cli, plan)
@@ -165,6 +174,7 @@ class _Request:
     build: bool
     pull: Pull | None
     prefer: Literal["local", "service"] | None
+    from_docker: bool
 
     def plan(self, cli: Cli, app: AppDefinition) -> AppPlan:
         if self.no_deps and self.services:
@@ -176,9 +186,11 @@ class _Request:
             force_recreate=self.force_recreate and (list(self.services) or True),
             remove_orphans=self.remove_orphans,
             prefer=self.prefer,
+            from_docker=self.from_docker,
         )
 
     def words(self) -> list[str]:
         flags = {"--no-deps": self.no_deps, "--remove-orphans": self.remove_orphans, "--force-recreate": self.force_recreate}
         flags |= {"--build": self.build, f"--pull={self.pull}": bool(self.pull), f"--prefer={self.prefer}": bool(self.prefer)}
+        flags["--from-docker"] = self.from_docker
         return [*(flag for flag, is_set in flags.items() if is_set), *self.services]

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -131,6 +132,7 @@ class Apps:
         prefer: Literal["local", "service"] | None = None,
         stopped: Sequence[str] = (),
         files_only: Sequence[str] | None = None,
+        from_docker: bool = False,
         **options: Any,
     ) -> AppPlan:
         """Plan a deployment. Nothing is pulled, built, uploaded or changed.
@@ -144,6 +146,7 @@ class Apps:
           prefer: whose version of a bind-mounted file counts if both sides have changed it.
           stopped: these services are created or updated, but not started unless they run already.
           files_only: deliver only the edits of these services' mounted files, and keep everything else as it was deployed.
+          from_docker: take the project's images and volumes from this machine's Docker, and stop it there.
           options: the other arguments of `load`.
         """
         from formation.client.apps.data.request import Request
@@ -164,6 +167,10 @@ class Apps:
             files_only=None if files_only is None else frozenset(files_only),
             prefer=prefer,
         )
+        if from_docker:
+            from formation.client.apps.services.from_docker.plan import plan_move
+
+            return plan_move(self._session(definition.name), self._images, definition, request)
         return plan_files(self._session(definition.name), self._images, definition, request)
 
     def plan_rollback(self, name: str, *, to: int | None = None) -> AppPlan:
@@ -213,9 +220,8 @@ class Apps:
         fetched = {source.digest for source in plan.sources.by_service.values() if source.work} if plan.sources else set()
         if rehearse:
             plan = rehearse_plan(session, plan, yes=yes, is_dry_run=False, timeout_s=timeout_s, on_progress=on_progress)
-        number, has_changed = apply_plan(
-            session, plan, yes=yes, needs_backups=not ignore_backup_failure, timeout_s=timeout_s, on_progress=on_progress
-        )
+        carry_out = plan.move or partial(apply_plan, session, needs_backups=not ignore_backup_failure)
+        number, has_changed = carry_out(plan, yes=yes, timeout_s=timeout_s, on_progress=on_progress)
         if (staged := StagedImages(self._api, session.signer, plan.name)).by_source:
             staged.drop_deployed(release_in_use(self.history(plan.name)).services, fetched)
         if plan.updates is not None:

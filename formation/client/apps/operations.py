@@ -10,6 +10,7 @@ from pathlib import Path
 
 from formation.client.apps.data.common_paths import common_path_notes, common_paths, find_other_uses
 from formation.client.apps.data.history import as_deployed
+from formation.client.apps.data.move_record import unfinished_move_questions
 from formation.client.apps.data.orphans import orphan_questions
 from formation.client.apps.data.renaming import find_renaming, release_origin
 from formation.client.apps.data.request import Request, wanted_by
@@ -92,7 +93,15 @@ def plan_files(
     if app.is_selection and not request.may_remove_all:
         app = targets.with_orphans_untouched(app, observed)
     sources = Sources(
-        session, images, app, observed, build=request.build, pull=request.pull, keeps_images=is_files_only, earlier=earlier
+        session,
+        images,
+        app,
+        observed,
+        build=request.build,
+        pull=request.pull,
+        keeps_images=is_files_only,
+        earlier=earlier,
+        local_images=request.local_images,
     )
     if is_files_only:
         sources.by_service = {name: each for name, each in sources.by_service.items() if not each.work}
@@ -148,6 +157,7 @@ def plan_files(
         *networks.questions,
         *access.questions,
         *wanted.questions,
+        *(() if request.is_move else unfinished_move_questions(session, observed)),
         *orphan_questions(session, target, observed),
     )
     return AppPlan(
@@ -215,7 +225,7 @@ def apply_plan(
 ) -> tuple[int, bool]:
     """Apply a plan, and return the number of the release that runs and whether anything was done."""
     report = Reporter(on_progress)
-    shown, observed = _made_ready(session, shown, report, yes=yes)
+    shown, observed = made_ready(session, shown, report, yes=yes)
     target = shown.target
     if shown.definition is not None and shown.sources is not None:
         wanted = wanted_by(session, shown.definition, shown.sources, observed, shown.request, yes=yes)
@@ -266,8 +276,10 @@ def rehearse_plan(
     session: Session, shown: AppPlan, *, yes: bool, is_dry_run: bool, timeout_s: float | None, on_progress: OnProgress | None
 ) -> AppPlan:
     """Try a plan on a sealed clone. If it passes, return the plan that deploys exactly these images."""
+    if shown.move is not None:
+        raise UsageError("a move from Docker cannot be rehearsed", hint="omit --rehearse; a move that fails is undone")
     report = Reporter(on_progress)
-    shown, observed = _made_ready(session, shown, report, yes=yes or is_dry_run)
+    shown, observed = made_ready(session, shown, report, yes=yes or is_dry_run)
     target = shown.target
     if shown.definition is not None and shown.sources is not None:
         target = wanted_by(session, shown.definition, shown.sources, observed, shown.request, yes=yes or is_dry_run).target
@@ -284,7 +296,7 @@ def rehearse_plan(
     return dataclasses.replace(shown, make_images=None, plan_again=None)
 
 
-def _made_ready(session: Session, shown: AppPlan, report: Reporter, *, yes: bool) -> tuple[AppPlan, Observed]:
+def made_ready(session: Session, shown: AppPlan, report: Reporter, *, yes: bool) -> tuple[AppPlan, Observed]:
     """Make a plan's images, and wait for an unattended update. Return the plan that then applies, and the app."""
     shown.check()
     if not yes:
@@ -295,7 +307,7 @@ def _made_ready(session: Session, shown: AppPlan, report: Reporter, *, yes: bool
         for note in (each for each in revised.plan.notes if each not in shown.plan.notes):
             report("note", "", note)
         revised = dataclasses.replace(revised, command=shown.command, observed=shown.observed)
-        return _made_ready(session, revised, report, yes=yes)
+        return made_ready(session, revised, report, yes=yes)
     await_update(session, report)
     # The images are known only now, and the plan may have waited for a long build or for an answer.
     observed, known = session.observe(shown.definition), {(each.number, each.outcome) for each in shown.observed.releases}
@@ -304,7 +316,7 @@ def _made_ready(session: Session, shown: AppPlan, report: Reporter, *, yes: bool
     if is_updated and shown.plan_again is not None:
         # The plan's tags are pinned to images that may no longer suit the data.
         report("note", "", f"planning again, after the unattended update of {shown.name}")
-        return _made_ready(session, dataclasses.replace(shown.plan_again(), command=shown.command), report, yes=yes)
+        return made_ready(session, dataclasses.replace(shown.plan_again(), command=shown.command), report, yes=yes)
     if is_updated or observed.number != shown.observed.number:
         change = "has had an unattended update" if is_updated else "was deployed or removed by someone else"
         message = f"{shown.name} {change} since this plan was made; nothing was changed"

@@ -77,6 +77,8 @@ class AppPlan:
     """Plans the same files for the app as it is now."""
     make_images: Callable[[Reporter], AppPlan | None] | None = field(default=None, repr=False, compare=False)
     """Pulls and builds what is missing. If the images call for another plan, it returns that."""
+    move: Callable[..., tuple[int, bool]] | None = field(default=None, repr=False, compare=False)
+    """Applies this plan as a move from Docker."""
 
     def without_questions(self, answered: Collection[str]) -> AppPlan:
         """Return the plan with only its other questions."""
@@ -228,7 +230,7 @@ class AppPlan:
         for service in (each for each in self.target.services if each.name not in self.target.untouched):
             source = self._sources.get(service.name)
             notes += standby_notes(service, self.observed, source.widening if source else "")
-        if any(source.work for source in self._sources.values()):
+        if any(source.work and not source.local for source in self._sources.values()):
             notes.append("an image that is yet to be pulled or built may declare further volumes, or prove to be unchanged")
         return [*self.plan.notes, *notes, *self.cautions]
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from formation.client.apps.clones.record import clone_status
 from formation.client.apps.data.history import path_volumes
+from formation.client.apps.data.move_record import forget_move
 from formation.client.apps.engine.removal import KIND, RemovalRequest, run_removal, take_down
 from formation.client.apps.engine.scopes import change_scope
 from formation.client.apps.engine.workflows import attach, await_update, carry_out, restriction_of, running_change
@@ -82,6 +83,7 @@ def remove(
     start_removal(session, report, removal_request(removal, timeout_s), removal.observed)
     if removal.forgets_history:
         forget_logins(session)
+        forget_move(session)
         forget_names(session, removal.observed)
     return removal
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import dataclasses
 import hmac
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Literal
+from typing import Literal, cast
 
 from msgspec.structs import replace
 
@@ -29,7 +29,7 @@ from formation.client.images.dockerfile import build_image
 from formation.client.images.names import unique_name
 from formation.client.images.operations import describe_image, other_architectures, pull_image
 from formation.client.images.platforms import Choice, architecture_in, choose, is_mixed, outdated_text, variants_in
-from formation.client.images.session import ImageSession, ProgressLine
+from formation.client.images.session import ImageSession, OnLine, ProgressLine
 from formation.client.images.source import source_digest, source_salt
 from formation.client.images.staged import StagedImages
 from formation.client.vms.private import encode_private, private_digest
@@ -46,6 +46,15 @@ from formation.core.spec.kept_data import keeps_data
 Pull = Literal["missing", "always", "never"]
 # A VM has these once, whichever of its images runs.
 _SHARED_KEYS = ("volumes", "expose", "health", "resources")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LocalImage:
+    """An image on this machine that takes the place of a pull or build. The release pins it as it would their result."""
+
+    key: str
+    volumes: tuple[str, ...]
+    copy: Callable[[ImageSession, OnLine], FoundImage]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -70,6 +79,7 @@ class Source:
     notes: list[str] = field(default_factory=list)
     previous: FoundImage | None = None
     """The service's last image, whose ports and volumes a plan assumes for one that is not known yet."""
+    local: LocalImage | None = None
 
     def __repr__(self) -> str:
         """Omit the secrets."""
@@ -84,7 +94,7 @@ class Source:
     def wants_all(self) -> bool:
         """Whether to make its image for every architecture that suits, unless it has data."""
         platforms = self.service.platforms
-        if is_grouped(self.service):
+        if is_grouped(self.service) or self.local:
             return False
         return platforms.builds_all if self.build else platforms.default not in self.choice.offered
 
@@ -99,8 +109,10 @@ class Source:
 
     @property
     def work(self) -> str:
-        """`pull` or `build`; empty if the image exists."""
-        return "" if self.base is not None else "pull" if self.build is None else "build"
+        """`copy`, `pull` or `build`; empty if the image exists."""
+        if self.base is not None:
+            return ""
+        return "copy" if self.local else "pull" if self.build is None else "build"
 
     def resolved(self) -> Resolved:
         """Return what the release needs. An image that does not exist yet has a placeholder as its digest."""
@@ -149,12 +161,14 @@ class Sources:
         pull: Pull | None,
         keeps_images: bool = False,
         earlier: Sources | None = None,
+        local_images: Mapping[str, LocalImage] | None = None,
     ) -> None:
         deployed = release_in_use(observed.releases).services if keeps_images and observed.releases else ()
         self._kept = {service.name: service for service in deployed}
         self._session, self._images, self._app, self._observed = session, images, app, observed
         self._described: dict[str, FoundImage | None] = {}
         self._made: dict[tuple[str, str], FoundImage] = dict(earlier._made) if earlier else {}
+        self._local_images = local_images or {}
         self._nodes = session.nodes()
         self._here = images.working_node() if is_mixed(self._nodes) else ""
         self._staged = StagedImages(session.api, session.signer, app.name).waiting(observed.releases)
@@ -210,10 +224,14 @@ class Sources:
 
     def _make(self, source: Source, session: ImageSession, reporter: Reporter) -> FoundImage:
         service, architecture = source.service, session.choice().architectures[0]
-        if (image := self._made.get((source.digest, architecture))) is not None:
+        key = source.local.key if source.local else source.digest
+        if (image := self._made.get((key, architecture))) is not None:
             return image
         which = f" for {architecture}" if session.needs != source.choice.needs else ""
-        if source.build is None:
+        if source.local is not None:
+            with reporter.task(service.name, "copied its image from Docker", awaited=f"the image of {service.name}") as on_line:
+                image = source.local.copy(session, on_line)
+        elif source.build is None:
             done = f"pulled {service.image}{which}"
             with reporter.task(service.name, done, awaited=f"the pull of {service.image}") as on_line:
                 image = pull_image(session, service.image, on_line=on_line)
@@ -221,7 +239,7 @@ class Sources:
             awaited = f"the image of {service.name}"
             with reporter.task(service.name, f"built its image{which}", awaited=awaited, shows_commands=True) as on_line:
                 image = build_image(session, source.build, name=unique_name(self._app.name, service.name), on_line=on_line)
-        self._made[source.digest, architecture_in(image)] = image
+        self._made[key, architecture_in(image)] = image
         return image
 
     def _add_layers(self, source: Source, reporter: Reporter) -> None:
@@ -309,6 +327,11 @@ class Sources:
             raise type(exc)(f"{service.location}: service {service.name}: {exc.message}", hint=exc.hint) from exc
         if (kept := self._kept.get(service.name)) is not None:
             source.digest, source.bases = kept.source, self._describe_all(kept.bases, kept.bases)
+            self._find_layers(source)
+            return source
+        if (local := self._local_images.get(service.name)) is not None:
+            source.local, source.previous = local, cast("FoundImage", {"digest": "", "volumes": list(local.volumes)})
+            source.bases = [image for (key, _), image in self._made.items() if key == local.key][:1]
             self._find_layers(source)
             return source
         is_forced = (build or service.pull == "build") if recipe else policy == "always"

@@ -77,14 +77,18 @@ def import_image(
     directory: Path | None = None,
     items: Sequence[ContextItem] = (),
     source: str = "",
+    known_as: Sequence[str] = (),
     on_line: OnLine = ignore_line,
 ) -> BuildLine:
     """Import `oci:HOST/PATH`, or `oci:./PATH` from the `items` of `directory`. Return the node's last message.
 
     Args:
       source: identifies what the image was built from, if the caller knows that better than the node.
+      known_as: the digests that a local image has in registries, by which the node tells whether its tag has moved.
     """
     query = {"reference": reference} | ({"name": check_label(name, what="image name")} if name else {})
+    if known_as and not nodes_older_than(Capability.LOCAL_ORIGINS.since, session.nodes()):
+        query["known_as"] = ",".join(known_as)
     if directory is not None:
         query["context"] = send_context(session, directory, items, on_line)
     last = _make(session, reference, lambda each: _run(each, IMPORT_IMAGE, query, on_line, pulled=reference))
@@ -93,12 +97,20 @@ def import_image(
 
 
 def import_layout(
-    session: ImageSession, layout: Path, *, name: str, source: str = "", on_line: OnLine = ignore_line
+    session: ImageSession,
+    layout: Path,
+    *,
+    name: str,
+    source: str = "",
+    known_as: Sequence[str] = (),
+    on_line: OnLine = ignore_line,
 ) -> FoundImage:
     """Import the only image of a directory that holds an OCI layout, or an unpacked archive of `docker save`."""
     items = describe_files(layout.parent, [path for path in layout.rglob("*") if path.is_file()], on_line)
     reference = f"oci:./{layout.name}"
-    last = import_image(session, reference, name=name, directory=layout.parent, items=items, source=source, on_line=on_line)
+    last = import_image(
+        session, reference, name=name, directory=layout.parent, items=items, source=source, known_as=known_as, on_line=on_line
+    )
     return {**_DEFAULTS, **last["image"]}
 
 

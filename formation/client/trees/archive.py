@@ -66,8 +66,8 @@ class _StrictMember(tarfile.TarInfo):
 class Archive:
     """A tar archive, possibly compressed, whose first header has been read. `name` is for messages."""
 
-    def __init__(self, file: IO[bytes], name: str) -> None:
-        self._name = name
+    def __init__(self, file: IO[bytes], name: str, *, may_be_empty: bool = False) -> None:
+        self._name, self.may_be_empty = name, may_be_empty
         self.skipped: list[bytes] = []
         """Devices."""
         self.has_root = False

@@ -67,7 +67,7 @@ def import_tree(channel: Channel, subpath: bytes, source: LocalTree | Archive, *
     if isinstance(source, Archive):
         meter.begin("importing")
         source.stage(staging, accepts=accepts)
-        if len(staging.added) == 1:
+        if len(staging.added) == 1 and not (source.may_be_empty and source.has_root):
             raise _empty_error()
         if not source.has_root and ROOT in top and top[ROOT].is_directory:
             staging.add(ROOT, top[ROOT])

@@ -43,6 +43,7 @@ PARAMETERS: dict[str, tuple[Any, str]] = {
     "holders": (str, "Comma-separated ids of nodes that have the image."),
     "image": (str, "Image name, digest, digest prefix or `NAME:TAG`."),
     "key": (str, "Key of a single value."),
+    "known_as": (str, "Comma-separated digests that an uploaded image has in registries. Only an admin's are recorded."),
     "level": (Level, "Consistency level."),
     "limit": (Annotated[int, msgspec.Meta(ge=1, le=1000)], "Page size. The `Link` header points to the next page."),
     "max_age_ms": (_Count, "Maximum age of the proof; 0 accepts any age."),

@@ -73,7 +73,7 @@ class ImageBuildApi:
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes. A client calls `context`, then `files`, then `build`."""
         build_query = ("context", "formfile", "name", "account", "platform")
-        import_query = ("reference", "context", "name", "platform", "digest", "app")
+        import_query = ("reference", "context", "name", "platform", "digest", "app", "known_as")
         return (
             job_route(jobs.OFFER_CONTEXT, self.offer_context, takes_stream=True),
             job_route(jobs.UPLOAD_FILES, self.receive_files, takes_stream=True, query=("context",)),
@@ -164,6 +164,9 @@ class ImageBuildApi:
         if pinned:
             # While a registry is unreachable, every account's pull gets what the tag last meant.
             check_admin(request, "choose the digest of a tag")
+        # A false claim would hide updates from every account that runs the same image.
+        claimed = request.query.get("known_as", "") if request.is_admin else ""
+        known_as = [check_digest(each) for each in claimed.split(",") if each]
         reference = parse_base(request.query.get("reference", ""))
         architecture = platform_of(request)
         if reference.kind not in ("registry", "layout"):
@@ -188,7 +191,7 @@ class ImageBuildApi:
                     ),
                 )
                 if found.was_container:
-                    await self._origins.remember(reference, found.digest, found.manifest.architecture)
+                    await self._origins.remember(reference, found.digest, found.manifest.architecture, known_as)
             image = await announce_image(self._local, self._submitter, found.digest, found.manifest)
             signed: list[jobs.ImageProvenance] = [{"built_by": p.built_by, "signed_by": p.signed_by} for p in found.provenance]
             image["source"] = source_of(found.source or found.digest)

@@ -48,10 +48,12 @@ class ImageOrigins:
     def __init__(self, directory: Path, *, cache_dir: Path, mirrors: Sequence[Mirror]) -> None:
         self._directory, self._cache_dir, self._mirrors = directory, cache_dir, mirrors
 
-    async def remember(self, reference: BaseReference, image: str, architecture: Architecture = NATIVE) -> None:
+    async def remember(
+        self, reference: BaseReference, image: str, architecture: Architecture = NATIVE, known_as: Sequence[str] = ()
+    ) -> None:
         """Record what an image has just been converted from. A failure only makes `has_moved` fail, so it is ignored."""
         with suppress(OSError):
-            if digests := await registry_digests(reference, cache_dir=self._cache_dir, architecture=architecture):
+            if digests := known_as or await registry_digests(reference, cache_dir=self._cache_dir, architecture=architecture):
                 await trio.to_thread.run_sync(self._write, image, digests)
 
     async def has_moved(self, reference: BaseReference, image: str, *, login: RegistryLogin | None = None) -> bool:

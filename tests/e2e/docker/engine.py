@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -61,7 +61,12 @@ def debian_docker() -> Path:
 
 
 @contextmanager
-def running_engine(directory: Path, *, registry_storage: Path) -> Iterator[Engine]:
+def running_engine(directory: Path, *, registry_storage: Path, joins: Sequence[str] = ()) -> Iterator[Engine]:
+    """Run an engine, with the data of any earlier one in this directory.
+
+    Args:
+      joins: a command prefix that enters a test's network namespace. The engine then sets up its firewall there.
+    """
     root, cgroup = debian_docker(), f"formation-tests-{os.getpid()}"
     env = {
         "PATH": f"{root}/usr/bin:{root}/usr/sbin:{os.environ['PATH']}:/usr/sbin:/sbin",
@@ -74,17 +79,19 @@ def running_engine(directory: Path, *, registry_storage: Path) -> Iterator[Engin
         "containerd": "/run/containerd/containerd.sock",
         "registry-mirrors": [f"http://{REGISTRY}"],
         "cgroup-parent": cgroup,
-        "bridge": "none",
-        "iptables": False,
+        "bridge": "" if joins else "none",
+        "iptables": bool(joins),
         "ip6tables": False,
     }
     registry = {"version": 0.1, "storage": {"filesystem": {"rootdirectory": str(registry_storage)}}, "http": {"addr": REGISTRY}}
-    (directory / "client").mkdir(parents=True)
-    (directory / "client/cli-plugins").symlink_to(root / "usr/libexec/docker/cli-plugins")
+    if not (directory / "client").exists():
+        (directory / "client").mkdir(parents=True)
+        (directory / "client/cli-plugins").symlink_to(root / "usr/libexec/docker/cli-plugins")
     (directory / "daemon.json").write_text(json.dumps(daemon))
     (directory / "registry.yml").write_text(json.dumps(registry))
     (directory / "containerd.toml").write_text(_CONTAINERD.format(directory=directory))
-    command = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-ec", _SCRIPT)
+    network = joins or ("unshare", "--net")
+    command = (*network, "unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-ec", _SCRIPT)
     with (directory / "log").open("wb") as log:
         # The script ends with its input, so the engine also ends if this process is killed.
         process = subprocess.Popen(command, cwd=directory, env=env, stdin=subprocess.PIPE, stdout=log, stderr=log)

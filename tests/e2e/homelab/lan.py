@@ -40,6 +40,7 @@ from formation.net.linux.namespace import within
 from formation.pack.base.rootfs import prepare_base
 from tests.cache import CACHE
 from tests.e2e.conftest import PROGRAM, wait_for
+from tests.e2e.docker.engine import running_engine
 from tests.e2e.forked_command import run_forked
 from tests.e2e.homelab.images import PATH, Image
 from tests.e2e.nat_lab import why_not
@@ -177,6 +178,14 @@ class Node(Device):
         with suppress(subprocess.TimeoutExpired):
             self.process.wait(STOP_TIMEOUT_S)
         self.process.kill()
+
+    @contextmanager
+    def running_docker(self) -> Iterator[None]:
+        """Run Docker's engine on this machine, for its scripts and commands. It pulls what `Lan.publish` has published."""
+        directory = self.lan.directory / f"{self.name}-docker"
+        with running_engine(directory, registry_storage=self.lan.hub.folder, joins=self.enter) as engine:
+            self.env |= engine.env
+            yield
 
     def cut_power(self) -> None:
         """Kill the node and its guests."""

@@ -17,7 +17,7 @@ from formation.client.apps.planning.release import release_service
 from formation.client.apps.planning.steps import Target
 from formation.client.apps.planning.targets import target_of_files
 from formation.client.apps.session import Session
-from formation.client.apps.sources import Pull, Sources
+from formation.client.apps.sources import LocalImage, Pull, Sources
 from formation.client.trees.guest import Prefer
 from formation.compose.definition import AppDefinition
 
@@ -43,6 +43,12 @@ class Request:
     """Nobody has confirmed the optional permissions, so the app goes without them."""
     obstacles: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Why services have turned out to need their own VMs."""
+    is_move: bool = False
+    """The app is being moved from Docker."""
+    local_images: Mapping[str, LocalImage] = dataclasses.field(default_factory=dict)
+    """By service."""
+    freed_ports: frozenset[str] = frozenset()
+    """The ports, such as `80/tcp`, that another program gives up before the app starts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -71,7 +71,7 @@ class VolumesWithFiles(Volumes):
     def import_files(
         self,
         name: str | Content,
-        source: Path | IO[bytes],
+        source: Path | IO[bytes] | Archive,
         *,
         replaces: bool = False,
         may_stop: bool | Callable[[Sequence[str]], bool] = False,
@@ -163,7 +163,9 @@ def _matches(mount: BindMountJson, volume: str, source: str) -> bool:
 
 
 @contextmanager
-def _opened_source(source: Path | IO[bytes], *, is_file: bool, on_progress: OnProgress | None) -> Iterator[LocalTree | Archive]:
+def _opened_source(
+    source: Path | IO[bytes] | Archive, *, is_file: bool, on_progress: OnProgress | None
+) -> Iterator[LocalTree | Archive]:
     """Check a source as far as is possible before anything is stopped."""
     from formation.client.trees.archive import Archive
     from formation.client.trees.local import read_errors, scan
@@ -171,7 +173,9 @@ def _opened_source(source: Path | IO[bytes], *, is_file: bool, on_progress: OnPr
 
     if is_file and not (isinstance(source, Path) and os.path.isfile(source)):
         raise UsageError("this bind mount is a single file", hint="give a file as the source")
-    if not isinstance(source, Path):
+    if isinstance(source, Archive):
+        yield source
+    elif not isinstance(source, Path):
         yield Archive(source, "the input")
     elif is_file or os.path.isdir(source) or not os.path.exists(source):
         check_source(tree := scan(source, on_progress=on_progress))
