@@ -84,10 +84,12 @@ def check_share_name(name: str, *, what: str) -> str:
     return name
 
 
-def check_shares(shares: tuple[ShareSpec, ...], *, volume_paths: Iterable[str]) -> None:
+def check_shares(shares: tuple[ShareSpec, ...], *, volume_paths: Iterable[str], count_max: int = SHARE_COUNT_MAX) -> None:
     """Raise UsageError if a share is invalid or would hide a volume. Only a host folder can have volumes inside it."""
-    if len(shares) > SHARE_COUNT_MAX:
-        raise UsageError(f"shares: too many ({len(shares)})", hint=f"a VM can have at most {SHARE_COUNT_MAX}")
+    if len(shares) > count_max:
+        raise UsageError(
+            f"shares: too many ({len(shares)})", hint=f"a VM can have at most {count_max}; mount a common parent directory"
+        )
     for share in shares:
         check_share_name(share.name, what="share")
         check_guest_path(share.path, what=f"share {share.name}")

@@ -14,6 +14,7 @@ from formation.compose.mapping.host_paths import Content, content_of, host_path
 from formation.compose.mapping.key_check import EXTENSION, Findings
 from formation.compose.mapping.storage.bind_kinds import DATA_ACTIONS, Bind, BindKinds
 from formation.compose.mapping.storage.binds import Binds
+from formation.compose.mapping.storage.bound_volumes import as_bind_mount, is_bound
 from formation.compose.mapping.storage.mount import Mount, add_tmpfs, map_tmpfs, normalised, read_mounts
 from formation.compose.mapping.storage.nas import is_on_nas, map_nas_mount
 from formation.compose.mapping.storage.serial import map_serial_entries
@@ -36,7 +37,7 @@ class Storage:
 
     def map_mounts(self, drafts: Sequence[Draft]) -> None:
         """Map the services' `volumes`, `tmpfs` and serial devices."""
-        mounts = [mount for draft in drafts for mount in read_mounts(draft)]
+        mounts = [as_bind_mount(mount, self._history) for draft in drafts for mount in read_mounts(draft)]
         found = {mount: self._read_bind(mount) for mount in mounts if _source_of(mount) is not None}
         binds = [bind for bind in found.values() if bind is not None]
         kinds = BindKinds(names.app_label(self._project.name), self._project.directory, binds, self._history)
@@ -141,13 +142,10 @@ def _is_disk(mount: Mount, key: str, definition: Node) -> bool:
         # Unlike other tmpfs mounts, such a volume allows programs.
         map_tmpfs(draft, mount.target, node, f"exec,{options.get('o', '')}")
         return False
-    if driver == "local" and {"bind", "rbind"} & set(options.get("o", "").split(",")):
-        if content_of(draft.project.directory / options.get("device", "")) in (Content.ABSENT, Content.EMPTY):
-            draft.warn(node, f"volume {key} starts empty, and is not bound to a directory of a host", f"to use one, {hint}")
-            return True
-        hint += f", or start empty with {mount.override('volume')}"
-        draft.error(node, f"volume {key} is bound to a path of this machine with content, which a VM cannot mount", hint)
-        return False
+    if is_bound(definition):
+        message = f"volume {key} is not bound to a directory of the host, and is empty at the first deployment"
+        draft.warn(node, message, f"to use the directory, add {mount.override('host')}")
+        return True
     if driver != "local" or options:
         draft.error(node, f"volume {key} needs a driver or a file system other than NFS and CIFS", hint)
     return driver == "local" and not options

@@ -40,9 +40,11 @@ from formation.compose.mapping.sharing import find_shared, share_in_app_vm, shar
 from formation.compose.mapping.updates import map_updates
 from formation.core.app import SERVICE_COUNT_MAX
 from formation.core.errors import UsageError
+from formation.core.model.workload.container import APP_VM_SHARE_COUNT_MAX
 from formation.core.model.workload.guest import GuestOptions, check_guest_options
 from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.private import PrivateConfig, check_private
+from formation.core.share import check_shares
 from formation.core.spec import VmSpec, check_vm_spec
 from formation.releases import Capability
 
@@ -236,7 +238,8 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Dr
     with draft.checking(draft.node):
         check_guest_options(guest)
         # The limit of an app VM's volumes is checked once the images are known.
-        moved = {"volumes": (), "named_volumes": ()} if container else {}
+        moved = {"volumes": (), "named_volumes": (), "shares": ()} if container else {}
+        check_shares(fields.get("shares", ()), volume_paths=(), count_max=APP_VM_SHARE_COUNT_MAX)
         _check_spec(VmSpec(**fields | moved | _PLACEHOLDERS | {"replica": int("scaling" in fields)}))
     is_stand_in_name_free = all(other.vm_name != f"{draft.vm_name}-next" for other in drafts.values())
     # Two versions would use the same files at once, which a service that is not replicated rarely expects.

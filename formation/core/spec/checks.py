@@ -13,12 +13,12 @@ from formation.core.model.guest_path import check_volume_path
 from formation.core.model.process import check_process
 from formation.core.model.restriction import check_only_on
 from formation.core.model.vm_networks import check_networks
-from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
+from formation.core.model.workload.container import APP_VM_SHARE_COUNT_MAX, APP_VM_VOLUME_COUNT_MAX
 from formation.core.model.workload.guest import check_guest_options
 from formation.core.model.workload.member import DEPENDENCY_COUNT_MAX
 from formation.core.model.workload.sleep import check_sleep_after
 from formation.core.scaling import REPLICA_COUNT_MAX, check_scaling
-from formation.core.share import check_shares
+from formation.core.share import SHARE_COUNT_MAX, check_shares
 from formation.core.spec.architectures import check_architectures
 from formation.core.spec.containers import check_containment
 from formation.core.spec.records import (
@@ -85,7 +85,8 @@ def check_vm_spec(spec: VmSpec) -> VmSpec:
     check_volumes(spec.volumes, count_max=APP_VM_VOLUME_COUNT_MAX if spec.is_app_vm else VOLUME_COUNT_MAX)
     if len({volume.name for volume in spec.volumes}.intersection(spec.named_volumes)) != len(spec.named_volumes):
         raise UsageError("named_volumes: a name is repeated, or is not in volumes", hint="list each named volume in both")
-    check_shares(spec.shares, volume_paths=[volume.path for volume in spec.volumes])
+    share_count_max = APP_VM_SHARE_COUNT_MAX if spec.is_app_vm or spec.runs_in else SHARE_COUNT_MAX
+    check_shares(spec.shares, volume_paths=[volume.path for volume in spec.volumes], count_max=share_count_max)
     if spec.health is not None:
         check_health(spec.health, what="health")
     if spec.source:

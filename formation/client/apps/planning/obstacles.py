@@ -10,9 +10,8 @@ from formation.compose.definition import AppDefinition
 from formation.compose.mapping import file_server
 from formation.compose.names import vm_name
 from formation.core.app import SERVICE_COUNT_MAX, volume_paths
-from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
+from formation.core.model.workload.container import APP_VM_SHARE_COUNT_MAX, APP_VM_VOLUME_COUNT_MAX
 from formation.core.model.workload.member import DEPENDENCY_COUNT_MAX
-from formation.core.share import SHARE_COUNT_MAX
 from formation.core.spec import VmSpec
 from formation.core.spec.architectures import architecture_of, images_of
 from formation.core.spec.containers import why_needs_vm
@@ -33,7 +32,7 @@ def why_cannot_join(spec: VmSpec, others: Sequence[VmSpec], architecture: str) -
         (count > SERVICE_COUNT_MAX, f"an app VM has at most {SERVICE_COUNT_MAX} services and replicas"),
         (architecture not in images_of(spec), f"its image is not for linux/{architecture}"),
         (len(volumes) > APP_VM_VOLUME_COUNT_MAX, f"an app VM has at most {APP_VM_VOLUME_COUNT_MAX} volumes"),
-        (len(shares) > SHARE_COUNT_MAX, f"an app VM has at most {SHARE_COUNT_MAX} host directories"),
+        (len(shares) > APP_VM_SHARE_COUNT_MAX, f"an app VM has at most {APP_VM_SHARE_COUNT_MAX} host directories"),
         (ports, f"another service also publishes port {min(ports, default='')}"),
         (is_misplaced, "it needs another node than the other services"),
         (len(spec.depends_on) >= DEPENDENCY_COUNT_MAX, f"it has {DEPENDENCY_COUNT_MAX} dependencies"),

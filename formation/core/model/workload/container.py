@@ -30,6 +30,8 @@ INITS = frozenset(
 CONTAINER_COUNT_MAX = 80
 # Each volume is a PCI device, and a bus has 32 slots.
 APP_VM_VOLUME_COUNT_MAX = 24
+# Each host directory is a device on the root bus, half of which an app VM leaves free.
+APP_VM_SHARE_COUNT_MAX = 16
 # Linux 6.1 has 41.
 CAPABILITY_COUNT_MAX = 64
 # Every node stores the options in the container's record.

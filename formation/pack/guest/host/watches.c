@@ -34,7 +34,7 @@ enum {
     /* As on the host. Further watches see only the guest's own changes. */
     WATCH_COUNT_MAX = 65536,
     /* As in formation/core/share.py. */
-    SHARE_COUNT_MAX = 8,
+    SHARE_COUNT_MAX = 16,
     EVENTS_SIZE = 64 * 1024,
     CHANGES = IN_ALL_EVENTS & ~(IN_ACCESS | IN_OPEN | IN_CLOSE_NOWRITE),
     FUSE_MAGIC = 0x65735546,

@@ -31,8 +31,8 @@ from formation.vmm.devices.folders.owners import owners_of
 from formation.vmm.hypervisor.hardware import Owners, Share
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 
-# Each offer is a label that every node stores.
-OFFER_COUNT_MAX = 64
+# Each offer is a label of 42 bytes. Together they take half of the largest event that a node may send.
+OFFER_COUNT_MAX = 192
 PATH_SIZE_MAX_BYTES = 1024
 # A disk that has to spin up takes less. A file server that is down never responds.
 CHECK_DEADLINE_S = 20.0

@@ -221,7 +221,7 @@ def test_a_plan_says_how_to_bring_volumes_together(tmp_path):
     ("fields", "why"),
     [
         (lambda name: {"volumes": {f"{name}{number}": f"/{number}" for number in range(13)}}, "24 volumes"),
-        (lambda name: {"shares": tuple(ShareSpec(name=f"{name}{n}", path=f"/{n}") for n in range(5))}, "8 host directories"),
+        (lambda name: {"shares": tuple(ShareSpec(name=f"{name}{n}", path=f"/{n}") for n in range(9))}, "16 host directories"),
         (lambda _: {"publish": (PortMap(80, "tcp", 80),)}, "port 80/tcp"),
         (lambda name: {"require": {"node-id": name}}, "another node"),
         (lambda name: {"architecture": "arm64"} if name == "b" else {}, "not for linux/amd64"),
