@@ -30,6 +30,8 @@
 | `net/redirect.c` | gives packets to sockets that are bound to another port or address |
 | `setup/volumes.c`, `setup/volume_fill.c` | `agent volumes`: mounts, fills, grows and trims the VM's disks |
 | `setup/tree.c`, `setup/tree_change.c`, `setup/sha256.c` | `agent volumes tree`: reads and writes a volume for `client/trees` |
+| `setup/modules.c` | loads the kernel's optional modules on demand |
+| `net/vpn/` | the network of a service that may change it, and of the services behind it |
 | `net/nfs_server.c`, `net/nfs_client.c` | `agent export`, the service of an app's file server; the mounts of its volumes |
 
 The initramfs is the image's archives followed by one small archive per VM (`vm_config_cpio`), which a clone of a template

@@ -1,0 +1,37 @@
+"""Which services get the kernel's optional modules."""
+
+import pytest
+
+from formation.compose.mapping.grouping.app_vm import APP_VM_BUILD, APP_VM_BUILD_WITH_MODULES
+from tests.unit.compose.mapping.apps import errors, load, one, text_of
+
+SHARED, OWN = "x-formation: {vm: shared}", "x-formation: {vm: own}"
+
+
+@pytest.mark.parametrize(
+    ("keys", "files"),
+    [
+        ("cap_add: [cap_net_admin]", {}),
+        ("cap_add: [SYS_ADMIN]", {}),
+        ("privileged: true", {}),
+        ("device_cgroup_rules: ['c 10:200 rwm']", {}),
+        ("devices: [/dev/fuse, '/dev/net/tun:/dev/tun:rwm']", {"/dev/fuse": "fuse", "/dev/tun": "tun"}),
+        ("volumes: ['/dev/net:/dev/net', '/lib/modules/:/lib/modules:ro']", {"/dev/net/tun": "tun", "/lib/modules": "modules"}),
+    ],
+)
+def test_a_service_that_asks_gets_them_in_either_kind_of_vm(tmp_path, keys, files):
+    app = load(tmp_path, one(keys, SHARED))
+    options = app.services[0].container
+    assert (options.needs_modules, options.kernel_files, app.app_vm.build) == (True, files, APP_VM_BUILD_WITH_MODULES)
+    assert load(tmp_path, one(keys, OWN)).services[0].needs_modules
+
+
+@pytest.mark.parametrize("keys", ["cap_add: [NET_RAW]", "device_cgroup_rules: ['c 188:* rmw']", f"privileged: true, {OWN}"])
+def test_an_app_vm_does_without_them_otherwise(tmp_path, keys):
+    assert load(tmp_path, one(keys, f"  db: {{image: db}}\n{SHARED}")).app_vm.build == APP_VM_BUILD
+
+
+def test_the_network_of_another_project_is_refused_without_an_offer_to_drop_it(tmp_path):
+    (finding,) = found = errors(tmp_path, one("network_mode: 'container:gluetun'"))
+    assert "make the two projects one" in text_of(found)
+    assert finding.omission is None
