@@ -83,8 +83,8 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
         has_fixed_port = any(port.host_port for port in (*published, *fields.get("local_ports", ())))
         fields |= {"name": f"{scaling.service}-1", "replica": 1, "spread": fields.get("spread") or scaling.service}
         fields["apart"] = fields.get("apart") or (scaling.service if has_fixed_port else "")
-    # These volumes count against the limit of the app VM.
-    moved = {name: fields.pop(name) for name in ("volumes", "named_volumes") if is_grouped(service)}
+    # These count against the limits of the app VM.
+    moved = {name: fields.pop(name, ()) for name in ("volumes", "named_volumes", "shares") if is_grouped(service)}
     if moved:
         image = {**image, "other_images": {}}
     try:
