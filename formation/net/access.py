@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Awaitable, Callable, Mapping, Set
 
 import trio
 
@@ -24,7 +24,7 @@ class AllowedAccess:
         """The accounts that may allow access to their own apps."""
         self.confirmed_here: Set[tuple[str, str]] = frozenset()
         """The apps whose permissions were first confirmed on this node."""
-        self.obstacles: dict[str, Callable[[], str]] = {}
+        self.obstacles: dict[str, Callable[[], Awaitable[str]]] = {}
         """For a permission, returns why this node could not honour it, or "". A plan shows that."""
         self.changed = trio.Event()
         """Set, and replaced, at each change. Take it before you read the permissions, and then wait for it."""

@@ -54,7 +54,7 @@ OTHER_PURE = """
     core/model/guest_exec core/units net/config/egress net/config/firewall net/config/ipam net/config/plan
     net/config/ports net/dns/cache net/dns/index net/dns/records net/dns/scope net/dns/wire net/dns/zone net/wireguard/device
     net/ingress/haproxy/config net/ingress/haproxy/plan net/ingress/haproxy/statistics net/ingress/acme_schedule
-    net/routed/table
+    net/routed/table net/lan/choice net/lan/rules net/containers/lan_plan
     p2p/discovery/mdns_wire p2p/kad/address_filter p2p/kad/lookup p2p/kad/providers p2p/kad/routing_table p2p/kad/wire
     p2p/libp2p/yamux p2p/limits/backoff p2p/limits/connections p2p/limits/rate p2p/limits/seen_cache p2p/nat/reachability
     p2p/nat/reservations p2p/peers/address_book p2p/peers/table p2p/router/traffic p2p/score p2p/wire/frames

@@ -89,6 +89,7 @@ class NodeUrls:
         ports: list[Endpoint] = []
         for vm in vms:
             ports += self._ports_of(vm, routed, self._served[vm["owner"], app_of(vm), service_of(vm)])
+            ports += _lan_endpoints(vm)
         return (*found, *dict.fromkeys(ports))
 
 
@@ -146,6 +147,18 @@ def _ports(
         if number := assigned.get((guest, transport), host):
             problems = [f"only on {vm['node']}", *(_tunnel(login, transport, number) if is_on_node else [])]
             yield Endpoint(service, _port_url("127.0.0.1", guest, transport, number), "; ".join(problems))
+
+
+def _lan_endpoints(vm: ShownVm) -> Iterator[Endpoint]:
+    """Yield a container's own addresses, with the ports that it has opened so far."""
+    if vm["phase"] != "running" or not (status := vm["status"].get("lan")):
+        return
+    service, limit = service_of(vm), f"its own address on the LAN, for every device except {vm['node']}"
+    for address in status.get("addresses", ()):
+        yield Endpoint(service, address, limit)
+        yield from (Endpoint(service, _port_url(address, port, "tcp", port)) for port in status.get("ports", ()))
+    if problem := status.get("problem"):
+        yield Endpoint(service, "no address on the LAN", "".join(filter(str.isprintable, problem)))
 
 
 def _tunnel(login: str, transport: str, port: int) -> list[str]:

@@ -41,5 +41,7 @@ def _differences(container: StoredContainer) -> Iterator[str]:
     if not container.vm_id:
         yield "its container was already deleted, so it gets its volumes, but not its changes to the image's files"
     options = options_of(container.spec)
+    if options.lan and options.lan.links:
+        yield "it has no address of its own on the LAN"
     for other in sorted({options.network_of, options.pid_of, options.ipc_of} - {""}):
         yield f"it no longer shares a namespace with {other}"

@@ -17,6 +17,7 @@ from formation.core.errors import UsageError
 from formation.core.model.access import parse_permission
 from formation.core.model.workload.attached import NasMount, SerialDevice
 from formation.core.model.workload.kernel_modules import KernelFile
+from formation.core.model.workload.lan import LanOptions
 from formation.core.model.workload.private import PrivateFile
 from formation.core.spec import PortMap
 
@@ -59,6 +60,7 @@ class Draft:
     """Where it mounts the host's time zone."""
     mounted_zone: str = ""
     """The zone whose file it mounts there, if it names one."""
+    lan: LanOptions | None = None
     needs_modules: bool = False
     """Its VM needs the kernel's optional modules."""
     kernel_files: dict[str, KernelFile] = field(default_factory=dict)

@@ -27,6 +27,7 @@ from formation.core.model.ingress import why_not_published
 from formation.core.model.restriction import ONLY_ON_COUNT_MAX
 from formation.core.model.workload import update_policy
 from formation.core.model.workload.job import JOB_TIMEOUT_S_MAX
+from formation.core.model.workload.lan import ADDRESS_PATTERN
 from formation.core.model.workload.sleep import SLEEP_AFTER_S_MAX
 from formation.core.scaling import TARGET_CPU_PERCENT_MAX, TARGET_CPU_PERCENT_MIN, parse_replicas
 from formation.core.share import check_share_name
@@ -156,6 +157,13 @@ def _time_zone(node: Node) -> str:
     return _text(node)
 
 
+def _lan_address(node: Node) -> str:
+    text = "off" if _text(node) == "false" else _text(node)
+    if not re.fullmatch(f"dhcp|off|{ADDRESS_PATTERN}", text):
+        raise InvalidValueError("expected an IPv4 address, dhcp or off")
+    return text
+
+
 def _mounts(node: Node) -> dict[str, Node]:
     if not isinstance(node.value, dict):
         raise InvalidValueError("expected a mapping from paths in the guest")
@@ -183,6 +191,7 @@ SERVICE_OPTIONS = {
     "https_redirect": Option(_boolean, "false", "whether HTTP is [redirected](ingress.md#redirect-to-https) to HTTPS"),
     "proxy_protocol": Option(_boolean, "true", "the ingress sends a PROXY protocol v2 header"),
     "tcp": Option(_tcp_ports, '["32000:5432"]', "TCP ports on the ingress, as `PORT` or `PORT:GUEST_PORT`"),
+    "lan_address": Option(_lan_address, "192.168.1.5", "its own [address on the LAN](lan.md), or `dhcp` or `off`"),
     "vm": Option(_choice("shared", "own"), "own", "whether it runs in the [app VM](#app-vms) or in its own VM", True),
     "cpus": Option(_integer(1, spec.VCPUS_MAX), "2", "vCPUs", True),
     "memory": Option(

@@ -41,6 +41,7 @@ def _rows(parent: str, *rows: tuple[str, Support, str] | tuple[str, Support, str
 FULL, PARTIAL, HARMLESS, IGNORED, REFUSED = Support
 SERVICE = "services.*"
 _MANAGED = "the node manages the VM's process"
+_ON_LAN = "only for [an address on the LAN](lan.md)"
 _IN_APP_VM = "only in an [app VM](#app-vms)"
 _SWARM = "only Docker Swarm uses it"
 _METADATA = "nothing reads it"
@@ -67,7 +68,7 @@ ROWS = (
         ("restart", PARTIAL, "`unless-stopped` is `always`, the default is `on-failure`, and retries are not counted"),
         ("tmpfs", PARTIAL, "in a VM of its own, only the option `size` applies"),
         ("extra_hosts", FULL, "`host-gateway` and LAN addresses need a [permission](access.md)"),
-        ("network_mode", PARTIAL, "`host` publishes the exposed ports; `container:` must name a service of the app"),
+        ("network_mode", PARTIAL, "`host` is [an address on the LAN](lan.md); `container:` must name a service of the app"),
         ("pid ipc", PARTIAL, "`pid: host` is refused"),
         (
             "devices",
@@ -87,7 +88,8 @@ ROWS = (
         ("blkio_config cgroup_parent cpu_percent cpu_shares cpu_rt_period cpu_rt_runtime cpuset", HARMLESS, _MANAGED),
         ("mem_swappiness memswap_limit oom_kill_disable oom_score_adj storage_opt", HARMLESS, _MANAGED),
         ("ulimits", FULL, "`nofile` is at most 1,048,576"),
-        ("mac_address dns_opt pull_refresh_after", HARMLESS, ""),
+        ("mac_address", PARTIAL, _ON_LAN),
+        ("dns_opt pull_refresh_after", HARMLESS, ""),
         ("privileged", PARTIAL, "the service sees no device of the host"),
         ("tty stdin_open cap_drop pids_limit", PARTIAL, _IN_APP_VM),
         ("security_opt", PARTIAL, f"`no-new-privileges` and `seccomp=unconfined`, {_IN_APP_VM}"),
@@ -159,8 +161,13 @@ ROWS = (
     *_rows(
         f"{SERVICE}.networks.*",
         ("aliases", FULL, ""),
-        ("ipv4_address ipv6_address", PARTIAL, "not assigned; refused if a service refers to the address"),
-        ("interface_name link_local_ips mac_address driver_opts priority gw_priority", HARMLESS, ""),
+        (
+            "ipv4_address ipv6_address",
+            PARTIAL,
+            "assigned only [on the LAN](lan.md); otherwise refused if a service refers to the address",
+        ),
+        ("mac_address", PARTIAL, _ON_LAN),
+        ("interface_name link_local_ips driver_opts priority gw_priority", HARMLESS, ""),
     ),
     *_rows(
         f"{SERVICE}.ports",
@@ -187,9 +194,10 @@ ROWS = (
     *_rows(
         "networks.*",
         ("name external", FULL, "`up` offers to create a missing external network"),
-        ("driver", PARTIAL, "`bridge` and `overlay`; a VM cannot join the host's LAN"),
+        ("driver", PARTIAL, "`bridge`, `overlay`, and [`macvlan` and `ipvlan`](lan.md)"),
         ("internal", FULL, ""),
-        ("ipam driver_opts enable_ipv4 enable_ipv6 attachable labels", HARMLESS, "the mesh assigns IPv4 and IPv6 addresses"),
+        ("ipam driver_opts", PARTIAL, _ON_LAN),
+        ("enable_ipv4 enable_ipv6 attachable labels", HARMLESS, "the mesh assigns IPv4 and IPv6 addresses"),
     ),
     *_rows(
         "volumes.*",

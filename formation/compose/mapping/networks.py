@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
 from formation.compose.mapping.key_check import removal_hint
+from formation.compose.mapping.lan.networks import LAN_DRIVERS, lan_networks, uses_host_network
 from formation.compose.names import app_label, network_name
 from formation.compose.network_table import NetworkTable
 from formation.core.errors import UsageError
@@ -15,7 +16,7 @@ from formation.core.model.vm_networks import check_aliases
 from formation.core.model.workload.docker_names import ProjectNames, check_docker_network_name
 from formation.releases import Capability
 
-_DRIVERS = ("bridge", "overlay", "default")
+_DRIVERS = ("bridge", "overlay", "default", *LAN_DRIVERS)
 _REFERRING_KEYS = ("environment", "command", "entrypoint", "extra_hosts", "dns", "healthcheck")
 
 
@@ -35,6 +36,7 @@ def project_names(project: Project, *, left_out: tuple[str, ...]) -> ProjectName
 def choose_networks(project: Project, table: NetworkTable) -> dict[str, str]:
     """Return the name in the account of each network that a service joins, by Docker's name."""
     keys = {key for node in _all_services(project).values() for key in node.value_at("networks") or ("default",)}
+    keys = {"default" if _docker_name(project, key) == "host" and _is_external(project, key) else key for key in keys}
     chosen = {}
     # This order leaves the name `proxy` to the network `proxy`, and not to `proxy_default`.
     for docker_name, key in sorted((_docker_name(project, key), key) for key in keys):
@@ -53,6 +55,10 @@ def _docker_name(project: Project, key: str) -> str:
     return _given_name(project, key) or f"{project.name}_{key}"
 
 
+def _is_external(project: Project, key: str) -> bool:
+    return bool(project.model.value_at("networks", key, "external"))
+
+
 def _given_name(project: Project, key: str) -> str:
     if (definition := project.section("networks").get(key)) is None:
         return ""
@@ -68,15 +74,8 @@ def map_networks(draft: Draft, chosen: Mapping[str, str]) -> dict[str, bool]:
     if owner := draft.namespaces.get("network_mode"):
         return _join_network(draft, owner, chosen)
     mode, at = draft.node.value_at("network_mode", default=""), draft.at("network_mode")
-    attached = draft.at("networks").entries if draft.node.get("networks") else {}
-    if mode == "host":
-        draft.warn(
-            at,
-            "network_mode: host publishes the ports that it or its image exposes. The service does not see the host's network: "
-            "it receives no broadcasts, and localhost is the service itself",
-            "list its ports under ports, and reach other services by name",
-        )
-    elif mode not in ("", "none", "bridge", "default") and not mode.startswith(REFERENCE_PREFIXES):
+    attached = draft.at("networks").entries if draft.node.get("networks") and not uses_host_network(draft) else {}
+    if mode not in ("", "host", "none", "bridge", "default") and not mode.startswith(REFERENCE_PREFIXES):
         draft.error(
             at, f"network_mode: {mode} is not supported: each VM has its own network stack", removal_hint("network_mode")
         )
@@ -91,8 +90,8 @@ def map_networks(draft: Draft, chosen: Mapping[str, str]) -> dict[str, bool]:
             check_docker_network_name(docker_name, what=f"network {key}")
         driver = "host" if docker_name == "host" else definition.value_at("driver") or "bridge"
         if driver not in _DRIVERS:
-            message = f"network {key} has the driver {driver}, but a VM cannot join its host's network"
-            draft.error(definition.get("driver") or definition, message, "use a bridge network, and publish ports")
+            message = f"network {key} has the driver {driver}, which is not supported"
+            draft.error(definition.get("driver") or definition, message, "use bridge, macvlan or network_mode: host")
         name = chosen[docker_name]
         networks[name] = is_external
         draft.aliases[name] = _aliases(draft, attachment, draft.aliases.get(name, ()))
@@ -159,7 +158,8 @@ def _aliases(draft: Draft, attachment: Node, before: Sequence[str]) -> tuple[str
 def check_networks_of_app(drafts: Sequence[Draft]) -> None:
     """Report fixed addresses."""
     for draft in drafts:
-        for attachment in draft.at("networks").entries.values() if draft.node.get("networks") else ():
+        attached, on_lan = draft.at("networks").entries if draft.node.get("networks") else {}, lan_networks(draft)
+        for attachment in (each for name, each in attached.items() if name not in on_lan):
             for key in ("ipv4_address", "ipv6_address"):
                 if (node := attachment.get(key)) and node.value:
                     _check_address(draft, key, node, drafts)

@@ -12,6 +12,7 @@ from formation.compose.load.values import parse_ports
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.known_images import DATABASE_PORTS
+from formation.compose.mapping.lan.networks import declared_lans, uses_host_network
 from formation.compose.mapping.networks import is_internal
 from formation.core.app import Route
 from formation.core.spec import PUBLISH_COUNT_MAX, PortMap
@@ -29,7 +30,10 @@ def map_ports(draft: Draft) -> None:
             draft.at("ports"), "its ports are not published, as in Docker, because it has no network with outside access"
         )
         nodes = []
-    if draft.node.value_at("network_mode") == "host":
+    if nodes and (lans := declared_lans(draft)) and len(lans) == len(draft.at("networks").entries):
+        draft.warn(draft.at("ports"), "its ports are not published, as in Docker, because it answers at its own address")
+        nodes = []
+    if uses_host_network(draft):
         nodes = [*nodes, *_exposed_ports(draft, nodes)]
     if (count := len({tuple(map(node.value_at, ("target", "protocol", "published"))) for node in nodes})) > PUBLISH_COUNT_MAX:
         message = f"it publishes {count} ports, and a VM can publish {PUBLISH_COUNT_MAX}"

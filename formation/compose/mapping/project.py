@@ -24,6 +24,8 @@ from formation.compose.mapping.grouping.kernel import map_modules
 from formation.compose.mapping.grouping.layout import Layout
 from formation.compose.mapping.grouping.references import dependencies_of, resolve_references, start_after
 from formation.compose.mapping.key_check import EXTENSION, Findings, check_keys
+from formation.compose.mapping.lan.networks import uses_host_network
+from formation.compose.mapping.lan.options import map_lan
 from formation.compose.mapping.mounts import Storage
 from formation.compose.mapping.networks import (
     check_networks_of_app,
@@ -94,6 +96,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
             message = f"its mounts need version {Capability.SIZING.since} on all nodes, which {history.older_nodes[0]} lacks"
             draft.error(draft.at("volumes"), message, "upgrade it; formation node list shows the versions")
     check_networks_of_app(list(drafts.values()))
+    map_lan(list(drafts.values()), everyone.values())
     check_ports_of_app(list(drafts.values()))
     graph = {name: dependencies_of(draft, drafts) for name, draft in drafts.items()}
     services = tuple(_finish(drafts[name], drafts, everyone, history) for name in TopologicalSorter(graph).static_order())
@@ -267,8 +270,8 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Dr
         aliases=draft.aliases,
         routes=tuple(draft.routes),
         node_ports=tuple(draft.node_ports),
-        may_start_first=is_stand_in_name_free and order != "stop-first",
-        publishes_exposed_ports=draft.node.value_at("network_mode") == "host",
+        may_start_first=is_stand_in_name_free and order != "stop-first" and draft.lan is None,
+        publishes_exposed_ports=uses_host_network(draft),
         volume_size_gib=draft.setting("volume_size", VOLUME_GIB_DEFAULT),
         has_volume_size="volume_size" in draft.settings,
         grouping=draft.grouping,

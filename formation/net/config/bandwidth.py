@@ -15,14 +15,19 @@ BURST_S = 0.1
 BURST_BYTES_MIN = 128 * KIB
 
 
+def rate_limit(mbit: int) -> str:
+    """Return the statement that matches the packets above `mbit` Mbit/s."""
+    rate_bytes = mbit * 1_000_000 // 8
+    burst_bytes = max(int(rate_bytes * BURST_S), BURST_BYTES_MIN)
+    return f"limit rate over {rate_bytes} bytes/second burst {burst_bytes} bytes"
+
+
 def write_rates(mbit: int) -> str:
     """Return nft(8) commands that drop a VM's traffic above `mbit` Mbit/s; 0 removes the limit."""
     clear = f"table inet {TABLE}\ndelete table inet {TABLE}\n"
     if not mbit:
         return clear
-    rate_bytes = mbit * 1_000_000 // 8
-    burst_bytes = max(int(rate_bytes * BURST_S), BURST_BYTES_MIN)
-    limit = f"limit rate over {rate_bytes} bytes/second burst {burst_bytes} bytes"
+    limit = rate_limit(mbit)
     # A VM's entry expires after a minute without traffic.
     kind = "type ifname; size 65536; flags dynamic,timeout; timeout 1m;"
     return f"""{clear}

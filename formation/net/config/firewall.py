@@ -51,7 +51,7 @@ ASKED_COUNT_MAX = 1 << 18
 ASKED_RATE = 1000
 DNS_PORT = 53
 # Linux's default range for the source ports of outbound connections.
-_CLIENT_PORTS = "32768-60999"
+CLIENT_PORTS = "32768-60999"
 # With WireGuard's 80 bytes, a TCP packet of this size fits a path MTU of 1280, and so needs neither fragments nor ICMP errors.
 # The interfaces cannot have this MTU, because IPv6 needs 1280. The limit also applies between local VMs, which may migrate.
 TCP_PACKET_SIZE_MAX_BYTES = 1200
@@ -391,12 +391,12 @@ def _write_family(family: _Family, *, tunnel: str) -> str:
   }}
   # The reset discards a response that would otherwise be delivered after the gate has opened.
   chain from_gated{v} {{
-    {saddr} @calling{v} meta mark != {TRUSTED_MARK} th sport {_CLIENT_PORTS} return
+    {saddr} @calling{v} meta mark != {TRUSTED_MARK} th sport {CLIENT_PORTS} return
     goto refuse
   }}
   chain to_gated{v} {{
     tcp flags & (syn | ack) == syn drop
-    {daddr} @calling{v} meta mark != {TRUSTED_MARK} meta mark != 0 th dport {_CLIENT_PORTS} return
+    {daddr} @calling{v} meta mark != {TRUSTED_MARK} meta mark != 0 th dport {CLIENT_PORTS} return
     drop
   }}
   chain from_vm{v} {{

@@ -11,9 +11,12 @@ from typing import NamedTuple
 from zlib import crc32
 
 from formation.core.spec import VmRecord
+from formation.core.spec.lan import is_on_host_network
 
 PRIVATE_RANGE = "10.0.2.128/25"
 NUMBERS = range(128, 255)
+HOST_NUMBER = NUMBERS[-1]
+"""The namespace of all containers with `network_mode: host`. The first of them owns it."""
 
 
 class Membership(NamedTuple):
@@ -45,11 +48,14 @@ def assign_namespaces(
     """
     by_name = {each.spec.name: each for each in containers}
     owner_ids = {each.vm_id: _owner_id(each, by_name) for each in containers}
-    owners = [each for each in containers if not network_of(each)]
-    found = {each.vm_id: previous[each.vm_id] for each in owners if each.vm_id in previous and previous[each.vm_id].is_owner}
+    on_host = [each.vm_id for each in containers if is_on_host_network(each.spec)]
+    owners = [each for each in containers if not network_of(each) and each.vm_id not in on_host]
+    own = {vm_id: each for vm_id, each in previous.items() if each.is_owner and each.number != HOST_NUMBER}
+    found = {each.vm_id: own[each.vm_id] for each in owners if each.vm_id in own}
+    found |= {vm_id: Membership(HOST_NUMBER, is_owner=vm_id == on_host[0]) for vm_id in on_host}
     kept = {vm_id: previous[vm_id].number for vm_id in (*owner_ids, *deleted) if vm_id in previous}
     for owner in (each for each in owners if each.vm_id not in found):
-        owned = {each.number for each in found.values()}
+        owned = {HOST_NUMBER, *(each.number for each in found.values())}
         # A replaced owner finds the containers that still run in its predecessor's namespace.
         inherited = [kept[vm_id] for vm_id in kept if owner_ids.get(vm_id) == owner.vm_id and kept[vm_id] not in owned]
         if candidates := inherited or _free_numbers(owner.spec.name, {*owned, *kept.values()}):

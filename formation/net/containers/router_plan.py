@@ -38,6 +38,7 @@ from itertools import product
 
 from formation.core.model.vm_networks import Network
 from formation.core.spec import VmRecord
+from formation.core.spec.lan import lan_options
 from formation.core.spec.layout import options_of
 from formation.net.config.acl import Group, Networks
 from formation.net.config.firewall import number_groups
@@ -85,8 +86,10 @@ class Container:
         return tuple(filter(None, (self.ipv4, self.ipv6)))
 
 
-def write_plan(containers: Sequence[Container], *, networks: Networks, mesh: MeshRoutes | None) -> bytes:
-    """Return the input of `agent router apply`."""
+def write_plan(
+    containers: Sequence[Container], *, networks: Networks, mesh: MeshRoutes | None, lan_lines: Sequence[str] = ()
+) -> bytes:
+    """Return the input of `agent router apply`. The module `lan_plan` writes `lan_lines`."""
     plan = _Plan(containers, networks, mesh)
     lines = (
         *plan.names(),
@@ -96,6 +99,7 @@ def write_plan(containers: Sequence[Container], *, networks: Networks, mesh: Mes
         *plan.vpns(),
         *plan.tables(),
         *plan.rules(),
+        *lan_lines,
         "end",
     )
     return "".join(f"{line}\n" for line in dict.fromkeys(lines)).encode()
@@ -154,13 +158,16 @@ class _Plan:
             for prefix, source in ((self._mesh.ipv4_prefix, owner.ipv4), (self._mesh.ipv6_prefix, owner.ipv6)):
                 if source:
                     yield f"range {each.number} {prefix} {source} {MTU}"
-            yield from (f"udp {each.number} {port.guest_port}" for port in each.record.spec.publish if port.transport == "udp")
+            # With a link, IPv6 clients are on the LAN.
+            published = () if lan_options(each.record.spec).links else each.record.spec.publish
+            yield from (f"udp {each.number} {port.guest_port}" for port in published if port.transport == "udp")
 
     def vpns(self) -> Iterator[str]:
         for vpn in (each for each in self._containers if _may_change_network(each.record)):
             sharing = (each for each in self._containers if each.number == vpn.number)
             yield from (f"forwarding {vpn.number} {each.ipv4}".rstrip() for each in sharing)
-            if vpn.membership.is_owner and (guest := vpn.record.spec.guest):
+            # A guard would remove the routes to the LAN, and its NAT would open the mesh to it.
+            if vpn.membership.is_owner and options_of(vpn.record.spec).lan is None and (guest := vpn.record.spec.guest):
                 # A server such as wg-easy sets up NAT only for eth0, which in Docker also leads to the other containers.
                 is_server = guest.sysctls.get("net.ipv4.ip_forward") == "1"
                 yield f"guarded {vpn.number}{' masquerade' if is_server else ''}"

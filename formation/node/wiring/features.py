@@ -18,6 +18,7 @@ from formation.node.features.dns import dns_feature
 from formation.node.features.guests import guests_feature
 from formation.node.features.images import images_feature
 from formation.node.features.ingress import ingress_feature
+from formation.node.features.lan import lan_feature
 from formation.node.features.membership import membership_feature
 from formation.node.features.mesh import mesh_feature
 from formation.node.features.notifications import notifications_feature
@@ -54,6 +55,7 @@ def list_features(node: Node) -> list[Feature]:
         images_feature(local, key, pack, submitter, node.relay, node.kernel_store, vmm, owners),
         dns_feature(local, network.dns, mesh, network.rotation),
         mesh_feature(local, mesh, net, network.devices, zone, vm_views, survey, advertiser, vmm.gate),
+        lan_feature(local, mesh, net),
         vms_feature(local, vmm, node.dispatch, vm_views, zone, submitter, advertiser),
         guests_feature(local, key, node.attach, vmm.secrets),
         sleep_feature(local, vm_views, vmm.guests),

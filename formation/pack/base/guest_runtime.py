@@ -26,7 +26,7 @@ from formation.pack.store.caches import cache_of
 
 # Increment this when existing images should get a runtime change. Version 1 (Formation 0.1.0) has no version file.
 RUNTIME_VERSION = 11
-SCRIPTS = ("init", "mounts", "mounts.early")
+SCRIPTS = ("init", "mounts", "mounts.early", "net/lan/address")
 # A base initramfs has 5 MiB. A much larger one was not made by Formation, and is not read into memory.
 INITRAMFS_SIZE_MAX_BYTES = 64 * MIB
 # Images share their base, so a node sees only a few.
@@ -51,6 +51,7 @@ def runtime_entries(agent: bytes) -> Iterator[CpioEntry]:
     yield regular_file("init", guest_file("init"), 0o755)
     yield regular_file("formation/mounts.early", guest_file("mounts.early"))
     yield regular_file("formation/mounts", guest_file("mounts"))
+    yield regular_file("formation/lan-address", guest_file("net/lan/address"), 0o755)
     yield regular_file(_AGENT_FILE, agent, 0o755)
     yield regular_file(_VERSION_FILE, b"%d" % RUNTIME_VERSION)
 

@@ -138,6 +138,8 @@ def _activity(record: VmRecord, runtime: RuntimeState) -> str:
         return ""
     if spec.has_attachments:
         return "uses a NAS or a serial device"
+    if record.status.lan and (record.status.lan.addresses or record.status.lan.ports):
+        return "is on the LAN, whose traffic would not wake it"
     if spec.job is not None:
         return "is running its job"
     if spec.trial is not None or spec.is_in_maintenance:

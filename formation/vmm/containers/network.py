@@ -26,6 +26,7 @@ from formation.net.lease import TapAnswer, TapOffer
 from formation.net.service import NetService
 from formation.pack.guest import AGENT_PROGRAM
 from formation.state.change_feed import Level
+from formation.vmm.containers.lan import GuestLan
 from formation.vmm.dependencies import State
 from formation.vmm.devices.published_ports import GuestPorts
 from formation.vmm.guest.agent import KEPT_OUTPUT_SIZE_MAX_BYTES
@@ -55,6 +56,7 @@ class _Router:
     """What is known about the guest of one hypervisor process."""
 
     vm: BootedVm
+    lan: GuestLan
     lock: trio.Lock = field(default_factory=trio.Lock)
     is_read: bool = False
     has_mesh: bool = False
@@ -84,6 +86,7 @@ class ContainerNetworks:
                 raise _no_namespace_error(self._state.view.vm(container_id))
             await _renew(router, own.number)
             await self._forward(router, container_id)
+        await router.lan.wait_for_addresses(router.containers[container_id])
 
     async def configure_ports(self, app_vm: BootedVm, container_id: str) -> str:
         """`NetService.configure_ports` for a ready container. Raises `FormationError`."""
@@ -127,6 +130,9 @@ class ContainerNetworks:
                     if pause_s > POLL_S:
                         log.warning("vm.containers_not_connected", vm_id=app_vm.vm_id, error=exc.message)
                     pause_s = min(2 * pause_s, RETRY_S_MAX)
+            if not app_vm.is_paused:
+                with suppress(FormationError):
+                    await router.lan.report_if_due(router.containers)
             await trio.sleep(pause_s)
 
     def private_addresses(self, app_vm_id: str) -> dict[str, str]:
@@ -136,17 +142,25 @@ class ContainerNetworks:
 
     def _router(self, vm: BootedVm) -> _Router:
         self._routers = {vm_id: each for vm_id, each in self._routers.items() if not each.vm.has_ended}
+        new = _Router(vm, GuestLan(state=self._state, net=self._net, run_router=partial(_run_router, vm)))
         if vm.has_ended:
-            return _Router(vm)
+            return new
         if vm.vm_id not in self._routers or self._routers[vm.vm_id].vm is not vm:
-            self._routers[vm.vm_id] = _Router(vm)
+            self._routers[vm.vm_id] = new
         return self._routers[vm.vm_id]
 
     def _inputs(self, router: _Router) -> object:
         """Return a value that changes whenever `_update` may have work."""
         view, scopes = self._state.view, self._net.scopes
         own = [(view.ipv4_address(vm_id), self._phase(vm_id), self._net.lease(vm_id)) for vm_id in router.containers]
-        return scopes.names.serial, scopes.networks.serial, view.ipv4_range(), bool(router.plan), own
+        return (
+            scopes.names.serial,
+            scopes.networks.serial,
+            view.ipv4_range(),
+            bool(router.plan),
+            own,
+            router.lan.inputs(router.containers),
+        )
 
     def _phase(self, vm_id: str) -> VmPhase | None:
         shown = self._state.view.vm(vm_id, Level.OBSERVED)
@@ -186,7 +200,8 @@ class ContainerNetworks:
             return
         mesh = self._mesh_routes(router)
         router.containers = self._find_containers(router, record.owner, is_on_mesh=mesh is not None)
-        plan = write_plan(list(router.containers.values()), networks=self._net.scopes.networks, mesh=mesh)
+        lan_lines = await router.lan.plan_lines(router.containers)
+        plan = write_plan(list(router.containers.values()), networks=self._net.scopes.networks, mesh=mesh, lan_lines=lan_lines)
         if len(plan) > PLAN_SIZE_MAX_BYTES:
             raise ConflictError("the app's services have too many names", hint="remove some of their network aliases")
         if plan != router.plan:

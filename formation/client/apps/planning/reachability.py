@@ -19,10 +19,11 @@ _HINT = "list its port under ports, or give it an x-formation.hostname"
 def unreachable_services(app: AppDefinition, services: Sequence[ServiceRelease]) -> Iterator[tuple[str, str]]:
     """Yield a service's name and a warning for each. The images must be known."""
     on_host_network = {service.name for service in app.services if service.publishes_exposed_ports}
+    on_lan = {each.name for each in app.services if each.container and each.container.lan and each.container.lan.links}
     # Another app, or a service that this deployment leaves out, may be the way in.
-    has_way_in = app.is_selection or bool(app.external_networks) or any(map(_is_published, services))
+    has_way_in = app.is_selection or bool(app.external_networks or on_lan) or any(map(_is_published, services))
     for service in services:
-        if service.spec.job is not None or _is_published(service):
+        if service.spec.job is not None or _is_published(service) or service.name in on_lan:
             continue
         ports = [port for port, _ in service.spec.expose]
         if service.name in on_host_network:

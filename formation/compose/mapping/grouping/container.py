@@ -54,6 +54,7 @@ def map_container(draft: Draft, *, was_vm: bool) -> ContainerOptions | None:
         process_count_max=min(max(0, value(*_PIDS_KEYS) or value("pids_limit", default=0)), _PROCESS_COUNT_MAX),
         needs_modules=draft.needs_modules,
         kernel_files=draft.kernel_files,
+        lan=draft.lan,
         has_terminal=value("tty", default=False),
         has_open_input=value("stdin_open", default=False),
         tmpfs_options={path: text for path in draft.tmpfs_options if (text := _tmpfs_options(draft, path))},

@@ -25,6 +25,7 @@ from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import Setting
 from formation.compose.mapping.grouping.docker_api import needs_docker_api
 from formation.compose.mapping.key_check import EXTENSION
+from formation.compose.mapping.lan.options import requires_lan
 from formation.compose.mapping.lifecycle import has_replicas, replica_range
 from formation.compose.mapping.storage.volume_uses import Use
 from formation.core.app import SERVICE_COUNT_MAX
@@ -159,6 +160,7 @@ class Layout:
         reasons += [f"it uses {each.source}" for each in draft.serial_devices]
         reasons += [f"it has {key} hooks" for key in HOOK_KEYS if draft.node.value_at(key)]
         reasons += ["it uses the Docker socket"] if needs_docker_api(draft) else []
+        reasons += ["it has an address on the LAN"] if requires_lan(draft) else []
         reasons += [f"it sets {EXTENSION}.vm to shared"] if draft.own_setting("vm") == "shared" else []
         # A file server has only the volumes of several services.
         servable = {use.volume for uses in self.shared for use in uses}

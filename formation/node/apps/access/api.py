@@ -192,7 +192,7 @@ class AccessApi:
             allowed=sorted(self._access.by_app.get((subject.owner, subject.app), ())),
             denied=self._store.denied(subject.owner, subject.app),
             vm_reach=list(filter(is_permission, reach)),
-            obstacles={permission: why for permission, find in self._access.obstacles.items() if (why := find())},
+            obstacles={permission: why for permission, find in self._access.obstacles.items() if (why := await find())},
             blocked=await self._keeper.blocked(vms),
             problem=problem,
         )

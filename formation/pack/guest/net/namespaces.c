@@ -21,18 +21,14 @@
 #include <unistd.h>
 
 #include "dns.h"
+#include "lan/lan.h"
 #include "netlink.h"
 #include "router.h"
 
-/* From linux/if_link.h and linux/veth.h. */
-enum { LINK_MAC = 1, LINK_NAME = 3, LINK_MTU = 4, LINK_INFO = 18, LINK_NAMESPACE = 28, LINK_SEND_QUEUES = 31, LINK_RECEIVE_QUEUES = 32 };
-enum { INFO_KIND = 1, INFO_DATA = 2, VETH_PEER = 1 };
+/* Programs take the first interface for the main one, so the indexes before this are left to LAN links. */
+enum { FIRST_PAIR_INDEX = 10 };
 
 #define NAMESPACE_FILE "namespace"
-
-struct link {
-    uint32_t family_and_type, index, flags, changed_flags;
-};
 
 /* A veth drops what exceeds its MTU, and the datagrams of published ports may exceed the mesh's. The routes have that limit. */
 static const struct pair {
@@ -150,7 +146,9 @@ static void describe_end(const char *name, const struct pair *pair, unsigned num
 
 static void create_pair(const struct pair *pair, unsigned number) {
     const struct link link = {.flags = IFF_NOARP, .changed_flags = IFF_NOARP};
-    begin_request(NEW_LINK, &link, sizeof link);
+    struct link inner = link;
+    inner.index = FIRST_PAIR_INDEX + (pair - PAIRS);
+    begin_request(NEW_LINK, &inner, sizeof inner);
     describe_end(pair->inner, pair, number);
     nest_attribute(LINK_INFO, "", 0);
     add_attribute(INFO_KIND, "veth", sizeof "veth");
@@ -205,6 +203,10 @@ void destroy_namespace(unsigned number) {
         begin_request(NEW_LINK, &link, sizeof link);
         submit_request();
     }
+    stop_loopback();
+    if (visit_namespace(number)) remove_lan_links();
+    visit_namespace(0);
+    home = directory_of(number);
     netlink.is_deleting = false;
     umount2(in_home(NAMESPACE_FILE), MNT_DETACH);
     remove_tree(home);

@@ -12,6 +12,14 @@ enum { ROUTE_DESTINATION = 1, ROUTE_INTERFACE = 4, ROUTE_GATEWAY = 5, ROUTE_SOUR
 enum { RULE_DESTINATION = 1, RULE_SOURCE = 2, RULE_INPUT = 3, RULE_PRIORITY = 6, RULE_SUPPRESS_LENGTH = 14, RULE_TABLE = 15 };
 enum { RULE_PROTOCOL = 22, RULE_SOURCE_PORTS = 23 };
 enum { MAIN_TABLE = 254, PROTOCOL_STATIC = 4, UNICAST = 1, TO_TABLE = 1, BLACKHOLE = 6, PROHIBIT = 8, ON_LINK = 4 };
+/* From linux/if_link.h and linux/veth.h. */
+enum { LINK_MAC = 1, LINK_NAME = 3, LINK_MTU = 4, LINK_PARENT = 5, LINK_INFO = 18, LINK_NAMESPACE = 28 };
+enum { LINK_SEND_QUEUES = 31, LINK_RECEIVE_QUEUES = 32 };
+enum { INFO_KIND = 1, INFO_DATA = 2, VETH_PEER = 1 };
+
+struct link {
+    uint32_t family_and_type, index, flags, changed_flags;
+};
 
 struct prefix {
     uint8_t family, size, length, address[16];

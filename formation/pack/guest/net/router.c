@@ -5,6 +5,8 @@
  *   list                  print `mesh` if the VM has that interface, and the first words of the plan's `container` lines
  *   clients               print the address of each client that is connected to a container from outside the VM
  *   ports NUMBER ...      `agent ports` in a namespace
+ *   lan NUMBER            print the LAN addresses and the listeners of a namespace
+ *   loopback NUMBER ...   relay ports of its loopback address
  *   resolve NUMBER NODE   start a namespace's name server; the status is an error number
  *
  * `apply` touches only the lines that differ from the last plan. It may be killed at any moment, so it first notes them as
@@ -19,6 +21,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "lan/lan.h"
 #include "router.h"
 
 #define UNCERTAIN ROUTER_DIRECTORY "/uncertain"
@@ -161,6 +164,8 @@ int manage_router(int count, char **arguments) {
     if (!strcmp(verb, "renew") && count > 1) return renew(atoi(arguments[1]));
     if (!strcmp(verb, "list")) return list_containers();
     if (!strcmp(verb, "clients")) return list_clients();
+    if (!strcmp(verb, "lan") && count > 1) return visit_namespace(atoi(arguments[1])) ? print_lan() : 0;
+    if (!strcmp(verb, "loopback") && count > 1) return relay_loopback(atoi(arguments[1]), arguments + 2);
     if (count < 3 || !visit_namespace(atoi(arguments[1]))) return 2;
     if (!strcmp(verb, "resolve")) return resolve(atoi(arguments[1]), arguments[2]);
     return !strcmp(verb, "ports") && count > 3 ? answer_ports(arguments + 2) : 2;

@@ -8,6 +8,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "lan/lan.h"
 #include "netlink.h"
 #include "router.h"
 #include "vpn/vpn.h"
@@ -20,6 +21,8 @@ struct step {
     char kind[16];
     uint32_t number;
     char words[3][64];
+    /* All words, of any number and length. */
+    const char *rest;
 };
 
 static void check(bool has_succeeded) {
@@ -156,6 +159,14 @@ static void set_neighbour(const struct step *step) {
     check(write_text(path, "0"));
 }
 
+/* A failure must not keep the other containers from starting. The node notices the missing address. */
+static void set_lan(const struct step *step) {
+    set_lan_link(step->number, step->rest);
+    netlink.failure = 0;
+}
+
+static void set_relay(const struct step *step) { check(set_loopback(step->number, step->rest)); }
+
 static const struct kind {
     const char *name;
     void (*set)(const struct step *);
@@ -174,6 +185,8 @@ static const struct kind {
     {"offline", set_offline, false},
     {"exempt", set_exempt, false},
     {"neighbour", set_neighbour, false},
+    {"lan", set_lan, true},
+    {"loopback", set_relay, true},
     {NULL},
 };
 
@@ -186,7 +199,9 @@ static bool is_tolerated(const struct kind *kind, int error) {
 
 static const struct kind *parse_step(const char *line, struct step *step) {
     const struct kind *kind = KINDS;
-    *step = (struct step){0};
+    int rest_at = 0;
+    sscanf(line, "%*s %*u %n", &rest_at);
+    *step = (struct step){.rest = line + rest_at};
     sscanf(line, "%15s %u %63s %63s %63s", step->kind, &step->number, step->words[0], step->words[1], step->words[2]);
     while (kind->name && strcmp(kind->name, step->kind)) kind++;
     return kind;

@@ -18,7 +18,7 @@ EXPOSED = {"web": [(80, "tcp")], "search": [(9200, "tcp"), (9300, "tcp")], "brok
     [
         ("a: {image: web}", "a"),
         ("a: {image: web, depends_on: [b]}, b: {image: broker}", "a"),
-        ("a: {image: plain, network_mode: host}, b: {image: web, ports: [80]}", "a"),
+        ("a: {image: plain, network_mode: host, x-formation: {vm: own}}, b: {image: web, ports: [80]}", "a"),
         ("a: {image: plain, network_mode: host, expose: [8123]}", ""),
         ("a: {image: web, network_mode: host}", ""),
         ("a: {image: web}, b: {image: web, ports: ['127.0.0.1:80:80']}", ""),

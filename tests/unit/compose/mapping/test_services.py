@@ -131,7 +131,6 @@ def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
     ("keys", "rest", "expected"),
     [
         ('ports: ["5432:5432"]', "", "PostgreSQL"),
-        ("network_mode: host", "", "publishes the ports that it or its image exposes"),
         ("networks: [n], ports: [80]", "networks: {n: {internal: true}}", "not published"),
         ("networks: {default: {ipv4_address: 10.0.0.2}}", "", "ipv4_address has no effect"),
         ("devices: [/dev/dri]", "", "without hardware acceleration"),
@@ -158,7 +157,7 @@ def test_difference_from_docker_is_a_warning(tmp_path: Path, keys: str, rest: st
         ("gpus: all", "", "name the model"),
         ("network_mode: service:db", "  db: {image: x, scale: 2}", "cannot because it has replicas"),
         ("ipc: container:other", "", "not an active service"),
-        ("networks: [n]", "networks: {n: {driver: macvlan}}", "macvlan"),
+        ("networks: [n]", "networks: {n: {driver: weave}}", "weave"),
         ("environment: [DB=10.0.0.2:5432]", "  db: {image: x, networks: {default: {ipv4_address: 10.0.0.2}}}", "name db"),
         ('ports: ["1000-2000:1000-2000"]', "", "1001 ports"),
         ('ports: ["80:80", "80:81"]', "", "two guest ports"),

@@ -1,0 +1,1 @@
+"""Maps `network_mode: host`, and macvlan and ipvlan networks."""

@@ -1,0 +1,1 @@
+"""Gives containers addresses of their own on their node's LAN."""
