@@ -1,0 +1,150 @@
+"""Who can give an app a permission, where that applies, and when it ends, on whole nodes in virtual time."""
+
+import json
+
+import pytest
+import trio
+
+from formation.client.apps.data import renaming
+from formation.core.errors import ConflictError, DeniedError, UsageError
+from formation.node.http.caller import Caller, with_caller
+from tests.sim.command_line import CommandLine
+from tests.sim.nodes.inbox import claim
+from tests.sim.nodes.plan import APP
+from tests.sim.test_app_backups import DB, play
+from tests.unit.node.asgi import Client
+from tests.unit.node.nodes import OTHER, USER, eventually
+
+pytestmark = pytest.mark.slow
+
+OWNER, NAS = USER.account_id, "192.168.1.20:445"
+LOCAL_USER = Caller(is_local=True, is_operator=True, is_admin=True, uid=1000)
+ON_LAN = DB | {"environment": DB["environment"] | {"SHARE": f"smb://{NAS}"}}
+WITH_SOCKET = DB | {"volumes": [*DB["volumes"], "/var/run/docker.sock:/var/run/docker.sock"]}
+
+
+def allowed(world):
+    return [sorted(world[each].network.net.access.by_app.get((OWNER, APP), ())) for each in sorted(world.running)]
+
+
+def client_as(world, index, caller):
+    api = world.api(index)
+    return Client(lambda scope, receive, send: api(with_caller(scope, caller), receive, send))
+
+
+async def change(world, index, caller, **fields):
+    body = json.dumps({"owner": OWNER, **fields}).encode()
+    return await client_as(world, index, caller).post(f"/v1/apps/{APP}/access", body)
+
+
+async def set_up(world, user, *owners):
+    """The user signs its requests, as from a laptop. Return a function that makes the command `up` for a service."""
+    world.quiet.add("db")
+    for index, key in enumerate(owners):
+        await claim(world[index], key)
+    user._terminal._apis[world.hypervisors[0]] = client_as(world, 0, Caller(account_id=OWNER, is_operator=True))
+
+    def up(service, **options):
+        compose = {"name": APP, "services": {"db": service}, "volumes": {"data": {}}}
+        (user._directory / "compose.yaml").write_text(json.dumps(compose))
+        return lambda cloud: cloud.apps.up(user._directory, environ={}, **options)
+
+    return up
+
+
+def test_one_confirmation_covers_the_owners_nodes_until_the_app_is_removed(monkeypatch):
+    async def story(world, user, do):
+        up, reports = await set_up(world, user, USER, USER, OTHER), []
+        service = ON_LAN | {"x-formation": {"require": {"node": "n1"}}}
+        await do(up(service, on_progress=reports.append))
+        assert any(f"formation app allow {APP} {NAS}" in each.text for each in reports)
+        assert allowed(world) == [[], [], []]
+        assert (await do(up(service, yes=True))).has_changed
+        assert allowed(world) == [[NAS], [NAS], []]
+        assert not (await do(up(service))).has_changed
+
+        # The second is how a workflow's runner calls.
+        for index, account in ((0, OTHER.account_id), (0, OWNER), (2, OWNER)):
+            response = await change(world, index, Caller(account_id=account, is_admin=True), allow=["lan"])
+            assert response.status in (400, 403)
+        with pytest.raises(DeniedError, match="only a user of the machine"):
+            await do(lambda cloud: cloud.apps.allow(APP, "/dev/ttyUSB0"))
+        await change(world, 0, LOCAL_USER, allow=["/dev/ttyUSB0"])
+        seen_by_friend = (await change(world, 2, LOCAL_USER, allow=["host"])).json()
+        assert NAS not in str(seen_by_friend)
+        assert allowed(world) == [["/dev/ttyUSB0", NAS], [NAS], ["host"]]
+        assert world[0].network.net.access.device_user(world.vms_of("db")[0], "/dev/ttyUSB0") == LOCAL_USER.uid
+
+        with monkeypatch.context() as patch:
+            command = CommandLine(user._terminal, patch).run
+            assert await command(f"app deny {APP} lan") == (0, f"Permissions of {APP}: /dev/ttyUSB0\n", "")
+            assert not (await do(up(service, yes=True))).has_changed
+            await command(f"app allow {APP} lan")
+            assert "lan on n1" in (await command(f"app show {APP}"))[1]
+            assert "it is part of lan" in (await command(f"app deny {APP} {NAS}"))[2]
+        await do(lambda cloud: cloud.apps.down(APP, volumes=True))
+        await eventually(lambda: allowed(world) == [[], [], []])
+
+    play(story, node_count=3, is_deployed=False)
+
+
+@pytest.mark.deep("faults")
+def test_required_permission_decides_where_and_when_a_service_starts():
+    async def story(world, user, do):
+        up = await set_up(world, user, USER, OTHER)
+        with pytest.raises(ConflictError) as refusal:
+            await do(up(WITH_SOCKET | {"x-formation": {"require": {"node": "n1"}}}, yes=True))
+        assert f"n1 with: formation app allow {APP} docker-api --account {OWNER}" in refusal.value.hint
+        with pytest.raises(UsageError, match="on your nodes"):
+            await do(up(WITH_SOCKET))
+        await do(up(WITH_SOCKET, yes=True))
+        app_vm = world[0].local.enclosing_vm(world.vms_of("db")[0])
+        assert app_vm.placement.node_id == world.node_ids[0]
+        assert "has not allowed it" in str((await world.client(0).get(f"/v1/vms/{app_vm.vm_id}/why")).json())
+
+        await do(lambda cloud: (cloud.apps.deny(APP, "docker-api"), cloud.apps.stop(APP)))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(do, lambda cloud: cloud.apps.start(APP))
+            await eventually(lambda: f"formation app allow {APP} docker-api" in world.vms_of("db")[0].status.reason)
+            await change(world, 0, LOCAL_USER, allow=["docker-api"])
+
+        await do(up(DB, yes=True))
+        await do(lambda cloud: cloud.apps.deny(APP, "docker-api"))
+        with pytest.raises(ConflictError, match="without permission"):
+            await do(lambda cloud: cloud.apps.rollback(APP, yes=True))
+
+    play(story, node_count=2, is_deployed=False)
+
+
+@pytest.mark.deep("faults")
+def test_only_the_same_directory_keeps_the_permissions_of_an_app_that_was_down(monkeypatch):
+    async def story(world, user, do):
+        up = await set_up(world, user, USER)
+        await do(up(ON_LAN, yes=True))
+        for origin, kept in (("0", [NAS]), ("1", [])):
+            await do(lambda cloud: cloud.apps.down(APP))
+            with monkeypatch.context() as patch:
+                patch.setattr(renaming, "origin_of", lambda _, origin=origin: origin * 32)
+                await do(up(DB))
+            assert allowed(world) == [kept]
+
+    play(story, is_deployed=False)
+
+
+@pytest.mark.deep("faults")
+def test_restore_on_a_new_machine_asks_again(tmp_path):
+    async def old(world, user, do):
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path)))
+        await do((await set_up(world, user, USER))(WITH_SOCKET, yes=True))
+        await do(lambda cloud: cloud.apps.backup(APP))
+
+    async def new(world, user, do):
+        await set_up(world, user, USER)
+        user._terminal._apis[world.hypervisors[0]] = client_as(world, 0, LOCAL_USER)
+        with pytest.raises(UsageError, match="on your nodes"):
+            await do(lambda cloud: cloud.apps.restore(APP, source=str(tmp_path)))
+        await do(lambda cloud: cloud.apps.restore(APP, source=str(tmp_path), yes=True))
+        assert allowed(world) == [["docker-api"]]
+
+    play(old, is_deployed=False)
+    play(new, seed=2, is_deployed=False)
