@@ -53,6 +53,7 @@ PARAMETERS: dict[str, tuple[Any, str]] = {
     "node": (str, "Node id, name or unique prefix."),
     "object": (str, "Id of the object that the event concerns."),
     "offset": (Annotated[int, msgspec.Meta(ge=0)], "Position in the output, in bytes."),
+    "nodes": (str, "Node ids, separated by commas."),
     "owner": (str, "Account id or node id."),
     "orphans_of": (str, "Only this account's disks whose VM or volume the cluster has forgotten."),
     "peer": (str, "Node id, name or unique prefix."),
