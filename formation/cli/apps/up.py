@@ -94,6 +94,8 @@ def plan_app(
 
         return (override if write_override else check)(cli, options, services or (), strict=strict)
     app = load_definition(cli, options, services, strict=strict)
+    if not app.services:
+        return _report_empty(cli, app)
     request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer, from_docker)
     with options.in_hints():
         preview_plan(cli, plan := request.plan(cli, app))
@@ -152,6 +154,8 @@ def deploy_app(
     timeout_s = parse_timeout_s(timeout)
     options = ProjectOptions(name=name, profiles=profiles, files=files, env_files=env_files, directory=project_directory)
     app = load_definition(cli, options, services, strict=strict)
+    if not app.services:
+        return _report_empty(cli, app)
     request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer, from_docker)
     # The nodes finish an ordinary deployment by themselves, but only this command can go back to Docker.
     with options.in_hints(), interrupted_by_termination() if from_docker else nullcontext():
@@ -161,6 +165,15 @@ def deploy_app(
         return apply_plan(
             cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s, rehearse=rehearse
         )
+
+
+def _report_empty(cli: Cli, app: AppDefinition) -> int:
+    """It is no failure, so that a loop over all projects of a server continues."""
+    if cli.out.is_for_people:
+        cli.out.line(f"{app.name} has only an updater, so there is nothing to deploy.")
+    else:
+        cli.out.record({"name": app.name, "services": []}, (), name="name")
+    return 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,7 @@ def list_features(node: Node) -> list[Feature]:
     ingress_api, ports_api = IngressApi(ingress), PortsApi(local, net, routed, network.local_names)
     port_tests = PortTests(local, vm_views, zone, net, mesh, routed, survey, node.dial_backs)
     overview = OverviewApi(local, vm_views, vmm.folders, node.status, ingress_api, ports_api, node.targets)
-    readers = Readers(local, net, vmm, pack)
+    readers = Readers(local, net, vmm, pack, owners)
     reports = DiagnosticsApi(node.diagnostics, node.status, lambda: examine_host(node.settings, vmm.capabilities))
     return [
         process_feature(local, node.faults, reports, node.forward),

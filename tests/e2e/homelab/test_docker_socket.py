@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import subprocess
 import time
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from tests.e2e.conftest import wait_for
-from tests.e2e.docker.engine import debian_docker
+from tests.e2e.docker.engine import debian_docker, running_engine
+from tests.e2e.docker.specification import differences, violations
 from tests.e2e.homelab.images import TRAEFIK, WHOAMI, Image
 from tests.e2e.homelab.lan import MARKS, home_lan
 
@@ -49,6 +52,7 @@ SHOP = """
 services:
   web:
     image: whoami
+    restart: always
     environment: {VERSION: "%s", TOKEN: hunter2-token}
     healthcheck: {test: "test hunter2-check", interval: 5s}
     networks: [default, Proxy_Net]
@@ -65,6 +69,37 @@ services:
 networks:
   Proxy_Net: {external: true}
 """
+WIKI = """
+services:
+  web:
+    image: whoami
+    command: [sh, -c, "trap exit TERM; echo started; httpd; httpd -f -p 79 -h /www & wait"]
+    expose: [79]
+    networks: [Proxy_Net]
+    labels: [traefik.enable=true, traefik.http.routers.wiki.rule=Host(`wiki.test`)]
+    x-formation: {sleep_after: 1h}
+networks:
+  Proxy_Net: {external: true}
+"""
+# For each operation: its query, and the fields whose values differ from the engine's.
+COMPARED = {
+    "/version": ("", "Name Components Version"),
+    "/info": (
+        "",
+        "ID Name Containers ContainersRunning Images ServerVersion OperatingSystem MemTotal "
+        "CgroupVersion LoggingDriver SystemTime",
+    ),
+    "/containers/json": ('filters={"name":["web"]}', "Id ImageID Command Created Status Aliases"),
+    "/containers/{id}/json": ("", "Id Created Path Args Pid StartedAt Log Image Type Hostname Env Cmd"),
+    "/containers/{id}/stats": (
+        "stream=0",
+        "id read preread total_usage usage_in_kernelmode usage_in_usermode system_cpu_usage "
+        "usage limit inactive_file io_service_bytes_recursive",
+    ),
+    "/networks": ('filters={"name":["Proxy"]}', "Id Created Subnet"),
+    "/events": ('until=NOW&filters={"container":["Talker"],"event":["create"]}', "id ID time timeNano"),
+}
+OF_ENDPOINTS = {"NetworkID", "EndpointID", "IPAddress", "IPPrefixLen", "Gateway", "MacAddress"}
 
 
 class Home:
@@ -104,7 +139,7 @@ class Home:
 def home():
     with home_lan() as lan:
         files = {"/bin/docker": debian_docker() / "usr/bin/docker", "/etc/haproxy.cfg": HAPROXY}
-        lan.publish("tools", Image(debian=("haproxy",), files=files))
+        lan.publish("tools", Image(debian=("curl", "haproxy"), files=files))
         lan.publish("traefik", TRAEFIK)
         lan.publish("whoami", replace(WHOAMI, config={**WHOAMI.config, "Labels": {"vendor": "us", "traefik.enable": "false"}}))
         home = Home(lan)
@@ -135,6 +170,24 @@ def test_the_client_lists_and_inspects_without_secrets(home: Home) -> None:
     assert web["Config"]["Labels"].items() >= {("vendor", "us"), ("com.docker.compose.project", "my_shop")}
 
 
+def test_responses_agree_with_the_specification_and_the_real_engine(home: Home) -> None:
+    def requests(socket: str) -> str:
+        urls = (f"'http://docker/v1.45{path.format(id='my_shop-web-1')}?{query}'" for path, (query, _) in COMPARED.items())
+        return f"curl -gsSf --unix-socket {socket} {' '.join(urls)}".replace("NOW", str(time.time()))
+
+    with running_engine(home.lan.directory / "docker", registry_storage=home.lan.hub.folder) as engine:
+        run = partial(subprocess.check_output, shell=True, cwd=home.shop, env=engine.env, text=True)
+        run("docker network create Proxy_Net && docker compose up --wait --quiet-pull")
+        real = run(requests(engine.env["DOCKER_HOST"].removeprefix("unix://")))
+    own, wrong = home.run(requests("/var/run/docker.sock")).stdout, {}
+    for path, *texts in zip(COMPARED, own.splitlines(), real.splitlines(), strict=True):
+        ours, theirs = map(json.loads, texts)
+        wrong[path] = set(differences(ours, theirs)) - {*COMPARED[path][1].split(), *OF_ENDPOINTS}
+        wrong[path] |= violations(path, ours) - violations(path, theirs)
+    assert not any(wrong.values()), f"{wrong}\n{real}"
+    assert violations("/containers/json", [{"Id": 1, "Other": ""}]) == {"/Id", "/Other"}
+
+
 def test_a_socket_proxy_passes_on_statistics_and_denials(home: Home) -> None:
     start = "haproxy -qD -n 20 -f /etc/haproxy.cfg; export DOCKER_HOST=tcp://127.0.0.1:2375"
     done = home.run(f"{start}; docker stats --no-stream --format json proxy-traefik-1; docker stop Talker", status=1)
@@ -160,6 +213,23 @@ def test_an_update_with_other_labels_loses_no_request(home: Home) -> None:
         home.deploy_shop("two")
     home.expect("200", host="two")
     home.expect("404", host="one")
+
+
+def test_a_sleeping_service_in_its_own_vm_is_woken_at_its_exposed_port(home: Home) -> None:
+    home.attic.formation("up", cwd=home.lan.project("wiki", WIKI))
+    home.attic.formation("vm", "sleep", "wiki-web")
+    assert "started\n" in home.run("docker logs wiki-web-1").stdout
+    assert home.attic.json("vm", "show", "wiki-web")["status"]["is_asleep"]
+    home.expect("200", host="wiki")
+    home.attic.formation("down", "-p", "wiki")
+    home.expect("404", host="wiki")
+
+
+def test_a_clone_sees_nothing_and_is_not_seen(home: Home) -> None:
+    home.attic.formation("app", "clone", "proxy", "copy")
+    assert home.run("docker ps -aq", app="copy").stdout == ""
+    assert len(home.run("docker ps -aq").stdout.split()) == 4
+    home.attic.formation("down", "-p", "copy", "--yes")
 
 
 def test_the_login_outlasts_a_move_and_a_restart_of_the_node(home: Home) -> None:

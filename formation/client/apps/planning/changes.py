@@ -36,7 +36,7 @@ _LIVE_IN_APP_VM = ("vcpus", "memory_mib", "sizing")
 _TITLES = {
     "env": "environment",
     "process": "command or user",
-    "secrets": "environment, secrets or configs",
+    "secrets": "environment, labels, secrets or configs",
     "health": "health check",
     "expose": "exposed ports",
     "shares": "shared directories",

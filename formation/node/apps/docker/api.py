@@ -28,6 +28,8 @@ STATISTICS_INTERVAL_S = 1
 # Traefik lists the containers, inspects each, and only then subscribes. It would miss a start in between for good, so a
 # subscription this soon after a list begins at that list.
 LIST_TO_EVENTS_S_MAX = 30.0
+# A list has all labels, and stays in memory until its client has read it.
+LIST_COUNT_MAX = 4
 _SERVED = "it has only ping, version, info, events and networks, and the list, inspection, logs and stats of containers"
 
 
@@ -37,11 +39,11 @@ class DockerApi:
     def __init__(self, sources: Sources, inventory: Inventory) -> None:
         self._sources, self._local, self._inventory = sources, sources.local, inventory
         self._samples: dict[str, Sample] = {}
+        self._lists = trio.Semaphore(LIST_COUNT_MAX)
         self._listed_s, self._listed_event_count = -math.inf, 0
 
-    async def handle(self, http: Connection) -> None:
+    async def handle(self, http: Connection, query: Query) -> None:
         """Respond to a connection's current request."""
-        query, host = Query(http.target), self._inventory.host
         if http.method in ("GET", "HEAD") and query.path == "/_ping":
             await http.respond(b"OK", "text/plain; charset=utf-8")
         elif http.method != "GET":
@@ -50,7 +52,7 @@ class DockerApi:
                 hint="change services with formation compose, and update them with x-formation.updates",
             )
         elif query.path == "/version":
-            await http.respond_json(documents.version(host))
+            await http.respond_json(documents.version(self._inventory.host))
         else:
             await self._inventory.ready.wait()
             await self._read(http, query)
@@ -68,8 +70,9 @@ class DockerApi:
             case ["networks", wanted]:
                 await http.respond_json(documents.network(host, self._find_network(wanted), containers))
             case ["containers", "json"]:
-                now_ms = self._local.now_ms()
-                await http.respond_json([documents.summary(host, each, now_ms=now_ms) for each in self._list(query)])
+                async with self._lists:
+                    now_ms = self._local.now_ms()
+                    await http.respond_json([documents.summary(host, each, now_ms=now_ms) for each in self._list(query)])
             case ["containers", wanted, "json"]:
                 await http.respond_json(documents.inspection(host, self._find(wanted)))
             case ["containers", wanted, "logs"]:

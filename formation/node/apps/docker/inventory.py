@@ -13,6 +13,7 @@ from formation.core.errors import ConflictError, FormationError
 from formation.core.linux.architecture import NATIVE
 from formation.core.model.workload.container import docker_id
 from formation.core.spec import VmPhase, VmRecord
+from formation.core.spec.lan import is_on_host_network
 from formation.core.units import MIB
 from formation.net.containers.namespaces import PRIVATE_RANGE, network_of
 from formation.net.dns.docker_names import DockerNames, project_app
@@ -82,12 +83,15 @@ class Inventory:
     def left_out(self) -> Iterator[tuple[VmRecord, FormationError]]:
         """Yield the running services in the reader's networks that it does not see, each with the cause."""
         for record in self._running():
-            if self._known_labels(record) or set(record.spec.networks).isdisjoint(self.reader.spec.networks):
+            if self._known_labels(record) or not self._shares_network(record):
                 continue
             if self._labels.get(record.vm_id):
                 yield record, ConflictError("its release has no record of its labels", hint="run formation up in its project")
             elif failure := self._labels.failure(record.vm_id):
                 yield record, failure
+
+    def _shares_network(self, record: VmRecord) -> bool:
+        return not set(record.spec.networks).isdisjoint(self.reader.spec.networks)
 
     def _running(self) -> Iterator[VmRecord]:
         return (each for each in self._records if each.status.phase is VmPhase.RUNNING)
@@ -114,14 +118,17 @@ class Inventory:
 
     def _describe(self, record: VmRecord, *, namespace: VmRecord) -> Service:
         names = DockerNames(self._scopes.networks, record.owner)
+        networks = tuple(names.network(each, namespace.spec) for each in namespace.spec.networks)
+        # A proxy then connects to its host, as in Docker.
+        is_at_host = is_on_host_network(namespace.spec) and not self._shares_network(namespace)
         return Service(
             record=record,
             labels=self._known_labels(record),
             presence=self._scopes.names.presence(node_of(record), record.vm_id),
             project=names.project(project_app(record.spec)),
             name=names.container(record.spec),
-            networks=tuple(names.network(each, namespace.spec) for each in namespace.spec.networks),
-            address=self._address(namespace),
+            networks=("host",) if is_at_host else networks,
+            address="" if is_at_host else self._address(namespace),
         )
 
     def _known_labels(self, record: VmRecord) -> Labels | None:

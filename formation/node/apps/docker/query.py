@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from fnmatch import translate
+from functools import lru_cache
 from typing import TypeVar
 from urllib.parse import parse_qsl, unquote
 
@@ -18,7 +19,8 @@ from formation.node.apps.docker.listing import EXITED, Container
 
 # Each value is compared with each container.
 FILTER_VALUE_COUNT_MAX = 64
-PATTERN_LENGTH_MAX = 256
+# Compiling this many characters of patterns takes up to 20 ms.
+PATTERNS_LENGTH_MAX = 1024
 # A proxy may send an absolute URL. The documents suit every version, so none is rejected.
 _PREFIX = re.compile(r"\A(https?://[^/]*)?(/v[0-9.]+(?=/))?")
 _TIME = re.compile(r"(-?[0-9]{1,12})(?:\.([0-9]{1,9})[0-9]*)?")
@@ -63,6 +65,8 @@ class Query:
         filters = {name: list(values) for name, values in (given or {}).items() if values}
         if sum(map(len, filters.values())) > FILTER_VALUE_COUNT_MAX:
             raise UsageError(f"the filters have more than {FILTER_VALUE_COUNT_MAX} values", hint="send several requests")
+        if sum(map(len, filters.get("name", ()))) > PATTERNS_LENGTH_MAX:
+            raise UsageError(f"the name filters have more than {PATTERNS_LENGTH_MAX} characters", hint="send several requests")
         return filters
 
     def selector(self, known: Filters[Item]) -> Callable[[Item], bool]:
@@ -86,11 +90,13 @@ def _is_image(container: Container, text: str) -> bool:
 
 
 def _has_name(name: str, pattern: str) -> bool:
+    return bool(_compile(pattern).match(name) or _compile(pattern).match(f"/{name}"))
+
+
+@lru_cache(maxsize=FILTER_VALUE_COUNT_MAX)
+def _compile(pattern: str) -> re.Pattern[str]:
     """Docker takes a regular expression. One from a guest could take Python for ever, so it must amount to a few globs."""
-    if len(pattern) > PATTERN_LENGTH_MAX:
-        raise UsageError(f"a name filter has more than {PATTERN_LENGTH_MAX} characters", hint="give each name as a value")
-    expression = "|".join(translate(_as_glob(each)) for each in pattern.split("|"))
-    return bool(re.match(expression, name) or re.match(expression, f"/{name}"))
+    return re.compile("|".join(translate(_as_glob(each)) for each in pattern.split("|")))
 
 
 def _as_glob(pattern: str) -> str:

@@ -13,6 +13,7 @@ from formation.node.apps.docker.sharing import Sharing
 from formation.node.apps.docker.sources import Sources
 from formation.node.apps.docker.visibility import is_reader
 from formation.node.owner.problem import Problem, Source
+from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
 from formation.state.service import ChangeFilter, Level
@@ -27,8 +28,8 @@ _WANTED = ChangeFilter(topics=frozenset({Topic.VM, Topic.CLAIM}), levels=frozens
 class Readers:
     """It does nothing while no VM changes."""
 
-    def __init__(self, local: LocalNode, net: NetService, vmm: VmmService, pack: PackService) -> None:
-        sharing = Sharing(local=local, secrets=vmm.secrets, guests=vmm.guests, pack=pack)
+    def __init__(self, local: LocalNode, net: NetService, vmm: VmmService, pack: PackService, owners: OwnerSettings) -> None:
+        sharing = Sharing(local=local, secrets=vmm.secrets, guests=vmm.guests, pack=pack, owners=owners, access=net.access)
         self._local, self._sources = local, Sources(local=local, net=net, vmm=vmm, sharing=sharing)
         self._sessions: dict[str, tuple[trio.CancelScope, Source]] = {}
         self._is_due = trio.Event()

@@ -13,6 +13,7 @@ from formation.core.spec import VmRecord
 from formation.node.apps.docker.api import DockerApi
 from formation.node.apps.docker.connection import Connection
 from formation.node.apps.docker.inventory import Inventory
+from formation.node.apps.docker.query import Query
 from formation.node.apps.docker.relay import PROGRAM, Channel, Relay
 from formation.node.apps.docker.sources import Sources
 from formation.node.apps.docker.visibility import is_copy
@@ -29,6 +30,9 @@ POLL_S = 0.25
 RESTART_PAUSE_S = 2.0
 # A reader gets 200 requests a second. After each event, Traefik makes one for each container.
 REQUEST_PAUSE_S = 0.005
+# Of these, which can take tens of milliseconds, it gets 10.
+COSTLY_REQUEST_PAUSE_S = 0.1
+_COSTLY_PATHS = ("/containers/json", "/networks", "/events", "/logs")
 
 
 class Session:
@@ -37,7 +41,7 @@ class Session:
     def __init__(self, sources: Sources, reader: VmRecord) -> None:
         self._sources, self._access, self._reader = sources, sources.net.access, reader
         self._inventory: Inventory | None = None
-        self._turn = trio.Lock()
+        self._turn, self._next_turn_s = trio.Lock(), trio.current_time()
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -70,12 +74,12 @@ class Session:
 
     async def _keep_relay(self, api: DockerApi | None) -> None:
         async def handle(http: Connection) -> None:
-            async with self._turn:
-                await trio.sleep(REQUEST_PAUSE_S)
+            query = Query(http.target)
+            await self._wait_turn(query)
             if api is None:
                 hint = f"to allow it, run: {self._access.command(self._reader, DOCKER_API)}"
                 raise DeniedError("the node's operator has not allowed this app to read the Docker API", hint=hint)
-            await api.handle(http)
+            await api.handle(http, query)
 
         async def serve(channel: Channel) -> None:
             await Connection(channel).serve(handle)
@@ -88,6 +92,12 @@ class Session:
             except* FormationError as group:
                 log.debug("docker_api.relay_ended", vm_id=container.vm_id, error=first_error(group).message)
             await trio.sleep(RESTART_PAUSE_S if container.is_connected else POLL_S)
+
+    async def _wait_turn(self, query: Query) -> None:
+        async with self._turn:
+            await trio.sleep_until(self._next_turn_s)
+            pause_s = COSTLY_REQUEST_PAUSE_S if query.path.endswith(_COSTLY_PATHS) else REQUEST_PAUSE_S
+            self._next_turn_s = trio.current_time() + pause_s
 
     async def _wait_connected(self) -> Container:
         while True:

@@ -1,7 +1,8 @@
 """Gives the labels and logs of this node's services to readers on any node, and fetches those of other nodes' services.
 
 Labels and logs may contain passwords. Another node gets them only while it holds the lease of a reader of the same account.
-Only that account's owner can give a container the socket. Whether the operator allows it is for the reader's node to enforce.
+Only that account's owner can give a container the socket. A node of that owner also knows the owner's other nodes and the
+reader's permission, and checks both. Any other node has to leave the permission to the reader's node.
 """
 
 from __future__ import annotations
@@ -18,10 +19,13 @@ import trio
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, UnavailableError
 from formation.core.ids import NodeId
+from formation.core.model.access import DOCKER_API
 from formation.core.model.workload.private import LABELS_SIZE_MAX_BYTES, PrivateConfig
 from formation.core.spec import VmRecord
 from formation.core.spec.architectures import running_image
+from formation.net.access import AllowedAccess
 from formation.node.apps.docker.visibility import Labels, check_may_read, node_of
+from formation.node.owner.settings import OwnerSettings
 from formation.node.proxy.log_reader import CHUNK_SIZE_BYTES, LOG_TAIL_LINES_MAX, LogReader
 from formation.node.queries.local import LocalNode
 from formation.p2p.limits.concurrency import Slots
@@ -87,6 +91,8 @@ class Sharing:
     secrets: SecretStore
     guests: GuestAccess
     pack: PackService
+    owners: OwnerSettings
+    access: AllowedAccess
 
     def __post_init__(self) -> None:
         self._logs = Slots(count_max=LOG_COUNT_MAX, per_peer_max=LOG_PER_PEER_MAX)
@@ -127,7 +133,11 @@ class Sharing:
             raise DeniedError("the calling node does not run the service with the Docker socket", hint="try again in a moment")
         if record is None or node_of(record) != self.local.node_id:
             raise UnavailableError("the service has left its node", hint="try again in a moment")
-        check_may_read(reader, record)
+        own_nodes = self.owners.nodes(record.owner) if record.owner in self.owners.accounts() else ()
+        check_may_read(reader, record, own_nodes=own_nodes)
+        if own_nodes and not self.access.allows(reader, DOCKER_API):
+            hint = f"run this on {self.local.settings.name}: {self.access.command(reader, DOCKER_API)}"
+            raise DeniedError(f"its node does not allow {reader.spec.name} to read the Docker API", hint=hint)
         return record
 
     async def _read_labels(self, caller: NodeId, request: LabelsRequest) -> Labels:
@@ -163,7 +173,7 @@ class Sharing:
                         await replay.aclose()
                         pending.extend(await anext(chunks, b""))
                     if chunk := bytes(pending[:CHUNK_SIZE_BYTES]):
-                        # The reader may have left the calling node since the log was opened.
+                        # The reader may have lost its permission, or left the calling node, since the log was opened.
                         self._authorize(caller, request)
                     del pending[:CHUNK_SIZE_BYTES]
                     return chunk

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
 from formation.core.app import is_auxiliary
 from formation.core.errors import DeniedError
 from formation.core.ids import NodeId
-from formation.core.model.restriction import permits
 from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.spec import VmRecord
 from formation.core.spec.layout import options_of
@@ -55,13 +56,19 @@ def are_complete(labels: Labels, record: VmRecord, project: ProjectNames | None)
     return project is not None and record.spec.app is not None and record.spec.app.service not in project.labelled
 
 
-def check_may_read(reader: VmRecord, record: VmRecord) -> None:
-    """Raise `DeniedError` unless a service's labels and log may go to a reader's node."""
+def check_may_read(reader: VmRecord, record: VmRecord, *, own_nodes: Collection[str]) -> None:
+    """Raise `DeniedError` unless a service's labels and log may go to a reader's node.
+
+    Args:
+      own_nodes: the nodes that the account owns; empty if the service runs on someone else's, which does not know them.
+    """
     if not (is_reader(reader) and is_in_view(reader, record)):
-        raise DeniedError("a Docker socket shows only the services of its own account", hint="")
-    # Any member can claim an unrestricted reader, so the owner must have named the node for one of the two.
-    if not permits(record.spec.only_on, node_of(reader)) and node_of(reader) not in reader.spec.only_on:
+        raise DeniedError("a Docker socket shows only the services of its own account")
+    # Any member can claim a reader without `only_on`, so its lease alone is no sign of the owner's trust.
+    trusted = record.spec.only_on or own_nodes
+    if trusted and node_of(reader) not in (*trusted, *reader.spec.only_on, node_of(record)):
+        nodes = "the nodes in its only_on" if record.spec.only_on else "your own nodes"
         raise DeniedError(
-            f"only_on keeps its labels from the node of {reader.spec.name}",
+            f"its labels and log stay on {nodes}, and {reader.spec.name} runs on another",
             hint=f"name that node in the x-formation.only_on of {reader.spec.name}, and run formation up",
         )
