@@ -36,6 +36,8 @@ class NetworkRef(TypedDict):
     handle: str
     is_own: bool
     name: str
+    docker_name: NotRequired[str]
+    """What Compose files call it."""
 
 
 class NetworkAssociation(NetworkRef):

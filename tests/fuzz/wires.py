@@ -29,6 +29,7 @@ from formation.core.model.ingress import publication_in, why_not_published
 from formation.core.model.join_token import JoinToken, Member, format_token, parse_token
 from formation.core.model.peer_address import parse_peer_addresses
 from formation.core.model.vm_networks import Network, invite_device, read_statement
+from formation.core.model.workload.docker_names import read_names
 from formation.net.ingress.challenge_sharing import SharedChallenge
 from formation.net.ingress.haproxy.plan import Wanted, server_commands
 from formation.net.ingress.haproxy.statistics import parse_statistics
@@ -112,6 +113,7 @@ def _take_query(data: bytes) -> None:
 def _take_statement(data: bytes) -> None:
     key, _, value = data.partition(b"=")
     read_statement(KEY.account_id, _text(key), value)
+    read_names(_text(key), value)
 
 
 def _take_claim(data: bytes) -> None:
@@ -201,6 +203,7 @@ WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
         (
             _DEVICE.key.encode() + b"=" + _DEVICE.value,
             f"net/a/in/53-udp/{KEY.account_id}/b=allow".encode(),
+            b'net/a/docker={"names": ["A_b"]}',
             f"net/a/with/{KEY.account_id}/b=".encode(),
         ),
     ),

@@ -28,15 +28,15 @@ class MountedFolder:
     is_read_only: bool
 
 
-def mounted_folders(release: AppRelease) -> list[MountedFolder]:
-    """Return each of a release's folders once, without its single files."""
+def mounted_folders(release: AppRelease, *, with_files: bool = False) -> list[MountedFolder]:
+    """Return each of a release's folders once. Its single files of the host cannot be backed up."""
     found: dict[tuple[str, str], MountedFolder] = {}
     specs = {service.spec.name: service.spec for service in release.services}
     # An app VM decides the node, but only its containers know the paths.
     for service in (each for each in release.services if not each.spec.is_app_vm):
         node_id = specs.get(service.spec.runs_in or "", service.spec).require.get(NODE_ID_LABEL, "")
         for share in filter(is_folder, service.spec.shares):
-            if share.path == file_share_path(share.name):
+            if share.path == file_share_path(share.name) and not with_files:
                 continue
             if (node_id, share.name) not in found or not share.is_read_only:
                 found[node_id, share.name] = MountedFolder(

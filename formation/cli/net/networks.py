@@ -64,7 +64,8 @@ NETWORK_COLUMNS: tuple[Column[ShownNetwork], ...] = (
     Column("DEVICES", lambda row: ", ".join(device["name"] for device in row["devices"])),
     Column(
         "ASSOCIATIONS",
-        lambda row: ", ".join(_name_of(other) for other in row["associations"] if other["is_joined"]),
+        lambda row: _joined(row, is_typed=True),
+        released_text=lambda row: _joined(row, is_typed=False),
         released="JOINED WITH",
     ),
     Column("RULES", lambda row: str(len(row["rules"]) or "")),
@@ -418,8 +419,13 @@ def _print_result(cli: Cli, name: str, text: str) -> None:
         cli.out.record(find_network(cli, name), NETWORK_FIELDS, name="name")
 
 
-def _name_of(network: NetworkRef) -> str:
-    return network["name"] if network["is_own"] else f"{network['handle'] or network['account']}/{network['name']}"
+def _name_of(network: NetworkRef, *, is_typed: bool = True) -> str:
+    name = network.get("docker_name", network["name"]) if is_typed else network["name"]
+    return name if network["is_own"] else f"{network['handle'] or network['account']}/{name}"
+
+
+def _joined(row: ShownNetwork, *, is_typed: bool) -> str:
+    return ", ".join(_name_of(other, is_typed=is_typed) for other in row["associations"] if other["is_joined"])
 
 
 def _association(other: NetworkAssociation) -> str:

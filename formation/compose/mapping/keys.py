@@ -94,7 +94,7 @@ ROWS = (
         ("tty stdin_open cap_drop pids_limit", PARTIAL, _IN_APP_VM),
         ("security_opt", PARTIAL, f"`no-new-privileges` and `seccomp=unconfined`, {_IN_APP_VM}"),
         ("volumes_from post_start pre_stop", FULL, "the service runs in the app VM"),
-        ("dns dns_search", IGNORED, "the guest uses its node's resolver"),
+        ("dns dns_search", PARTIAL, "[only in an app VM](dns.md#other-name-servers)"),
         ("external_links", IGNORED, "other apps' services are found by name in a network that both join"),
         (
             "pre_start",
@@ -161,11 +161,8 @@ ROWS = (
     *_rows(
         f"{SERVICE}.networks.*",
         ("aliases", FULL, ""),
-        (
-            "ipv4_address ipv6_address",
-            PARTIAL,
-            "assigned only [on the LAN](lan.md); otherwise refused if a service refers to the address",
-        ),
+        ("ipv4_address", PARTIAL, "on the [LAN](lan.md), or [within the app VM](networks.md#fixed-addresses)"),
+        ("ipv6_address", PARTIAL, "not assigned; refused if a service refers to the address"),
         ("mac_address", PARTIAL, _ON_LAN),
         ("interface_name link_local_ips driver_opts priority gw_priority", HARMLESS, ""),
     ),

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
 from formation.compose.mapping.key_check import removal_hint
-from formation.compose.mapping.lan.networks import LAN_DRIVERS, lan_networks, uses_host_network
+from formation.compose.mapping.lan.networks import LAN_DRIVERS, uses_host_network
 from formation.compose.names import app_label, network_name
 from formation.compose.network_table import NetworkTable
 from formation.core.errors import UsageError
@@ -17,7 +16,6 @@ from formation.core.model.workload.docker_names import ProjectNames, check_docke
 from formation.releases import Capability
 
 _DRIVERS = ("bridge", "overlay", "default", *LAN_DRIVERS)
-_REFERRING_KEYS = ("environment", "command", "entrypoint", "extra_hosts", "dns", "healthcheck")
 
 
 def project_names(project: Project, *, left_out: tuple[str, ...]) -> ProjectNames:
@@ -153,33 +151,3 @@ def _aliases(draft: Draft, attachment: Node, before: Sequence[str]) -> tuple[str
     with draft.checking(attachment):
         check_aliases(aliases)
     return tuple(dict.fromkeys(aliases))
-
-
-def check_networks_of_app(drafts: Sequence[Draft]) -> None:
-    """Report fixed addresses."""
-    for draft in drafts:
-        attached, on_lan = draft.at("networks").entries if draft.node.get("networks") else {}, lan_networks(draft)
-        for attachment in (each for name, each in attached.items() if name not in on_lan):
-            for key in ("ipv4_address", "ipv6_address"):
-                if (node := attachment.get(key)) and node.value:
-                    _check_address(draft, key, node, drafts)
-
-
-def _check_address(draft: Draft, key: str, node: Node, drafts: Sequence[Draft]) -> None:
-    pattern = re.compile(rf"(?<![\w.]){re.escape(node.value)}(?![\w.])")
-    for other in drafts:
-        for text in (text for name in _REFERRING_KEYS for text in _texts(other.node.get(name))):
-            draft.findings.spend(node.location, size_bytes=len(text.value))
-            if pattern.search(text.value):
-                message = f"it refers to the {key} of {draft.name}, but a VM's address cannot be chosen"
-                other.error(text, message, f"use the name {draft.name} in place of the address")
-                return
-    draft.warn(node, f"{key} has no effect: the mesh assigns addresses", f"refer to the service as {draft.name}, also in files")
-
-
-def _texts(node: Node | None) -> Iterator[Node]:
-    if node is not None:
-        if isinstance(node.value, str):
-            yield node
-        for child in (*node.elements, *node.entries.values()):
-            yield from _texts(child)

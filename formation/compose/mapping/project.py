@@ -17,6 +17,7 @@ from formation.compose.load.model import Node, Project
 from formation.compose.mapping import file_server, image, lifecycle, machine, process, size
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import SERVICE_OPTIONS, TOP_LEVEL_OPTIONS, Setting, read_options
+from formation.compose.mapping.grouping.addressing import map_addressing
 from formation.compose.mapping.grouping.app_vm import app_vm_draft, define_app_vm, with_modules
 from formation.compose.mapping.grouping.container import map_container
 from formation.compose.mapping.grouping.docker_api import leave_out_updaters, map_labels
@@ -28,7 +29,6 @@ from formation.compose.mapping.lan.networks import uses_host_network
 from formation.compose.mapping.lan.options import map_lan
 from formation.compose.mapping.mounts import Storage
 from formation.compose.mapping.networks import (
-    check_networks_of_app,
     choose_networks,
     map_networks,
     map_outside_access,
@@ -95,7 +95,6 @@ def map_project(project: Project, history: History) -> AppDefinition:
         if history.older_nodes and ("bound" in draft.guest or draft.folders):
             message = f"its mounts need version {Capability.SIZING.since} on all nodes, which {history.older_nodes[0]} lacks"
             draft.error(draft.at("volumes"), message, "upgrade it; formation node list shows the versions")
-    check_networks_of_app(list(drafts.values()))
     map_lan(list(drafts.values()), everyone.values())
     check_ports_of_app(list(drafts.values()))
     graph = {name: dependencies_of(draft, drafts) for name, draft in drafts.items()}
@@ -229,6 +228,7 @@ def _drafts(project: Project, nodes: Mapping[str, Node], defaults: dict[str, Set
 
 def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Draft], history: History) -> ServiceDefinition:
     container = map_container(draft, was_vm=draft.name in history.former_vms)
+    container = map_addressing(draft, container, list(everyone.values()))
     lifecycle.map_dependencies(draft, drafts)
     lifecycle.map_sleep(draft)
     guest, private = GuestOptions(**draft.guest), PrivateConfig(**draft.private, files=tuple(draft.files))
@@ -270,7 +270,10 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Dr
         aliases=draft.aliases,
         routes=tuple(draft.routes),
         node_ports=tuple(draft.node_ports),
-        may_start_first=is_stand_in_name_free and order != "stop-first" and draft.lan is None,
+        may_start_first=is_stand_in_name_free
+        and order != "stop-first"
+        and not (container and container.fixed_addresses)
+        and draft.lan is None,
         publishes_exposed_ports=uses_host_network(draft),
         volume_size_gib=draft.setting("volume_size", VOLUME_GIB_DEFAULT),
         has_volume_size="volume_size" in draft.settings,

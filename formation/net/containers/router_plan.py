@@ -24,6 +24,7 @@ its node, so a line's meaning must not change.
 | `offline 0 INTERFACE` | packets from this interface are refused, whatever its `rule` says |
 | `exempt TABLE SOURCE INTERFACE WHICH` | except those to this prefix, or from this TCP port |
 | `neighbour 0 ADDRESS INTERFACE [MAC]` | a fixed neighbour; without a MAC address, the VM answers for the address |
+| `fixed`, `peer`, `dns`, `search` | see `addressing` |
 | `end` | the plan is complete |
 """
 
@@ -44,6 +45,7 @@ from formation.net.config.acl import Group, Networks
 from formation.net.config.firewall import number_groups
 from formation.net.config.ipam import GATEWAY_IPV4, GATEWAY_IPV6, GATEWAY_MAC
 from formation.net.config.plan import MTU
+from formation.net.containers.addressing import address_lines, fixed_addresses, resolver_lines
 from formation.net.containers.namespaces import NUMBERS, PRIVATE_RANGE, Membership, private_address
 from formation.net.dns.docker_names import DockerNames, project_app
 
@@ -99,6 +101,7 @@ def write_plan(
         *plan.vpns(),
         *plan.tables(),
         *plan.rules(),
+        *plan.addressing(),
         *lan_lines,
         "end",
     )
@@ -194,6 +197,19 @@ class _Plan:
                 yield from self._offline_lines(owner)
         for each in self._containers:
             yield from self._lines_for("rule", each, offset=self._offsets[self._group(each)])
+
+    def addressing(self) -> Iterator[str]:
+        owners = sorted(self._owners.values(), key=lambda each: (not each.is_deleted, each.record.created_ms))
+        fixed = fixed_addresses({each.number: each.record.spec for each in owners})
+        for number, owner in self._owners.items():
+            group = self._group(owner)
+            reached = {
+                address: holder
+                for address, holder in fixed.items()
+                if holder == number or self._networks.are_fully_open(group, self._group(self._owners[holder]))
+            }
+            yield from address_lines(number, reached, table=_PRIVATE_TABLE + self._offsets[group])
+            yield from resolver_lines(number, owner.record.spec)
 
     def _offline_lines(self, owner: Container) -> Iterator[str]:
         """Leave a namespace the other containers, and its replies to the ingress. The node filters its mesh traffic."""

@@ -96,6 +96,12 @@ class Scope:
         self._owner = owner
         self._network_names = network_names
 
+    @property
+    def has_own_servers(self) -> bool:
+        """Whether the client asks other servers for the names that the node refuses."""
+        guest = self._spec.guest if self._spec else None
+        return bool(guest and guest.container and guest.container.name_servers)
+
     def look_up(self, name: str) -> Behind | None:
         """Return the target of a short name or a network alias, or None."""
         own = self._own_networks()

@@ -333,7 +333,9 @@ class Responder:
             return None
         recurses = self._recurses and is_here
         found = self._zone.find(question.labels, question.kind, is_here=is_here, seed=_seed(data), scope=scope)
-        if found is None and scope is not None and scope.is_offline:
+        if found is None and scope is not None and scope.has_own_servers:
+            recurses = False
+        elif found is None and scope is not None and scope.is_offline:
             # musl ignores SERVFAIL, and would wait for its timeout.
             found = LookupResult(exists=False, apex=b"")
         if found is None and recurses:

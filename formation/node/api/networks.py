@@ -107,7 +107,13 @@ def _show(
 ) -> ShownNetwork:
     def shown(other: Network) -> NetworkRef:
         is_own = other.account == network.account
-        return {"account": other.account, "handle": handle_of(other.account), "is_own": is_own, "name": other.name}
+        return {
+            "account": other.account,
+            "handle": handle_of(other.account),
+            "is_own": is_own,
+            "name": other.name,
+            "docker_name": next(iter(networks.docker_names(other)), other.name),
+        }
 
     def shown_rule(rule: Rule) -> NetworkRule:
         return {

@@ -114,7 +114,7 @@ def plan_folder_restore(
         raise UsageError(f"{mode[:40]!r} is not a way to restore folders", hint=f"choose one of {', '.join(MODES)}")
     planner = _Planner(session, found, observed, mode=mode, salvages=salvages)
     planner.created.update(created)
-    folders = mounted_folders(replace(found.backup.release, services=tuple(services)))
+    folders = mounted_folders(replace(found.backup.release, services=tuple(services)), with_files=True)
     if mode == "overwrite" and folders and not any(each.snapshots for each in found.backup.folders):
         message = f"the backup of {time_text(found.backup.taken_ms)} has no host folders; nothing was changed"
         raise ConflictError(message, hint="choose one at a target from --list, or omit --folders overwrite")

@@ -37,11 +37,18 @@ CAPABILITY_COUNT_MAX = 64
 # Every node stores the options in the container's record.
 MOUNT_COUNT_MAX = 32
 HOOK_COUNT_MAX = 16
+# Each pair of an app's fixed addresses needs a routing rule.
+FIXED_ADDRESS_COUNT_MAX = 4
+# As in resolv.conf(5).
+NAME_SERVER_COUNT_MAX, SEARCH_DOMAIN_COUNT_MAX = 3, 6
+SEARCH_DOMAIN_PATTERN = r"\A[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}\Z"
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 31) - 1)]
 _Path = Annotated[str, msgspec.Meta(max_length=4096)]
 _Capability = Annotated[str, msgspec.Meta(pattern=r"\A[A-Z_]{1,32}\Z")]
 _Capabilities = Annotated[tuple[_Capability, ...], msgspec.Meta(max_length=CAPABILITY_COUNT_MAX)]
+_Address = Annotated[str, msgspec.Meta(pattern=r"\A[0-9.]{7,15}(/[0-9]{1,2})?\Z")]
+_Domain = Annotated[str, msgspec.Meta(pattern=SEARCH_DOMAIN_PATTERN)]
 _MountOptions = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9_=,%]{0,255}\Z")]
 
 
@@ -99,3 +106,8 @@ class ContainerOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     serial_devices: Annotated[tuple[SerialDevice, ...], msgspec.Meta(max_length=SERIAL_DEVICE_COUNT_MAX)] = ()
     unfilled_paths: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()
     """The mount points of the volumes that are not filled from the image."""
+    fixed_addresses: Annotated[tuple[_Address, ...], msgspec.Meta(max_length=FIXED_ADDRESS_COUNT_MAX)] = ()
+    """IPv4 addresses with their prefix lengths, at which the other containers of its VM also reach it."""
+    name_servers: Annotated[tuple[_Address, ...], msgspec.Meta(max_length=NAME_SERVER_COUNT_MAX + 1)] = ()
+    """The servers for public names, in order; empty: its node. The host's resolver may follow those of the file."""
+    search_domains: Annotated[tuple[_Domain, ...], msgspec.Meta(max_length=SEARCH_DOMAIN_COUNT_MAX)] = ()

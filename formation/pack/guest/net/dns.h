@@ -25,6 +25,7 @@ enum {
     CODE_OK = 0,
     CODE_FAILED = 2,
     CODE_NO_SUCH_NAME = 3,
+    CODE_REFUSED = 5,
 };
 
 static inline int code_of(const uint8_t *answer) { return answer[3] & 0xF; }

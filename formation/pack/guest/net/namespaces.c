@@ -214,6 +214,12 @@ void destroy_namespace(unsigned number) {
 
 /* ---- a container's side */
 
+/* As in Docker, `ndots:0` keeps a search domain from hiding a service's name. */
+static const char *resolver_settings(unsigned number) {
+    const char *server = "nameserver " RESOLVER_ADDRESS "\n", *domains = read_file(directory_of(number), "/search", &(size_t){0});
+    return domains ? formatted("%ssearch %s\noptions ndots:0\n", server, domains) : server;
+}
+
 /* `words` has the hostname's address, and then the published TCP ports. */
 static bool write_settings(unsigned number, char *words) {
     const char *hostname_address = strsep(&words, " ");
@@ -221,7 +227,7 @@ static bool write_settings(unsigned number, char *words) {
     if (!replace_value("vm/mesh_ipv4", mesh ? mesh : "")) return false;
     if (!words && !replace_value("vm/unpublished", "")) return false;
     return write_private_address(number) && replace_value("vm/hostname_address", hostname_address)
-           && replace_value("vm/dns", "nameserver " RESOLVER_ADDRESS "\n");
+           && replace_value("vm/dns", resolver_settings(number));
 }
 
 /* A shared namespace outlives its owner's run, but the owner's ports begin on the user-mode path again. */

@@ -6,7 +6,8 @@
  *   - otherwise the answer of the fallback server, which is the host's resolver.
  *
  * In an app VM, each network namespace has such a server. The names of the containers come first (`local_names.c`), and
- * without the mesh, all other queries go to the fallback server.
+ * without the mesh, all other queries go to the fallback server. A namespace may have chosen its own fallback servers, which
+ * are asked in turn. The node then refuses the names that it would forward.
  *
  * One poll loop serves UDP. Each TCP connection gets a process, which passes its queries to that loop.
  */
@@ -38,6 +39,7 @@ enum {
     /* The node answers for its own names at once, and needs up to two seconds for each upstream server. */
     KNOWN_NAME_WAIT_MS = 500,
     NODE_WAIT_MS = 2000,
+    CHOSEN_WAIT_MS = 2000,
     /* Clients give up after five seconds. */
     QUERY_TIMEOUT_MS = 4500,
     /* The host's kernel reports a closed port only once a second, so a report counts for longer than that. */
@@ -57,6 +59,9 @@ static struct query {
     int64_t asked_at_ms;
     /* When to stop waiting for the node alone; 0: that has happened. */
     int64_t wait_until_ms;
+    /* The chosen server to ask next, and when; 0: there is no other. */
+    size_t next_chosen;
+    int64_t next_at_ms;
     bool is_answered;
     int fds[SERVER_COUNT];
     struct sockaddr_in client;
@@ -123,6 +128,27 @@ static void ask(struct query *query, enum server server) {
     if (send(query->fds[server], query->data, query->size, 0) < 0) hang_up(query, server);
 }
 
+/* Like `chosen_name_servers`. Without any, the address is that of the default server. */
+static size_t find_fallback(size_t index, char *address) {
+    strcpy(address, servers[FALLBACK]);
+    return namespace_number ? chosen_name_servers(index, address) : 0;
+}
+
+static void ask_next_fallback(struct query *query) {
+    do {
+        char address[INET6_ADDRSTRLEN];
+        size_t count = find_fallback(query->next_chosen++, address);
+        query->next_at_ms = query->next_chosen < count ? now_ms() + CHOSEN_WAIT_MS : 0;
+        hang_up(query, FALLBACK);
+        if (!strcmp(address, servers[FALLBACK])) {
+            ask(query, FALLBACK);
+        } else {
+            query->fds[FALLBACK] = connect_dns(address, SOCK_DGRAM | SOCK_NONBLOCK);
+            if (send(query->fds[FALLBACK], query->data, query->size, 0) < 0) hang_up(query, FALLBACK);
+        }
+    } while (query->fds[FALLBACK] < 0 && query->next_at_ms);
+}
+
 /* The answer must come from port 53, which no socket is bound to. The kernel completes the IP header. */
 static void reply(struct query *query, const uint8_t *answer, size_t size) {
     if (query->is_answered) return;
@@ -148,7 +174,7 @@ static void do_without_node(struct query *query) {
     if (size) {
         reply(query, answer, size);
     } else if (!*servers[NODE] || !is_cluster_name(query->data, query->end)) {
-        if (query->wait_until_ms) ask(query, FALLBACK);
+        if (query->wait_until_ms) ask_next_fallback(query);
     } else if (query->fds[NODE] < 0 || now_ms() < down_until_ms) {
         /* musl ignores SERVFAIL, and would wait for its timeout. This answer has no SOA record, so it is not cached. */
         reply_code(query, CODE_NO_SUCH_NAME);
@@ -189,7 +215,13 @@ static void receive_answer(struct query *query, enum server server) {
     hang_up(query, server);
     if (server == NODE) down_until_ms = size < 0 ? now_ms() + DOWN_FOR_MS : 0;
     if (server == NODE && size > 0) remember_answer(answer, size);
-    if (size > 0 && (!is_failure(answer) || server == FALLBACK || is_cluster_name(query->data, query->end))) {
+    bool is_refused = server == NODE && size > 0 && code_of(answer) == CODE_REFUSED;
+    if (is_refused && find_fallback(0, (char[INET6_ADDRSTRLEN]){""})) {
+        query->wait_until_ms = 0;
+        if (!query->next_chosen) ask_next_fallback(query);
+    } else if (server == FALLBACK && query->next_at_ms && (size < 0 || is_failure(answer))) {
+        ask_next_fallback(query);
+    } else if (size > 0 && (!is_failure(answer) || server == FALLBACK || is_cluster_name(query->data, query->end))) {
         reply(query, answer, size);
         release(query);
     } else if (server == NODE) {
@@ -201,9 +233,10 @@ static void receive_answer(struct query *query, enum server server) {
 static int64_t advance(struct query *query, int64_t at_ms) {
     if (!query->asked_at_ms) return 0;
     if (query->wait_until_ms && (at_ms >= query->wait_until_ms || at_ms < down_until_ms)) do_without_node(query);
+    if (query->next_at_ms && at_ms >= query->next_at_ms) ask_next_fallback(query);
     int64_t end_at_ms = query->asked_at_ms + QUERY_TIMEOUT_MS;
     if (at_ms < end_at_ms && (query->fds[NODE] >= 0 || query->fds[FALLBACK] >= 0))
-        return query->wait_until_ms ? query->wait_until_ms : end_at_ms;
+        return query->wait_until_ms ? query->wait_until_ms : query->next_at_ms ? query->next_at_ms : end_at_ms;
     reply_code(query, CODE_FAILED);
     release(query);
     return 0;
@@ -218,6 +251,13 @@ static size_t read_message(int fd, uint8_t *data) {
     return size >= HEADER_SIZE && recv(fd, data + 2, size, MSG_WAITALL) == size ? 2 + size : 0;
 }
 
+/* Ask one server, and close the connection. Returns the same as `read_message`, and 0 for a refusal. */
+static size_t exchange(int fd, const uint8_t *query, size_t query_size, uint8_t *answer) {
+    size_t size = send(fd, query, query_size, MSG_NOSIGNAL) > 0 ? read_message(fd, answer) : 0;
+    close(fd);
+    return size && code_of(answer + 2) != CODE_REFUSED ? size : 0;
+}
+
 static void serve_connection(int client) {
     static uint8_t query[2 + STREAM_SIZE_MAX], answer[2 + STREAM_SIZE_MAX];
     int loop = connect_dns(RESOLVER_ADDRESS, SOCK_DGRAM);
@@ -227,11 +267,11 @@ static void serve_connection(int client) {
         if (size < HEADER_SIZE) return;
         answer[0] = size >> 8, answer[1] = size, size += 2;
         if (answer[2 + 2] & FLAG_TRUNCATED) size = 0;
-        for (enum server server = NODE; !size && server < SERVER_COUNT; server++) {
-            int fd = connect_server(server, SOCK_STREAM);
-            if (send(fd, query, query_size, MSG_NOSIGNAL) > 0) size = read_message(fd, answer);
-            close(fd);
-        }
+        char address[INET6_ADDRSTRLEN];
+        for (size_t i = 0; !size && i < find_fallback(i, address) && strcmp(address, servers[FALLBACK]); i++)
+            size = exchange(connect_dns(address, SOCK_STREAM), query, query_size, answer);
+        for (enum server server = NODE; !size && server < SERVER_COUNT && !is_tunnelled(); server++)
+            size = exchange(connect_server(server, SOCK_STREAM), query, query_size, answer);
         if (!size || send(client, answer, size, MSG_NOSIGNAL) != size) return;
     }
 }

@@ -74,6 +74,13 @@ bool share_listeners(void);
 /* Set it up for the UDP sockets that exist now, for as long as this process lives. */
 void share_udp_sockets(void);
 
+/* ---- addressing.c */
+
+void add_fixed_address(const char *address);
+void add_peer_route(const char *address, const char *source);
+/* Returns the number of servers in a namespace's `dns` line, and copies the one at `index` if there is one. */
+size_t chosen_name_servers(size_t index, char *address);
+
 /* ---- interfaces.c, handshake.c, resolver.c, listeners.c, backlog.c */
 
 /* The IPv4 address in a file of the VM's configuration; 0.0.0.0 if the file is missing. */

@@ -72,6 +72,15 @@ static void set_guarded(const struct step *step) {
     if (!netlink.is_deleting) check(write_text(in_home(GUARDED_FILE), step->words[0]));
 }
 
+static void set_fixed(const struct step *step) { add_fixed_address(step->words[0]); }
+
+static void set_peer(const struct step *step) { add_peer_route(step->words[0], step->words[1]); }
+
+static void set_file(const struct step *step) {
+    unlink(in_home(step->kind));
+    if (!netlink.is_deleting) check(write_text(in_home(step->kind), step->rest));
+}
+
 static void set_range(const struct step *step) {
     const char *range = step->words[0], *source = step->words[1];
     add_mesh_routes(range, source, atoi(step->words[2]));
@@ -180,6 +189,10 @@ static const struct kind {
     {"udp", set_udp, true},
     {"forwarding", set_forwarding, true},
     {"guarded", set_guarded, true},
+    {"fixed", set_fixed, true},
+    {"peer", set_peer, true},
+    {"dns", set_file, true},
+    {"search", set_file, true},
     {"route", set_route, false},
     {"rule", set_rule, false},
     {"offline", set_offline, false},

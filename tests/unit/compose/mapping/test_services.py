@@ -132,7 +132,7 @@ def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
     [
         ('ports: ["5432:5432"]', "", "PostgreSQL"),
         ("networks: [n], ports: [80]", "networks: {n: {internal: true}}", "not published"),
-        ("networks: {default: {ipv4_address: 10.0.0.2}}", "", "ipv4_address has no effect"),
+        ("networks: {default: {ipv4_address: 10.0.2.2}}", "", "ipv4_address has no effect"),
         ("devices: [/dev/dri]", "", "without hardware acceleration"),
         ("gpus: all, x-formation: {gpus: A100}", "", "kernel driver"),
         ("privileged: true", "", "privileged applies only within the app VM"),
@@ -158,7 +158,7 @@ def test_difference_from_docker_is_a_warning(tmp_path: Path, keys: str, rest: st
         ("network_mode: service:db", "  db: {image: x, scale: 2}", "cannot because it has replicas"),
         ("ipc: container:other", "", "not an active service"),
         ("networks: [n]", "networks: {n: {driver: weave}}", "weave"),
-        ("environment: [DB=10.0.0.2:5432]", "  db: {image: x, networks: {default: {ipv4_address: 10.0.0.2}}}", "name db"),
+        ("environment: [DB=10.0.2.2:5432]", "  db: {image: x, networks: {default: {ipv4_address: 10.0.2.2}}}", "name db"),
         ('ports: ["1000-2000:1000-2000"]', "", "1001 ports"),
         ('ports: ["80:80", "80:81"]', "", "two guest ports"),
         ("pre_start: [{command: x}]", "", "hook"),

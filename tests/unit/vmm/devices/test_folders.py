@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from formation.core.errors import FormationError, UsageError
-from formation.core.share import ShareSpec, check_shares, folder_share_name, lacking_share
+from formation.core.share import ShareSpec, check_shares, file_share_path, folder_share_name, lacking_share
 from formation.vmm.devices.folders.events import Request, Watches
 from formation.vmm.devices.folders.offers import FolderMissingError, FolderOffers, Offer
 from formation.vmm.devices.folders.owners import id_map
@@ -61,6 +61,21 @@ async def test_protected_paths_are_refused_also_through_links(tmp_path: Path) ->
     photos.symlink_to(tmp_path / "node")
     with pytest.raises(FolderMissingError, match=r"^the host folder at /mount: its path contains a symbolic link$"):
         await offers.resolve("alice", mounts(photos))
+
+
+async def test_the_offer_of_a_file_covers_only_that_file(tmp_path: Path) -> None:
+    offers, file = offers_in(tmp_path), tmp_path / "photos/acme.json"
+    wanted = (ShareSpec(name=folder_share_name(file), path=file_share_path(folder_share_name(file))),)
+    file.touch()
+    await offers.add(offer(file))
+    assert await offers_in(tmp_path).resolve("alice", wanted)
+    for other, why in ((mounts(file.parent), "does not offer it"), (mounts(file), "it is a file")):
+        with pytest.raises(FolderMissingError, match=why):
+            await offers.resolve("alice", other)
+    file.unlink()
+    file.mkdir()
+    with pytest.raises(FolderMissingError, match="no longer a regular file"):
+        await offers.resolve("alice", wanted)
 
 
 async def test_an_empty_mount_point_is_missing(tmp_path: Path) -> None:
