@@ -114,6 +114,26 @@ class LanOptionsJson(TypedDict):
     loopback_ports: NotRequired[list[LoopbackPortJson]]
 
 
+class NasVolumeJson(TypedDict):
+    name: str
+    protocol: str
+    server: str
+    port: int
+    export: str
+
+
+class NasMountJson(TypedDict):
+    volume: NasVolumeJson
+    path: str
+    subpath: NotRequired[str]
+    is_read_only: NotRequired[bool]
+
+
+class SerialDeviceJson(TypedDict):
+    source: str
+    path: str
+
+
 class ContainerOptionsJson(TypedDict):
     memory_limit_mib: NotRequired[int]
     process_count_max: NotRequired[int]
@@ -132,7 +152,12 @@ class ContainerOptionsJson(TypedDict):
     lan: NotRequired[LanOptionsJson | None]
     tmpfs_options: NotRequired[dict[str, str]]
     docker_sockets: NotRequired[list[str]]
+    nas_mounts: NotRequired[list[NasMountJson]]
+    serial_devices: NotRequired[list[SerialDeviceJson]]
     unfilled_paths: NotRequired[list[str]]
+    fixed_addresses: NotRequired[list[str]]
+    name_servers: NotRequired[list[str]]
+    search_domains: NotRequired[list[str]]
 
 
 class GuestOptionsJson(TypedDict):
