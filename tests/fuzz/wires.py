@@ -14,6 +14,7 @@ from libp2p.pubsub.pb import rpc_pb2
 from formation.client.key_forms import KeyCopy
 from formation.client.transport import channels
 from formation.client.transport.ssh_address import parse_ssh_address
+from formation.compose.mapping.storage.nas import parse_nas_volume
 from formation.core.codec import decode, encode
 from formation.core.crypto.http_signature import check_signature, parse_signature, sign_request
 from formation.core.crypto.key_words import words_of, words_text
@@ -45,6 +46,7 @@ from formation.p2p.libp2p.gossipsub_control import bounded_control
 from formation.p2p.libp2p.setup import parse_address
 from formation.p2p.wire.multiaddrs import parse_circuit
 from formation.state.lineage import Question, Report
+from formation.vmm.containers.attached.serial_wire import Record, decode_records, encode_records
 from formation.vmm.devices.folders.events import take_requests
 from tests.fuzz.documents import Take, refusing, struct_of
 
@@ -114,6 +116,10 @@ def _take_statement(data: bytes) -> None:
     key, _, value = data.partition(b"=")
     read_statement(KEY.account_id, _text(key), value)
     read_names(_text(key), value)
+
+
+def _take_nas_volume(data: bytes) -> object:
+    return parse_nas_volume("v", dict(zip(("type", "device", "o"), _text(data).split("|"), strict=False)))
 
 
 def _take_claim(data: bytes) -> None:
@@ -218,6 +224,11 @@ WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "SSH channel frames": (
         refusing(_take_frames, channels.ProtocolError),
         (b"".join(channels.HEAD.pack(kind, 1, 4) + b"data" for kind in (channels.DATA, channels.CREDIT, channels.CLOSE)),),
+    ),
+    "serial records": (decode_records, (encode_records(Record.DATA, bytes(70)) + encode_records(Record.BREAK, b"1"),)),
+    "NAS volume": (
+        refusing(_take_nas_volume, UsageError),
+        (b"nfs|:/a|addr=nas,nfsvers=4.1,port=1,ro", b"cifs|//nas/a%20b|user=a,password=b,,c"),
     ),
     "join request": (lambda data: decode(data, JoinRequest), (encode(_JOIN),)),
     "join response": (

@@ -87,7 +87,7 @@ class Ganesha(_Server):
         echo _rpc:x:100:100::/:/bin/false >>/etc/passwd
         mount --bind /export /export
         rpcbind
-        ganesha.nfsd -F -L STDERR -N WARN -f /etc/ganesha.conf
+        ganesha.nfsd -F -L STDERR -f /etc/ganesha.conf
     """
 
     def driver_opts(self, options: str = "nfsvers=4", *, export: str = "/export", server: str = "") -> str:

@@ -16,10 +16,11 @@ from pathlib import Path
 import pytest
 
 from formation.core.model.access import PERMISSION_COUNT_MAX
+from formation.core.model.workload.gate import Gate
 from formation.net.config.egress import HostNetwork, permitted_rules
 from formation.net.linux.namespace import make_namespace, remove_namespace, within
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
-from formation.vmm.hypervisor.process.user_network import egress_rules
+from formation.vmm.hypervisor.process.user_network import egress_rules, gating
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from tests.unit.vmm.hypervisor.process.launch import start_process
 
@@ -67,6 +68,7 @@ def process(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     """It runs in a network namespace without a route out, in which port 80 of each address is open."""
     jail, name = dataclasses.replace(find_jail(), has_bpf=request.param == "bpf"), f"fme{os.getpid()}"
     monkeypatch.setattr(egress_rules, "find_jail", lambda: jail)
+    monkeypatch.setattr(gating, "find_jail", lambda: jail)
     with ExitStack() as stack:
         stack.callback(remove_namespace, name)
         stack.enter_context(within(make_namespace(name)))
@@ -78,7 +80,7 @@ def process(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
         folder.write_lease(600)
         sandbox = make_sandbox(folder.path, PYTHON, readable=(Path(sys.base_prefix).resolve(),))
         assert sandbox is not None
-        sandbox.has_bpf = jail.has_bpf
+        sandbox.has_bpf, sandbox.low_ports = jail.has_bpf, True
         egress_rules.record_first_rules(folder.path, sandbox.reach)
         ours, theirs = socket.socketpair()
         with theirs:
@@ -103,6 +105,20 @@ def test_withdrawal_ends_only_the_connections_that_it_denies(process: Process) -
     assert 0 <= blocked.age_s < 30
     process.allow(*(f"lan:{80 + index}" for index in range(PERMISSION_COUNT_MAX)))
     assert [process.connect(each) for each in (NAS, HOST, GATEWAY)] == [NAS, "PermissionError", "PermissionError"]
+    process.allow()
+    assert process.connect(NAS) == "PermissionError"
+
+
+def test_a_file_server_passes_a_closed_gate_and_nfs_gets_a_low_port(process: Process) -> None:
+    egress_rules.record_servers(process.path, {(int(IPv4Address(NAS)), 80): True})
+    process.allow("host")
+    assert [process.connect(NAS), process.connect(HOST)] == [NAS, HOST]
+    assert process.evaluate("[each.getsockname()[1] < 1024 for each in kept]") == f"[{gating.find_jail().has_bpf}, False]"
+    gating.set_gate(process.path, Gate.CLOSED)
+    assert process.evaluate("[bool(select.select([each], [], [], 0)[0]) for each in kept]") == "[False, True]"
+    assert [process.connect(NAS), process.connect(NAS, 81), process.connect(HOST)] == [NAS, *["PermissionError"] * 2]
+    gating.set_gate(process.path, Gate.OPEN)
+    egress_rules.record_servers(process.path, {})
     process.allow()
     assert process.connect(NAS) == "PermissionError"
 
