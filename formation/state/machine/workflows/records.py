@@ -196,9 +196,12 @@ class Workflows:
                 self._put(f"{each.owner}/{each.name}", moved)
 
     def follow_recovery(self) -> None:
-        """Stop the work that is unfinished in a state that may be outdated. Its apps may have acknowledged writes since."""
+        """Stop the work that is unfinished in a state that may be outdated.
+
+        Its apps may have acknowledged writes since, and the owner may have kept a clone.
+        """
         for workflow in self.all():
-            if workflow.purpose is Purpose.CHANGE and workflow.is_active:
+            if workflow.purpose in (Purpose.CHANGE, Purpose.EXPIRY) and workflow.is_active:
                 self._store(_ended(workflow))
             elif workflow.purpose is Purpose.UPDATE and (workflow.key or workflow.is_changing):
                 self._store(_overtaken(workflow))

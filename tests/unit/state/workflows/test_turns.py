@@ -148,16 +148,18 @@ def test_a_change_lapses_but_not_while_its_machine_is_off():
     assert account.save() == NOT_CURRENT_KEY
 
 
-def test_a_recovered_cluster_repeats_no_change_and_undoes_no_update():
+def test_a_recovered_cluster_repeats_no_change_undoes_no_update_and_removes_no_clone():
     account, successor = Account().begin("change/bank").begin("update/shop"), Chain()
     assert not account.save(is_changing=True)
+    assert not account.start("expiry/old", due_ms=account.state.time_ms + 600_000)
     account.chain.items()
     buckets = {number: content for number in range(BUCKET_COUNT) if (content := account.chain.tree.bucket(number))}
     last = LastState(network_id=NETWORK_ID, seats=seats(4), buckets=buckets, pending=(), lanes=())
     for number, content in initial_state(last, founder=seats(4)[2], survivors=()).buckets.items():
         successor.tree.load_bucket(number, content)
     successor.state.load_items((item.section, item.id, item.value) for item in successor.tree.items())
-    change, update = successor.state.workflows.all()
+    change, expiry, update = successor.state.workflows.all()
+    assert not expiry.is_active
     assert (change.is_active, update.is_active, update.is_overtaken, update.is_changing) == (False, True, True, False)
 
 
