@@ -154,6 +154,7 @@ class ContainerOptionsJson(TypedDict):
     docker_sockets: NotRequired[list[str]]
     nas_mounts: NotRequired[list[NasMountJson]]
     serial_devices: NotRequired[list[SerialDeviceJson]]
+    required_access: NotRequired[list[str]]
     unfilled_paths: NotRequired[list[str]]
     fixed_addresses: NotRequired[list[str]]
     name_servers: NotRequired[list[str]]

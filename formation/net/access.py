@@ -8,7 +8,7 @@ import trio
 
 from formation.core.model.access import allow_command, is_covered, is_permission
 from formation.core.spec import VmRecord
-from formation.core.spec.access import access_label
+from formation.core.spec.access import access_labels
 
 Permissions = Mapping[str, int | None]
 """For each permission, the uid that allowed it on this machine; None if it applies on all of the owner's nodes."""
@@ -32,7 +32,7 @@ class AllowedAccess:
     @property
     def labels(self) -> dict[str, str]:
         """The node labels that advertise the permissions."""
-        return dict(access_label(*key, each, is_confirmed_here=key in self.confirmed_here) for key, each in self.by_app.items())
+        return access_labels(self.by_app, self.confirmed_here)
 
     def replace(self, by_app: Mapping[tuple[str, str], Permissions]) -> None:
         """Put other permissions in force."""

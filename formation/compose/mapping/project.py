@@ -229,6 +229,8 @@ def _drafts(project: Project, nodes: Mapping[str, Node], defaults: dict[str, Set
 def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Draft], history: History) -> ServiceDefinition:
     container = map_container(draft, was_vm=draft.name in history.former_vms)
     container = map_addressing(draft, container, list(everyone.values()))
+    if container and (required := {each.permission for each in draft.access if each.is_required}):
+        container = msgspec.structs.replace(container, required_access=tuple(sorted(required)))
     lifecycle.map_dependencies(draft, drafts)
     lifecycle.map_sleep(draft)
     guest, private = GuestOptions(**draft.guest), PrivateConfig(**draft.private, files=tuple(draft.files))

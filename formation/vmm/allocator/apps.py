@@ -65,7 +65,7 @@ def app_ranks(
         for node in nodes
         if not planned.runs_in and is_eligible(node, planned, owner) and not volume_rejections(view, owner, planned, (node,))
     )
-    access_counts = {node.node_id: len(advertised_access(node, owner, spec.app.app)) for node in nodes}
+    access_counts = {node.node_id: len(advertised_access(node.labels, owner, spec.app.app)) for node in nodes}
     return {each: (app_vm_counts[each], vm_counts[each], possible_counts[each], count) for each, count in access_counts.items()}
 
 
@@ -75,7 +75,9 @@ def access_rejections(view: StateView, owner: str, spec: VmSpec) -> dict[str, st
         return {}
     rejections = {}
     for permission in (each for planned in _planned_specs(view, owner, spec) for each in required_access(planned)):
-        lacking = [node for node in view.nodes() if kind_of(permission) not in advertised_access(node, owner, spec.app.app)]
+        lacking = [
+            node for node in view.nodes() if kind_of(permission) not in advertised_access(node.labels, owner, spec.app.app)
+        ]
         if len(lacking) < len(view.nodes()):
             why = f"has not allowed it with `{allow_command(spec.app.app, [permission], account=owner)}`"
             rejections |= {node.node_id: why for node in lacking}

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import msgspec
 
+from formation.core.model.access import PERMISSION_COUNT_MAX
 from formation.core.model.workload.attached import (
     SERIAL_DEVICE_COUNT_MAX,
     NasMount,
@@ -104,6 +105,8 @@ class ContainerOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """The paths at which it has the read-only Docker API."""
     nas_mounts: Annotated[tuple[NasMount, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()
     serial_devices: Annotated[tuple[SerialDevice, ...], msgspec.Meta(max_length=SERIAL_DEVICE_COUNT_MAX)] = ()
+    required_access: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=PERMISSION_COUNT_MAX)] = ()
+    """The permissions that it waits for before each start. Listing one here does not grant it."""
     unfilled_paths: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()
     """The mount points of the volumes that are not filled from the image."""
     fixed_addresses: Annotated[tuple[_Address, ...], msgspec.Meta(max_length=FIXED_ADDRESS_COUNT_MAX)] = ()

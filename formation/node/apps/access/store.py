@@ -33,7 +33,7 @@ log = structlog.get_logger(__name__)
 
 KIND = "access"
 FILE_NAME = "access.json"
-# Each is a label that every node stores.
+# As many as an owner's settings can have.
 APP_COUNT_MAX = 128
 
 _Key = tuple[str, str]
