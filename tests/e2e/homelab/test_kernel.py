@@ -54,8 +54,6 @@ def inside(node, vm, script, *, status=0):
 def test_an_app_gets_the_modules_once_a_service_asks(attic):
     def up(text):
         attic.formation("up", "--yes", "--remove-orphans", cwd=attic.lan.project("box", text))
-        inside(attic, "box--vm", "du -skx /run/formation/ /run/formation/formation/agent; cat /proc/modules")  # MEASURE
-        attic.formation("vm", "logs", "box--vm")  # MEASURE
         return inside(attic, "box--vm", "cat /proc/sys/kernel/random/boot_id").stdout
 
     up(PLAIN)

@@ -110,7 +110,9 @@ def attic():
     with home_lan() as lan:
         lan.publish("wireguard", WIREGUARD)
         lan.publish("whoami", WHOAMI)
-        lan.outside.start("httpd -f -p 0.0.0.0:80 -h /www", root=WHOAMI.extract(lan.directory / "site"))
+        site = WHOAMI.extract(lan.directory / "site")
+        for device in (lan.outside, lan.nas):
+            device.start("httpd -f -p 0.0.0.0:80 -h /www", root=site)
         node = lan.add_node("attic")
         yield node
         for vm in node.json("vm", "list"):
@@ -220,15 +222,16 @@ def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
     [("sysctls: [net.ipv4.ip_forward=1]", "eth0"), ("x-formation: {vm: own}", "eth+")],
     ids=["like wg-easy", "like linuxserver in its own VM"],
 )
-def test_a_server_leads_its_peers_to_the_internet_and_to_other_services(attic, more, masqueraded):
+def test_a_server_leads_its_peers_to_the_internet_the_lan_and_other_services(attic, more, masqueraded):
     lan, phone = attic.lan, attic.lan.client
     keys, interface = start_peer(phone, "172.31.0.2/24", f"endpoint {attic.address}:51821 allowed-ips 0.0.0.0/0")
-    phone.run(f"ip route replace default dev {interface}")
+    phone.run(f"ip route replace default dev {interface}; ip route add {lan.nas.address} dev {interface}")
     attic.formation("up", "--yes", cwd=lan.project("home", SERVER.format(more=more, interface=masqueraded, **keys)))
     wiki = inside(attic, "home-wiki", "hostname -i").strip()
 
     def assert_serves():
         eventually(f"REMOTE_ADDR={PUBLIC_ADDRESS}", lambda: phone.run(f"curl -sm5 http://{OUTSIDE_ADDRESS}/", check=False))
+        assert f"REMOTE_ADDR={attic.address}" in phone.run(f"curl -sSm20 http://{lan.nas.address}/")
         eventually("HOSTNAME=home-wiki", lambda: phone.run(f"curl -sm5 http://{wiki}/", check=False))
 
     assert_serves()

@@ -1,4 +1,4 @@
-"""Recognises the services that need TUN, WireGuard, netfilter or FUSE. These are the guest's own, and need no consent."""
+"""Recognises the services that need TUN, WireGuard, netfilter or FUSE. These are the guest's own."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from collections.abc import Sequence
 
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
+from formation.core.model.access import LAN
 from formation.core.model.workload.container import MOUNT_COUNT_MAX
 from formation.core.model.workload.kernel_modules import KERNEL_FILES
 from formation.releases import Capability
 
 _CAPABILITY = re.compile(r"(CAP_)?(NET_ADMIN|SYS_ADMIN|SYS_MODULE|ALL)", re.IGNORECASE)
 _RULE_FOR_TUN_OR_FUSE = re.compile(r"[ac] (10|\*):(200|229|\*) [rwm]+")
+# The UDP ports of WireGuard and OpenVPN.
+_SERVER_PORTS = (51820, 1194)
 
 
 def map_kernel_file(draft: Draft, node: Node, *, source: str, target: str) -> bool:
@@ -47,6 +50,23 @@ def map_modules(draft: Draft, *, older_nodes: Sequence[str]) -> None:
         report(draft.node, message, "upgrade it; formation node list shows the versions")
         return
     draft.needs_modules = True
+    _request_lan(draft)
+    _report_propagation(draft)
     for path, name in () if draft.grouping.is_container else draft.kernel_files.items():
         if KERNEL_FILES.get(path) != name:
             draft.warn(draft.node, f"{path} is not created: in a VM of its own, the kernel's files have their usual paths")
+
+
+def _request_lan(draft: Draft) -> None:
+    """The purpose of a VPN server at home is to lead its peers to the LAN, which none of its settings has to name."""
+    if any(port.transport == "udp" and port.guest_port in _SERVER_PORTS for port in draft.fields.get("publish", ())):
+        draft.request_access(draft.at("ports"), LAN, "the peers of its VPN")
+    elif draft.node.value_at("environment", "TS_ROUTES"):
+        draft.request_access(draft.at("environment", "TS_ROUTES"), LAN, "the variable TS_ROUTES")
+
+
+def _report_propagation(draft: Draft) -> None:
+    for mount in draft.at("volumes").elements:
+        if mount.value_at("bind", "propagation") in ("shared", "rshared"):
+            message = f"what it mounts below {mount.value_at('target')} is not visible to other services or to the host"
+            draft.warn(mount, message, "let them use the storage directly, as over WebDAV", is_limitation=True)

@@ -114,8 +114,11 @@ static void release(struct query *query) {
 static int connect_beside_vpn(enum server server, int type) {
     static bool is_reported;
     if (is_tunnelled()) {
-        if (!is_reported) report("note " RESOLVER_ADDRESS " resolves no public name outside the tunnel; set the VPN's DNS server, or dns:");
-        is_reported = true;
+        /* With `dns:`, the host is not asked. */
+        if (server == FALLBACK && !is_reported) {
+            report("note " RESOLVER_ADDRESS " resolves no public name outside the tunnel; set the VPN's DNS server, or dns:");
+            is_reported = true;
+        }
         return -1;
     }
     /* Many kill switches cover only IPv4, which is all that a container has in Docker. */

@@ -35,3 +35,14 @@ def test_the_network_of_another_project_is_refused_without_an_offer_to_drop_it(t
     (finding,) = found = errors(tmp_path, one("network_mode: 'container:gluetun'"))
     assert "make the two projects one" in text_of(found)
     assert finding.omission is None
+
+
+@pytest.mark.parametrize(("port", "permissions"), [("443:51820/udp", ["lan"]), ("6881:6881/udp", [])])
+def test_only_a_vpn_server_asks_for_the_lan(tmp_path, port, permissions):
+    app = load(tmp_path, one(f"cap_add: [NET_ADMIN], ports: ['{port}']"))
+    assert [request.permission for request in app.access] == permissions
+
+
+def test_a_fuse_mount_for_others_gets_a_warning(tmp_path):
+    app = load(tmp_path, one("devices: [/dev/fuse], volumes: ['./cloud:/cloud:rshared']"))
+    assert "below /cloud is not visible" in text_of(app.warnings)
