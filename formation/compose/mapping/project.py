@@ -26,7 +26,7 @@ from formation.compose.mapping.grouping.layout import Layout
 from formation.compose.mapping.grouping.references import dependencies_of, resolve_references, start_after
 from formation.compose.mapping.key_check import EXTENSION, Findings, check_keys
 from formation.compose.mapping.lan.networks import uses_host_network
-from formation.compose.mapping.lan.options import map_lan
+from formation.compose.mapping.lan.options import map_lan, requires_lan
 from formation.compose.mapping.mounts import Storage
 from formation.compose.mapping.networks import (
     choose_networks,
@@ -276,7 +276,7 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Dr
         and order != "stop-first"
         and not (container and container.fixed_addresses)
         and draft.lan is None,
-        publishes_exposed_ports=uses_host_network(draft),
+        publishes_exposed_ports=uses_host_network(draft) and not requires_lan(draft),
         volume_size_gib=draft.setting("volume_size", VOLUME_GIB_DEFAULT),
         has_volume_size="volume_size" in draft.settings,
         grouping=draft.grouping,

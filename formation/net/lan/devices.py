@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
@@ -111,7 +111,7 @@ class LanDevices:
         with Netlink(self._namespace) as inside:
             await inside.remove_link(name)
 
-    async def connect(self, patches: Sequence[Patch], links: dict[str, Link]) -> None:
+    async def connect(self, patches: Sequence[Patch], links: Mapping[str, Link]) -> None:
         """Put exactly these connections in force."""
         # The kernel's rules name interfaces by their index.
         wanted = {(patch, links[patch.device].index, links[patch.tap].index) for patch in patches}

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Callable
+import time
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -28,25 +29,28 @@ _READ_SIZE_BYTES = 64
 async def find_holder(interface: str, *, mac: str, address: str) -> str:
     """Return the MAC address of a device that has `mac`, or `address` if given; empty if none answers. Raises `OSError`."""
     wanted_mac, wanted_address = bytes.fromhex(mac.replace(":", "")), socket.inet_aton(address) if address else b""
-
-    async def ask(protocol: int, to: bytes, write_request: Callable[[bytes], bytes]) -> str:
-        with trio.socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as wire:
-            await wire.bind((interface, protocol))
-            await wire.sendto(write_request(wire.getsockname()[4]), (interface, protocol, 0, 0, to))
-            with trio.move_on_after(PROBE_WAIT_S):
-                while True:
-                    packet, (*_, sender) = await wire.recvfrom(_READ_SIZE_BYTES)
-                    if sender == wanted_mac or (protocol == _ARP and packet[_ARP_SENDER_ADDRESS] == wanted_address):
-                        return str(sender.hex(":"))
-        return ""
-
     requests = [(_IPV6, wanted_mac, partial(_solicitation, wanted_mac))]
     if address:
         requests.append((_ARP, _BROADCAST, partial(_arp_probe, wanted_address)))
-    for request in requests * PROBE_COUNT:
-        if holder := await ask(*request):
-            return holder
+    for protocol, to, write_request in requests * PROBE_COUNT:
+        with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as wire:
+            wire.bind((interface, protocol))
+            wire.sendto(write_request(wire.getsockname()[4]), (interface, protocol, 0, 0, to))
+            # A reply that waited for a busy event loop would count as none.
+            if holder := await trio.to_thread.run_sync(_await_holder, wire, wanted_mac, wanted_address):
+                return holder.hex(":")
     return ""
+
+
+def _await_holder(wire: socket.socket, mac: bytes, address: bytes) -> bytes:
+    deadline_s = time.monotonic() + PROBE_WAIT_S
+    with suppress(TimeoutError):
+        while (left_s := deadline_s - time.monotonic()) > 0:
+            wire.settimeout(left_s)
+            packet, (_, protocol, *_, sender) = wire.recvfrom(_READ_SIZE_BYTES)
+            if sender == mac or (protocol == _ARP and packet[_ARP_SENDER_ADDRESS] == address):
+                return bytes(sender)
+    return b""
 
 
 def _arp_probe(address: bytes, own_mac: bytes) -> bytes:

@@ -202,7 +202,7 @@ class LanService:
         except (HostError, OSError) as exc:
             self._refuse(wanted, _explain(exc))
 
-    async def _connect(self, devices: LanDevices, wanted: Sequence[_Wanted]) -> Mapping[str, Link]:
+    async def _connect(self, devices: LanDevices, wanted: Sequence[_Wanted]) -> dict[str, Link]:
         """Write the rules, and then bring the new devices up. Each link that stays closed gets a refusal."""
         links, gates = await devices.links(), self._mesh.gates()
         patches: dict[Patch, _Wanted] = {}

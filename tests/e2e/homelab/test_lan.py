@@ -46,7 +46,9 @@ services:
     ports: ["53:53/udp"]
     networks: {lan: {ipv4_address: 192.168.1.53, mac_address: "02:42:c0:a8:01:35"}}
   admin: {image: whoami, environment: {ROLE: admin}, ports: ["8081:80"], networks: [lan, default]}
+  store: {image: whoami, environment: {ROLE: store}, networks: {default: {ipv4_address: 172.30.0.5}}}
 networks:
+  default: {ipam: {config: [{subnet: 172.30.0.0/24}]}}
   lan:
     driver: macvlan
     driver_opts: {parent: enp3s0}
@@ -155,6 +157,7 @@ def test_a_dhcp_and_name_server_on_a_macvlan_network_serves_the_lan(lan: Lan) ->
     assert "has 192.168.1.64" in attic.formation("app", "show", "hole").stdout
     lan.nas.run("ip address del 192.168.1.64/24 dev eth0")
     eventually(lambda: "ROLE=admin" in get(client, "192.168.1.64"), "it takes the address once that is free")
+    assert "ROLE=store" in inside(attic, "hole-admin", "wget -qO- -T 5 http://172.30.0.5/")
     attic.formation("vm", "restart", "hole-dns")
     eventually(resolves, "it answers after a restart")
 

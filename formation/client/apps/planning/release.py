@@ -22,6 +22,7 @@ from formation.core.health import DOCKER_TIMEOUT_S_DEFAULT, TIMEOUT_S_DEFAULT, H
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.guest_path import is_at_or_below
 from formation.core.model.workload.guest import CopiedMount, GuestOptions
+from formation.core.model.workload.lan import BROADCAST_PORTS
 from formation.core.spec import PUBLISH_COUNT_MAX, VOLUME_COUNT_MAX, PortMap, VmSpec, VolumeSpec, check_vm_spec
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.definition import replicas_of
@@ -59,6 +60,8 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
     published = tuple(fields.get("publish", ()))
     if service.publishes_exposed_ports:
         numbers = {(port.guest_port, port.transport) for port in published}
+        if service.container and service.container.lan and service.container.lan.links:
+            numbers |= {(port, "udp") for port in BROADCAST_PORTS}
         same = (PortMap(port, kind, port) for port, kind in exposed if (port, kind) not in numbers)  # type: ignore[arg-type]
         room = max(0, PUBLISH_COUNT_MAX - len(published) - len(fields.get("local_ports", ())))
         published = (*(replace(port, host_port=port.host_port or port.guest_port) for port in published), *islice(same, room))

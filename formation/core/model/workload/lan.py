@@ -13,6 +13,8 @@ LISTENING_PORT_COUNT_MAX = 32
 # Every node stores them in the container's record.
 LOOPBACK_PORT_COUNT_MAX = 64
 PROBLEM_LENGTH_MAX = 400
+BROADCAST_PORTS = (67, 68, 137, 138, 1900, 3702, 5353)
+"""DHCP, NetBIOS, SSDP, WS-Discovery and mDNS. Publishing them is of no use, and their host often has them itself."""
 
 INTERFACE_PATTERN = r"[A-Za-z0-9_.-]{1,15}"
 MAC_PATTERN = r"[0-9a-f][02468ace](:[0-9a-f]{2}){5}"

@@ -209,9 +209,11 @@ def test_keys_narrow_the_architectures(tmp_path: Path, keys: str, allowed: tuple
 
 def test_every_example_in_the_reference_is_accepted(tmp_path: Path) -> None:
     for left_out in (("job", "schedule", "timeout", "sleep_after"), ("replicas", "target_cpu", "sleep_after")):
-        options = ", ".join(f"{name}: {option.example}" for name, option in SERVICE_OPTIONS.items() if name not in left_out)
+        names = (name for name in SERVICE_OPTIONS if name not in (*left_out, "lan_address"))
+        options = ", ".join(f"{name}: {SERVICE_OPTIONS[name].example}" for name in names)
         fields = web(tmp_path, f'volumes: ["/media:/media"], x-formation: {{{options}}}').fields
         assert (fields["gpus"], fields["memory_mib"], "job" in fields) == ({"RTX5090": 2}, 2048, "job" not in left_out)
+    assert web(tmp_path, f"x-formation: {{lan_address: {SERVICE_OPTIONS['lan_address'].example}}}").container.lan
     # Neither a job nor a VM with GPUs can sleep.
     assert web(tmp_path, f"x-formation: {{sleep_after: {SERVICE_OPTIONS['sleep_after'].example}}}").fields["sleep_after_s"] > 0
 

@@ -36,11 +36,8 @@ static const char *const OPTIONS[][3] = {
     {"ipv6", "accept_ra_rt_info_max_plen", "64"},
 };
 
-static bool rename_user_mode(void) {
-    struct ifreq down = {.ifr_name = "eth0", .ifr_flags = IFF_NOARP}, renamed = {.ifr_name = "eth0", .ifr_newname = USER_MODE};
-    if (!interface_index(USER_MODE) && (ioctl(netlink.fd, SIOCSIFFLAGS, &down) || ioctl(netlink.fd, SIOCSIFNAME, &renamed)))
-        return false;
-    return raise_interface(USER_MODE);
+static void run_script(const char *verb, const char *name) {
+    if (start_helper(name, (const char *[]){SCRIPT, verb, name, NULL}, "")) await_helper(name);
 }
 
 /* The VM has an eth0 too, and some kernels look for the new name there. */
@@ -57,7 +54,9 @@ static bool create_link(unsigned number, const char *name) {
     submit_request();
     shut(&target);
     strcpy(renamed.ifr_newname, name);
-    return visit_namespace(number) && !(errno = netlink.failure) && rename_user_mode() && !ioctl(netlink.fd, SIOCSIFNAME, &renamed);
+    if (!visit_namespace(number) || (errno = netlink.failure)) return false;
+    if (!interface_index(USER_MODE)) run_script("rename", "eth0");
+    return !ioctl(netlink.fd, SIOCSIFNAME, &renamed);
 }
 
 static bool has_link(const char *name) { return interface_index(USER_MODE) && interface_index(name); }
@@ -66,7 +65,7 @@ bool set_lan_link(unsigned number, const char *words) {
     const char *name = NAMES[(unsigned)atoi(words) % LINK_COUNT_MAX];
     stop_helper(name);
     if (netlink.is_deleting) {
-        if (has_link(name) && start_helper(name, (const char *[]){SCRIPT, "stop", name, NULL}, "")) await_helper(name);
+        if (has_link(name)) run_script("stop", name);
         return true;
     }
     if (!has_link(name) && !create_link(number, name)) return false;
