@@ -22,6 +22,8 @@ class NodePort(TypedDict):
     service: str
     port: int
     transport: str
+    bound_address: NotRequired[str]
+    """The only address on which it listens; empty: the node's usual ones."""
     is_here: bool
     """Whether the service runs on this node."""
     problem: str
@@ -47,6 +49,18 @@ class NodePorts(TypedDict):
     ports: list[NodePort]
     foreign_ports: list[str]
     """The ports that other programs of the host have, such as `80/tcp`. Only the node's admins see them."""
+
+
+class CheckedNode(TypedDict):
+    """Whether a node could open the ports of a plan."""
+
+    name: str
+    problems: list[str]
+    """For each item of the request, why it could not; empty if it could."""
+    is_routing: bool
+    has_kernel_path: bool
+    has_ipv6: bool
+    """Whether its published ports listen on IPv6."""
 
 
 class Routing(TypedDict):
@@ -215,6 +229,7 @@ GET_GATE = Operation("GET", "/v1/apps/{name}/gate", ShownGate, timeout_s=45.0)
 GET_ACCESS = Operation("GET", "/v1/apps/{name}/access", ShownAccess, timeout_s=30.0)
 # The node waits for the owner's other nodes, and for a quorum.
 CHANGE_ACCESS = Operation("POST", "/v1/apps/{name}/access", ShownAccess, timeout_s=45.0)
+CHECK_PORTS = Operation("POST", "/v1/net/port-checks", list[CheckedNode])
 GET_NODE_PORTS = Operation("GET", "/v1/net/ports", NodePorts)
 # The node gives each member 6 s.
 GET_ROUTING = Operation("GET", "/v1/vms/{ref}/routing", Routing, timeout_s=30.0)

@@ -114,6 +114,14 @@ class LanOptionsJson(TypedDict):
     loopback_ports: NotRequired[list[LoopbackPortJson]]
 
 
+class RelayedPortsJson(TypedDict):
+    transport: str
+    host_port: int
+    guest_port: int
+    count: NotRequired[int]
+    address: NotRequired[str]
+
+
 class NasVolumeJson(TypedDict):
     name: str
     protocol: str
@@ -151,6 +159,7 @@ class ContainerOptionsJson(TypedDict):
     ipc_of: NotRequired[str]
     lan: NotRequired[LanOptionsJson | None]
     tmpfs_options: NotRequired[dict[str, str]]
+    relayed_ports: NotRequired[list[RelayedPortsJson]]
     docker_sockets: NotRequired[list[str]]
     nas_mounts: NotRequired[list[NasMountJson]]
     serial_devices: NotRequired[list[SerialDeviceJson]]

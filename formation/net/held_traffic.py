@@ -23,11 +23,12 @@ from pathlib import Path
 import structlog
 import trio
 
-from formation.core.errors import HostError
+from formation.core.errors import FormationError, HostError
 from formation.core.files.os_errors import host_errors
 from formation.core.linux.syscalls import FilterProgram
+from formation.net.ingress.target import Target
 from formation.net.ingress.tunnel import join
-from formation.net.lease import NicLease
+from formation.net.lease import NicLease, PortForwarder
 from formation.net.linux.namespace import open_socket, open_tap
 from formation.net.linux.netlink import Netlink, attribute
 from formation.net.mesh import MeshNic
@@ -39,7 +40,6 @@ CONNECTION_COUNT_MAX = 4096
 # The most that a tap queues by default.
 PACKET_COUNT_MAX = 1000
 PACKET_SIZE_MAX_BYTES = 64 * 1024
-CONNECT_TIMEOUT_S = 30.0
 
 # QEMU reads a frame or two before it has loaded the guest's header format, and the guest then misreads them.
 _PADDING_COUNT = 8
@@ -210,15 +210,15 @@ def temporary_forwards(nic: NicLease) -> list[str]:
     ]
 
 
-async def relay(connection: socket.socket) -> None:
-    """Connect a held connection to the process that now serves its port, until both directions have ended."""
+async def relay(connection: socket.socket, forwarder: PortForwarder | None) -> None:
+    """Connect a held connection to the guest that now serves its port, until both directions have ended."""
     try:
-        with trio.socket.from_stdlib_socket(connection) as client, trio.socket.socket() as guest:
-            with trio.fail_after(CONNECT_TIMEOUT_S):
-                # The same address, so that a remote client does not appear to come from the host's loopback.
-                await guest.connect(client.getsockname())
-            await join(trio.SocketStream(client), trio.SocketStream(guest))
-    except (OSError, trio.TooSlowError) as exc:
+        with trio.socket.from_stdlib_socket(connection) as client:
+            listener, client_host = client.getsockname(), client.getpeername()[0]
+            guest = await (forwarder.connect_held(listener, client_host) if forwarder else Target(listener).connect())
+            async with guest:
+                await join(trio.SocketStream(client), guest)
+    except (OSError, FormationError) as exc:
         log.debug("net.held_connection_lost", error=str(exc))
 
 

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import Protocol
 
 import msgspec
+import trio
 
 from formation.core.spec import PortMap
 from formation.net.host.public_address import LOOPBACK
@@ -93,6 +94,9 @@ class PortForwarder(Protocol):
 
     def adjust(self) -> None:
         """Close and open listeners at once, after a change of the reserved ports."""
+
+    async def connect_held(self, listener: tuple[str, int], client_host: str) -> trio.SocketStream:
+        """Connect to a woken guest for a client that its listener has accepted. Raises `FormationError`."""
 
 
 class NicLease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

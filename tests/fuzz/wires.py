@@ -31,13 +31,16 @@ from formation.core.model.join_token import JoinToken, Member, format_token, par
 from formation.core.model.peer_address import parse_peer_addresses
 from formation.core.model.vm_networks import Network, invite_device, read_statement
 from formation.core.model.workload.docker_names import read_names
+from formation.core.model.workload.relayed_ports import RelayedPorts
 from formation.net.ingress.challenge_sharing import SharedChallenge
 from formation.net.ingress.haproxy.plan import Wanted, server_commands
 from formation.net.ingress.haproxy.statistics import parse_statistics
-from formation.net.ingress.tunnel import GuestPort, RoutedPort
+from formation.net.ingress.proxy_header import parse_header
+from formation.net.ingress.tunnel import GuestPort, RoutedPort, Visit
 from formation.net.nat.probe import Kind, Probe, read_probe, write_probe
 from formation.net.nat.wire import PairGrant, PairRequest, StreamRequest
 from formation.node.api.event_query import parse_event_query
+from formation.node.apps.port_checks import PortCheck
 from formation.node.cluster.invitation_api import InvitationRequest
 from formation.node.cluster.join_wire import JoinRequest, JoinResponse
 from formation.p2p.libp2p import yamux
@@ -178,6 +181,12 @@ WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
         struct_of(RoutedPort),
         (encode(RoutedPort("vm-a", 53, "udp", Ownership(account="a", key=bytes(32), signature=bytes(64)))),),
     ),
+    "visit": (struct_of(Visit), (encode(Visit("vm-a", 53, "udp", None, bytes(4))),)),
+    "port check": (
+        struct_of(PortCheck),
+        (encode(PortCheck(ports=(RelayedPorts(transport="udp", host_port=53, guest_port=53, count=2, address="10.0.0.1"),))),),
+    ),
+    "PROXY header": (refusing(parse_header, ValueError), (b"PROXY TCP4 203.0.113.7 10.0.0.1 4000 443\r\nhello",)),
     "ingress stream": (struct_of(GuestPort), (encode(GuestPort("vm-a", 80)),)),
     "watch requests": (
         refusing(lambda data: list(take_requests(bytearray(data))), DecodeError),

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Any, TypedDict
 
 from formation.api.vms import ShownVm
+from formation.client.apps.urls import relayed_ports_of
 from formation.client.vms.condition import app_of, health_of, is_failing, service_of, shown_state
 from formation.client.vms.containers import is_app_vm, with_inherited
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
@@ -72,6 +73,11 @@ def publishers_of(vm: ShownVm) -> list[Publisher]:
         return []
     public = {(guest, transport) for guest, transport, _ in spec["publish"]}
     ports = [(status["address"], *port) for port in status["ports"] if tuple(port[:2]) in public]
+    ports += [
+        (each.get("address", status["address"]), each["guest_port"] + offset, each["transport"], each["host_port"] + offset)
+        for each in relayed_ports_of(vm)
+        for offset in range(each.get("count", 1))
+    ]
     assigned = {(guest, transport): host for guest, transport, host in status.get("local_ports") or ()}
     ports += [
         ("127.0.0.1", guest, kind, host or assigned.get((guest, kind), 0))

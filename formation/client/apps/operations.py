@@ -30,6 +30,7 @@ from formation.client.apps.placement.folders import (
     replaceable_folders,
 )
 from formation.client.apps.placement.networks import plan_networks, prepare_networks
+from formation.client.apps.placement.ports import port_notes
 from formation.client.apps.planning import targets
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.obstacles import unbound_services
@@ -130,6 +131,7 @@ def plan_files(
             if (spread := with_own_vms(unbound_services(app, observed))) and not spread.plan.problems:
                 return spread
     problems = (*folders.problems, *wanted.transfers.problems, *plan.problems)
+    notes += port_notes(session, target, observed, placement, request.freed_ports)
     plan = dataclasses.replace(plan, problems=problems, notes=(*plan.notes, *notes))
     # This checks that the release is not too large.
     targets.event_of(target, observed, session.signer.key, origin=origin)
@@ -206,6 +208,7 @@ def plan_rollback(session: Session, number: int | None) -> AppPlan:
     target = targets.target_of_release(release, observed)
     plan, placement = plan_with_placement(session, target, observed)
     notes = [f"job {name} has succeeded, and does not run again" for name in sorted(target.untouched | target.succeeded)]
+    notes += port_notes(session, target, observed, placement)
     access = plan_access(session, needs_of_release(target.services), observed, placement, may_grant=False)
     plan = dataclasses.replace(plan, problems=(*plan.problems, *access.problems))
     return AppPlan(

@@ -32,6 +32,7 @@ from formation.core.spec.architectures import images_of
 from formation.core.spec.definition import replicas_of
 from formation.core.spec.mounts import seen_at
 from formation.core.spec.size_text import describe_size
+from formation.core.spec.visitors import relayed_ranges
 from formation.core.units import MIB, format_size
 
 if TYPE_CHECKING:
@@ -196,7 +197,7 @@ class AppPlan:
             "runs_in": first.runs_in or "",
             "grouping_reason": self.target.grouping_reasons.get(plan.name, ""),
             "vms": [{"name": each.name, "nodes": list(self.placement.get(each.runs_in or each.name, ()))} for each in specs],
-            "ports": list(map(_port_text, first.publish)),
+            "ports": [*map(_port_text, first.publish), *map(str, relayed_ranges(first))],
             "local_ports": list(map(_port_text, first.local_ports)),
             "copied": [{"source": str(each.source), "path": each.path} for each in source.service.copied] if source else [],
             "bind_mounts": [

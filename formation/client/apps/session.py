@@ -70,7 +70,6 @@ class Session(Account):
             nodes_without_sizing=tuple(nodes_older_than(Capability.SIZING.since, nodes)),
             nodes_without_app_vms=tuple(nodes_older_than(Capability.APP_VMS.since, nodes)),
             are_ports_routed=ports["is_routing"],
-            foreign_ports=dict.fromkeys(ports["foreign_ports"], ports["name"]),
         )
 
     def vms(self) -> dict[str, ObservedVm]:

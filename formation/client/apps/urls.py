@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from formation.api.apps import GET_NODE_PORTS, NodePort, NodePorts
 from formation.api.cluster import LIST_PEERS
 from formation.api.dns import GET_INGRESS, IngressStatus, ShownPublication
+from formation.api.records import RelayedPortsJson
 from formation.api.vms import ShownVm
 from formation.client.vms.condition import app_of, label_of, service_name, service_of
 from formation.core.errors import NotFoundError
@@ -119,7 +120,7 @@ def _ports(
     if vm["phase"] != "running":
         return
     is_on_node = vm["placement"] is not None and vm["placement"]["node_id"] == node["node_id"]
-    known = {(each["transport"], each["port"]): each for each in served}
+    known = {(each["transport"], each["port"]): each for each in served if not each.get("bound_address")}
     public = {(guest, transport): host for guest, transport, host in spec["publish"]}
     for guest, transport, host in vm["status"]["ports"]:
         # A free port that exists only for the ingress nodes is of no interest.
@@ -142,9 +143,13 @@ def _ports(
         elif port is not None and port["local_name"]:
             name = f"{port['local_name']}:{host}"
         yield Endpoint(service, _port_url(address, guest, transport, host), "; ".join(problems), name)
+    relayed = relayed_ports_of(vm)
+    yield from (_relayed_endpoint(service, each, served, node) for each in relayed)
     assigned = {(guest, transport): host for guest, transport, host in vm["status"].get("local_ports") or ()}
     for guest, transport, host in spec.get("local_ports") or ():
-        if number := assigned.get((guest, transport), host):
+        # A free port may exist only for the node's relay.
+        is_internal = not host and any((each["guest_port"], each["transport"]) == (guest, transport) for each in relayed)
+        if not is_internal and (number := assigned.get((guest, transport), host)):
             problems = [f"only on {vm['node']}", *(_tunnel(login, transport, number) if is_on_node else [])]
             yield Endpoint(service, _port_url("127.0.0.1", guest, transport, number), "; ".join(problems))
 
@@ -159,6 +164,26 @@ def _lan_endpoints(vm: ShownVm) -> Iterator[Endpoint]:
         yield from (Endpoint(service, _port_url(address, port, "tcp", port)) for port in status.get("ports", ()))
     if problem := status.get("problem"):
         yield Endpoint(service, "no address on the LAN", "".join(filter(str.isprintable, problem)))
+
+
+def relayed_ports_of(vm: ShownVm) -> list[RelayedPortsJson]:
+    """Return the ports of a container that are bound to an address, and its large ranges."""
+    guest = vm["spec"].get("guest")
+    options = guest.get("container") if guest and not vm["spec"].get("clone_of") else None
+    return options.get("relayed_ports", []) if options else []
+
+
+def _relayed_endpoint(service: str, ports: RelayedPortsJson, served: Sequence[NodePort], node: NodePorts) -> Endpoint:
+    address, transport, first = ports.get("address", ""), ports["transport"], ports["host_port"]
+    numbers = range(first, first + ports.get("count", 1))
+    alike = (each for each in served if (each.get("bound_address"), each["transport"]) == (address, transport))
+    found = [each for each in alike if each["port"] in numbers]
+    remarks = [f"up to port {numbers[-1]}"] if len(numbers) > 1 else []
+    if failed := next((each for each in found if each["problem"]), None):
+        remarks.append(f"port {failed['port']} is not open on {node['name']}, because {failed['problem']}")
+    elif address and not found:
+        remarks.append(f"only on a node with that address, which {node['name']} lacks")
+    return Endpoint(service, _port_url(address or node["address"], ports["guest_port"], transport, first), "; ".join(remarks))
 
 
 def _tunnel(login: str, transport: str, port: int) -> list[str]:

@@ -19,6 +19,7 @@ from formation.core.model.workload.attached import NasMount, SerialDevice
 from formation.core.model.workload.kernel_modules import KernelFile
 from formation.core.model.workload.lan import LanOptions
 from formation.core.model.workload.private import PrivateFile
+from formation.core.model.workload.relayed_ports import RelayedPorts
 from formation.core.spec import PortMap
 
 REFERENCE_PREFIXES = ("service:", "container:")
@@ -56,6 +57,7 @@ class Draft:
     aliases: dict[str, tuple[str, ...]] = field(default_factory=dict)
     routes: list[Route] = field(default_factory=list)
     node_ports: list[PortMap] = field(default_factory=list)
+    relayed_ports: list[RelayedPorts] = field(default_factory=list)
     zone_paths: list[str] = field(default_factory=list)
     """Where it mounts the host's time zone."""
     mounted_zone: str = ""

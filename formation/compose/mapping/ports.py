@@ -14,7 +14,9 @@ from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.known_images import DATABASE_PORTS
 from formation.compose.mapping.lan.networks import declared_lans, uses_host_network
 from formation.compose.mapping.networks import is_internal
+from formation.compose.mapping.port_ranges import LOOPBACK, Entry, split_relayed
 from formation.core.app import Route
+from formation.core.model.workload.relayed_ports import RANGE_COUNT_MAX, RELAYED_COUNT_MAX, RelayedPorts
 from formation.core.spec import PUBLISH_COUNT_MAX, PortMap
 
 # In the order of preference.
@@ -23,7 +25,7 @@ _TLS_PORTS = (443, 8443)
 
 
 def map_ports(draft: Draft) -> None:
-    """Set `publish`, `local_ports`, the ports that stay on the node, and the routes."""
+    """Set `publish`, `local_ports`, the relayed ports, those that stay on the node, and the routes."""
     nodes = draft.at("ports").elements
     if nodes and is_internal(draft):
         draft.warn(
@@ -35,15 +37,13 @@ def map_ports(draft: Draft) -> None:
         nodes = []
     if uses_host_network(draft):
         nodes = [*nodes, *_exposed_ports(draft, nodes)]
-    if (count := len({tuple(map(node.value_at, ("target", "protocol", "published"))) for node in nodes})) > PUBLISH_COUNT_MAX:
-        message = f"it publishes {count} ports, and a VM can publish {PUBLISH_COUNT_MAX}"
-        draft.error(
-            draft.at("ports"), message, "narrow the ranges, for example with `ports: !override` in compose.override.yaml"
-        )
+    if (entries := _read_entries(draft, nodes)) is None:
         return
     ports: dict[PortMap, bool] = {}
-    entries = [(port, is_public, node) for node in nodes for is_public, port in _read_port(draft, node)]
-    for port, is_public, node in sorted(entries, key=lambda entry: not entry[1]):
+    for address, port, node in sorted(entries, key=lambda entry: bool(entry.address)):
+        is_public = not address
+        if address not in ("", LOOPBACK):
+            _warn_of_address(draft, node, address, port)
         if port not in ports and _is_free(draft, node, port, ports):
             ports[port] = is_public
             if is_public and port.host_port and node.value_at("mode") == "host":
@@ -77,6 +77,30 @@ def _exposed_ports(draft: Draft, published: Sequence[Node]) -> Iterator[Node]:
         draft.findings.spend(node.location, count=len(ports))
 
 
+def _read_entries(draft: Draft, nodes: Sequence[Node]) -> list[Entry] | None:
+    """Set the relayed ports, and return the others; None if there are too many."""
+    entries, relayed = [entry for node in nodes for entry in _read_port(draft, node)], list[RelayedPorts]()
+    count = len({entry.port for entry in entries})
+    if draft.grouping.is_container and len(entries) <= RELAYED_COUNT_MAX:
+        entries, relayed = split_relayed(entries)
+    if len({entry.port for entry in entries}) > PUBLISH_COUNT_MAX or len(relayed) > RANGE_COUNT_MAX:
+        limits = f"a service can publish {PUBLISH_COUNT_MAX}, or {RELAYED_COUNT_MAX} with ranges in the app VM"
+        hint = "narrow the ranges, for example with `ports: !override` in compose.override.yaml"
+        draft.error(draft.at("ports"), f"it publishes {count} ports, and {limits}", hint)
+        return None
+    draft.relayed_ports = relayed
+    return entries
+
+
+def _warn_of_address(draft: Draft, node: Node, address: str, port: PortMap) -> None:
+    if port.host_port:
+        needs, hint = "the app VM", f"move the service there with `{EXTENSION}: {{vm: shared}}`, or remove the address"
+    else:
+        needs, hint = "a fixed host port", "add one, or remove the address"
+    message = f"port {port.guest_port} is bound to {address}, which needs {needs}, so it is published only on 127.0.0.1"
+    draft.warn(node, message, hint)
+
+
 def _is_free(draft: Draft, node: Node, port: PortMap, taken: Iterable[PortMap]) -> bool:
     for other in (other for other in taken if other.transport == port.transport):
         if port.host_port and other.host_port == port.host_port:
@@ -88,8 +112,8 @@ def _is_free(draft: Draft, node: Node, port: PortMap, taken: Iterable[PortMap]) 
     return True
 
 
-def _read_port(draft: Draft, node: Node) -> list[tuple[bool, PortMap]]:
-    """Return whether the entry is public and its port, or nothing if it is invalid."""
+def _read_port(draft: Draft, node: Node) -> list[Entry]:
+    """Return the entry, or nothing if it is invalid."""
     transport, target = node.value_at("protocol", default="tcp").lower(), node.value_at("target", default=0)
     if transport not in ("tcp", "udp") or not target:
         draft.error(node, f"port {target}/{transport} cannot be published", "use a TCP or UDP port from 1 to 65535")
@@ -103,11 +127,9 @@ def _read_port(draft: Draft, node: Node) -> list[tuple[bool, PortMap]]:
     except ValueError:
         draft.error(node, f"the address of port {target} is not an IP address", "write 127.0.0.1, or no address")
         return []
-    if not address.is_unspecified and not address.is_loopback:
-        message = f"port {target} is bound to {address}, which a node may not have, so it is published only on 127.0.0.1"
-        hint = f'remove the address; to listen only there, also set node.public_address = "{address}" on that node'
-        draft.warn(node, message, hint)
-    return [(address.is_unspecified, PortMap(target, transport, int(first)))]
+    address = getattr(address, "ipv4_mapped", None) or ip_address(address.packed)
+    text = "" if address.is_unspecified else LOOPBACK if address.is_loopback else str(address)
+    return [Entry(text, PortMap(target, transport, int(first)), node)]
 
 
 def _map_routes(draft: Draft) -> None:

@@ -19,6 +19,7 @@ its node, so a line's meaning must not change.
 | `udp N PORT` | its IPv6 replies from this port leave through the mesh |
 | `forwarding N [ADDRESS]` | it forwards packets, and keeps the replies from this mesh address out of its tunnels |
 | `guarded N [masquerade]` | its owner may be a VPN; see `pack/guest/net/vpn/guard.c` |
+| `replies N FIRST LAST [PREFIX]` | so do its IPv4 datagrams from these ports to the prefix; without one, routes go first |
 | `route TABLE PREFIX [INTERFACE [GATEWAY]]` | a route of the VM; without an interface, it drops |
 | `rule TABLE SOURCE INTERFACE` | such packets use that table |
 | `offline 0 INTERFACE` | packets from this interface are refused, whatever its `rule` says |
@@ -37,10 +38,12 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address
 from itertools import product
 
+from formation.core.linux.private_ranges import LAN_NETWORKS
 from formation.core.model.vm_networks import Network
 from formation.core.spec import VmRecord
 from formation.core.spec.lan import lan_options
 from formation.core.spec.layout import options_of
+from formation.core.spec.visitors import replying_ranges
 from formation.net.config.acl import Group, Networks
 from formation.net.config.firewall import number_groups
 from formation.net.config.ipam import GATEWAY_IPV4, GATEWAY_IPV6, GATEWAY_MAC
@@ -164,6 +167,8 @@ class _Plan:
             # With a link, IPv6 clients are on the LAN.
             published = () if lan_options(each.record.spec).links else each.record.spec.publish
             yield from (f"udp {each.number} {port.guest_port}" for port in published if port.transport == "udp")
+            for ports, prefix in product(replying_ranges(each.record.spec), ("", *LAN_NETWORKS)):
+                yield f"replies {each.number} {ports[0]} {ports[-1]} {prefix}".rstrip()
 
     def vpns(self) -> Iterator[str]:
         for vpn in (each for each in self._containers if _may_change_network(each.record)):

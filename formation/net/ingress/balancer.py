@@ -58,8 +58,7 @@ def usable(backends: Sequence[Backend]) -> Sequence[Backend]:
 class Balancer:
     """Accepts a limited number of connections, and relays them with tasks in a nursery."""
 
-    def __init__(self, connect: Connect, nursery: trio.Nursery) -> None:
-        self._connect = connect
+    def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
         self._count_max = min(CONNECTION_COUNT_MAX, file_share())
         self._connections = trio.Semaphore(self._count_max)
@@ -93,13 +92,13 @@ class Balancer:
         finally:
             self._connections.release()
 
-    async def relay(self, connection: trio.SocketStream, backends: Callable[[], Sequence[Backend]]) -> bool:
+    async def relay(self, connection: trio.SocketStream, backends: Callable[[], Sequence[Backend]], connect: Connect) -> bool:
         """Relay a connection until it ends, or return False if none of the current backends accepts it."""
         until_s = trio.current_time() + HOLD_S
         while candidates := self.candidates(backends()):
             for backend in candidates:
                 # The backends may have changed during the previous attempt.
-                if backend in backends() and await self._forward(connection, backend):
+                if backend in backends() and await self._forward(connection, backend, connect):
                     return True
             # Held connections must not keep those for other backends waiting.
             if trio.current_time() >= until_s or self._connections.value < self._count_max // 2:
@@ -118,10 +117,10 @@ class Balancer:
 
         return sorted(usable(backends), key=rank)[:TRY_COUNT_MAX]
 
-    async def _forward(self, connection: trio.SocketStream, backend: Backend) -> bool:
+    async def _forward(self, connection: trio.SocketStream, backend: Backend, connect: Connect) -> bool:
         self._busy[backend.vm_id] += 1
         try:
-            async with self._connect(backend) as guest:
+            async with connect(backend) as guest:
                 self._avoided_until_s.pop(backend, None)
                 await join(connection, guest)
         except FormationError as exc:

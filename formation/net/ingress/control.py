@@ -37,6 +37,10 @@ class Route(msgspec.Struct, array_like=True, frozen=True):
     """Identifies the VM or service across accounts. Routes with the same target and port share their backends."""
     redirects: bool = False
     """Whether HTTP is redirected to HTTPS while there is a certificate."""
+    shows_visitor: bool = False
+    """Whether TCP and undecrypted TLS are to reach the guest from the visitor's address."""
+    shows_http_visitor: bool = False
+    """The same for HTTP, where other guests expect the address of a proxy."""
 
 
 class Table(msgspec.Struct, frozen=True, kw_only=True):

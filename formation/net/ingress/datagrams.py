@@ -5,14 +5,12 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Callable
-from pathlib import Path
 from typing import Protocol
 
 import trio
 
 from formation.core.errors import UnavailableError
-from formation.net.ingress.control import Place
-from formation.net.linux.namespace import open_socket
+from formation.net.ingress.target import Target
 
 DATAGRAM_SIZE_MAX_BYTES = 65_535
 
@@ -28,14 +26,14 @@ class Datagrams(Protocol):
 
 
 class DatagramSocket:
-    """A connected UDP socket in a network namespace; None is the node's own. Raises `UnavailableError` without a route."""
+    """A connected UDP socket. Raises `UnavailableError` without a route."""
 
-    def __init__(self, place: Place, namespace: Path | None = None) -> None:
+    def __init__(self, target: Target) -> None:
         try:
             with contextlib.ExitStack() as undo:
-                self._socket = undo.enter_context(open_socket(namespace, socket.AF_INET, socket.SOCK_DGRAM))
+                self._socket = undo.enter_context(target.open_socket(socket.SOCK_DGRAM))
                 self._socket.setblocking(False)
-                self._socket.connect(place)
+                self._socket.connect(target.place)
                 undo.pop_all()
         except OSError as exc:
             raise UnavailableError(f"cannot send to the guest: {exc.strerror}", hint="formation doctor") from exc

@@ -100,12 +100,14 @@ def put_route(
     place_of: FindPlace,
     port_ranges: tuple[PortRange, ...],
     direct_of: Callable[[Backend], Place | None] = lambda _: None,
+    completed: Callable[[Route], Route] = lambda route: route,
 ) -> None:
     """Add a claim's route to the table, if the claim is valid and allowed on this node.
 
     Args:
       port_ranges: the TCP ports that accounts may claim on this node.
       direct_of: returns the address at which HAProxy can reach a backend itself.
+      completed: adds what depends on the specs of the backends.
     """
     if each.to is None or not each.is_rightful or (each.lack and each.key.isdigit()):
         return
@@ -118,9 +120,9 @@ def put_route(
     to = each.to
     route = Route(backends(to.port), backends(to.tls_port), to.tells_client, f"{each.owner}/{to.target}", to.redirects)
     if not each.key.isdigit():
-        table.hosts[each.key] = route
+        table.hosts[each.key] = completed(route)
     elif is_allowed(int(each.key), port_ranges):
-        table.ports[int(each.key)] = route
+        table.ports[int(each.key)] = completed(route)
 
 
 def is_allowed(port: int, ranges: tuple[PortRange, ...]) -> bool:

@@ -17,12 +17,14 @@ import structlog
 import trio
 
 from formation.core.model.ingress import publication_in
+from formation.core.spec import VmRecord
+from formation.core.spec.visitors import is_reverse_proxy
 from formation.net.dns.index import Names
 from formation.net.ingress.acme_service import AcmeService
-from formation.net.ingress.balancer import raise_file_limit
+from formation.net.ingress.balancer import Connect, raise_file_limit
 from formation.net.ingress.certificates import Certificates
 from formation.net.ingress.challenge_sharing import Owners
-from formation.net.ingress.control import Backend, Listening, Place, ProxyConfig, Report, Table
+from formation.net.ingress.control import Backend, Listening, Place, ProxyConfig, Report, Route, Table
 from formation.net.ingress.domain_check import Proofs
 from formation.net.ingress.haproxy import plan
 from formation.net.ingress.haproxy.process import DIRECTORY, stop_all
@@ -65,6 +67,7 @@ class IngressService:
     mesh: MeshService | None = None
     guest_ipv4_of: Callable[[str], IPv4Address | None] = lambda _: None
     """Returns a VM's IPv4 mesh address, if its guest is configured with it."""
+    record_of: Callable[[str], VmRecord | None] = lambda _: None
     owners: InitVar[Owners | None] = None
     """Decides for which other nodes this one answers ACME challenges; None: for none."""
 
@@ -98,6 +101,8 @@ class IngressService:
             place_of=self.net.published_address,
             namespace=lambda: self.mesh.namespace if self.mesh is not None else None,
         )
+        self.connect_for: Callable[[str], Connect] = lambda _: self.streams.connect
+        """Returns what connects to guests on behalf of a visitor. The node sets it."""
 
     def problems(self) -> dict[str, str]:
         """Return the failed listeners and certificates, with the reason."""
@@ -205,6 +210,7 @@ class IngressService:
                 place_of=self.net.published_address,
                 port_ranges=settings.port_ranges,
                 direct_of=self._direct_address,
+                completed=self._with_visitors,
             )
             if count % TURN_CLAIM_COUNT == 0:
                 await trio.lowlevel.checkpoint()
@@ -215,6 +221,18 @@ class IngressService:
         ports += [("tcp", port) for port in sorted(kept | table.ports.keys())]
         places: list[Listening] = [(kind, host, port) for kind, port in ports if port for host in hosts]
         return ProxyConfig(places=tuple(places), table=table)
+
+    def _with_visitors(self, route: Route) -> Route:
+        backends = (*route.backends, *route.tls_backends)
+        if not backends or (record := self.record_of(backends[0].vm_id)) is None:
+            return route
+        if record.spec.runs_in:
+            return msgspec.structs.replace(route, shows_visitor=True, shows_http_visitor=is_reverse_proxy(record.spec))
+        # A plain VM may date from a release in which it had to trust the ingress's address for `X-Forwarded-For`. Without
+        # the mesh, the relay could not show it a visitor either.
+        return msgspec.structs.replace(
+            route, shows_visitor=any(not each.place or each.place != each.direct for each in backends)
+        )
 
     def _direct_address(self, backend: Backend) -> Place | None:
         if self.mesh is None or self.mesh.namespace is None:
@@ -237,7 +255,7 @@ class IngressService:
             supervisor.adopt()
             self._hold_mesh(supervisor.is_running)
             async with trio.open_nursery() as nursery:
-                self._running = supervisor, Relay(data_dir / DIRECTORY / plan.RELAY, self.streams, nursery)
+                self._running = supervisor, Relay(data_dir / DIRECTORY / plan.RELAY, self.streams, nursery, self.connect_for)
                 nursery.start_soon(supervise, "domain verification", self._keep_proofs)
                 if self.settings.acme:
                     nursery.start_soon(supervise, "certificates", self._acme.run)

@@ -3,7 +3,7 @@
 The traffic is therefore encrypted, reaches only the guest's node, and crosses NAT and relays. The guest's node connects to the
 published port locally.
 
-On the wire, the caller sends one `GuestPort` frame and receives a response as in the request protocol. Raw bytes follow, or
+On the wire, the caller sends a frame with its request, and receives a response as in the request protocol. Raw bytes follow, or
 for UDP the datagrams of a `DatagramStream`.
 
 Rules: (1) a node connects any caller to the ports that the VM's owner has published with a signed claim, because those are
@@ -13,13 +13,12 @@ guest's node does not answer, the guest is tried over the mesh, because it outli
 
 from __future__ import annotations
 
-import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Annotated, TypeVar
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -31,10 +30,10 @@ from formation.core.crypto.ownership import Ownership
 from formation.core.errors import DecodeError, FormationError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.spec import Transport
-from formation.net.ingress.control import Backend, Place
+from formation.net.ingress.control import Backend
 from formation.net.ingress.datagrams import DatagramSocket
 from formation.net.ingress.routing_table import FindPlace
-from formation.net.linux.namespace import open_socket
+from formation.net.ingress.target import Target
 from formation.net.nat.udp_over_stream import DatagramStream
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, request_on
@@ -47,6 +46,7 @@ log = structlog.get_logger(__name__)
 
 PROTOCOL = "/formation/ingress/1"
 ROUTED_PROTOCOL = "/formation/routed-port/1"
+VISIT_PROTOCOL = "/formation/visit/1"
 REQUEST_SIZE_MAX_BYTES = 512
 # A node connection allows 128 streams per side, and consensus and images need some of them.
 STREAM_PER_PEER_MAX = 96
@@ -73,7 +73,17 @@ class RoutedPort(GuestPort, array_like=True, frozen=True, forbid_unknown_fields=
     """The proof that the caller belongs to the VM's owner."""
 
 
+class Visit(GuestPort, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Either of those requests, with the address that the guest is to see; an array of five."""
+
+    transport: Transport
+    ownership: Ownership | None
+    """None if the caller does not belong to the VM's owner."""
+    visitor: Annotated[bytes, msgspec.Meta(min_length=4, max_length=4)]
+
+
 Wanted = TypeVar("Wanted", bound=GuestPort)
+_PROTOCOLS = {GuestPort: PROTOCOL, RoutedPort: ROUTED_PROTOCOL, Visit: VISIT_PROTOCOL}
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -91,17 +101,17 @@ class IngressStreams:
     def __post_init__(self) -> None:
         self._slots = Slots(count_max=STREAM_COUNT_MAX, per_peer_max=STREAM_PER_PEER_MAX)
         self._opened: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
-        self.p2p.serve_stream(PROTOCOL, partial(self._serve, GuestPort, self._published_place), is_bulk=True)
+        self.serve(GuestPort, self._published_target)
 
-    def serve_routed(self, place_of: Callable[[NodeId, RoutedPort], Place | None]) -> None:
-        """Serve routed ports too. `place_of` returns the local address of a port if the caller may use it."""
-        self.p2p.serve_stream(ROUTED_PROTOCOL, partial(self._serve, RoutedPort, place_of), is_bulk=True)
+    def serve(self, kind: type[Wanted], target_of: Callable[[NodeId, Wanted], Target | None]) -> None:
+        """Serve one kind of request. `target_of` returns the local address of a port if the caller may use it."""
+        self.p2p.serve_stream(_PROTOCOLS[kind], partial(self._serve, kind, target_of), is_bulk=True)
 
     @asynccontextmanager
-    async def connect_routed(self, node_id: str, wanted: RoutedPort) -> AsyncIterator[ByteStream]:
-        """Connect to a routed port through the guest's node. Raises `FormationError` if either does not accept that."""
+    async def connect_routed(self, node_id: str, wanted: GuestPort) -> AsyncIterator[ByteStream]:
+        """Connect to a port through the guest's node. Raises `FormationError` if either does not accept that."""
         async with AsyncExitStack() as stack:
-            stream = await self._open_stream(NodeId(node_id), ROUTED_PROTOCOL, stack)
+            stream = await self._open_stream(NodeId(node_id), _PROTOCOLS[type(wanted)], stack)
             await request_on(stream, encode(wanted), timeout_s=ANSWER_TIMEOUT_S)
             yield stream
 
@@ -113,7 +123,7 @@ class IngressStreams:
           FormationError: the guest or its node did not accept the connection.
         """
         if backend.place is not None:
-            async with await _open(backend.place) as guest:
+            async with await Target(backend.place).connect() as guest:
                 yield guest
             return
         async with AsyncExitStack() as stack:
@@ -123,7 +133,7 @@ class IngressStreams:
                 if backend.direct is None:
                     raise
                 await stack.aclose()
-                yield await stack.enter_async_context(await open_in(self.namespace(), backend.direct))
+                yield await stack.enter_async_context(await Target(backend.direct, self.namespace()).connect())
                 return
             await request_on(stream, encode(GuestPort(backend.vm_id, backend.guest_port)), timeout_s=ANSWER_TIMEOUT_S)
             yield stream
@@ -142,25 +152,26 @@ class IngressStreams:
         return stream
 
     async def _serve(
-        self, kind: type[Wanted], place_of: Callable[[NodeId, Wanted], Place | None], caller: NodeId, stream: ByteStream
+        self, kind: type[Wanted], target_of: Callable[[NodeId, Wanted], Target | None], caller: NodeId, stream: ByteStream
     ) -> None:
         try:
             with self._slots.take(caller):
                 wanted = await _receive(stream, kind)
-                if (place := place_of(caller, wanted)) is None:
+                if (target := target_of(caller, wanted)) is None:
                     raise NotFoundError("the port is not published on this node", hint="formation net ingress")
-                if isinstance(wanted, RoutedPort) and wanted.transport == "udp":
-                    await _serve_datagrams(stream, place)
+                if isinstance(wanted, RoutedPort | Visit) and wanted.transport == "udp":
+                    await _serve_datagrams(stream, target)
                     return
-                async with await _open(place) as guest:
+                async with await target.connect() as guest:
                     await stream.send_all(encode_response(b""))
                     await join(guest, stream)
         except FormationError as exc:
             log.info("ingress.refused", asker=caller, reason=exc.message)
             await _refuse(stream, exc)
 
-    def _published_place(self, _caller: NodeId, wanted: GuestPort) -> Place | None:
-        return self.place_of(wanted.vm_id, wanted.port) if self.is_published(wanted.vm_id, wanted.port) else None
+    def _published_target(self, _caller: NodeId, wanted: GuestPort) -> Target | None:
+        place = self.place_of(wanted.vm_id, wanted.port) if self.is_published(wanted.vm_id, wanted.port) else None
+        return None if place is None else Target(place)
 
 
 async def _receive(stream: ByteStream, kind: type[Wanted]) -> Wanted:
@@ -171,34 +182,12 @@ async def _receive(stream: ByteStream, kind: type[Wanted]) -> Wanted:
         raise DecodeError("timed out waiting for the ingress request") from None
 
 
-async def _serve_datagrams(stream: ByteStream, place: Place) -> None:
+async def _serve_datagrams(stream: ByteStream, target: Target) -> None:
     caller = DatagramStream(stream)
-    with closing(DatagramSocket(place)) as guest:
+    with closing(DatagramSocket(target)) as guest:
         await stream.send_all(encode_response(b""))
         with suppress(FormationError):
             await run_while(partial(caller.run, guest.send_nowait), partial(guest.run, caller.send_nowait))
-
-
-async def _open(place: Place) -> trio.SocketStream:
-    try:
-        with trio.fail_after(ANSWER_TIMEOUT_S):
-            return await trio.open_tcp_stream(*place)
-    except (OSError, trio.TooSlowError) as exc:
-        raise UnavailableError("the guest does not accept connections", hint="check the VM with formation vm show") from exc
-
-
-async def open_in(namespace: Path | None, place: Place) -> trio.SocketStream:
-    """Connect to a guest from a network namespace; None is the node's own. Raises `UnavailableError`."""
-    try:
-        with ExitStack() as undo, trio.fail_after(ANSWER_TIMEOUT_S):
-            guest = undo.enter_context(
-                trio.socket.from_stdlib_socket(open_socket(namespace, socket.AF_INET, socket.SOCK_STREAM))
-            )
-            await guest.connect(place)
-            undo.pop_all()
-    except (OSError, trio.TooSlowError) as exc:
-        raise UnavailableError("neither the guest nor its node answers", hint="formation peer list") from exc
-    return trio.SocketStream(guest)
 
 
 async def join(connection: trio.SocketStream, stream: ByteStream | trio.SocketStream) -> None:

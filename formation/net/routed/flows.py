@@ -25,8 +25,8 @@ STREAM_FLOW_COUNT_MAX = 32
 WAITING_COUNT_MAX = 8
 _EXTRA_SIZE_BYTES = 64
 
-Open = Callable[[Backend], contextlib.AbstractAsyncContextManager[Datagrams]]
-"""Opens a flow to a backend, or raises `FormationError`."""
+Open = Callable[[Backend, str], contextlib.AbstractAsyncContextManager[Datagrams]]
+"""Opens a flow to a backend for a client's address, or raises `FormationError`."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -58,7 +58,7 @@ async def serve_flows(listener: socket.socket, backends: Callable[[], Sequence[B
 
     async def run(client: Any, flow: _Flow, destination: Any) -> None:
         with flow.scope, contextlib.suppress(FormationError):
-            async with open_flow(flow.backend) as flow.guest:
+            async with open_flow(flow.backend, client[0]) as flow.guest:
                 while flow.waiting:
                     flow.guest.send_nowait(flow.waiting.pop(0))
                 await flow.guest.run(partial(reply, client, flow, destination))

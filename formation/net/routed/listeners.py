@@ -14,6 +14,7 @@ import trio
 from formation.core.errors import HostError
 from formation.core.linux.host_addresses import family_of_host
 from formation.core.linux.mdns_socket import IP_PKTINFO
+from formation.core.model.workload.relayed_ports import IN_USE, ONLY_FOR_ROOT
 from formation.net.host.public_address import is_port_free
 from formation.net.routed.table import PortKey
 
@@ -69,12 +70,12 @@ class Listeners:
                 each.close()
 
     def _try_open(self, key: PortKey) -> str:
-        now_s, in_use = trio.current_time(), "another process uses it"
+        now_s = trio.current_time()
         if key in self._taken_s:
             if not all(is_free(host, key) for host in self._hosts):
                 self._taken_s[key] = now_s
             if now_s - self._taken_s[key] < FREE_S_MIN:
-                return in_use
+                return IN_USE
         try:
             with contextlib.ExitStack() as undo:
                 sockets = [undo.enter_context(_listen(host, key)) for host in self._hosts]
@@ -82,8 +83,8 @@ class Listeners:
         except OSError as exc:
             if exc.errno == errno.EADDRINUSE:
                 self._taken_s[key] = now_s
-                return in_use
-            return "only root may listen on it" if exc.errno == errno.EACCES else exc.strerror or str(exc)
+                return IN_USE
+            return ONLY_FOR_ROOT if exc.errno == errno.EACCES else exc.strerror or str(exc)
         self._taken_s.pop(key, None)
         self._open[key] = _Open(sockets)
         self._nursery.start_soon(self._run, key, self._open[key])

@@ -35,6 +35,8 @@ def local_name_of(app: str) -> str:
 def offers_of(statuses: Collection[PortStatus], *, cluster: bytes) -> dict[str, Offer]:
     """Return the names for which a node answers: those of the apps with a port at which it reaches a serving VM."""
     offers = {}
+    # The name may lead to another of the node's addresses.
+    statuses = [each for each in statuses if not each.port.address]
     for owner, app in sorted({(each.port.owner, each.port.app) for each in statuses}, reverse=True):
         own = [each for each in statuses if (each.port.owner, each.port.app) == (owner, app)]
         if any(each.is_live and not each.problem for each in own):

@@ -1,75 +1,107 @@
-"""Reaches the guest behind a routed port: at its direct address if that works, and otherwise through its node."""
+"""Takes a visitor to a guest: at its direct address if that works, and otherwise through its node."""
 
 from __future__ import annotations
 
-import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import IPv4Address
 
 import trio
 
 from formation.core.crypto.ownership import Ownership
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.spec import Transport
-from formation.net.dns.index import Names
+from formation.net.config.visitors import visitor_of
+from formation.net.ingress.balancer import Connect
 from formation.net.ingress.control import Backend
 from formation.net.ingress.datagrams import Datagrams, DatagramSocket
-from formation.net.ingress.tunnel import IngressStreams, RoutedPort, open_in
+from formation.net.ingress.target import Target
+from formation.net.ingress.tunnel import GuestPort, IngressStreams, RoutedPort, Visit
 from formation.net.mesh import MeshService
 from formation.net.nat.udp_over_stream import DatagramStream
+from formation.net.routed.last_hop import LastHop
 from formation.p2p.transport import ByteStream
+from formation.releases import Capability
+from formation.state.service import StateService
 
 # How long a guest that did not accept a connection over the mesh is reached through its node.
 INDIRECT_S = 30.0
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class GuestPaths:
-    """Opens connections and flows. `ownership` returns the proof that an account owns this node."""
+    """Opens connections and flows."""
 
-    def __init__(
-        self, *, node_id: str, names: Names, mesh: MeshService, streams: IngressStreams, ownership: Callable[[str], Ownership]
-    ) -> None:
-        self._node_id, self._names, self._mesh, self._streams, self._ownership = node_id, names, mesh, streams, ownership
+    node_id: str
+    state: StateService
+    mesh: MeshService
+    streams: IngressStreams
+    last_hop: LastHop
+    ownership: Callable[[str], Ownership | None]
+    """Returns the proof that an account owns this node, if it does."""
+
+    def __post_init__(self) -> None:
         self._indirect_until_s: dict[Backend, float] = {}
 
-    @asynccontextmanager
-    async def connect(self, backend: Backend) -> AsyncIterator[ByteStream | trio.SocketStream]:
-        """Connect to a TCP port. Raises `FormationError`."""
-        if (direct := await self._connect_directly(backend)) is None:
-            async with self._through_node(backend, "tcp") as stream:
-                yield stream
-        else:
-            async with direct:
-                direct.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                yield direct
+    def connect_for(self, client_host: str, *, is_routed: bool = False) -> Connect:
+        """Return what connects a client to a TCP port of the ingress, or to a routed one."""
+        return partial(self._connect, visitor_of(client_host, self.state.view.ipv4_range()), is_routed=is_routed)
 
-    async def _connect_directly(self, backend: Backend) -> trio.SocketStream | None:
-        if backend.place is not None:
-            return await open_in(None, backend.place)
+    @asynccontextmanager
+    async def _connect(
+        self, visitor: IPv4Address, backend: Backend, *, is_routed: bool
+    ) -> AsyncIterator[ByteStream | trio.SocketStream]:
+        direct = await self._connect_directly(backend, visitor)
+        async with direct or self._through_node(backend, "tcp", visitor, is_routed=is_routed) as stream:
+            yield stream
+
+    async def _connect_directly(self, backend: Backend, visitor: IPv4Address) -> trio.SocketStream | None:
+        if (target := self._target(backend, "tcp", visitor)) is None:
+            return None
+        if self._is_local(backend):
+            return await target.connect()
         now_s = trio.current_time()
         self._indirect_until_s = {each: until_s for each, until_s in self._indirect_until_s.items() if until_s > now_s}
         # A guest outlives its node's process.
-        if backend.direct is None or (backend in self._indirect_until_s and backend.is_well):
+        if backend in self._indirect_until_s and backend.is_well:
             return None
         try:
-            return await open_in(self._mesh.namespace, backend.direct)
+            return await target.connect()
         except FormationError:
             self._indirect_until_s[backend] = now_s + INDIRECT_S
             return None
 
     @asynccontextmanager
-    async def open_flow(self, backend: Backend) -> AsyncIterator[Datagrams]:
-        """Open a flow to a UDP port. Raises `FormationError`."""
-        if backend.direct is None:
-            async with self._through_node(backend, "udp") as stream:
+    async def open_flow(self, backend: Backend, client_host: str) -> AsyncIterator[Datagrams]:
+        """Open a client's flow to a routed UDP port. Raises `FormationError`."""
+        visitor = visitor_of(client_host, self.state.view.ipv4_range())
+        if (target := self._target(backend, "udp", visitor)) is None:
+            async with self._through_node(backend, "udp", visitor, is_routed=True) as stream:
                 yield DatagramStream(stream)
         else:
-            with closing(DatagramSocket(backend.direct, self._mesh.namespace)) as guest:
+            with closing(DatagramSocket(target)) as guest:
                 yield guest
 
-    def _through_node(self, backend: Backend, transport: Transport) -> AbstractAsyncContextManager[ByteStream]:
-        machine = self._names.machine(backend.vm_id)
-        if machine is None or machine.node_id == self._node_id:
+    def _is_local(self, backend: Backend) -> bool:
+        return backend.node_id in ("", self.node_id)
+
+    def _target(self, backend: Backend, transport: Transport, visitor: IPv4Address) -> Target | None:
+        if self._is_local(backend):
+            return self.last_hop.target(backend.vm_id, transport, backend.guest_port, visitor)
+        # An older node ignores the visitor.
+        return None if backend.direct is None else Target(backend.direct, self.mesh.namespace, visitor)
+
+    def _through_node(
+        self, backend: Backend, transport: Transport, visitor: IPv4Address, *, is_routed: bool
+    ) -> AbstractAsyncContextManager[ByteStream]:
+        vm, node = self.state.view.vm(backend.vm_id), self.state.view.node(backend.node_id)
+        if vm is None or node is None:
             raise UnavailableError("the guest does not accept connections yet", hint="formation ps")
-        wanted = RoutedPort(backend.vm_id, backend.guest_port, transport, self._ownership(machine.owner))
-        return self._streams.connect_routed(backend.node_id, wanted)
+        ownership, wanted = self.ownership(vm.owner), GuestPort(backend.vm_id, backend.guest_port)
+        if Capability.VISITORS.is_in(node.version):
+            wanted = Visit(wanted.vm_id, wanted.port, transport, ownership, visitor.packed)
+        elif is_routed and ownership is not None:
+            wanted = RoutedPort(wanted.vm_id, wanted.port, transport, ownership)
+        return self.streams.connect_routed(backend.node_id, wanted)

@@ -1,15 +1,17 @@
 """Makes the ports of an app answer on all of its owner's nodes.
 
 A node that runs the VM serves the port as any published port. Each other node listens on it, and relays to the guest: over the
-mesh if the guest's node belongs to the same owner, and otherwise on a stream to that node.
+mesh if the guest's node belongs to the same owner, and otherwise on a stream to that node. A port that is bound to an address,
+or is part of a large range, is relayed by the VM's own node too.
 """
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Collection
-from dataclasses import InitVar, dataclass
+from dataclasses import dataclass
 from functools import partial
+from ipaddress import IPv4Address
 from typing import Protocol
 
 import trio
@@ -17,17 +19,23 @@ import trio
 from formation.core.crypto.ownership import Ownership
 from formation.core.errors import HostError
 from formation.core.ids import NodeId
+from formation.core.linux.host_addresses import has_address
+from formation.core.model.workload.relayed_ports import IN_USE, NOT_ROUTING, OF_INGRESS, ONLY_FOR_ROOT
 from formation.core.spec import PortMap
 from formation.net.config.firewall import Grant
 from formation.net.config.ports import routed_conflict
+from formation.net.config.visitor_rules import Visits
+from formation.net.config.visitors import UNKNOWN_VISITOR, is_outside, visitor_of
 from formation.net.dns.index import Names
-from formation.net.host.public_address import bound_ports
+from formation.net.host.public_address import ANY_IPV4, ANY_IPV6, bound_ports, is_port_free
 from formation.net.ingress.balancer import Balancer, raise_file_limit, usable
 from formation.net.ingress.control import Backend, Place
 from formation.net.ingress.routing_table import BACKEND_COUNT_MAX
-from formation.net.ingress.tunnel import IngressStreams, RoutedPort
+from formation.net.ingress.target import Target
+from formation.net.ingress.tunnel import IngressStreams, RoutedPort, Visit
 from formation.net.mesh import MeshService
 from formation.net.routed.flows import serve_flows
+from formation.net.routed.last_hop import LastHop
 from formation.net.routed.listeners import Listeners, is_free
 from formation.net.routed.neighbours import Neighbours
 from formation.net.routed.paths import GuestPaths
@@ -40,6 +48,8 @@ from formation.supervision import TaskStatus
 LOOK_S = 0.5
 # How soon a change is noticed that the name index does not show: a new release, a neighbour's exit, or a tunnel's state.
 REFRESH_S = 10.0
+# A guest that has just woken may still be reading its memory from a slow disk.
+HELD_TIMEOUT_S = 30.0
 
 
 class Owners(Protocol):
@@ -70,23 +80,38 @@ class RoutedPorts:
     owners: Owners
     net: NetService
     mesh: MeshService
-    streams: InitVar[IngressStreams]
+    streams: IngressStreams
     is_of_ingress: Callable[[int], bool]
     """Returns whether this node's ingress uses a TCP port."""
 
-    def __post_init__(self, streams: IngressStreams) -> None:
+    def __post_init__(self) -> None:
         self._neighbours = Neighbours(self.net.listening.ipv4)
         self._has_neighbour = False
-        self._listeners: Listeners | None = None
+        self._new_listeners: Callable[[str], Listeners] | None = None
+        self._listeners: dict[str, Listeners] = {}
+        """By `AppPort.address`, like `_routed`."""
         self._inputs: object = None
         self._ports: list[AppPort] = []
-        self._routed: dict[PortKey, AppPort] = {}
+        self._routed: dict[str, dict[PortKey, AppPort]] = {}
         self._grants: frozenset[Grant] = frozenset()
         self._mesh_peers: frozenset[str] = frozenset()
-        self._paths = GuestPaths(
-            node_id=self.node_id, names=self.names, mesh=self.mesh, streams=streams, ownership=self.owners.ownership
+        self._visits = Visits()
+        self._last_hop = LastHop(state=self.state, net=self.net, mesh=self.mesh)
+        self.paths = GuestPaths(
+            node_id=self.node_id,
+            state=self.state,
+            mesh=self.mesh,
+            streams=self.streams,
+            last_hop=self._last_hop,
+            ownership=lambda account: self.owners.ownership(account) if account in self.owners.accounts() else None,
         )
-        streams.serve_routed(self._place_for)
+        self.streams.serve(RoutedPort, self._target_for_older_node)
+        self.streams.serve(Visit, self._target_for_visit)
+
+    def visits(self) -> Visits:
+        """Return how the mesh firewall shows visitors to this node's guests."""
+        self._update_table()
+        return self._visits
 
     def grants(self) -> frozenset[Grant]:
         """Return what the mesh firewall must open."""
@@ -94,37 +119,54 @@ class RoutedPorts:
         return self._grants
 
     def statuses(self) -> list[PortStatus]:
-        """Return the status of each fixed port of the owners' running apps."""
+        """Return the status of each fixed port of the owners' running apps, except those of other machines' addresses."""
         self._update_table()
-        return [self._status(port) for port in self._ports]
+        reserved = self.net.reserved_ports()
+        return [self._status(port, reserved) for port in self._ports if not port.address or has_address(port.address)]
 
     def foreign_ports(self) -> list[PortKey]:
         """Return the ports on which a program of the host listens that is neither a VM of this node nor its forwarder."""
         bound = bound_ports() - self.net.reserved_ports()
-        return sorted(key for key in bound if not self.holds(key) and not is_free(self.net.listening.bound, key))
+        return sorted(key for key in bound if self._is_foreign(key, self.net.listening.bound))
 
-    def backends(self, key: PortKey) -> list[Backend]:
+    def why_not_open(self, key: PortKey, address: str, reserved: Collection[PortKey]) -> str:
+        """Return why this node could not open a port for a new service; empty if it could, or if an app has the port."""
+        if key[0] == "tcp" and self.is_of_ingress(key[1]):
+            return OF_INGRESS
+        if why := self._why_not_on(address):
+            return why
+        host = address or self.net.listening.bound
+        try:
+            is_port_free(host, *key)
+        except HostError:
+            return ONLY_FOR_ROOT
+        return IN_USE if key not in reserved and self._is_foreign(key, host) else ""
+
+    def _is_foreign(self, key: PortKey, host: str) -> bool:
+        return not any(key in each for each in self._listeners.values()) and not is_free(host, key)
+
+    def backends(self, key: PortKey, bound_address: str = "") -> list[Backend]:
         """Return the guests to which a port leads from this node."""
-        if (port := self._routed.get(key)) is None:
+        if (port := self._routed.get(bound_address, {}).get(key)) is None:
             return []
         guest_port, found = port.port.guest_port, []
         for machine in port.machines(self.names):
-            if any((each.guest_port, each.transport) == (guest_port, key[0]) for each in machine.reach.ports):
+            leased = ((each.guest_port, each.transport) for each in machine.reach.ports)
+            if (guest_port, key[0]) in leased if port.is_leased else machine.node_id:
                 vm_id, is_near = machine.identity, machine.node_id in self._mesh_peers
                 is_own = machine.node_id in self.owners.nodes(port.owner)
                 address = self.state.view.guest_ipv4_address(vm_id) if is_near and is_own else None
-                place = self.net.published_address(vm_id, guest_port, key[0]) if machine.node_id == self.node_id else None
                 direct = None if address is None else (str(address), guest_port)
-                found.append(Backend(vm_id, guest_port, machine.node_id, place, self.names.is_live(machine), direct))
+                found.append(Backend(vm_id, guest_port, machine.node_id, None, self.names.is_live(machine), direct))
         return sorted(found, key=lambda backend: not backend.is_well)[:BACKEND_COUNT_MAX]
 
     def holds(self, key: PortKey) -> bool:
         """See `PortForwarder`."""
-        return self._listeners is not None and key in self._listeners
+        return key in self._listeners.get("", ())
 
     def port_owners(self) -> dict[str, str]:
         """See `PortForwarder`."""
-        return {f"{key[1]}/{key[0]}": port.owner for key, port in self._routed.items() if self.holds(key)}
+        return {f"{key[1]}/{key[0]}": port.owner for key, port in self._routed.get("", {}).items() if self.holds(key)}
 
     def check_may_take(self, vm_id: str, ports: Collection[PortMap]) -> None:
         """See `PortForwarder`."""
@@ -133,10 +175,22 @@ class RoutedPorts:
 
     def adjust(self) -> None:
         """See `PortForwarder`."""
-        if self._listeners is not None:
-            wanted = [key for key, port in self._routed.items() if not self._why_not_wanted(port)]
-            hosts = (self.net.listening.bound, self.net.listening.ipv6) if wanted else ()
-            self._listeners.apply(wanted, tuple(filter(None, hosts)))
+        if self._new_listeners is None:
+            return
+        for address in self._listeners.keys() - self._routed.keys():
+            self._listeners.pop(address).apply((), ())
+        reserved = self.net.reserved_ports() if self._routed else ()
+        for address, ports in self._routed.items():
+            if address not in self._listeners:
+                self._listeners[address] = self._new_listeners(address)
+            is_here = not address or has_address(address)
+            wanted = {key for key, port in ports.items() if is_here and not self._why_not_wanted(port, reserved)}
+            hosts = (address,) if address else (self.net.listening.bound, self.net.listening.ipv6)
+            self._listeners[address].apply(wanted, tuple(filter(None, hosts)))
+
+    async def connect_held(self, listener: Place, client_host: str) -> trio.SocketStream:
+        """See `PortForwarder`."""
+        return await self._last_hop.target_of_held(listener, client_host).connect(timeout_s=HELD_TIMEOUT_S)
 
     async def meet_neighbours(self, *, task_status: TaskStatus[None]) -> None:
         """Keep the nodes on this machine from forwarding each other's ports, until cancelled. Start it before any VM."""
@@ -147,7 +201,8 @@ class RoutedPorts:
         async with trio.open_nursery() as nursery:
             if self.is_on:
                 raise_file_limit()
-                self._listeners = Listeners(partial(self._serve, Balancer(self._paths.connect, nursery)), nursery)
+                balancer = Balancer(nursery)
+                self._new_listeners = lambda address: Listeners(partial(self._serve, balancer, address), nursery)
             try:
                 while True:
                     await self._refresh()
@@ -157,16 +212,16 @@ class RoutedPorts:
                             await trio.sleep(LOOK_S)
                             self.adjust()
             finally:
-                if self._listeners is not None:
-                    self._listeners.apply((), ())
-                self._listeners = None
+                for listeners in self._listeners.values():
+                    listeners.apply((), ())
+                self._listeners, self._new_listeners = {}, None
 
     async def _refresh(self) -> None:
         self._inputs = None
         self._update_table()
         if self._routed:
-            has_address = self.mesh.namespace is not None and self.mesh.ipv4_address(self.node_id) is not None
-            self._mesh_peers = await self.mesh.ingress_peers() if has_address else frozenset()
+            is_on_mesh = self.mesh.namespace is not None and self.mesh.ipv4_address(self.node_id) is not None
+            self._mesh_peers = await self.mesh.ingress_peers() if is_on_mesh else frozenset()
             self._has_neighbour = bool(self._neighbours.find())
         self.adjust()
 
@@ -174,8 +229,9 @@ class RoutedPorts:
         self._has_neighbour = bool(self._routed and self._neighbours.find())
         self.adjust()
 
-    def _current_inputs(self) -> tuple[int, dict[str, list[NodeId]]]:
-        return self.names.serial, {account: self.owners.nodes(account) for account in self.owners.accounts()}
+    def _current_inputs(self) -> tuple[object, dict[str, list[NodeId]]]:
+        nodes_of = {account: self.owners.nodes(account) for account in self.owners.accounts()}
+        return (self.names.serial, self.net.leases(), self.state.view.ipv4_range()), nodes_of
 
     def _update_table(self) -> None:
         if self._inputs == (inputs := self._current_inputs()):
@@ -183,56 +239,99 @@ class RoutedPorts:
         _, nodes_of = inputs
         self._inputs, self._ports = inputs, [port for account in nodes_of for port in self._ports_of(account)]
         grants = grants_of(self._ports, self.names, own_id=self.node_id, nodes_of=nodes_of, is_routing=self.is_on)
-        if grants != self._grants:
-            self._grants = grants
+        trusted = frozenset({self.node_id}).union(*nodes_of.values())
+        visits = Visits(mesh_range=self.state.view.ipv4_range(), trusted_node_ids=trusted, masked=self._last_hop.masked())
+        if (grants, visits) != (self._grants, self._visits):
+            self._grants, self._visits = grants, visits
             self.mesh.reconcile_nowait()
         if self.is_on and not self._routed and self._ports:
             self._has_neighbour = bool(self._neighbours.find())
-        self._routed = routed_ports(self._ports) if self.is_on else {}
+        addresses = sorted({port.address for port in self._ports if self.is_on})
+        self._routed = {address: ports for address in addresses if (ports := routed_ports(self._ports, address))}
 
     def _ports_of(self, account: str) -> list[AppPort]:
         view, machines = self.state.view, map(self.names.machine, self.names.vm_ids_of(account))
         return app_ports(filter(None, (view.vm(each.identity) for each in machines if each and each.app)), view.app)
 
-    def _why_not_wanted(self, port: AppPort) -> str:
+    def _why_not_wanted(self, port: AppPort, reserved: Collection[PortKey]) -> str:
         if port.stays_on_node:
             return "it is published only on its service's node"
         if not self.is_on:
-            return 'node.route_ports is not "on"'
-        if port.key not in self._routed:
+            return NOT_ROUTING
+        if port.key not in self._routed.get(port.address, ()):
             return "another service has the same port"
-        if port.key in self.net.reserved_ports():
+        if port.key in reserved and (not port.address or self._is_leased_on(port.address, port.key)):
             return "another VM on this node has it"
         if port.key[0] == "tcp" and self.is_of_ingress(port.key[1]):
-            return "the ingress uses it"
+            return OF_INGRESS
+        if port.address:
+            return self._why_not_on(port.address)
         return "another node runs on this machine" if self._has_neighbour else ""
 
-    def _status(self, port: AppPort) -> PortStatus:
-        machines = port.machines(self.names)
-        leases = (self.net.lease(machine.identity) for machine in machines if machine.node_id == self.node_id)
-        is_here = any(lease is not None and port.port in lease.ports for lease in leases)
-        failed = "the node is starting" if self._listeners is None else self._listeners.problems.get(port.key, "it is opening")
-        problem = "" if is_here or self.holds(port.key) else self._why_not_wanted(port) or failed
+    def _is_leased_on(self, address: str, key: PortKey) -> bool:
+        forwards = (each for lease in self.net.leases() for each in lease.forwards)
+        return any(on in (address, ANY_IPV4) and (port.transport, port.host_port) == key for on, port in forwards)
+
+    def _why_not_on(self, address: str) -> str:
+        """A Compose file alone opens no port to the internet."""
+        if not address or not is_outside(visitor_of(address, None)):
+            return ""
+        allowed = self.net.listening.ipv6 if ":" in address else self.net.listening.ipv4
+        return "" if allowed in (address, ANY_IPV4, ANY_IPV6) else "node.public_address does not open that public address"
+
+    def _status(self, port: AppPort, reserved: Collection[PortKey]) -> PortStatus:
+        machines, listeners = port.machines(self.names), self._listeners.get(port.address)
+        leases = [self.net.lease(machine.identity) for machine in machines if machine.node_id == self.node_id]
+        is_here = any(lease is not None and (port.port in lease.ports or not port.is_leased) for lease in leases)
+        is_open = (is_here and port.is_leased) or port.key in (listeners or ())
+        failed = "the node is starting" if listeners is None else listeners.problems.get(port.key, "it is opening")
+        problem = "" if is_open else self._why_not_wanted(port, reserved) or failed
         return PortStatus(port=port, is_here=is_here, is_live=any(map(self.names.is_live, machines)), problem=problem)
 
-    def _place_for(self, caller: NodeId, wanted: RoutedPort) -> Place | None:
-        machine = self.names.machine(wanted.vm_id)
-        if machine is None or machine.owner != wanted.ownership.account or not self.state.view.may_write(caller):
+    def _target_for_older_node(self, caller: NodeId, wanted: RoutedPort) -> Target | None:
+        is_allowed = self._is_owners(caller, wanted) and self._is_routed(wanted)
+        place = self.net.published_address(wanted.vm_id, wanted.port, wanted.transport) if is_allowed else None
+        return None if place is None else Target(place)
+
+    def _target_for_visit(self, caller: NodeId, wanted: Visit) -> Target | None:
+        is_owners = self._is_owners(caller, wanted)
+        is_public = wanted.transport == "tcp" and self.streams.is_published(wanted.vm_id, wanted.port)
+        if not (is_public or (is_owners and self._is_routed(wanted))):
             return None
+        named = visitor_of(str(IPv4Address(wanted.visitor)), self.state.view.ipv4_range())
+        visitor = named if is_owners or caller in self.visits().trusted_node_ids else UNKNOWN_VISITOR
+        return self._last_hop.target(wanted.vm_id, wanted.transport, wanted.port, visitor)
+
+    def _is_owners(self, caller: NodeId, wanted: RoutedPort | Visit) -> bool:
+        machine, proof = self.names.machine(wanted.vm_id), wanted.ownership
+        if machine is None or proof is None or machine.owner != proof.account or not self.state.view.may_write(caller):
+            return False
         # A proof from before a rotation of the account's key no longer verifies.
         is_known = machine.owner in self.owners.accounts() and caller in self.owners.nodes(machine.owner)
-        if not is_known and not self.owners.is_valid(wanted.ownership, caller):
-            return None
-        self._update_table()
-        for port in self._ports if is_known else self._ports_of(machine.owner):
-            is_wanted = (port.port.guest_port, port.port.transport) == (wanted.port, wanted.transport)
-            if is_wanted and not port.stays_on_node and machine in port.machines(self.names, with_idle_stand_ins=True):
-                return self.net.published_address(wanted.vm_id, wanted.port, wanted.transport)
-        return None
+        return is_known or self.owners.is_valid(proof, caller)
 
-    async def _serve(self, balancer: Balancer, key: PortKey, listener: socket.socket) -> None:
-        backends = partial(self.backends, key)
+    def _is_routed(self, wanted: RoutedPort | Visit) -> bool:
+        if (machine := self.names.machine(wanted.vm_id)) is None:
+            return False
+        self._update_table()
+        return any(
+            machine in port.machines(self.names, with_idle_stand_ins=True)
+            for port in (self._ports if machine.owner in self.owners.accounts() else self._ports_of(machine.owner))
+            if (port.port.guest_port, port.port.transport) == (wanted.port, wanted.transport) and not port.stays_on_node
+        )
+
+    async def _serve(self, balancer: Balancer, address: str, key: PortKey, listener: socket.socket) -> None:
+        backends = partial(self.backends, key, address)
+
+        async def relay(connection: trio.SocketStream) -> None:
+            try:
+                client_host = connection.socket.getpeername()[0]
+            except OSError:
+                # The client has already reset the connection.
+                return
+            await balancer.relay(connection, backends, self.paths.connect_for(client_host, is_routed=True))
+
         if key[0] == "udp":
-            await serve_flows(listener, lambda: usable(backends()), self._paths.open_flow)
+            await serve_flows(listener, lambda: usable(backends()), self.paths.open_flow)
         else:
-            await balancer.accept(trio.socket.from_stdlib_socket(listener), partial(balancer.relay, backends=backends))
+            await balancer.accept(trio.socket.from_stdlib_socket(listener), relay)

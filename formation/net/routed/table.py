@@ -3,6 +3,7 @@
 1. The fixed published ports of a service that is to run are routed, unless its release keeps them on the VM's node.
 2. A port number that two services have is routed for neither, so that it never leads to the wrong one.
 3. Only the owner's nodes may reach a routed port over the mesh.
+4. A port that is bound to an address is routed only by the node that has the address, also to a guest of its own.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from formation.core.app import AppRecord
 from formation.core.spec import Desired, PortMap, VmRecord
+from formation.core.spec.visitors import relayed_ports
 from formation.net.config.firewall import Grant
 from formation.net.dns.index import Machine, Names
 
@@ -31,6 +34,10 @@ class AppPort:
     """The name of the service's VM, or of its replicas."""
     port: PortMap
     stays_on_node: bool = False
+    is_leased: bool = True
+    """False if no hypervisor listens on it, so that the service's own node forwards it too."""
+    address: str = ""
+    """The only address on which it listens; empty: those of `node.public_address`."""
 
     @property
     def key(self) -> PortKey:
@@ -62,15 +69,14 @@ def app_ports(vms: Iterable[VmRecord], app_of: Callable[[str, str], AppRecord | 
     for vm in vms:
         spec = vm.spec
         ports = [port for port in spec.publish if port.host_port]
-        if not ports or spec.app is None or spec.stands_in_for or spec.desired is Desired.STOPPED:
+        relayed = relayed_ports(spec)
+        if not (ports or relayed) or spec.app is None or spec.stands_in_for or spec.desired is Desired.STOPPED:
             continue
         kept = _node_ports(app_of(vm.owner, spec.app.app), vm)
         target = spec.scaling.service if spec.scaling is not None else spec.name
-        for port in ports:
-            service = spec.app.service
-            found[
-                AppPort(owner=vm.owner, app=spec.app.app, service=service, target=target, port=port, stays_on_node=port in kept)
-            ] = None
+        app_port = partial(AppPort, owner=vm.owner, app=spec.app.app, service=spec.app.service, target=target)
+        found |= dict.fromkeys(app_port(port=port, stays_on_node=port in kept) for port in ports)
+        found |= dict.fromkeys(app_port(port=port, is_leased=False, address=address) for address, port in relayed)
     return list(found)
 
 
@@ -83,8 +89,9 @@ def _node_ports(app: AppRecord | None, vm: VmRecord) -> Collection[PortMap]:
     return ()
 
 
-def routed_ports(ports: Collection[AppPort]) -> dict[PortKey, AppPort]:
-    """Return those of a node's owners' ports that it forwards, unless a VM of its own has them."""
+def routed_ports(ports: Collection[AppPort], address: str = "") -> dict[PortKey, AppPort]:
+    """Return those of a node's owners' ports that it forwards on an address, unless a VM of its own has them."""
+    ports = [port for port in ports if port.address == address]
     counts = Counter(port.key for port in ports if not port.stays_on_node)
     return {port.key: port for port in ports if counts[port.key] == 1 and not port.stays_on_node}
 

@@ -55,6 +55,7 @@ class PortsApi:
             service=port.service,
             port=port.port.host_port,
             transport=port.port.transport,
+            bound_address=port.address,
             is_here=status.is_here,
             problem=status.problem,
             local_name=name if names is not None and names.is_offered(name) else "",

@@ -11,6 +11,7 @@ from formation.net.ingress.service import IngressService
 from formation.net.routed.service import RoutedPorts
 from formation.node.apps.docker.readers import Readers
 from formation.node.apps.gate import GateApi
+from formation.node.apps.port_checks import PortChecks
 from formation.node.apps.ports import PortsApi
 from formation.node.apps.records import AppRecords
 from formation.node.apps.routing import RoutingApi
@@ -47,6 +48,8 @@ def apps_feature(
     routing.serve()
     gate = GateApi(local, keeper)
     gate.serve()
+    port_checks = PortChecks(local, routed)
+    port_checks.serve()
     readers.serve()
     port_tasks = [Task("port routing", routed.run)]
     if local_names is not None:
@@ -56,7 +59,7 @@ def apps_feature(
         tasks=[Task("Docker sockets", readers.run)],
         port_tasks=port_tasks,
         problems=[readers.problems],
-        routes=[*AppRecords(local).routes(), *routing.routes(), *ports.routes(), *gate.routes()],
+        routes=[*AppRecords(local).routes(), *routing.routes(), *ports.routes(), *port_checks.routes(), *gate.routes()],
         probes=[partial(network_checks, local, ingress, tests)],
         checks=[partial(_visitors, local, zone, survey), partial(_file_servers, local)],
     )

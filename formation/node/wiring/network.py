@@ -106,6 +106,7 @@ def build_network(
         p2p=p2p,
         mesh=mesh,
         guest_ipv4_of=lambda vm_id: state.view.guest_ipv4_address(vm_id),
+        record_of=lambda vm_id: state.view.vm(vm_id),
         owners=owners,
     )
     routed = RoutedPorts(
@@ -120,6 +121,7 @@ def build_network(
         is_of_ingress=ingress.uses_port,
     )
     net.forwarder, mesh.grants = routed, routed.grants
+    mesh.visits, ingress.connect_for = routed.visits, routed.paths.connect_for
     local_names = None
     if settings.routes_ports and settings.mdns:
         from formation.net.routed.local_names import LocalNames

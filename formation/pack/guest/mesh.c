@@ -20,7 +20,7 @@
 
 /* From linux/if_addr.h and linux/rtnetlink.h. */
 enum { NO_DUPLICATE_CHECK = 2, ADDRESS_LOCAL = 2, METRIC_MTU = 2 };
-enum { REPLY_TABLE = 100, REPLY_PRIORITY = 1000, UDP_PRIORITY = 1001, RULE_PORT_MAX = 65534 };
+enum { REPLY_TABLE = 100, REPLY_PRIORITY = 1000, UDP_PRIORITY = 1001, RELAYED_PRIORITY = 1003, RULE_PORT_MAX = 65534 };
 /* gluetun's rules begin at 98. */
 enum { EARLY_REPLY_PRIORITY = 90 };
 
@@ -29,6 +29,8 @@ enum { EARLY_REPLY_PRIORITY = 90 };
 #define GATEWAY_6 "fe80::1"
 /* The gateway, the name server, and the address that stands for clients on the host. */
 #define HOST_NETWORK_4 "169.254.1.0/24"
+/* These stand for visitors from outside; see net/config/visitors.py. */
+#define PLACEHOLDERS "192.88.99.0/24"
 
 /* Without the flag, a service could not bind an IPv6 address until a background task of the kernel has run. */
 static void add_address(struct prefix own) {
@@ -83,7 +85,7 @@ void add_mesh_address(const char *address) {
 void add_early_reply_rule(const char *address) { add_rule(EARLY_REPLY_PRIORITY, parse_prefix(address), 0, 0, 0); }
 
 bool is_mesh_priority(uint32_t priority) {
-    return priority == EARLY_REPLY_PRIORITY || (priority >= REPLY_PRIORITY && priority <= UDP_PRIORITY + 1);
+    return priority == EARLY_REPLY_PRIORITY || (priority >= REPLY_PRIORITY && priority <= RELAYED_PRIORITY + 1);
 }
 
 /* A UDP server on the wildcard address replies without a source address. */
@@ -97,6 +99,7 @@ void add_mesh_routes(const char *range, const char *source, uint32_t mtu) {
     add_route(is_ipv6 ? "::/0" : "0.0.0.0/0", REPLY_TABLE, source, mtu);
     if (is_ipv6) return;
     add_route(HOST_NETWORK_4, MAIN_TABLE, source, mtu);
+    if (source) add_route(PLACEHOLDERS, MAIN_TABLE, source, mtu);
     /* A client of a port that is forwarded to eth0 must not pass for a VM. */
     write_text("/proc/sys/net/ipv4/conf/eth0/rp_filter", "1");
 }
@@ -131,18 +134,26 @@ int join_mesh(void) {
     return netlink.failure != 0;
 }
 
-/* Route IPv4 datagrams from a port like other packets, except that the reply table replaces the default route. */
-static void add_udp_rules(uint16_t port) {
-    for (uint32_t step = 0; step < 2; step++) {
-        struct route rule = {AF_INET, .table = step ? REPLY_TABLE : MAIN_TABLE, .type = TO_TABLE};
-        begin_request(NEW_RULE, &rule, sizeof rule);
-        add_attribute(RULE_PRIORITY, &(uint32_t){UDP_PRIORITY + step}, 4);
-        add_attribute(RULE_PROTOCOL, &(uint8_t){IPPROTO_UDP}, 1);
-        add_attribute(RULE_SOURCE_PORTS, (uint16_t[]){port, port}, 4);
-        if (!step) add_attribute(RULE_SUPPRESS_LENGTH, &(uint32_t){0}, 4);
-        submit_request();
-    }
+/* Route IPv4 datagrams from these ports to a prefix by the reply table. The rule without a prefix goes first, and keeps the
+ * main table's routes other than the default. */
+static void add_udp_rule(uint32_t priority, uint16_t first_port, uint16_t last_port, const char *prefix) {
+    struct prefix to = *prefix ? parse_prefix(prefix) : (struct prefix){0};
+    struct route rule = {AF_INET, to.length, .table = *prefix ? REPLY_TABLE : MAIN_TABLE, .type = TO_TABLE};
+    begin_request(NEW_RULE, &rule, sizeof rule);
+    add_attribute(RULE_PRIORITY, &(uint32_t){*prefix ? priority + 1 : priority}, 4);
+    add_attribute(RULE_PROTOCOL, &(uint8_t){IPPROTO_UDP}, 1);
+    add_attribute(RULE_SOURCE_PORTS, (uint16_t[]){first_port, last_port}, 4);
+    if (to.length) add_attribute(RULE_DESTINATION, to.address, to.size);
+    if (!*prefix) add_attribute(RULE_SUPPRESS_LENGTH, &(uint32_t){0}, 4);
+    submit_request();
 }
+
+static void add_udp_rules(uint16_t port) {
+    add_udp_rule(UDP_PRIORITY, port, port, "");
+    add_udp_rule(UDP_PRIORITY, port, port, "0.0.0.0/0");
+}
+
+void add_relayed_udp_ports(uint16_t first, uint16_t last, const char *prefix) { add_udp_rule(RELAYED_PRIORITY, first, last, prefix); }
 
 void remove_udp_rules(void) {
     netlink.is_deleting = true;

@@ -233,11 +233,11 @@ class Sleeper:
         try:
             for _ in range(round(HAND_OVER_S / POLL_S)):
                 for connection in sleeping.traffic.accept():
-                    self._workers.spawn(relay, connection)
+                    self._workers.spawn(relay, connection, self._net.forwarder)
                 await trio.sleep(POLL_S)
         finally:
             for connection in sleeping.traffic.accept():
-                self._workers.spawn(relay, connection)
+                self._workers.spawn(relay, connection, self._net.forwarder)
             await sleeping.end()
             self._supervisor.watch_soon(vm)
         await sleeping.discard()
@@ -282,7 +282,7 @@ class Sleeper:
                 await trio.sleep(POLL_S)
             stack.pop_all()
             for connection in connections:
-                self._workers.spawn(relay, connection)
+                self._workers.spawn(relay, connection, self._net.forwarder)
 
     async def _prepare(self, record: VmRecord, vm: BootedVm) -> None:
         """Have the guest flush its disks, which is all that is left if its memory is lost, and check that it is still idle."""

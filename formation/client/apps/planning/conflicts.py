@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.observed import Observed, has_failed, service_of, target_of
 from formation.client.apps.planning.steps import Problem, Target
 from formation.core.app import Outcome, ServiceRelease
@@ -80,15 +79,6 @@ def _ports(service: ServiceRelease, target: Target, observed: Observed) -> Itera
                 f"service {service.name} publishes port {port.host_port}/{port.transport}, which {whose} has",
                 "an app's port answers on all of your nodes; choose another, or add mode: host to keep it on its own node",
             )
-
-
-def port_warnings(services: Sequence[ServiceRelease], observed: Observed) -> Iterator[str]:
-    """Yield a warning for each new port that a program of the host has. It may be stopped in time, or another node may do."""
-    had = {port for vm in observed.members() for port in fixed_ports(vm.spec)}
-    for service in services:
-        for port in sorted((fixed_ports(service.spec) - had) & observed.foreign_ports.keys()):
-            node = observed.foreign_ports[port]
-            yield f"{service.name}: another program has port {port} on {node}, so the service can neither run nor answer there"
 
 
 def _routes(service: ServiceRelease, observed: Observed) -> Iterator[Problem]:

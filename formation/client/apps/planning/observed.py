@@ -183,8 +183,6 @@ class Observed:
     nodes_without_app_vms: tuple[str, ...] = ()
     are_ports_routed: bool = False
     """Whether the connected node answers on the ports of services that run elsewhere."""
-    foreign_ports: Mapping[str, str] = field(default_factory=dict)
-    """The name of a node on which another program has a port, by that port, such as `80/tcp`."""
 
     @property
     def releases(self) -> tuple[AppRelease, ...]:

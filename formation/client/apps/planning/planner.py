@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.conditions import with_conditions
-from formation.client.apps.planning.conflicts import find_conflicts, own_targets, port_warnings
+from formation.client.apps.planning.conflicts import find_conflicts, own_targets
 from formation.client.apps.planning.containers import ContainerPlanner, detach_volumes
 from formation.client.apps.planning.grouping import namespace_owners
 from formation.client.apps.planning.observed import Observed, ObservedVm, ObservedVolume, service_of, target_of
@@ -91,7 +91,6 @@ def plan_release(
         for each in adopted
         for name in each.duplicates
     ]
-    notes += port_warnings(services, observed)
     for service, after in _in_order(services, rest, is_revert=is_revert):
         reason, updated = (restart_reasons or {}).get(service.name, ""), {each.name for each in plans if each.action.is_update}
         planner = ServicePlanner(service, target, rest, restart_reason=reason, updated=updated)

@@ -12,6 +12,7 @@ from formation.client.apps.planning.observed import target_of
 from formation.compose.definition import AppDefinition
 from formation.compose.mapping.known_images import DATABASE_PORTS
 from formation.core.app import ServiceRelease
+from formation.core.spec.visitors import relayed_ranges
 
 _HINT = "list its port under ports, or give it an x-formation.hostname"
 
@@ -42,4 +43,4 @@ def _is_used(service: ServiceRelease, app: AppDefinition) -> bool:
 
 
 def _is_published(service: ServiceRelease) -> bool:
-    return bool(service.spec.publish or service.spec.local_ports or service.routes)
+    return bool(service.spec.publish or service.spec.local_ports or relayed_ranges(service.spec) or service.routes)

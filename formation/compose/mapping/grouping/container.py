@@ -58,6 +58,7 @@ def map_container(draft: Draft, *, was_vm: bool) -> ContainerOptions | None:
         has_terminal=value("tty", default=False),
         has_open_input=value("stdin_open", default=False),
         tmpfs_options={path: text for path in draft.tmpfs_options if (text := _tmpfs_options(draft, path))},
+        relayed_ports=tuple(draft.relayed_ports),
         docker_sockets=docker_sockets[:MOUNT_COUNT_MAX],
         nas_mounts=tuple(draft.nas_mounts),
         serial_devices=tuple(draft.serial_devices),

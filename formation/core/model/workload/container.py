@@ -16,6 +16,7 @@ from formation.core.model.workload.attached import (
 from formation.core.model.workload.kernel_modules import KernelFile
 from formation.core.model.workload.lan import LanOptions
 from formation.core.model.workload.member import Name
+from formation.core.model.workload.relayed_ports import RANGE_COUNT_MAX, RelayedPorts
 
 CONTAINERS_VARIABLE = "FORMATION_CONTAINERS"
 """An image that is built with this variable gets crun, and the kernel modules that containers need."""
@@ -101,6 +102,7 @@ class ContainerOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     lan: LanOptions | None = None
     tmpfs_options: Annotated[dict[_Path, _MountOptions], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = {}
     """Mount options such as `mode=700,uid=33,exec`, by the path of one of `GuestOptions.tmpfs`."""
+    relayed_ports: Annotated[tuple[RelayedPorts, ...], msgspec.Meta(max_length=RANGE_COUNT_MAX)] = ()
     docker_sockets: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()
     """The paths at which it has the read-only Docker API."""
     nas_mounts: Annotated[tuple[NasMount, ...], msgspec.Meta(max_length=MOUNT_COUNT_MAX)] = ()

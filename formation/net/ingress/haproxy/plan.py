@@ -11,6 +11,8 @@ Rules:
 3. Servers are disabled but never deleted, because HAProxy 2.6 can free a server that a connection still refers to.
 4. A slot passes to another pool only when it has no requests left, because a retry would reach the new pool's guests.
 5. Each pool has one server for the node's relay. It serves the backends without a direct address, or else is the backup.
+6. Only the relay can name a visitor to a guest. For a pool that needs this, the direct servers are the backup, and their source
+   ports give the visitor a placeholder.
 """
 
 from __future__ import annotations
@@ -21,8 +23,10 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from hashlib import sha256
 from ipaddress import IPv4Address
+from typing import NamedTuple
 
 from formation.core.model.ingress import why_not_published
+from formation.net.config.visitors import UNNAMED_PORTS
 from formation.net.ingress.control import Backend, Route, Table
 from formation.net.ingress.haproxy.statistics import Statistics
 
@@ -50,6 +54,15 @@ class Pool:
     """The arguments of each server, by name."""
 
 
+class RelayedPool(NamedTuple):
+    """What is behind one of the relay's sockets."""
+
+    kind: str
+    backends: tuple[Backend, ...]
+    shows_visitor: bool = False
+    """Each connection begins with a PROXY protocol header for the relay."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Certificate:
     """A chain and key, and the published hostnames that it is used for."""
@@ -65,8 +78,8 @@ class Wanted:
     pools: dict[str, Pool] = field(default_factory=dict)
     maps: dict[str, dict[str, str]] = field(default_factory=lambda: {name: {} for name in MAPS})
     """A value is a pool's id, which `resolve_maps` replaces by its slot, or else final."""
-    relayed: dict[str, tuple[str, tuple[Backend, ...]]] = field(default_factory=dict)
-    """The slot kind and the backends behind each of the relay's sockets, by the socket's name."""
+    relayed: dict[str, RelayedPool] = field(default_factory=dict)
+    """By the name of the socket."""
     redirected: set[str] = field(default_factory=set)
     """The hostnames whose visitors are sent to HTTPS by a process that has a certificate for them."""
 
@@ -89,11 +102,14 @@ def derive(table: Table) -> Wanted:
         if not backends:
             return "unavailable" if kind == HTTP else "closed"
         socket = tag_of(kind, route.target or backends[0].vm_id, backends[0].guest_port, route.tells_client)
+        if shows_visitor := not route.tells_client and (route.shows_visitor if kind == TCP else route.shows_http_visitor):
+            socket = tag_of(socket, "visitor")
         pool_id = tag_of(socket, protocol)
         if pool_id not in wanted.pools:
             options = protocol + (" send-proxy-v2" if route.tells_client else "")
-            wanted.pools[pool_id] = Pool(kind=kind, servers=_servers(pool_id, socket, backends, options))
-            wanted.relayed[socket] = (kind, backends)
+            servers = _servers(pool_id, socket, backends, options, shows_visitor=shows_visitor)
+            wanted.pools[pool_id] = Pool(kind=kind, servers=servers)
+            wanted.relayed[socket] = RelayedPool(kind, backends, shows_visitor)
         return pool_id
 
     for host, route in table.hosts.items():
@@ -188,16 +204,20 @@ def _relayed_count(backends: tuple[Backend, ...]) -> int:
     return sum(backend.is_well and backend.direct is None for backend in backends)
 
 
-def _servers(pool_id: str, socket: str, backends: tuple[Backend, ...], options: str) -> dict[str, str]:
+def _servers(pool_id: str, socket: str, backends: tuple[Backend, ...], options: str, *, shows_visitor: bool) -> dict[str, str]:
     servers = {}
     # The last resort cannot be left to the relay: a VM whose node process is down is reachable only over the mesh.
     for backend in [backend for backend in backends if backend.is_well] or backends:
-        if backend.direct is not None:
+        # A hypervisor's listener would show every visitor with a private address.
+        if backend.direct is not None and not (shows_visitor and backend.direct == backend.place):
             # Each new HAProxy process probes its servers once.
             check = "" if backend.may_sleep else f" {_CHECK}"
             arguments = f"{IPv4Address(backend.direct[0])}:{backend.direct[1]:d}{options}{check}"
+            arguments += f" backup source 0.0.0.0:{UNNAMED_PORTS}" if shows_visitor else ""
             servers[f"{pool_id}.{tag_of(backend.vm_id)}.{tag_of(arguments)[:12]}"] = arguments
     share = f"weight {count}" if (count := _relayed_count(backends)) else "backup"
+    if shows_visitor:
+        share = f"send-proxy {_CHECK}" if servers else "send-proxy"
     # The name changes with the VMs, so that no request uses a kept connection to one that has left.
     version = tag_of(share, sorted((backend.vm_id, backend.is_well) for backend in backends))[:12]
     return servers | {f"{pool_id}.{RELAY}.{version}": f"unix@{HOME}/../{RELAY}/{socket}{options} {share}"}

@@ -181,7 +181,8 @@ class PortTests:
         """List the ports that this node forwards to other nodes, and those of its own running VMs."""
         view, listening = self.local.state.view, self.net.listening
         for status in self.routed.statuses():
-            if not (status.is_here or status.problem):
+            # A range has too many ports to test, and the testers may not reach a port's own address.
+            if status.port.is_leased and not (status.is_here or status.problem):
                 vms = (view.vm(machine.identity) for machine in status.port.machines(self.zone.names))
                 yield Listener(
                     purpose=Purpose.PUBLISHED,

@@ -62,6 +62,7 @@ void add_early_reply_rule(const char *address);
 /* Whether the rules of this priority are ours. */
 bool is_mesh_priority(uint32_t priority);
 void add_mesh_udp_port(long port);
+void add_relayed_udp_ports(uint16_t first, uint16_t last, const char *prefix);
 /* Undo what `answer_ports` has added. */
 void remove_udp_rules(void);
 

@@ -81,6 +81,10 @@ static void set_file(const struct step *step) {
     if (!netlink.is_deleting) check(write_text(in_home(step->kind), step->rest));
 }
 
+static void set_replies(const struct step *step) {
+    add_relayed_udp_ports(atoi(step->words[0]), atoi(step->words[1]), step->words[2]);
+}
+
 static void set_range(const struct step *step) {
     const char *range = step->words[0], *source = step->words[1];
     add_mesh_routes(range, source, atoi(step->words[2]));
@@ -187,6 +191,7 @@ static const struct kind {
     {"address", set_address, true},
     {"range", set_range, true},
     {"udp", set_udp, true},
+    {"replies", set_replies, true},
     {"forwarding", set_forwarding, true},
     {"guarded", set_guarded, true},
     {"fixed", set_fixed, true},

@@ -79,12 +79,6 @@ def test_apps_that_share_a_port_already_can_be_updated():
     assert len(problems(world, service("web", publish=(WEB,)), service("admin", publish=(WEB,)))) == 1
 
 
-def test_a_port_of_one_of_the_hosts_programs_gets_a_warning():
-    observed = dataclasses.replace(World().observed, foreign_ports={"8080/tcp": "attic", "22/tcp": "attic"})
-    (note,) = plan_release(target(service("web", publish=(WEB,))), observed).notes
-    assert note.startswith("web: another program has port 8080/tcp on attic")
-
-
 def test_an_ssh_host_gives_its_real_name_or_a_tunnel():
     ssh = SimpleNamespace(address=SimpleNamespace(command="ssh pi"))
     assert shown("attic", "192.168.1.11", remote_host="pi.lan", ssh=ssh) == ("pi.lan", "")

@@ -65,7 +65,7 @@ def test_app_with_a_database_and_a_migration(tmp_path: Path) -> None:
         Dependency(name="shop-migrate", condition=Condition.COMPLETED),
     )
     assert front["publish"] == (PortMap(80, "tcp", 8080), PortMap(22, "tcp", 0))
-    assert front["local_ports"] == (PortMap(9000, "tcp", 9000), PortMap(53, "udp", 53))
+    assert front["local_ports"] == (PortMap(9000, "tcp", 9000), PortMap(53, "udp", 0))
     assert app.services[2].routes == (Route(key="32000", port=22), Route(key="shop.example.org", port=80))
     assert front["memory_mib"] == 1152
     assert [warning.location.line for warning in app.warnings] == [7, 21]
@@ -159,7 +159,7 @@ def test_difference_from_docker_is_a_warning(tmp_path: Path, keys: str, rest: st
         ("ipc: container:other", "", "not an active service"),
         ("networks: [n]", "networks: {n: {driver: weave}}", "weave"),
         ("environment: [DB=10.0.2.2:5432]", "  db: {image: x, networks: {default: {ipv4_address: 10.0.2.2}}}", "name db"),
-        ('ports: ["1000-2000:1000-2000"]', "", "1001 ports"),
+        ('ports: ["1000-3000:1000-3000"]', "", "2001 ports"),
         ('ports: ["80:80", "80:81"]', "", "two guest ports"),
         ("pre_start: [{command: x}]", "", "hook"),
         ("platform: linux/arm/v7", "", "linux/amd64 or linux/arm64"),

@@ -97,7 +97,7 @@ async def test_a_guest_whose_node_is_down_is_reached_at_its_direct_address() -> 
                 await guest.send_all(b"hello")
                 await guest.send_eof()
                 assert await read_all(guest) == b"HELLO"
-            with pytest.raises(FormationError, match="neither the guest nor its node"):
+            with pytest.raises(FormationError, match="does not accept connections"):
                 await streams.connect(replace(orphan, direct=("127.0.0.1", 1))).__aenter__()
             with pytest.raises(FormationError, match="not published"):
                 await streams.connect(replace(backend(*SECRET), direct=place)).__aenter__()

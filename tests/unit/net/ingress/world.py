@@ -62,6 +62,7 @@ class World:
     ports: dict[str, int]
     table: Table = field(default_factory=Table)
     pems: dict[str, str] = field(default_factory=dict)
+    visitors: list[str] = field(default_factory=list)
 
     async def guest(self, serve: Guest, *, is_well: bool = True, is_direct: bool = True) -> Backend:
         async def serve_until_reset(stream: trio.SocketStream) -> None:
@@ -121,7 +122,8 @@ async def world(folder: Path, **limits: int | tuple[str, ...]) -> AsyncIterator[
         with trio.fail_after(TIMEOUT_S):
             async with trio.open_nursery() as nursery:
                 ports = {"http": free_port(), "https": free_port()}
-                it = World(nursery, supervisor, Relay(root / plan.RELAY, streams, nursery), root, ports)
+                relay = Relay(root / plan.RELAY, streams, nursery, lambda host: it.visitors.append(host) or streams.connect)
+                it = World(nursery, supervisor, relay, root, ports)
                 await it.apply()
                 assert supervisor.report().lacks == {}
                 yield it

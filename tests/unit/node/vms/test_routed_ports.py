@@ -212,7 +212,7 @@ async def test_a_restarting_service_of_the_host_keeps_its_port(hosts, autojump_c
 
 async def test_a_udp_reply_comes_from_the_address_that_was_asked(hosts):
     @asynccontextmanager
-    async def open_echo(_backend):
+    async def open_echo(_backend, _client_host):
         class Echo:
             send_nowait, received = (channel := trio.open_memory_channel(8))[0].send_nowait, channel[1]
 

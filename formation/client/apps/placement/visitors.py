@@ -1,0 +1,65 @@
+"""Notes the paths on which a service does not see its visitors' addresses; see docs/reference/visitors.md. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+
+from formation.api.apps import CheckedNode
+from formation.api.node import ShownNode
+from formation.client.apps.planning.observed import Observed
+from formation.core.app import Route, ServiceRelease
+from formation.core.spec import LOCAL_MESH_LABELS, VmSpec
+from formation.core.spec.layout import options_of
+from formation.core.spec.visitors import is_reverse_proxy, relayed_ranges
+from formation.releases import Capability
+
+_PLACEHOLDER = "a public placeholder address"
+
+
+def visitor_notes(
+    service: ServiceRelease, observed: Observed, own: Sequence[CheckedNode], nodes: Sequence[ShownNode], hosts: Collection[str]
+) -> Iterator[str]:
+    """Yield the notes for one service.
+
+    Args:
+      own: the owner's nodes.
+      hosts: the names of the nodes that may run it.
+    """
+    spec, relayed = service.spec, relayed_ranges(service.spec)
+    routes = [route for route in service.routes if not route.has_proxy_protocol]
+    yield from _ingress_notes(spec, [route for route in routes if route.key not in observed.routes or is_reverse_proxy(spec)])
+    forwarders = [node for node in own if node["is_routing"] and set(hosts) != {node["name"]}]
+    routed = [port for port in spec.publish if forwarders and port.host_port and port not in (service.node_ports or ())]
+    is_relayed = bool(routed or relayed or any(_shows_visitor(spec, route) for route in routes))
+    for node in nodes:
+        has_mesh = node.get("mesh") is not None or LOCAL_MESH_LABELS.items() <= node["labels"].items()
+        if Capability.VISITORS.is_absent_from(node["version"]):
+            if len(nodes) > 1 and (is_relayed or any(port.host_port for port in spec.publish)):
+                yield f"until {node['name']} is upgraded, a visitor who is forwarded by it or to it has a private address"
+        elif is_relayed and node["name"] in hosts and not has_mesh:
+            effect = "from the internet is refused" if spec.runs_in else "has a private address, even from the internet"
+            effect += ", and its port ranges do not answer" if any(each.count > 1 for each in relayed) else ""
+            yield f"{node['name']} is not on the mesh, so a forwarded visitor {effect}; run formation doctor there"
+    if any(":" in each.address for each in relayed) or (routed and any(node["has_ipv6"] for node in forwarders)):
+        yield f"a forwarded IPv6 visitor has {_PLACEHOLDER}"
+    if any(each.transport == "udp" and not each.address for each in relayed):
+        yield f"on its range of UDP ports, a visitor from the internet has {_PLACEHOLDER}"
+    masked = "has a node's address, or a placeholder if it comes from the internet"
+    for checked in own if any(port.transport == "udp" for port in routed) else ():
+        if checked["name"] in hosts and not checked["has_kernel_path"]:
+            yield f"{checked['name']} serves ports in user mode, so a UDP visitor who is forwarded to it {masked}"
+    if is_relayed and spec.publish and options_of(spec).needs_modules:
+        yield f"if it runs a VPN or containers, a forwarded visitor {masked}"
+
+
+def _shows_visitor(spec: VmSpec, route: Route) -> bool:
+    return bool(route.key.isdigit() or route.tls_port or (spec.runs_in and is_reverse_proxy(spec)))
+
+
+def _ingress_notes(spec: VmSpec, routes: Sequence[Route]) -> Iterator[str]:
+    if any(_shows_visitor(spec, route) for route in routes):
+        yield f"a visitor who reaches the ingress over IPv6, or on another account's node, has {_PLACEHOLDER}"
+    if hidden := [route.key for route in routes if not _shows_visitor(spec, route)]:
+        text = f"requests for {hidden[0]} come from the ingress's private address, and name the visitor in X-Forwarded-For"
+        risk = ", so its rules for private addresses admit everyone; formation app regroup fixes that"
+        yield text + (risk if is_reverse_proxy(spec) else "")
