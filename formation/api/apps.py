@@ -217,6 +217,8 @@ class ShownAccess(TypedDict):
     node_id: str
     is_local: bool
     """The caller is a user of the node's own machine."""
+    mesh_range: str
+    """The IPv4 range from which services connect to each other; empty if the cluster has none yet."""
     nodes: list[NodeAccess]
     unknown: dict[str, str]
     """The nodes that have not responded, by name, with the reasons."""

@@ -15,12 +15,14 @@ import msgspec
 import zstandard
 
 from formation.client.apps.engine.journal import Journal, pack
+from formation.compose.mapping.reach import find_places
 from formation.core.codec import Hash, decode, encode, encode_plain
 from formation.core.errors import DecodeError, FormationError, HostError, RemoteFault, UsageError
 from formation.core.event.copies import Receipt
 from formation.core.files.space import Space
 from formation.core.ids import digest_of
 from formation.core.linux.architecture import ARCHITECTURES
+from formation.core.model.access import is_permission, parse_permission, permissions_to_reach
 from formation.core.model.copies import PointRef
 from formation.core.model.images.builds import with_build
 from formation.core.model.images.tag import read_tag
@@ -28,6 +30,7 @@ from formation.core.model.secret import SALT_SIZE_BYTES, Secret, Secrets, encode
 from formation.core.model.workload.use import DiskFill, VmUse
 from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.api.disks import DiskPermit
+from formation.node.apps.access.grants import read_shared
 from formation.node.apps.routing import RoutingRequest
 from formation.node.apps.workflows.api import ProgressRequest
 from formation.node.proxy.attach import RunLogRequest
@@ -87,6 +90,15 @@ def json_of(data: bytes) -> bytes:
         return msgspec.json.encode(decode(data, Any, what="value"), order="sorted")
     except (DecodeError, TypeError, ValueError):
         return data
+
+
+def _take_permission(data: bytes) -> None:
+    assert is_permission(parse_permission(data.decode(errors="replace")))
+
+
+def _take_setting(data: bytes) -> None:
+    for host, port in find_places(data.decode(errors="replace")):
+        assert all(map(is_permission, permissions_to_reach(host, port)))
 
 
 def _take_image(data: bytes) -> None:
@@ -224,6 +236,9 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "rotation": (struct_of(Rotation), (encode(Rotation(("vm-a",), (Drain("vm-b", 1, True),), ("vm-c",))),)),
     "progress request": (struct_of(ProgressRequest), (encode(ProgressRequest(b"permit", "a.1")),)),
     "journal": (Journal, (pack({"failure": {"code": "failed"}}),)),
+    "permission": (refusing(_take_permission, UsageError), (b"192.168.1.0/24:80", b"host:1", b"storage:nas", b"/dev/ttyS0")),
+    "addresses in a setting": (_take_setting, (b"smb://ann:x@192.168.1.5:445/a,nas.lan host.docker.internal:80",)),
+    "shared grant": (lambda data: read_shared(json_of(data)), (encode_plain({"allowed": {"lan": None}, "denied": ["host"]}),)),
     "routing request": (struct_of(RoutingRequest), (encode(RoutingRequest("vm-a")),)),
     "rotation's acknowledgement": (struct_of(Drained), (encode(Drained(1)),)),
     "objects' request": (struct_of(Open), (encode(Open("vm-" + "a" * 16, True, b"proof")),)),

@@ -1,6 +1,7 @@
 """Who can give an app a permission, where that applies, and when it ends, on whole nodes in virtual time."""
 
 import json
+from ipaddress import IPv4Network
 
 import pytest
 import trio
@@ -148,3 +149,19 @@ def test_restore_on_a_new_machine_asks_again(tmp_path):
 
     play(old, is_deployed=False)
     play(new, seed=2, is_deployed=False)
+
+
+@pytest.mark.deep("faults")
+def test_plan_names_the_range_from_which_a_proxy_connects(monkeypatch):
+    async def story(world, user, do):
+        (user._directory / "app.yaml").write_text("trusted_proxies:\n  - 172.18.0.0/16\n  # - 10.0.0.0/8\n")
+        variables = {"TRUSTED_PROXIES": "172.16.0.0/12", "REAL_IP_FROM": "172.16.0.0/12,10.0.0.0/8", "POOL": "172.20.0.0/16"}
+        (await set_up(world, user, USER))(DB | {"environment": variables, "volumes": ["./app.yaml:/app.yaml:ro"]})
+        with monkeypatch.context() as patch:
+            patch.setattr(type(world[0].state.view), "ipv4_range", lambda _: IPv4Network("10.9.0.0/16"))
+            plan = await do(lambda cloud: cloud.apps.plan(user._directory, environ={}))
+        variable, file = (note for note in plan.plan.notes if "connect from 10.9.0.0/16" in note)
+        assert "TRUSTED_PROXIES trusts" in variable
+        assert "app.yaml trusts Docker's 172.18.0.0/16" in file
+
+    play(story, is_deployed=False)

@@ -31,6 +31,7 @@ from formation.client.apps.placement.folders import (
 )
 from formation.client.apps.placement.networks import plan_networks, prepare_networks
 from formation.client.apps.placement.ports import port_notes
+from formation.client.apps.placement.trusted_ranges import trusted_range_notes
 from formation.client.apps.planning import targets
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.obstacles import unbound_services
@@ -130,6 +131,7 @@ def plan_files(
         with suppress(UsageError):
             if (spread := with_own_vms(unbound_services(app, observed))) and not spread.plan.problems:
                 return spread
+    notes += () if is_files_only else trusted_range_notes(session, app)
     problems = (*folders.problems, *wanted.transfers.problems, *plan.problems)
     notes += port_notes(session, target, observed, placement, request.freed_ports)
     plan = dataclasses.replace(plan, problems=problems, notes=(*plan.notes, *notes))
@@ -139,13 +141,14 @@ def plan_files(
     origin_to_check = origin if app.has_default_name else ""
     signs = list(targets.takeover_questions(plan, observed, origin=origin_to_check, may_remove_all=request.may_remove_all))
     renaming = find_renaming(app, target, observed, () if observed.members() else list_apps(session.api, session.owner))
+    is_other_project = bool(signs) or (not observed.members() and targets.has_other_origin(observed, origin))
     access = plan_access(
         session,
         [] if is_files_only else needs_of_files(app.access),
         observed,
         placement,
         declines_optional=request.declines_access,
-        is_other_project=bool(signs) or (not observed.members() and targets.has_other_origin(observed, origin)),
+        is_other_project=is_other_project and not is_files_only,
     )
     plan = dataclasses.replace(plan, problems=(*plan.problems, *access.problems))
     unconfirmed = dataclasses.replace(request, unoffered=request.unoffered | optional, declines_access=True)

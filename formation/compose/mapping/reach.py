@@ -30,7 +30,7 @@ _PLACE = re.compile(
 _NO_DESTINATION = re.compile(
     r"trust|allow|whitelist|origin|cors|subnet|range|cidr|routes|bind|listen|advertis|announce|publish|public|external|dhcp|reply"
     r"|virtual_host|domain|href|^(app|base|root|site)_?url$|^((local|host|server)_?)?ip(v4)?$|_ipv4_address$"
-    r"|(^|_)(password|pass|secret|token|key)$"
+    r"|^(wg|wireguard|vpn|dns)_(default_)?address|(^|_)(password|pass|secret|token|key)$"
 )
 
 

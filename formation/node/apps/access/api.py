@@ -149,7 +149,13 @@ class AccessApi:
             for node_id in sorted({local.node_id, *holders, *further}):
                 nursery.start_soon(collect, NodeId(node_id))
         nodes = [report for _, report in sorted(reports.items())]
-        return ShownAccess(node_id=local.node_id, is_local=request.uid is not None, nodes=nodes, unknown=failures)
+        return ShownAccess(
+            node_id=local.node_id,
+            is_local=request.uid is not None,
+            mesh_range=str(local.state.view.ipv4_range() or ""),
+            nodes=nodes,
+            unknown=failures,
+        )
 
     async def _ask(self, node_id: NodeId, subject: Subject) -> NodeAccess:
         record = self._local.state.view.node(node_id)

@@ -1,0 +1,71 @@
+"""Notices services that trust their reverse proxy by Docker's address ranges. Here, a proxy connects from the mesh's range."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from ipaddress import IPv4Network
+from itertools import islice
+from pathlib import Path
+
+from formation.client.apps.access import get_access
+from formation.client.apps.session import Session
+from formation.compose.definition import AppDefinition, ServiceDefinition
+
+# Such a setting is in a mounted file, or at the top of a mounted directory, which may also be one with a million photos.
+ENTRY_COUNT_MAX = 128
+FILE_SIZE_MAX_BYTES = 64 * 1024
+
+_CONFIGURATION = re.compile(r"Caddyfile|.*\.(ya?ml|toml|conf|ini|php|xml|json)")
+_COMMENT = re.compile(r"(?m)(^|\s)#.*")
+_SETTING = re.compile(r"(?is)(?:trust|known.?prox|real.?ip|forwarded.allow|allow.?list|white.?list|source.?range).{0,400}")
+_NETWORK = re.compile(r"\b[0-9]{1,3}(?:\.[0-9]{1,3}){3}(?:/[0-9]{1,2})?")
+_DOCKER_RANGE = IPv4Network("172.16.0.0/12")
+
+
+def trusted_range_notes(session: Session, app: AppDefinition) -> Iterator[str]:
+    """Yield a note for each setting that lists a range of Docker's, but not that of the mesh."""
+    found = [(service.name, *each) for service in app.services for each in trusted_ranges(service)]
+    shown = get_access(session.api, session.owner, session.name) if found else None
+    if shown is None or not shown["mesh_range"]:
+        return
+    mesh = IPv4Network(shown["mesh_range"])
+    for service, place, networks in found:
+        if not any(map(mesh.overlaps, networks)):
+            docker = next(filter(_DOCKER_RANGE.overlaps, networks))
+            yield f"{service}: {place} trusts Docker's {docker}, but other services connect from {mesh}; add that range there"
+
+
+def trusted_ranges(service: ServiceDefinition) -> Iterator[tuple[str, list[IPv4Network]]]:
+    """Yield each place that trusts addresses in Docker's range, with all the networks that it lists."""
+    for place, text in _texts(service):
+        networks = []
+        for word in _NETWORK.findall(" ".join(_SETTING.findall(text))):
+            with suppress(ValueError):
+                networks.append(IPv4Network(word, strict=False))
+        if any(map(_DOCKER_RANGE.overlaps, networks)):
+            yield place, networks
+
+
+def _texts(service: ServiceDefinition) -> Iterator[tuple[str, str]]:
+    private, process = service.private, service.fields.get("process")
+    for kind, values in (("variable", private.env), ("label", private.labels or {})):
+        yield from ((f"the {kind} {name}", f"{name}={value}") for name, value in values.items())
+    yield "its command", " ".join(private.args or (process and process.args) or ())
+    for path in (each for source in dict.fromkeys(service.bind_sources.values()) for each in _configuration_files(source)):
+        with suppress(OSError), path.open(errors="replace") as file:
+            yield str(path), _COMMENT.sub("", file.read(FILE_SIZE_MAX_BYTES))
+
+
+def _configuration_files(source: Path) -> list[Path]:
+    try:
+        if source.is_dir():
+            with os.scandir(source) as entries:
+                paths = sorted(map(Path, islice(entries, ENTRY_COUNT_MAX)))
+        else:
+            paths = [source]
+        return [each for each in paths if _CONFIGURATION.fullmatch(each.name) and each.is_file()]
+    except OSError:
+        return []
