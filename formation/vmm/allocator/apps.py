@@ -73,7 +73,7 @@ def access_rejections(view: StateView, owner: str, spec: VmSpec) -> dict[str, st
     """Return the nodes that lack a permission which an app VM's containers require. If all lack it, the containers wait."""
     if spec.app is None or not spec.is_app_vm:
         return {}
-    rejections = {}
+    rejections: dict[str, str] = {}
     for permission in (each for planned in _planned_specs(view, owner, spec) for each in required_access(planned)):
         lacking = [
             node for node in view.nodes() if kind_of(permission) not in advertised_access(node.labels, owner, spec.app.app)
