@@ -95,7 +95,12 @@ class AppPlan:
     @property
     def asks_only_for_optional_access(self) -> bool:
         """Whether `unconfirmed` differs only in its permissions, and has no questions."""
-        if self.access is None or not self.questions or self.questions != self.access.questions:
+        if (
+            self.access is None
+            or self.plan_unconfirmed is None
+            or not self.questions
+            or self.questions != self.access.questions
+        ):
             return False
         return not any(need.is_required for need in self.access.granted)
 

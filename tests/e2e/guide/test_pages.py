@@ -129,6 +129,7 @@ def test_from_docker_to_a_shared_cluster_that_loses_a_voter(reader: Reader, outs
     run_in_docker(reader)
     reader.follow("install:")
     reader.follow("move-from-docker")
+    assert not reader.run("attic", "docker ps --quiet")
 
     reader.follow("add-machines")
     assert nodes_of_the_app(reader, on="attic") == ["cellar", "cellar"]

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
@@ -12,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import PROGRAM, wait_for
+from tests.e2e import as_user
+from tests.e2e.conftest import PROGRAM, ROOT, wait_for
 from tests.e2e.homelab.images import Image
 from tests.e2e.homelab.lan import MARKS, Node, home_lan
 
@@ -111,6 +115,20 @@ def interrupt(node: Node, project: Path, number: int, *, after: str = "", once=l
     return rest
 
 
+def move_as_user(node: Node, project: Path) -> str:
+    """Move a project as a user who has the account's key and the groups of both sockets, and return the output."""
+    home, user = node.lan.directory / "user", as_user.USER
+    variables = f"HOME={home} XDG_STATE_HOME={home} FORMATION_CONFIG={home}/config.toml"
+    script = f"""
+        install -d -o {user} {home}; install -o {user} -m 600 {node.directory}/account.key {node.config} {home}
+        chgrp {user} {node.socket} ${{DOCKER_HOST#unix://}}; chmod g+rw {node.socket}
+        unshare --mount {sys.executable} -m {as_user.__name__} \\
+            env -C {project} {variables} {shlex.join(PROGRAM)} up --from-docker 2>&1
+    """
+    print(printed := node.run(script, cwd=ROOT, check=False))
+    return printed
+
+
 def test_a_project_arrives_with_its_data_and_exact_images(node: Node, engine: ExitStack) -> None:
     files = {"conf/a": "a", "bound/journal": "", "db/Dockerfile": "FROM server\nENV BUILT=yes\n"}
     shop, tools = node.lan.project("my_shop", SHOP, files), ("--profile", "tools")
@@ -131,10 +149,10 @@ def test_a_project_arrives_with_its_data_and_exact_images(node: Node, engine: Ex
 
     assert "its profile is not enabled" in refusal(node, shop, *MOVE)
     assert "add -p my_shop" in refusal(node, shop, *MOVE, "-p", "other")
-    assert "this stops 3 containers of my_shop in Docker" in refusal(node, shop, "up", "--from-docker", *tools)
+    assert "this stops 3 containers of my_shop in Docker" in node.formation("plan", "--from-docker", *tools, cwd=shop).stdout
     assert in_docker(node, shop) == before
 
-    assert "another program" not in node.formation(*MOVE, *tools, cwd=shop).stdout
+    printed = node.formation("up", "--from-docker", *tools, cwd=shop).stdout
     assert here(node, shop, "web", LIST) == listed
     assert here(node, shop, "web", "cat /data/journal /bound/journal") == "stopped\nstopped\n"
     assert here(node, shop, "db", "echo $BUILT; cat /data/own /version") == "yes\ndb\n1"
@@ -158,6 +176,7 @@ def test_a_project_arrives_with_its_data_and_exact_images(node: Node, engine: Ex
     node.formation("down", cwd=shop)
     node.run("docker compose start", cwd=shop)
     assert node.run(f"docker compose exec -T web sh -ec '{LIST}test ! -e new'", cwd=shop) == listed
+    assert "another program" not in printed
 
 
 def test_failures_go_back_to_docker_and_a_killed_move_is_finished(node: Node, engine: ExitStack) -> None:
@@ -203,22 +222,44 @@ def test_failures_go_back_to_docker_and_a_killed_move_is_finished(node: Node, en
 def test_a_project_that_is_down_and_definitions_that_only_docker_has(node: Node, engine: ExitStack) -> None:
     compose = "services: {web: {image: server, volumes: [data:/data]}}\nvolumes: {data: }"
     wiki = node.lan.project("wiki", compose)
-    node.run("docker compose up -d; docker compose down", cwd=wiki)
+    fill = "cd /data; umask 077; head -c 100000000 /dev/urandom >large; md5sum large >sum"
+    node.run(f"docker compose up -d; docker compose exec -T web sh -ec '{fill}'; docker compose down", cwd=wiki)
     node.run("""
         docker network create -d macvlan -o parent=eth0 --subnet 192.168.1.0/24 home
         docker volume create -o type=cifs -o device=//192.168.1.20/media -o o=password=hunter2 media
         docker run -d --name writer -v wiki_data:/other server
     """)
-    (override := wiki / "compose.override.yaml").write_text(
-        "services: {web: {volumes: [media:/media], networks: [home]}}\n"
-        "volumes: {media: {external: true}}\nnetworks: {home: {external: true}}"
+    (wiki / "compose.yaml").write_text(
+        "services: {web: {image: server, volumes: [data:/data, media:/media], networks: [home]}}\n"
+        "volumes: {data: {}, media: {external: true}}\nnetworks: {home: {external: true}}"
     )
     printed = refusal(node, wiki, *MOVE)
     assert "of the type cifs" in printed
     assert "hunter2" not in printed
     assert '"driver": "macvlan", "driver_opts": {"parent": "eth0"}' in printed
     assert "docker stop writer" in printed
-    override.unlink()
     node.run("docker rm -f writer")
-    node.formation("up", "--from-docker", cwd=wiki)
-    assert here(node, wiki, "web", "cat /data/journal") == "stopped\n"
+
+    # The hints work as they are printed.
+    volumes, network = re.search("`(volumes: .*?)`", printed)[1], re.search("`(!override .*?)`", printed)[1]
+    options = node.run(re.search("docker volume inspect .*? media", printed)[0]).strip()
+    (override := wiki / "compose.override.yaml").write_text(
+        f"{volumes.replace('OPTIONS', options)}\nnetworks: {{home: {network}}}"
+    )
+    node.formation("plan", "--from-docker", cwd=wiki)
+    assert "confirm it with --yes" in refusal(node, wiki, "up", "--from-docker")
+    override.unlink()
+
+    node.lan.project("wiki", compose.replace("data:/data", "data:/data, ./private:/private"), {"private/key": "key"})
+    (wiki / "private/key").chmod(0o600)
+    assert "private/key: permission denied" in move_as_user(node, wiki)
+    node.lan.project("wiki", compose)
+
+    def is_half_copied() -> bool:
+        return any(each.stat().st_blocks * 512 > 20 * 2**20 for each in node.directory.glob("data/vms/*/volume-wiki-data.raw"))
+
+    assert "copied the volume" not in interrupt(node, wiki, signal.SIGKILL, after="runs on attic", once=is_half_copied)
+    assert "wiki is up" in move_as_user(node, wiki)
+    assert here(node, wiki, "web", "cd /data; ls -A; md5sum -c sum") == "journal\nlarge\nsum\nlarge: OK\n"
+    assert "wiki" not in node.formation("disk", "list").stdout
+    assert "formation-move" not in node.run("docker ps -a; docker images")

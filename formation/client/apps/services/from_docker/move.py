@@ -204,7 +204,9 @@ class Move:
             if isinstance(exc, KeyboardInterrupt):
                 raise InterruptedByUserError(f"the move was interrupted\n{outcome}", hint=_AGAIN) from None
             if isinstance(exc, FormationError):
-                raise error_from_code(exc.code, f"{exc.message}\n{outcome}", exc.hint) from exc
+                # What a failed release says about the VMs that it has left no longer holds.
+                cause = exc.message.partition("\nRelease ")[0]
+                raise error_from_code(exc.code, f"{cause}\n{outcome}", exc.hint) from exc
             raise
 
     def _undo(self, on_progress: OnProgress, new_volumes: Sequence[str]) -> str:

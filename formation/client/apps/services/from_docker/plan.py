@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from formation.client.apps.data.move_record import MoveRecord, has_started, read_move
@@ -49,7 +48,9 @@ def plan_move(session: Session, images: ImageSession, app: AppDefinition, reques
     move = Move(session, images, Containers(docker, inventory.project, app), inventory, record)
     if record is not None and is_copied(record, inventory, observed):
         is_unfinished = record.phase == "starting" and observed.number <= record.release
-        return _amended(plan_files(session, images, app, request), partial(_without_copies, move if is_unfinished else None))
+        findings = Findings(notes=[f"{app.name} has its data from Docker already, so nothing is copied"])
+        plan = _with_findings(plan_files(session, images, app, request), findings)
+        return replace(plan, move=move.finish if is_unfinished else None)
     _check_is_in_docker(app, inventory)
     is_leftover = record is not None and record.phase == "copying" and observed.number <= record.release
     if observed.members() and (has_started(observed) or not is_leftover):
@@ -61,7 +62,7 @@ def plan_move(session: Session, images: ImageSession, app: AppDefinition, reques
     ports = frozenset(f"{port}/{kind}" for each in inventory.containers if each.state.running for _, port, kind in each.ports)
     request = replace(request, local_images=find_images(docker, inventory, app), freed_ports=ports, is_move=True)
     missing = {each.destination for each in named_copies(app, inventory)} - observed.volumes.keys()
-    return _amended(plan_files(session, images, _creating(app, missing), request), partial(_with_move, move))
+    return _with_move(move, plan_files(session, images, _creating(app, missing), request))
 
 
 def is_copied(record: MoveRecord, inventory: Inventory, observed: Observed) -> bool:
@@ -72,22 +73,20 @@ def is_copied(record: MoveRecord, inventory: Inventory, observed: Observed) -> b
     return is_complete and is_certain and not has_run_since(record, inventory.containers)
 
 
-def _amended(plan: AppPlan, amend: Callable[[AppPlan], AppPlan]) -> AppPlan:
-    """Amend a plan, and also the one that applies without a confirmation."""
-    if (unconfirmed := plan.plan_unconfirmed) is not None:
-        plan = replace(plan, plan_unconfirmed=lambda: _amended(unconfirmed(), amend))
-    return amend(plan)
-
-
-def _without_copies(unfinished: Move | None, plan: AppPlan) -> AppPlan:
-    note = f"{plan.name} has its data from Docker already, so nothing is copied"
-    return replace(_with_findings(plan, Findings(notes=[note])), move=unfinished.finish if unfinished else None)
+def resumable_volumes(record: MoveRecord | None, inventory: Inventory, observed: Observed) -> set[str]:
+    """Return the volumes that a killed command has begun to fill, if nothing has run since on either side."""
+    services = [vm.spec for vm in observed.members() if not vm.spec.is_app_vm]
+    if record is None or (record.phase, record.release) != ("copying", observed.number) or not services:
+        return set()
+    is_untouched = not any(spec.generation for spec in services) and not has_run_since(record, inventory.containers)
+    return set(record.volumes) if is_untouched else set()
 
 
 def _with_move(move: Move, plan: AppPlan) -> AppPlan:
     """Add the move to the plan of an ordinary deployment."""
     assert plan.definition is not None
-    app, inventory, observed = plan.definition, move.inventory, plan.observed
+    # In the files' own volumes, the external ones are still marked.
+    app, inventory, observed = replace(plan.definition, volumes=move.containers.app.volumes), move.inventory, plan.observed
     copies = find_copies(app, inventory, {*plan.target.volumes, *plan.target.external_volumes})
     findings = survey(app, inventory, copies)
     with_data = {name for name, volume in observed.volumes.items() if volume.node_id or volume.written_ms}
@@ -97,11 +96,12 @@ def _with_move(move: Move, plan: AppPlan) -> AppPlan:
     copies = [each for each in copies if each.destination not in foreign]
     sent = {each.volume for service in plan.target.services for each in service.bind_mounts or () if each.volume}
     filled = sorted({each.destination for each in copies} | sent - foreign)
-    if outdated := sorted(with_data.intersection(filled)):
+    resumed = resumable_volumes(move.record, inventory, observed)
+    if outdated := sorted(with_data.intersection(filled) - resumed):
         names = format_names(outdated, count_max=NAMED_COUNT_MAX)
         findings.questions.append(f"Docker's data would replace what is in {names} now, which stays in formation disk list")
     _check_paths(app, inventory, findings)
-    findings.problems += (*_unreadable_files(plan), *_unfit_volumes(move.session, plan, inventory, copies))
+    findings.problems += (*_unreadable_files(plan), *_unfit_volumes(move, plan, copies, resumed))
     _describe(inventory, copies, findings)
     move = replace(move, copies=copies, filled=filled, outdated=outdated)
     return replace(_with_findings(plan, findings), move=move.run)
@@ -116,9 +116,10 @@ def _creating(app: AppDefinition, names: Collection[str]) -> AppDefinition:
 
 
 def _with_findings(plan: AppPlan, findings: Findings) -> AppPlan:
-    problems, notes = (*findings.problems, *plan.plan.problems), (*plan.plan.notes, *findings.notes)
+    """The result has no fallback for a missing confirmation, in which the app would have less than it had in Docker."""
+    problems, notes = tuple(dict.fromkeys((*findings.problems, *plan.plan.problems))), (*plan.plan.notes, *findings.notes)
     questions = tuple(dict.fromkeys((*plan.questions, *findings.questions)))
-    return replace(plan, questions=questions, plan=replace(plan.plan, problems=tuple(dict.fromkeys(problems)), notes=notes))
+    return replace(plan, questions=questions, plan=replace(plan.plan, problems=problems, notes=notes), plan_unconfirmed=None)
 
 
 def _describe(inventory: Inventory, copies: Sequence[VolumeCopy], findings: Findings) -> None:
@@ -130,7 +131,7 @@ def _describe(inventory: Inventory, copies: Sequence[VolumeCopy], findings: Find
         names = format_names(lasting, count_max=NAMED_COUNT_MAX)
         findings.notes.append(f"the restart policy of {names} changes in Docker, so that a reboot starts nothing there")
     if count := sum(each.state.running for each in inventory.containers):
-        findings.questions.append(f"this stops {format_count(count, 'container')} of {inventory.project} in Docker")
+        findings.notes.append(f"this stops {format_count(count, 'container')} of {inventory.project} in Docker")
 
 
 def _check_is_in_docker(app: AppDefinition, inventory: Inventory) -> None:
@@ -180,7 +181,8 @@ def _unreadable_files(plan: AppPlan) -> Iterator[Problem]:
             yield Problem(error.message, error.hint)
 
 
-def _unfit_volumes(session: Session, plan: AppPlan, inventory: Inventory, copies: Sequence[VolumeCopy]) -> Iterator[Problem]:
+def _unfit_volumes(move: Move, plan: AppPlan, copies: Sequence[VolumeCopy], resumed: Collection[str]) -> Iterator[Problem]:
+    session, inventory = move.session, move.inventory
     sizes = {each.destination: 0 if each.subpath else inventory.sizes_bytes.get(each.source, 0) for each in copies}
     imported = set(sizes)
     sizes |= {each.mount.volume: each.local.size_bytes for each in plan.target.sends if each.local is not None}
@@ -193,7 +195,7 @@ def _unfit_volumes(session: Session, plan: AppPlan, inventory: Inventory, copies
             if volume.is_read_only and volume.name in imported and not service.spec.is_app_vm:
                 message = f"cannot fill the volume {volume.name}, which the VM of {service.name} mounts read-only"
                 yield Problem(message, "remove `:ro` until the app has moved")
-        needed_bytes = sum(sizes.get(volume.name, 0) for volume in service.spec.volumes)
+        needed_bytes = sum(sizes.get(volume.name, 0) for volume in service.spec.volumes if volume.name not in resumed)
         if (node := max(plan.placement.get(service.spec.name, ()), key=free.__getitem__, default=None)) is None:
             continue
         if needed_bytes > free[node]:
