@@ -56,6 +56,7 @@ OTHER_PURE = """
     net/ingress/haproxy/config net/ingress/haproxy/plan net/ingress/haproxy/statistics net/ingress/acme_schedule
     node/apps/docker/documents node/apps/docker/events node/apps/docker/listing node/apps/docker/log_frames
     node/apps/docker/query node/apps/docker/visibility
+    net/config/visitors net/config/visitor_rules core/spec/visitors
     net/routed/table net/lan/choice net/lan/rules net/containers/lan_plan
     p2p/discovery/mdns_wire p2p/kad/address_filter p2p/kad/lookup p2p/kad/providers p2p/kad/routing_table p2p/kad/wire
     p2p/libp2p/yamux p2p/limits/backoff p2p/limits/connections p2p/limits/rate p2p/limits/seen_cache p2p/nat/reachability

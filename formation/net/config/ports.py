@@ -76,7 +76,7 @@ def plan_ports(
                 # Clients of DNS cannot choose another port.
                 raise HostError(
                     f"port {port}/{request.transport} is already in use on the node, usually by systemd-resolved",
-                    hint="set node.public_address to the node's LAN address, or DNSStubListener=no in resolved.conf",
+                    hint="bind it or node.public_address to the node's LAN address, or set DNSStubListener=no in resolved.conf",
                 )
             raise HostError(
                 f"port {port}/{request.transport} is already in use on the node",

@@ -15,7 +15,7 @@ Sources: RFC 791 and RFC 4727, for the option.
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address
+from ipaddress import IPv4Address, IPv4Network, ip_address, ip_network
 from zlib import crc32
 
 from formation.core.linux.private_ranges import LAN_NETWORKS
@@ -34,7 +34,7 @@ OPTION_HEAD = bytes((158, 8))
 ADDRESS_OFFSET_BYTES = 24
 NEVER_SHOWN = tuple(map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3", USER_MODE_NETWORK, LINK_NETWORK)))
 
-_PRIVATE = (*map(IPv4Network, LAN_NETWORKS), *map(IPv6Network, ("::1", "fc00::/7", "fe80::/10")))
+_PRIVATE = tuple(map(ip_network, (*LAN_NETWORKS, "::1", "fc00::/7", "fe80::/10")))
 
 
 def visitor_of(host: str, mesh_range: IPv4Network | None) -> IPv4Address:

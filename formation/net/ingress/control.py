@@ -41,6 +41,8 @@ class Route(msgspec.Struct, array_like=True, frozen=True):
     """Whether TCP and undecrypted TLS are to reach the guest from the visitor's address."""
     shows_http_visitor: bool = False
     """The same for HTTP, where other guests expect the address of a proxy."""
+    source: str = ""
+    """This node's IPv4 address on the mesh; empty if it has none."""
 
 
 class Table(msgspec.Struct, frozen=True, kw_only=True):

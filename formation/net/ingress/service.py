@@ -226,12 +226,14 @@ class IngressService:
         backends = (*route.backends, *route.tls_backends)
         if not backends or (record := self.record_of(backends[0].vm_id)) is None:
             return route
-        if record.spec.runs_in:
-            return msgspec.structs.replace(route, shows_visitor=True, shows_http_visitor=is_reverse_proxy(record.spec))
-        # A plain VM may date from a release in which it had to trust the ingress's address for `X-Forwarded-For`. Without
-        # the mesh, the relay could not show it a visitor either.
+        source = self.mesh.ipv4_address(self.node_id) if self.mesh and self.mesh.namespace else None
+        # A plain VM may date from a release in which it had to trust the ingress's address for `X-Forwarded-For`. On this
+        # node and without the mesh, the relay could not show it a visitor either.
         return msgspec.structs.replace(
-            route, shows_visitor=any(not each.place or each.place != each.direct for each in backends)
+            route,
+            shows_visitor=bool(record.spec.runs_in or source or any(each.node_id for each in backends)),
+            shows_http_visitor=bool(record.spec.runs_in) and is_reverse_proxy(record.spec),
+            source=str(source or ""),
         )
 
     def _direct_address(self, backend: Backend) -> Place | None:

@@ -258,7 +258,7 @@ class RoutedPorts:
             return "it is published only on its service's node"
         if not self.is_on:
             return NOT_ROUTING
-        if port.key not in self._routed.get(port.address, ()):
+        if self._routed.get(port.address, {}).get(port.key) != port:
             return "another service has the same port"
         if port.key in reserved and (not port.address or self._is_leased_on(port.address, port.key)):
             return "another VM on this node has it"
@@ -283,7 +283,8 @@ class RoutedPorts:
         machines, listeners = port.machines(self.names), self._listeners.get(port.address)
         leases = [self.net.lease(machine.identity) for machine in machines if machine.node_id == self.node_id]
         is_here = any(lease is not None and (port.port in lease.ports or not port.is_leased) for lease in leases)
-        is_open = (is_here and port.is_leased) or port.key in (listeners or ())
+        is_forwarded = port.key in (listeners or ()) and self._routed.get(port.address, {}).get(port.key) == port
+        is_open = (is_here and port.is_leased) or is_forwarded
         failed = "the node is starting" if listeners is None else listeners.problems.get(port.key, "it is opening")
         problem = "" if is_open else self._why_not_wanted(port, reserved) or failed
         return PortStatus(port=port, is_here=is_here, is_live=any(map(self.names.is_live, machines)), problem=problem)

@@ -1,7 +1,8 @@
 """Decides which ports of apps a node answers on, and for whom. No I/O.
 
 1. The fixed published ports of a service that is to run are routed, unless its release keeps them on the VM's node.
-2. A port number that two services have is routed for neither, so that it never leads to the wrong one.
+2. A port number that two services have is routed for neither, so that it never leads to the wrong one. A port that no
+   hypervisor has would then answer nowhere, so it yields to the others, and to an older one of its kind.
 3. Only the owner's nodes may reach a routed port over the mesh.
 4. A port that is bound to an address is routed only by the node that has the address, also to a guest of its own.
 """
@@ -64,9 +65,9 @@ class PortStatus:
 
 
 def app_ports(vms: Iterable[VmRecord], app_of: Callable[[str, str], AppRecord | None]) -> list[AppPort]:
-    """Return the ports of these VMs' services. `app_of` takes an owner and the name of an app."""
+    """Return the ports of these VMs' services, the oldest first. `app_of` takes an owner and the name of an app."""
     found: dict[AppPort, None] = {}
-    for vm in vms:
+    for vm in sorted(vms, key=lambda each: each.created_ms):
         spec = vm.spec
         ports = [port for port in spec.publish if port.host_port]
         relayed = relayed_ports(spec)
@@ -91,9 +92,10 @@ def _node_ports(app: AppRecord | None, vm: VmRecord) -> Collection[PortMap]:
 
 def routed_ports(ports: Collection[AppPort], address: str = "") -> dict[PortKey, AppPort]:
     """Return those of a node's owners' ports that it forwards on an address, unless a VM of its own has them."""
-    ports = [port for port in ports if port.address == address]
-    counts = Counter(port.key for port in ports if not port.stays_on_node)
-    return {port.key: port for port in ports if counts[port.key] == 1 and not port.stays_on_node}
+    wanted = [port for port in ports if port.address == address and not port.stays_on_node]
+    counts = Counter(port.key for port in wanted if port.is_leased)
+    relayed = {port.key: port for port in reversed(wanted) if not counts[port.key]}
+    return relayed | {port.key: port for port in wanted if port.is_leased and counts[port.key] == 1}
 
 
 def grants_of(

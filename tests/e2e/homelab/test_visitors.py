@@ -3,9 +3,10 @@
 import re
 import socket
 from contextlib import suppress
+from dataclasses import replace
 
 from tests.e2e.conftest import wait_for
-from tests.e2e.homelab.images import TRAEFIK, WHOAMI, Image
+from tests.e2e.homelab.images import TRAEFIK, WHOAMI
 from tests.e2e.homelab.lan import MARKS, NETWORK, home_lan
 
 pytestmark = MARKS
@@ -43,8 +44,8 @@ http:
   services: {web: {loadBalancer: {servers: [{url: "http://web"}]}}}
 """
 IMAGES = {
-    "whoami": WHOAMI | Image(debian=("socat",), config={"Cmd": ["sh", "-c", SERVERS]}),
-    "traefik": TRAEFIK | Image(files={"/routes.yaml": ROUTES}),
+    "whoami": replace(WHOAMI, debian=("socat",), config={"Cmd": ["sh", "-c", SERVERS]}),
+    "traefik": replace(TRAEFIK, files={"/routes.yaml": ROUTES}),
 }
 
 

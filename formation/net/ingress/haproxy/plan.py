@@ -107,7 +107,7 @@ def derive(table: Table) -> Wanted:
         pool_id = tag_of(socket, protocol)
         if pool_id not in wanted.pools:
             options = protocol + (" send-proxy-v2" if route.tells_client else "")
-            servers = _servers(pool_id, socket, backends, options, shows_visitor=shows_visitor)
+            servers = _servers(pool_id, socket, backends, options, shows_visitor=shows_visitor, source=route.source)
             wanted.pools[pool_id] = Pool(kind=kind, servers=servers)
             wanted.relayed[socket] = RelayedPool(kind, backends, shows_visitor)
         return pool_id
@@ -204,16 +204,19 @@ def _relayed_count(backends: tuple[Backend, ...]) -> int:
     return sum(backend.is_well and backend.direct is None for backend in backends)
 
 
-def _servers(pool_id: str, socket: str, backends: tuple[Backend, ...], options: str, *, shows_visitor: bool) -> dict[str, str]:
+def _servers(
+    pool_id: str, socket: str, backends: tuple[Backend, ...], options: str, *, shows_visitor: bool, source: str
+) -> dict[str, str]:
     servers = {}
     # The last resort cannot be left to the relay: a VM whose node process is down is reachable only over the mesh.
     for backend in [backend for backend in backends if backend.is_well] or backends:
-        # A hypervisor's listener would show every visitor with a private address.
-        if backend.direct is not None and not (shows_visitor and backend.direct == backend.place):
+        # Without the mesh, a hypervisor's listener would show every visitor with a private address.
+        if backend.direct is not None and (source or not shows_visitor):
             # Each new HAProxy process probes its servers once.
             check = "" if backend.may_sleep else f" {_CHECK}"
             arguments = f"{IPv4Address(backend.direct[0])}:{backend.direct[1]:d}{options}{check}"
-            arguments += f" backup source 0.0.0.0:{UNNAMED_PORTS}" if shows_visitor else ""
+            # HAProxy ignores the ports of a wildcard source.
+            arguments += f" backup source {IPv4Address(source)}:{UNNAMED_PORTS}" if shows_visitor else ""
             servers[f"{pool_id}.{tag_of(backend.vm_id)}.{tag_of(arguments)[:12]}"] = arguments
     share = f"weight {count}" if (count := _relayed_count(backends)) else "backup"
     if shows_visitor:

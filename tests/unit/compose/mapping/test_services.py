@@ -68,7 +68,7 @@ def test_app_with_a_database_and_a_migration(tmp_path: Path) -> None:
     assert front["local_ports"] == (PortMap(9000, "tcp", 9000), PortMap(53, "udp", 0))
     assert app.services[2].routes == (Route(key="32000", port=22), Route(key="shop.example.org", port=80))
     assert front["memory_mib"] == 1152
-    assert [warning.location.line for warning in app.warnings] == [7, 21]
+    assert [warning.location.line for warning in app.warnings] == [21]
 
 
 @pytest.mark.parametrize("word", ["${P}", "hunter2", "--password=other"])

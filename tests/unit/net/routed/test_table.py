@@ -3,7 +3,10 @@
 from msgspec.structs import replace
 
 from formation.core.app import AppRecord, AppRelease, Route, ServiceRelease
+from formation.core.model.workload.container import ContainerOptions
+from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.member import AppMember
+from formation.core.model.workload.relayed_ports import RelayedPorts
 from formation.core.spec import Desired, PortMap
 from formation.net.config.firewall import Grant
 from formation.net.config.ports import may_open
@@ -32,6 +35,18 @@ def test_only_the_fixed_ports_of_running_apps_are_routed():
 def test_replicas_share_a_port_but_two_apps_keep_it_on_their_own_nodes():
     assert routed(*(member(number, "shop", WEB, service="shop-web") for number in range(2))) == {("tcp", 8080): "shop"}
     assert routed(member(0, "shop", WEB, DNS), member(1, "blog", WEB)) == {("udp", 8080): "shop"}
+
+
+def test_a_port_with_an_address_stays_with_the_older_app_and_never_leads_to_a_clone():
+    def bound(number, app, address, **fields):
+        ports = (RelayedPorts(address=address, transport="udp", host_port=53, guest_port=53),)
+        record, guest = member(number, app), GuestOptions(container=ContainerOptions(relayed_ports=ports))
+        return replace(record, created_ms=number, spec=replace(record.spec, guest=guest, **fields))
+
+    lan, vpn = "192.168.1.10", "100.64.0.1"
+    vms = (bound(2, "restored", lan), bound(1, "dns", lan), bound(3, "other", vpn), bound(0, "clone", lan, clone_of="dns"))
+    ports = app_ports(vms, lambda *_: None)
+    assert [[port.app for port in routed_ports(ports, each).values()] for each in (lan, vpn, "")] == [["dns"], ["other"], []]
 
 
 def test_the_newest_release_with_the_vms_ports_decides_which_stay_on_its_node():

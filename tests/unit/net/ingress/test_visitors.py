@@ -1,0 +1,27 @@
+"""The real HAProxy names each visitor to the relay, and bypasses it only with the source ports that give a placeholder."""
+
+from formation.net.ingress.control import Route
+from tests.unit.net.ingress.world import HOST, NEEDS_HAPROXY, exchange, free_port, read_message, world
+
+pytestmark = NEEDS_HAPROXY
+
+
+async def test_the_relay_learns_the_visitor_and_the_guest_gets_no_header(tmp_path):
+    async def tell_port(stream):
+        if (await read_message(stream)).startswith(b"GET "):
+            await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n%d" % stream.socket.getpeername()[1])
+
+    async def source_ports():
+        return [int((await exchange(await it.connect(to, source="127.0.0.9")))[-5:]) for to in (port, "http")]
+
+    async with world(tmp_path) as it:
+        guest, port = await it.guest(tell_port), free_port()
+        route = Route((guest,), (), False, HOST, shows_visitor=True, shows_http_visitor=True, source="127.0.0.1")
+        # The port starts a new process, and the hostname is added to the running one.
+        for routes, key in ((it.table.ports, port), (it.table.hosts, HOST)):
+            routes[key] = route
+            await it.apply()
+        assert max(await source_ports()) < 61_000
+        assert it.visitors == ["127.0.0.9"] * 2
+        it.relay.keep_only({})
+        assert min(await source_ports()) >= 61_000
