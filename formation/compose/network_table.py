@@ -47,7 +47,8 @@ class NetworkTable:
         unnamed = self._unnamed(spare) if is_private else self._unnamed(spare, usual, docker_name)
         candidates = chain([usual], (spare_network_name(docker_name, attempt) for attempt in count()))
         free = (name for name in candidates if name not in self.existing and name not in self.docker_names)
-        return next(chain(kept, recorded, unnamed, free))
+        known = [*kept, *recorded, *unnamed]
+        return known[0] if known else next(free)
 
     def with_name(self, network: str, docker_name: str) -> NetworkTable:
         """Return the table in which a network also has this name."""

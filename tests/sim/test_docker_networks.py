@@ -77,3 +77,13 @@ async def test_apps_of_an_earlier_release_keep_their_merged_network_without_a_re
     await home.up("proxy")
     await home.up("guest", "proxy")
     assert home.common("proxy", "guest") == {"proxy"}
+
+
+@story()
+async def test_the_second_app_of_an_external_volume_is_refused_with_the_alternatives(owner):
+    home, file = Home(owner), owner.directory / "media.yaml"
+    web = service("other", START_S="0") | {"volumes": ["media:/media"]}
+    file.write_text(json.dumps({"services": {"web": web}, "volumes": {"media": {"external": True}}}))
+    await home.run("volume create media 1GiB")
+    await home.run(f"up -p one -f {file}")
+    assert "in use by the app one, and two apps cannot mount one volume" in await home.run(f"up -p two -f {file}", 6)

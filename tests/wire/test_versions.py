@@ -74,6 +74,9 @@ def test_a_later_guest_option_needs_its_release() -> None:
 def test_ulimits_need_their_release() -> None:
     spec = VmSpec(name="web", image="sha256:" + "0" * 64, image_name="", vcpus=1, memory_mib=256, disk_gib=1)
     assert request_like(msgspec.structs.replace(spec, guest=GuestOptions(ulimits=(("core", 0, 0),)))).needed_release == "0.3.0"
+    for count, is_new in ((8, False), (9, True)):
+        request = request_like(msgspec.structs.replace(spec, networks=tuple(f"n{number}" for number in range(count))))
+        assert (request.needed_release == "0.4.0") is is_new
 
 
 def test_a_dial_address_needs_its_release() -> None:

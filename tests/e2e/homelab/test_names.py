@@ -148,11 +148,13 @@ def test_dnsmasq_asks_unbound_at_its_fixed_address(attic) -> None:
           unbound:
             image: tools
             command: unbound -d -p -c /unbound.conf
+            healthcheck: {{test: netstat -lun | grep 172.22.0.3:53, interval: 3s}}
             volumes: ["./unbound.conf:/unbound.conf:ro"]
             networks: {{default: {{ipv4_address: 172.22.0.3}}}}
           hole:
             image: tools
             command: {DNSMASQ} --local-service --cache-size=0 --server=172.22.0.3
+            expose: [53]
             networks: {{default: {{ipv4_address: 172.22.0.2}}}}
           client: {{image: busybox, dns: [127.0.0.1, 172.22.0.2], dns_search: example}}
           apart: {{image: busybox, networks: [other], dns: {lan.nas.address}}}
@@ -164,7 +166,7 @@ def test_dnsmasq_asks_unbound_at_its_fixed_address(attic) -> None:
     )
 
     def resolves(vm: str, name: str, address: str) -> None:
-        wait_for(lambda: f"({address}" in shell(attic, vm, f"ping -4 -c1 -W1 {name}"), what=f"{vm} finds {name} at {address}")
+        assert f"({address}" in shell(attic, vm, f"ping -4 -c1 -W1 {name}")
 
     attic.formation("up", cwd=project)
     resolves("dns-client", "shop.example", "203.0.113.7)")

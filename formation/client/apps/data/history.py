@@ -53,7 +53,8 @@ def _networks_of(observed: Observed) -> NetworkTable:
     if not observed.releases:
         return observed.network_table
     release = observed.applied or observed.releases[-1]
-    joined = {name for each in (*release.services, *observed.members()) for name in each.spec.networks}
+    specs = [each.spec for each in release.services] + [vm.spec for vm in observed.members()]
+    joined = {name for spec in specs for name in spec.networks}
     in_use = {name for vm in observed.vms.values() for name in vm.spec.networks}
     joined -= set(release.networks).intersection(observed.network_table.docker_names) - in_use
     return dataclasses.replace(observed.network_table, joined=frozenset(joined), is_unrecorded=observed.project_names is None)
