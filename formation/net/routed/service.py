@@ -19,7 +19,7 @@ import trio
 from formation.core.crypto.ownership import Ownership
 from formation.core.errors import HostError
 from formation.core.ids import NodeId
-from formation.core.linux.host_addresses import has_address
+from formation.core.linux.host_addresses import has_address, host_addresses
 from formation.core.model.workload.relayed_ports import IN_USE, NOT_ROUTING, OF_INGRESS, ONLY_FOR_ROOT
 from formation.core.spec import PortMap
 from formation.net.config.firewall import Grant
@@ -87,6 +87,7 @@ class RoutedPorts:
     def __post_init__(self) -> None:
         self._neighbours = Neighbours(self.net.listening.ipv4)
         self._has_neighbour = False
+        self._has_public_address = False
         self._new_listeners: Callable[[str], Listeners] | None = None
         self._listeners: dict[str, Listeners] = {}
         """By `AppPort.address`, like `_routed`."""
@@ -246,6 +247,10 @@ class RoutedPorts:
             self.mesh.reconcile_nowait()
         if self.is_on and not self._routed and self._ports:
             self._has_neighbour = bool(self._neighbours.find())
+        if any(port.is_detected for port in self._ports):
+            versions = (4, 6) if self.net.listening.ipv6 else (4,)
+            own = (each.interface.ip for each in host_addresses())
+            self._has_public_address = any(each.is_global and each.version in versions for each in own)
         addresses = sorted({port.address for port in self._ports if self.is_on})
         self._routed = {address: ports for address in addresses if (ports := routed_ports(self._ports, address))}
 
@@ -264,6 +269,8 @@ class RoutedPorts:
             return "another VM on this node has it"
         if port.key[0] == "tcp" and self.is_of_ingress(port.key[1]):
             return OF_INGRESS
+        if port.is_detected and self._has_public_address:
+            return "no file publishes it, and this node has a public address"
         if port.address:
             return self._why_not_on(port.address)
         return "another node runs on this machine" if self._has_neighbour else ""

@@ -5,6 +5,7 @@
    hypervisor has would then answer nowhere, so it yields to the others, and to an older one of its kind.
 3. Only the owner's nodes may reach a routed port over the mesh.
 4. A port that is bound to an address is routed only by the node that has the address, also to a guest of its own.
+5. A port that was only detected on a host network gives way to one that a file states.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from functools import partial
 
 from formation.core.app import AppRecord
 from formation.core.spec import Desired, PortMap, VmRecord
+from formation.core.spec.lan import detected_ports
 from formation.core.spec.visitors import relayed_ports
 from formation.net.config.firewall import Grant
 from formation.net.dns.index import Machine, Names
@@ -37,6 +39,7 @@ class AppPort:
     stays_on_node: bool = False
     is_leased: bool = True
     """False if no hypervisor listens on it, so that the service's own node forwards it too."""
+    is_detected: bool = False
     address: str = ""
     """The only address on which it listens; empty: those of `node.public_address`."""
 
@@ -70,15 +73,17 @@ def app_ports(vms: Iterable[VmRecord], app_of: Callable[[str, str], AppRecord | 
     for vm in sorted(vms, key=lambda each: each.created_ms):
         spec = vm.spec
         ports = [port for port in spec.publish if port.host_port]
-        relayed = relayed_ports(spec)
-        if not (ports or relayed) or spec.app is None or spec.stands_in_for or spec.desired is Desired.STOPPED:
+        relayed, detected = relayed_ports(spec), detected_ports(vm)
+        if not (ports or relayed or detected) or spec.app is None or spec.stands_in_for or spec.desired is Desired.STOPPED:
             continue
         kept = _node_ports(app_of(vm.owner, spec.app.app), vm)
         target = spec.scaling.service if spec.scaling is not None else spec.name
         app_port = partial(AppPort, owner=vm.owner, app=spec.app.app, service=spec.app.service, target=target)
         found |= dict.fromkeys(app_port(port=port, stays_on_node=port in kept) for port in ports)
         found |= dict.fromkeys(app_port(port=port, is_leased=False, address=address) for address, port in relayed)
-    return list(found)
+        found |= dict.fromkeys(app_port(port=port, is_leased=False, is_detected=True) for port in detected)
+    stated = {port.key for port in found if not port.is_detected}
+    return [port for port in found if not (port.is_detected and port.key in stated)]
 
 
 def _node_ports(app: AppRecord | None, vm: VmRecord) -> Collection[PortMap]:

@@ -148,7 +148,9 @@ def test_a_dhcp_and_name_server_on_a_macvlan_network_serves_the_lan(lan: Lan) ->
         return "192.0.2.9" in client.run("nslookup -type=a ads.test 192.168.1.53", root=tools, check=False)
 
     project = lan.project("hole", HOLE)
-    assert attic.formation("up", cwd=project, status=None).returncode
+    refused = attic.formation("up", cwd=project, status=None)
+    assert refused.returncode
+    assert "--yes" in refused.stderr
     lan.nas.run("ip address add 192.168.1.64/24 dev eth0")
     attic.formation("up", "--yes", cwd=project)
     eventually(resolves, "it answers at its fixed address")

@@ -3,6 +3,8 @@
 import os
 import socket
 import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -231,3 +233,46 @@ def test_nothing_remains_of_a_removed_failed_or_truncated_plan(vm, last, status)
     assert (vm.inventory() != before) == bool(last)
     vm.apply(API)
     assert vm.inventory() == before
+
+
+def test_localhost_leads_to_a_published_port_unless_a_service_has_it(vm):
+    vm.run("install", "-D", program(), "/run/formation/formation/agent")
+    relay = b"loopback 130 udp:5335:132:10.0.2.132:53 tcp:1883:132:10.0.2.132:80%s\nend\n"
+
+    def connect():
+        deadline_s = time.monotonic() + PATIENCE_S
+        while (client := vm.open(WEB, kind=socket.SOCK_STREAM)).connect_ex(("127.0.0.1", 1883)):
+            client.close()
+            assert time.monotonic() < deadline_s
+            time.sleep(SILENCE_S)
+        return client
+
+    def listen(where, port):
+        server = vm.open(where, kind=socket.SOCK_STREAM)
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        server.bind(("", port))
+        server.listen()
+        return server
+
+    vm.apply(WEB, DB, last=relay % b"")
+    with listen(DB, 80) as server, connect() as client, server.accept()[0] as accepted, ThreadPoolExecutor() as pool:
+        vm.apply(WEB, DB, last=relay % b" tcp:99:132:10.0.2.132:99")
+        data = os.urandom(8 << 20)
+        received = pool.submit(accepted.recv, len(data) + 1, socket.MSG_WAITALL)
+        client.sendall(data)
+        client.shutdown(socket.SHUT_WR)
+        assert received.result() == data
+        accepted.send(b"!")
+        assert client.recv(1) == b"!"
+        with listen(WEB, 1883) as own, connect():
+            own.accept()[0].close()
+    with vm.open(DB) as server:
+        server.bind(("", 53))
+        # More clients than the relay has flows.
+        for number in range(300):
+            with vm.open(WEB) as client:
+                client.sendto(b"%d" % number, ("127.0.0.1", 5335))
+                server.sendto(*server.recvfrom(9))
+                assert client.recvfrom(9) == (b"%d" % number, ("127.0.0.1", 5335))
+    vm.apply(WEB, DB)
+    assert b"loopback" not in vm.run("sh", "-c", "cat /proc/[0-9]*/cmdline || true")

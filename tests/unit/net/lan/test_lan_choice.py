@@ -10,9 +10,11 @@ from hypothesis import strategies as st
 
 from formation.core.errors import HostError
 from formation.core.model.workload.lan import LanLink, LanStatus
+from formation.core.spec import PortMap
 from formation.net.containers.lan_plan import parse_report
 from formation.net.containers.namespaces import HOST_NUMBER, assign_namespaces
 from formation.net.lan.choice import Uplink, check_any_uplink, choose_uplink, fixed_settings, link_holders, link_mac
+from formation.net.routed.table import app_ports, routed_ports
 from tests.unit.net.containers.values import container, on_lan
 
 
@@ -75,3 +77,10 @@ def test_the_host_network_keeps_its_namespace_and_its_mac_whichever_services_are
 def test_whatever_a_guest_reports_is_a_valid_status(lines: list[str]) -> None:
     addresses, ports = parse_report("\n".join(lines).encode())
     assert msgspec.convert({"addresses": [*addresses.values()], "ports": ports}, LanStatus).ports == ports
+
+
+def test_a_detected_port_gives_way_to_a_published_one() -> None:
+    hub = on_lan("a", "hub", LanLink(), is_host_network=True)
+    hub = msgspec.structs.replace(hub, status=msgspec.structs.replace(hub.status, lan=LanStatus(ports=(80, 8123))))
+    ports = app_ports([hub, container("b", "proxy", publish=(PortMap(80, "tcp", 80),))], lambda *_: None)
+    assert {number: port.service for (_, number), port in routed_ports(ports).items()} == {80: "proxy", 8123: "hub"}
