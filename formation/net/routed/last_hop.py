@@ -33,7 +33,7 @@ def masked_ports(lease: NicLease, spec: VmSpec, *, has_kernel_path: bool) -> Ite
         # Only a node with the kernel path asks every guest.
         may_forward = not has_kernel_path and (spec.app is None or options.is_privileged)
     else:
-        may_forward = not lease.answer.is_accepted and not options.network_of
+        may_forward = not lease.answer.is_accepted and not (options.network_of or lan_options(spec).is_host_network)
     routes_udp = bool(lease.offer and lease.offer.routes_udp and lease.answer and lease.answer.is_accepted)
     routes_udp &= not lan_options(spec).links
     replying = replying_ranges(spec)
