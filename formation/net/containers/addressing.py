@@ -6,7 +6,7 @@ it hides no other address of a LAN, and is never the source of a packet that lea
 | line | meaning |
 |---|---|
 | `fixed N ADDRESS/LENGTH` | a further address of a namespace's private interface |
-| `peer N ADDRESS SOURCE` | its route to another namespace's fixed address |
+| `peer N ADDRESS SOURCE` | its route to a fixed address |
 | `dns N SERVER...` | the servers that it asks for public names, in order |
 | `search N DOMAIN...` | the search list of its containers |
 """
@@ -33,19 +33,24 @@ def fixed_addresses(specs: Mapping[int, VmSpec]) -> dict[IPv4Interface, int]:
     return dict(found.values())
 
 
-def address_lines(number: int, reached: Mapping[IPv4Interface, int], *, table: int) -> Iterator[str]:
-    """Yield a namespace's lines, given the fixed addresses that it has or may reach, and its group's private table."""
+def address_lines(number: int, reached: Mapping[IPv4Interface, int], *, table: int, may_be_vpn: bool) -> Iterator[str]:
+    """Yield a namespace's lines, given the fixed addresses that it has or may reach, and its group's private table.
+
+    The firewall of gluetun admits only packets to an address that has a route, and from an interface's first address.
+    """
     own = [address for address, holder in reached.items() if holder == number]
     for address in own:
         yield f"fixed {number} {address}"
         yield f"exempt {table} {address.ip} private{number} {PRIVATE_RANGE}"
+        if may_be_vpn:
+            yield f"peer {number} {address.ip} {address.ip}"
     for address, holder in reached.items():
         if holder == number:
             continue
         yield f"route {table} {address.ip} private{holder}"
         for source in (private_address(number), *(each.ip for each in own)):
             yield f"exempt {table} {source} private{number} {address.ip}/32"
-        preferred = next((each.ip for each in own if address.ip in each.network), private_address(number))
+        preferred = next((each.ip for each in own if address.ip in each.network and not may_be_vpn), private_address(number))
         yield f"peer {number} {address.ip} {preferred}"
 
 

@@ -213,7 +213,8 @@ class _Plan:
                 for address, holder in fixed.items()
                 if holder == number or self._networks.are_fully_open(group, self._group(self._owners[holder]))
             }
-            yield from address_lines(number, reached, table=_PRIVATE_TABLE + self._offsets[group])
+            table = _PRIVATE_TABLE + self._offsets[group]
+            yield from address_lines(number, reached, table=table, may_be_vpn=_may_change_network(owner.record))
             yield from resolver_lines(number, owner.record.spec)
 
     def _offline_lines(self, owner: Container) -> Iterator[str]:

@@ -36,7 +36,10 @@ iptables-nft -N once; ip6tables-legacy -N once; ipset create once hash:ip; ip ru
     for chain in 'INPUT -i' 'OUTPUT -o'; do
         echo "-A $chain lo -j ACCEPT"
         echo "-A $chain + -m conntrack --ctstate ESTABLISHED -j ACCEPT"
-        ip route | awk -v chain="$chain" '$2 == "dev" {print "-A", chain, $3, "-d", $1, "-j ACCEPT"}'
+    done
+    ip route | grep -v via | while read network _ link _; do
+        echo "-A INPUT -i $link -d $network -j ACCEPT"
+        echo "-A OUTPUT -o $link -s $(ip -4 -br address show $link | awk -F '[ /]+' '{print $3}') -d $network -j ACCEPT"
     done
     printf -- '-N once\\n-A OUTPUT -o wg0 -j ACCEPT\\n-A OUTPUT -p udp --dport 51820 -j ACCEPT\\nCOMMIT\\n'
 } | sed 's/DROP$/DROP [0:0]/' | iptables-legacy-restore -n
@@ -60,7 +63,7 @@ services:
     cap_add: [NET_ADMIN]
     sysctls: [net.ipv4.conf.all.src_valid_mark=1]
     ports: ['8080:80']
-    networks: [default, proxy]
+    networks: {{default: {{ipv4_address: 172.20.0.2}}, proxy: {{}}}}
     environment:
       VERSION: {version}
       CONFIG: |
@@ -80,7 +83,11 @@ services:
     restart: always
     network_mode: service:vpn
     healthcheck: {{test: 'wget -qO /dev/null http://127.0.0.1/', interval: 10s}}
+  other:
+    image: whoami
+    networks: {{default: {{ipv4_address: 172.20.0.3}}}}
 networks:
+  default: {{ipam: {{config: [subnet: 172.20.0.0/24]}}}}
   proxy: {{external: true}}
 """
 PROXY = "services: {proxy: {image: whoami, networks: [proxy]}}\nnetworks: {proxy: {external: true}}"
@@ -174,6 +181,10 @@ def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
         assert "172.30.0.1" in inside(attic, "media-app", "ping -c1 fd30::1; cat /etc/resolv.conf")
         assert not leaks
 
+    def assert_connected():
+        for vm, host in (("front-proxy", "vpn"), ("media-other", "172.20.0.2"), ("media-app", "172.20.0.3")):
+            inside(attic, vm, f"timeout 20 wget -qO /dev/null http://{host}/")
+
     def assert_silent():
         inside(attic, "media-app", "sleep 8; pgrep -f 'bin/[c]hatter'")
         assert not leaks
@@ -182,8 +193,7 @@ def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
     attic.formation("up", "--yes", cwd=project)
     assert_tunnelled()
     attic.formation("up", cwd=lan.project("front", PROXY))
-    inside(attic, "front-proxy", "timeout 20 wget -qO /dev/null http://vpn/")
-    attic.formation("down", cwd=lan.project("front", PROXY))
+    assert_connected()
 
     # The tunnel fails. Only the kill switch protects the VPN's own container, which shows that the capture works.
     send = f"bash -c 'echo canary >/dev/udp/{OUTSIDE_ADDRESS}/7'"
@@ -197,6 +207,8 @@ def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
 
     inside(attic, "media-vpn", "kill -USR1 1", status=None)
     assert_tunnelled()
+    assert_connected()
+    attic.formation("down", cwd=lan.project("front", PROXY))
 
     attic.formation("compose", "stop", "vpn", cwd=project)
     assert_silent()
