@@ -18,7 +18,7 @@ from formation.compose.load.model import Node
 from formation.compose.mapping.storage.mount import Mount
 from formation.core.errors import UsageError
 from formation.core.model.guest_path import check_volume_path
-from formation.core.model.workload.attached import NasMount, NasVolume
+from formation.core.model.workload.attached import NFS_VERSION, NasMount, NasVolume
 from formation.core.model.workload.container import MOUNT_COUNT_MAX
 
 NAS_TYPES = ("nfs", "nfs4", "cifs", "smb3")
@@ -30,7 +30,6 @@ _DROPPED = re.compile(
     r"defaults|_netdev|nofail|(no)?(auto|users?|dev|mand|(dir|rel|strict)?atime)|exec|suid|x-.*|[bf]g|r[ow]"
     r"|((client|mount)?addr|ip|retry)=.*"
 )
-_NFS_VERSION = re.compile(r"(?:(?:nfs)?vers=|v)([234])(\.\d)?")
 _FORMS = "write `device: :/export` with `o: addr=SERVER` for NFS, and `device: //SERVER/share` for CIFS"
 
 _Checked = TypeVar("_Checked")
@@ -75,7 +74,7 @@ def parse_nas_volume(name: str, driver_options: Mapping[str, str]) -> tuple[NasV
     protocol: Literal["nfs3", "nfs4", "cifs"]
     if kind.startswith("nfs"):
         host, _, export = device.partition(":")
-        versions = [found[1] for word in words if (found := _NFS_VERSION.fullmatch(word))]
+        versions = [found[1] for word in words if (found := NFS_VERSION.fullmatch(word))]
         is_version_4 = kind == "nfs4" or versions[-1:] == ["4"]
         protocol, port = "nfs4" if is_version_4 else "nfs3", _port(values, _NFS_PORT)
     else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
 import msgspec
@@ -14,6 +15,8 @@ SERIAL_DEVICE_COUNT_MAX = 4
 NAS_OPTION_COUNT_MAX = 48
 # fsconfig(2) takes no longer name or value.
 NAS_OPTION_SIZE_MAX_BYTES = 255
+NFS_VERSION = re.compile(r"(?:(?:nfs)?vers=|v)([234])(\.\d)?")
+"""The mount option."""
 
 _Text = Annotated[str, msgspec.Meta(pattern=r"\A[^\x00-\x1f\x7f]{0,255}\Z")]
 _Path = Annotated[str, msgspec.Meta(pattern=r"\A/[^\x00-\x1f\x7f]+\Z", max_length=PERMISSION_LENGTH_MAX)]

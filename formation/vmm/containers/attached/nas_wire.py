@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from formation.core.errors import UsageError
-from formation.core.model.workload.attached import NasMount, NasVolume
+from formation.core.model.workload.attached import NFS_VERSION, NasMount, NasVolume
 from formation.core.model.workload.reasons import NAS_VOLUME, REFUSED
 from formation.pack.guest import encode_list
 
@@ -54,6 +54,9 @@ def mount_request(volume: NasVolume, options: Sequence[str], *, address: str, mo
     if any("\0" in each for each in options):
         raise UsageError("one of its options contains a NUL character")
     own = [f"source={volume.source}", f"addr={address}", *(["ro"] if is_sealed else [])]
+    if volume.protocol != "cifs" and not any(map(NFS_VERSION.fullmatch, options)):
+        # Only mount(2) has a default.
+        own.append(f"vers={volume.protocol[-1]}")
     if volume.protocol == "nfs3":
         # Its lock protocol needs connections from the server to the client.
         own += ["nolock", f"port={volume.port}", f"mountport={mount_port}", "mountproto=tcp"]
@@ -69,10 +72,12 @@ def explain(output: bytes, mount: NasMount, options: Sequence[str], *, has_low_p
     step, number = (found[1].decode(), int(found[2])) if found else ("kernel", 0)
     if step == "kernel":
         return absent(volume, "its app VM has no driver for it; run formation up, or restart that VM")
-    if step == "connect" or (step != "option" and number in _SILENT):
+    if step == "connect":
         return absent(volume, f"{volume.server} does not respond on port {volume.port}")
     if step == "option":
         return _refused(volume, f"the kernel rejects {_option_name(options, number)}")
+    if number in _SILENT:
+        return absent(volume, f"{volume.server} accepts connections, but the mount has not finished")
     if step == "subpath":
         return _refused(volume, f"cannot open {mount.subpath} in {volume.source}: {os.strerror(number)}")
     if step == "attach":

@@ -66,9 +66,11 @@ class SerialRelay:
                 await program.send(Frame(Kind.DATA, encode_records(Record.DATA, data)))
 
     async def _read(self, until_s: float) -> bytes:
-        with trio.move_on_at(until_s):
-            return await self.port.read()
-        return b""
+        try:
+            with trio.fail_at(until_s):
+                return await self.port.read()
+        except trio.TooSlowError:
+            return b""
 
     async def _pass_output(self, program: GuestProgram) -> None:
         port, rest = self.port, b""
