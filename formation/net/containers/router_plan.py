@@ -197,8 +197,10 @@ class _Plan:
                     yield from self._lines_for("route", each, offset=offset)
 
     def rules(self) -> Iterator[str]:
+        # The node lets such a VM reach its NAS, which only its kernel may use.
+        is_sealed_here = any(each.record.spec.is_sealed and each.record.spec.nas_mounts for each in self._containers)
         for owner in self._owners.values():
-            if owner.record.spec.guest and owner.record.spec.guest.is_offline:
+            if is_sealed_here or (owner.record.spec.guest and owner.record.spec.guest.is_offline):
                 yield from self._offline_lines(owner)
         for each in self._containers:
             yield from self._lines_for("rule", each, offset=self._offsets[self._group(each)])

@@ -80,11 +80,12 @@ def test_a_service_keeps_its_stick():
         started_s = time.monotonic()
         stick.check_inverter()
         print(f"a round trip took {time.monotonic() - started_s:.3f} s")
-        sh(attic, "home-radio", "flock -n /dev/ttyACM0 true", status=1)
+        second_user = """python3 -c 'import serial; serial.Serial("/dev/ttyACM0", exclusive=True)'"""
+        assert "Could not exclusively lock" in sh(attic, "home-radio", second_user, status=1)
 
         # A read that waits can be interrupted, or has a timeout.
         script = "exec <>/dev/serial/by-id/meter; timeout 1 cat || stty 2400 cs7 parenb min 0 time 5; cat; stty -a; echo hi >&0"
-        assert " cs7 " in sh(attic, "home-meter", script)
+        assert "cs7" in sh(attic, "home-meter", script).split()
         assert meter.exchange(b"", 3) == b"hi\n"
         assert termios.tcgetattr(meter.master)[5] == termios.B2400
 
