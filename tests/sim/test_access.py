@@ -6,8 +6,11 @@ from ipaddress import IPv4Network
 import pytest
 import trio
 
+from formation.cli.framework.context import Cli
 from formation.client.apps.data import renaming
 from formation.core.errors import ConflictError, DeniedError, UsageError
+from formation.net.access import AllowedAccess
+from formation.node.apps.access.store import AccessStore
 from formation.node.http.caller import Caller, with_caller
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.inbox import claim
@@ -76,6 +79,9 @@ def test_one_confirmation_covers_the_owners_nodes_until_the_app_is_removed(monke
         assert allowed(world) == [["/dev/ttyUSB0", NAS], [NAS], ["host"]]
         assert world[0].network.net.access.device_user(world.vms_of("db")[0], "/dev/ttyUSB0") == LOCAL_USER.uid
 
+        AccessStore(world[2].local, world[2].owners, reloaded := AllowedAccess())
+        assert reloaded.by_app == {(OWNER, APP): {"host": LOCAL_USER.uid}}
+
         with monkeypatch.context() as patch:
             command = CommandLine(user._terminal, patch).run
             assert await command(f"app deny {APP} lan") == (0, f"Permissions of {APP}: /dev/ttyUSB0\n", "")
@@ -87,6 +93,23 @@ def test_one_confirmation_covers_the_owners_nodes_until_the_app_is_removed(monke
         await eventually(lambda: allowed(world) == [[], [], []])
 
     play(story, node_count=3, is_deployed=False)
+
+
+@pytest.mark.deep("faults")
+def test_compose_up_asks_once_and_deploys_whatever_the_answer(monkeypatch):
+    async def story(world, user, _):
+        (await set_up(world, user, USER))(ON_LAN)
+        answers = [False, True]
+        with monkeypatch.context() as patch:
+            patch.setattr(Cli, "is_interactive", lambda _: True)
+            patch.setattr("typer.confirm", lambda *_, **__: answers.pop(0))
+            command = CommandLine(user._terminal, patch).run
+            for expected in ([], [NAS], [NAS]):
+                status, _, messages = await command(f"compose -f {user._directory}/compose.yaml up -d")
+                assert (status, allowed(world)) == (0, [expected]), messages
+                assert ("formation app allow" in messages) == (not expected)
+
+    play(story, is_deployed=False)
 
 
 @pytest.mark.deep("faults")
