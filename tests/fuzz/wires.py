@@ -51,6 +51,7 @@ from formation.p2p.wire.multiaddrs import parse_circuit
 from formation.state.lineage import Question, Report
 from formation.vmm.containers.attached.serial_wire import Record, decode_records, encode_records
 from formation.vmm.devices.folders.events import take_requests
+from tests.fuzz.docker_api import DOCKER_API
 from tests.fuzz.documents import Take, refusing, struct_of
 
 KEY = KeyPair(b"f" * 32)
@@ -175,6 +176,7 @@ _JOIN = JoinRequest(
     is_dry_run=True,
 )
 WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
+    **DOCKER_API,
     "HAProxy's statistics": (refusing(_take_statistics, ValueError), (_STATISTICS,)),
     "shared challenge": (struct_of(SharedChallenge), (encode(SharedChallenge("a.b", "t" * 22 + "." + "k" * 43, ())),)),
     "routed port": (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from functools import partial
 
 import trio
@@ -51,7 +51,7 @@ class LogReader:
         if self._live is None:
             await self._read_stored(line_count)
 
-    async def chunks(self) -> AsyncIterator[bytes]:
+    async def chunks(self) -> AsyncGenerator[bytes, None]:
         """Yield the stored lines, and then any live output."""
         before = self._stored[-1:]
         yield self._take_stored()

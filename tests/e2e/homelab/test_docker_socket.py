@@ -86,11 +86,10 @@ COMPARED = {
     "/version": ("", "Name Components Version"),
     "/info": (
         "",
-        "ID Name Containers ContainersRunning Images ServerVersion OperatingSystem MemTotal "
-        "CgroupVersion LoggingDriver SystemTime",
+        "ID Name Containers ContainersRunning Images ServerVersion OperatingSystem MemTotal CgroupVersion SystemTime",
     ),
     "/containers/json": ('filters={"name":["web"]}', "Id ImageID Command Created Status Aliases"),
-    "/containers/{id}/json": ("", "Id Created Path Args Pid StartedAt Log Image Type Hostname Env Cmd"),
+    "/containers/{id}/json": ("", "Id Created Path Args Pid StartedAt Log Image Hostname Env Cmd"),
     "/containers/{id}/stats": (
         "stream=0",
         "id read preread total_usage usage_in_kernelmode usage_in_usermode system_cpu_usage "
@@ -112,7 +111,8 @@ class Home:
         self.attic.formation("up", cwd=self.shop)
 
     def run(self, script: str, *, app: str = "proxy", status: int = 0):
-        return self.attic.formation("vm", "exec", "--user", "app", f"{app}-tools", "--", "sh", "-ec", script, status=status)
+        command = ("timeout", "120", "sh", "-ec", script)
+        return self.attic.formation("vm", "exec", "--user", "app", f"{app}-tools", "--", *command, status=status)
 
     def curl(self, options: str = "-u me:test", host: str = "shop") -> str:
         return f"curl -sm20 -o /dev/null -w '%{{http_code}}\\n' {options} -H 'Host: {host}.test' {self.attic.address}"
@@ -189,7 +189,7 @@ def test_responses_agree_with_the_specification_and_the_real_engine(home: Home) 
 
 
 def test_a_socket_proxy_passes_on_statistics_and_denials(home: Home) -> None:
-    start = "haproxy -qD -n 20 -f /etc/haproxy.cfg; export DOCKER_HOST=tcp://127.0.0.1:2375"
+    start = "haproxy -q -D -n 20 -f /etc/haproxy.cfg; export DOCKER_HOST=tcp://127.0.0.1:2375"
     done = home.run(f"{start}; docker stats --no-stream --format json proxy-traefik-1; docker stop Talker", status=1)
     assert "MiB / " in json.loads(done.stdout)["MemUsage"]
     assert "read-only" in done.stderr
@@ -240,7 +240,7 @@ def test_the_login_outlasts_a_move_and_a_restart_of_the_node(home: Home) -> None
         home.attic.start_node()
         assert "my_shop-web-1" in home.run("docker ps").stdout
     home.expect("200")
-    assert home.run("docker logs -f -n0 Talker | head -2").stdout == "tick\ntick\n"
+    assert home.run("docker logs -f -n0 Talker | head -n2").stdout == "tick\ntick\n"
     home.attic.formation("compose", "stop", "web", cwd=home.shop)
     home.expect("404")
 

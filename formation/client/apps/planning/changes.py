@@ -150,7 +150,7 @@ def _describe(name: str, has: VmSpec, wanted: VmSpec) -> str:
             before, after = (" and ".join(sorted(images_of(each))) for each in (has, wanted))
             return f"{'architectures' if _keeps_images(has, wanted) else 'image for'} {before} -> {after}"
         case "secrets" if wanted.guest and wanted.guest.copied:
-            return "environment, secrets, configs or copied files"
+            return "environment, labels, secrets, configs or copied files"
         case "guest" if has.guest and wanted.guest and _without_mounts(has.guest) == _without_mounts(wanted.guest):
             return "mounts"
         case "vcpus":

@@ -155,9 +155,10 @@ class DockerApi:
         )
 
         async def receive() -> bytes:
+            chunk = b""
             with trio.move_on_after(self._time_left_s(until_ns) if request.follows else math.inf):
-                return await next_chunk()
-            return b""
+                chunk = await next_chunk()
+            return chunk  # noqa: RET504 - the block may have been cancelled
 
         async def produce() -> None:
             while chunk := await receive():

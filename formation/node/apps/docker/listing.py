@@ -119,7 +119,7 @@ def _container(original: Service, acting: Service, ids: Mapping[str, str]) -> Co
         health=_health(acting, state),
         address=acting.address if state in (RUNNING, PAUSED) else "",
         networks=() if shared_id else acting.networks,
-        network_mode=f"container:{shared_id}" if shared_id else next(iter(acting.networks), "none"),
+        network_mode=f"container:{shared_id}" if shared_id else min(acting.networks, default="none"),
         ports=tuple(sorted({*spec.expose, *labels.exposed_ports, *published})),
     )
 
