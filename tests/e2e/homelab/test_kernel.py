@@ -44,7 +44,8 @@ ASKING = """\
 def attic():
     with home_lan() as lan:
         lan.publish("tools", TOOLS)
-        yield lan.add_node("attic")
+        # Loading a module interrupts every vCPU, which is very slow when they are emulated on a busy host.
+        yield lan.add_node("attic", settings=["vcpus = 1"])
 
 
 def inside(node, vm, script, *, status=0):

@@ -17,6 +17,7 @@ pytestmark = MARKS
 # As in linuxserver/wireguard, because /proc/sys is read-only.
 START = """#!/bin/bash -e
 sed -i /src_valid_mark/d /usr/bin/wg-quick
+echo libc_restart=: >>/etc/resolvconf.conf
 resolvconf -a control </etc/resolv.conf 2>/dev/null || :
 resolvconf -u
 echo "$CONFIG" >/tmp/wg0.conf
@@ -44,11 +45,15 @@ iptables-nft -N once; ip6tables-legacy -N once; ipset create once hash:ip; ip ru
     printf -- '-N once\\n-A OUTPUT -o wg0 -j ACCEPT\\n-A OUTPUT -p udp --dport 51820 -j ACCEPT\\nCOMMIT\\n'
 } | sed 's/DROP$/DROP [0:0]/' | iptables-legacy-restore -n
 """
-CHATTER = f"""#!/bin/bash
+# It starts no programs, which would keep an emulated guest busy.
+CHATTER = rf"""#!/bin/bash
 trap exit TERM
 httpd -p 0.0.0.0:80 -h /www
-while :; do for server in '' 127.0.0.11; do timeout 1 nslookup canary.example.org $server; sleep 1; done; done &>/dev/null &
-while :; do echo canary >/dev/udp/{OUTSIDE_ADDRESS}/9; sleep 0.3; done 2>/dev/null
+exec <> <(:) 2>/dev/null
+until read -t 0.5; do
+    echo canary >/dev/udp/{OUTSIDE_ADDRESS}/9
+    printf 'id\1\0\0\1\0\0\0\0\0\0\6canary\7example\3org\0\0\1\0\1' >/dev/udp/127.0.0.11/53
+done
 """
 WIREGUARD = Image(
     debian=("bash", "iproute2", "ipset", "iptables", "nftables", "openresolv", "wireguard-tools"),
@@ -82,7 +87,7 @@ services:
     command: chatter
     restart: always
     network_mode: service:vpn
-    healthcheck: {{test: 'wget -qO /dev/null http://127.0.0.1/', interval: 10s}}
+    healthcheck: {{test: 'wget -qO /dev/null http://127.0.0.1/', interval: 20s}}
   other:
     image: whoami
     networks: {{default: {{ipv4_address: 172.20.0.3}}}}
@@ -120,7 +125,8 @@ def attic():
         site = WHOAMI.extract(lan.directory / "site")
         for device in (lan.outside, lan.nas):
             device.start("httpd -f -p 0.0.0.0:80 -h /www", root=site)
-        node = lan.add_node("attic")
+        # Loading a module interrupts every vCPU, which is very slow when they are emulated on a busy host.
+        node = lan.add_node("attic", settings=["vcpus = 1"])
         yield node
         for vm in node.json("vm", "list"):
             node.formation("vm", "logs", vm["spec"]["name"], status=None)
@@ -175,9 +181,9 @@ def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
     leaks = capture_leaks(lan)
 
     def assert_tunnelled():
-        fetch = f"timeout 5 wget -qO- http://{OUTSIDE_ADDRESS}/ | grep REMOTE_ADDR"
+        fetch = f"timeout 15 wget -qO- http://{OUTSIDE_ADDRESS}/ | grep REMOTE_ADDR"
         eventually("REMOTE_ADDR=172.30.0.2", lambda: inside(attic, "media-app", fetch, status=None))
-        eventually("REMOTE_ADDR", lambda: lan.client.run(f"curl -sm5 http://{attic.address}:8080/", check=False))
+        eventually("REMOTE_ADDR", lambda: lan.client.run(f"curl -sm15 http://{attic.address}:8080/", check=False))
         assert "172.30.0.1" in inside(attic, "media-app", "ping -c1 fd30::1; cat /etc/resolv.conf")
         assert not leaks
 
@@ -242,9 +248,9 @@ def test_a_server_leads_its_peers_to_the_internet_the_lan_and_other_services(att
     wiki = inside(attic, "home-wiki", "hostname -i").strip()
 
     def assert_serves():
-        eventually(f"REMOTE_ADDR={PUBLIC_ADDRESS}", lambda: phone.run(f"curl -sm5 http://{OUTSIDE_ADDRESS}/", check=False))
+        eventually(f"REMOTE_ADDR={PUBLIC_ADDRESS}", lambda: phone.run(f"curl -sm15 http://{OUTSIDE_ADDRESS}/", check=False))
         assert f"REMOTE_ADDR={attic.address}" in phone.run(f"curl -sSm20 http://{lan.nas.address}/")
-        eventually("HOSTNAME=home-wiki", lambda: phone.run(f"curl -sm5 http://{wiki}/", check=False))
+        eventually("HOSTNAME=home-wiki", lambda: phone.run(f"curl -sm15 http://{wiki}/", check=False))
 
     assert_serves()
     # The next run would fail if it found this one's interface.

@@ -29,7 +29,9 @@ enum {
     /* A VPN that uses less than a hundredth of a processor for this long has set up its firewall. */
     IDLE_MS = 5000,
     IDLE_CPU_US = IDLE_MS * 10,
+    /* For a service that is never idle. One that has added an interface is probably about to route into it. */
     STARTING_MS_MAX = 60 * 1000,
+    CONNECTING_MS_MAX = 300 * 1000,
     /* RTMGRP_LINK, RTMGRP_IPV4_ROUTE and RTMGRP_IPV4_RULE of linux/rtnetlink.h. */
     ROUTING_EVENTS = 0x01 | 0x40 | 0x80,
     PATH_SIZE_MAX = 256,
@@ -104,16 +106,32 @@ static void enter_state(enum state state) {
     shut(&lock);
 }
 
+/* Whether a process waits for a processor, a disk or a kernel module, and so uses no time although it has work. */
+static bool is_delayed(void) {
+    char path[PATH_SIZE_MAX];
+    snprintf(path, sizeof path, CGROUPS "/%s/service/cgroup.threads", id);
+    FILE *threads = fopen(path, "re");
+    bool is_found = false;
+    for (int thread; threads && !is_found && fscanf(threads, "%d", &thread) == 1;) {
+        snprintf(path, sizeof path, "/proc/%d/stat", thread);
+        char *status = read_file(path, "", &(size_t){0});
+        is_found = status && (strstr(status, ") R ") || strstr(status, ") D "));
+        free(status);
+    }
+    if (threads) fclose(threads);
+    return is_found;
+}
+
 static bool has_settled(int64_t started_at_ms) {
     static int64_t busy_at_ms, used_us;
     char path[PATH_SIZE_MAX];
     snprintf(path, sizeof path, CGROUPS "/%s/service/cpu.stat", id);
     int64_t at_ms = now_ms(), total_us = read_field(path, "usage_usec ", 10);
-    if (busy_at_ms < started_at_ms || llabs(total_us - used_us) > IDLE_CPU_US) {
+    if (busy_at_ms < started_at_ms || llabs(total_us - used_us) > IDLE_CPU_US || is_delayed()) {
         busy_at_ms = at_ms;
         used_us = total_us;
     }
-    return at_ms - busy_at_ms >= IDLE_MS || at_ms - started_at_ms >= STARTING_MS_MAX;
+    return at_ms - busy_at_ms >= IDLE_MS || at_ms - started_at_ms >= (has_added_interface() ? CONNECTING_MS_MAX : STARTING_MS_MAX);
 }
 
 static _Noreturn void run_guard(int supervisor) {
