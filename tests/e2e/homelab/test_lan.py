@@ -86,7 +86,7 @@ def get(client: Device, place: str) -> str:
 
 
 def inside(node: Node, vm: str, script: str) -> str:
-    return node.formation("vm", "exec", vm, "--", "sh", "-c", script, status=None).stdout
+    return node.formation("vm", "exec", vm, "--", "timeout", "30", "sh", "-c", script, status=None).stdout
 
 
 def lan_status(node: Node, vm: str) -> dict:
@@ -154,12 +154,13 @@ def test_a_dhcp_and_name_server_on_a_macvlan_network_serves_the_lan(lan: Lan) ->
     lan.nas.run("ip address add 192.168.1.64/24 dev eth0")
     attic.formation("up", "--yes", cwd=project)
     eventually(resolves, "it answers at its fixed address")
+    assert lan_status(attic, "hole-dns")["addresses"] == ["192.168.1.53"]
     assert "02:42:c0:a8:01:35" in client.run("ip neighbour")
     assert "lease of 192.168.1.200" in client.run("udhcpc -fnq -s /bin/true 2>&1", root=tools)
     assert "has 192.168.1.64" in attic.formation("app", "show", "hole").stdout
     lan.nas.run("ip address del 192.168.1.64/24 dev eth0")
     eventually(lambda: "ROLE=admin" in get(client, "192.168.1.64"), "it takes the address once that is free")
-    assert "ROLE=store" in inside(attic, "hole-admin", "wget -qO- -T 5 http://172.30.0.5/")
+    assert "ROLE=store" in inside(attic, "hole-admin", "wget -qO- http://172.30.0.5/")
     attic.formation("vm", "restart", "hole-dns")
     eventually(resolves, "it answers after a restart")
 

@@ -20,6 +20,9 @@ from formation.compose.mapping.networks import is_internal
 from formation.core.model.access import HOST, LAN_ADDRESS
 from formation.core.model.workload.lan import LAN_LINK_COUNT_MAX, LOOPBACK_PORT_COUNT_MAX, LanLink, LanOptions, LoopbackPort
 
+# DHCP, NetBIOS, Jellyfin, UniFi, Syncthing and Plex. Docker passes broadcasts to a published port, but no multicast.
+_DISCOVERY_PORTS = (67, 137, 7359, 10001, 21027, 32410, 32412, 32413, 32414)
+
 
 def requires_lan(draft: Draft) -> bool:
     """Whether the files leave no doubt that a service needs an address on the LAN."""
@@ -34,6 +37,8 @@ def map_lan(drafts: Sequence[Draft], everyone: Collection[Draft]) -> None:
             _map_host_network(draft, everyone)
         elif (lan_networks(draft) or requires_lan(draft)) and _can_join(draft):
             _map_links(draft)
+        elif "lan_address" not in draft.settings:
+            _suggest_address(draft)
         links = draft.lan.links if draft.lan else ()
         draft.needs_modules |= bool(links)
         for text in filter(None, (text for link in links for text in (link.address, link.mac))):
@@ -61,6 +66,15 @@ def _can_join(draft: Draft) -> bool:
     else:
         draft.warn(at, message, hint, is_limitation=True)
     return False
+
+
+def _suggest_address(draft: Draft) -> None:
+    """An address would also open the ports that the file keeps behind a proxy, so it is not requested."""
+    published = (port.guest_port for port in draft.fields.get("publish", ()) if port.transport == "udp")
+    if port := next((each for each in published if each in _DISCOVERY_PORTS), 0):
+        message = f"port {port}/udp receives no broadcasts, so devices do not find the service by themselves"
+        hint = f"if they must, set {EXTENSION}.lan_address to dhcp or an address, which opens all of its ports to the LAN"
+        draft.warn(draft.at("ports"), message, hint, is_limitation=True)
 
 
 def _map_links(draft: Draft) -> None:
@@ -118,7 +132,10 @@ def _report_unused(draft: Draft) -> None:
     for key in (key for key in draft.node.value_at("networks", default={}) if key not in linked):
         unused.append(("networks.mac_address", draft.node.get("networks", key, "mac_address")))
         if definition := draft.project.section("networks").get(key):
-            unused += [(f"networks.{name}", definition.get(name)) for name in ("ipam", "driver_opts")]
+            # Fixed addresses take their prefix length from `ipam`.
+            is_fixed = any(each.get("networks", key, "ipv4_address") for each in draft.project.section("services").values())
+            unused.append(("networks.ipam", None if is_fixed else definition.get("ipam")))
+            unused.append(("networks.driver_opts", definition.get("driver_opts")))
     for name, node in unused:
         if node is not None:
             draft.findings.no_effect(name, node.location)

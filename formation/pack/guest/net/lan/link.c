@@ -83,13 +83,14 @@ void remove_lan_links(void) {
 }
 
 int print_lan(void) {
+    int control = socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0);
     for (int position = 0; position < LINK_COUNT_MAX; position++) {
         struct ifreq request = {0};
         struct sockaddr_in own;
         strcpy(request.ifr_name, NAMES[position]);
         /* The script writes this file after the routes. */
         char *mark = formatted("%s.configured", NAMES[position]);
-        if (access(in_home(mark), F_OK) || ioctl(netlink.fd, SIOCGIFADDR, &request)) continue;
+        if (access(in_home(mark), F_OK) || ioctl(control, SIOCGIFADDR, &request)) continue;
         memcpy(&own, &request.ifr_addr, sizeof own);
         printf("address %d %s\n", position, inet_ntoa(own.sin_addr));
     }
