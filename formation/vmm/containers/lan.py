@@ -22,6 +22,8 @@ from formation.vmm.dependencies import State
 # Many programs read their address only once, so a start waits this long for it. dnsmasq takes 3 s for a new client.
 ADDRESS_WAIT_S_MAX = 30.0
 ADDRESS_POLL_S = 1.0
+# For this long after a link has changed, a missing address is no fault.
+SETTLE_S = 20.0
 # A service opens its ports soon after its start, so the pause between two readings is a part of the time since then. It also
 # limits the status events that a guest can cause.
 READING_PAUSE_S_MIN = 2.0
@@ -39,6 +41,7 @@ class GuestLan:
         self._state, self._net, self._run_router = state, net, run_router
         self._changed_at_s, self._read_at_s = trio.current_time(), -math.inf
         self._seen: object = None
+        self._settled_at_s = math.inf
 
     def inputs(self, containers: Collection[str]) -> object:
         """Return a value that changes with the links and the permissions."""
@@ -72,7 +75,7 @@ class GuestLan:
         """Bring the containers' status up to date. Raises `FormationError`."""
         now_s = trio.current_time()
         if (inputs := self.inputs(containers)) != self._seen:
-            self._seen, self._changed_at_s = inputs, now_s
+            self._seen, self._changed_at_s, self._settled_at_s = inputs, now_s, now_s + SETTLE_S
         pause_s = min(max((now_s - self._changed_at_s) / READING_PAUSE_DIVISOR, READING_PAUSE_S_MIN), READING_PAUSE_S_MAX)
         if now_s < self._read_at_s + pause_s:
             return
@@ -90,7 +93,9 @@ class GuestLan:
             return LanStatus()
         (addresses, ports), links = parse_report(output), list(self._open_links(vm_id))
         problems = [each for each in outcomes if isinstance(each, str)]
-        problems += [_NOT_CONFIGURED if link.address else _NO_DHCP for link in links if link.position not in addresses]
+        for link in (link for link in links if link.position not in addresses):
+            fault = _NOT_CONFIGURED if link.address else _NO_DHCP
+            problems.append(fault if trio.current_time() >= self._settled_at_s else "it is still getting one")
         return LanStatus(
             addresses=tuple(addresses[link.position] for link in links if link.position in addresses),
             ports=ports if self._net.lan.holders[vm_id].vm_id == vm_id else (),
