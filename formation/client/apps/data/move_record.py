@@ -47,7 +47,7 @@ def read_move(session: Session) -> MoveRecord | None:
 
 def write_move(session: Session, record: MoveRecord | None) -> None:
     """Store the record, or remove it."""
-    session.put(_key(session), record and msgspec.json.encode(record))
+    session.put(_key(session), None if record is None else msgspec.json.encode(record))
 
 
 def forget_move(session: Session) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from formation.client.apps.data.move_record import FormerContainer
@@ -52,7 +53,8 @@ class Containers:
 
     def restore(self, former: Mapping[str, FormerContainer]) -> None:
         """Give them their restart policies back, and start those that ran. One failure does not stop the others."""
-        self._finish_stop()
+        with suppress(HostError):
+            self._finish_stop()
         failures: list[HostError] = []
         groups = start_order(self.app, [each for each in self.read() if each.id in former])
         for group in groups:
@@ -84,8 +86,7 @@ class Containers:
     def _await_health(self, group: Sequence[Container]) -> None:
         ids = {each.id for each in group}
         for containers in poll(self.read, timeout_s=WAIT_S_MAX, interval_s=_POLL_INTERVAL_S):
-            states = (each.state for each in containers if each.id in ids)
-            if not any(state.running and state.health and state.health.status == "starting" for state in states):
+            if not any(each.health == "starting" for each in containers if each.id in ids):
                 return
 
 

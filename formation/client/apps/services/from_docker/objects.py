@@ -92,6 +92,11 @@ class Container(_Object, frozen=True):
         return self.label("service")
 
     @property
+    def health(self) -> str:
+        """Empty unless it runs, and has a check."""
+        return self.state.health.status if self.state.running and self.state.health else ""
+
+    @property
     def restart(self) -> str:
         """As `--restart` takes it."""
         policy = self.host_config.restart_policy

@@ -122,6 +122,8 @@ def _check_services(app: AppDefinition, inventory: Inventory, findings: Findings
             findings.problems.append(Problem(f"service {name} runs in Docker, but its profile is not enabled", hint))
         elif container.state.running and name not in services:
             findings.questions.append(f"service {name} would stop in Docker, and not run here")
+        elif container.health == "unhealthy":
+            findings.questions.append(f"service {name} is unhealthy in Docker, and the move fails unless it is healthy here")
 
 
 def _check_copies(app: AppDefinition, inventory: Inventory, copies: Sequence[VolumeCopy], findings: Findings) -> None:
