@@ -23,6 +23,7 @@ STOP_TIMEOUT_S = 60
 # dockerd would raise the host's limit on kernel keys, and containerd keeps its shims' sockets in /run.
 _SCRIPT = """
 mount -t tmpfs engine /run
+ln -s "$PWD/docker.sock" /run/docker.sock
 mount --bind -o ro /proc/sys/kernel /proc/sys/kernel
 ip link set lo up
 docker-registry serve registry.yml &
