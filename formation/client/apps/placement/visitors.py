@@ -27,7 +27,8 @@ def visitor_notes(
     """
     spec, relayed = service.spec, relayed_ranges(service.spec)
     routes = [route for route in service.routes if not route.has_proxy_protocol]
-    yield from _ingress_notes(spec, [route for route in routes if route.key not in observed.routes or is_reverse_proxy(spec)])
+    is_at_risk = is_reverse_proxy(spec) and not spec.runs_in
+    yield from _ingress_notes(spec, [route for route in routes if is_at_risk or route.key not in observed.routes])
     forwarders = [node for node in own if node["is_routing"] and set(hosts) != {node["name"]}]
     routed = [port for port in spec.publish if forwarders and port.host_port and port not in (service.node_ports or ())]
     is_relayed = bool(routed or relayed or any(_shows_visitor(spec, route) for route in routes))
@@ -58,7 +59,7 @@ def _shows_visitor(spec: VmSpec, route: Route) -> bool:
 
 def _ingress_notes(spec: VmSpec, routes: Sequence[Route]) -> Iterator[str]:
     if any(_shows_visitor(spec, route) for route in routes):
-        yield f"a visitor who reaches the ingress over IPv6, or on another account's node, has {_PLACEHOLDER}"
+        yield f"a visitor who reaches the ingress over IPv6, or on a node that is not yours, has {_PLACEHOLDER}"
     if hidden := [route.key for route in routes if not _shows_visitor(spec, route)]:
         text = f"requests for {hidden[0]} come from the ingress's private address, and name the visitor in X-Forwarded-For"
         risk = ", so its rules for private addresses admit everyone; formation app regroup fixes that"

@@ -16,7 +16,7 @@ from formation.core.errors import FormationError
 from formation.core.event import VmUpdated
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import PortMap
-from formation.net.ingress.tunnel import RoutedPort
+from formation.net.ingress.tunnel import RoutedPort, Visit
 from formation.net.routed import flows, listeners, neighbours
 from formation.net.routed.listeners import Listeners
 from formation.net.routed.neighbours import Neighbours
@@ -111,11 +111,14 @@ async def test_ports_answer_on_the_owners_nodes_only(tmp_path, hosts):
             (2, 80, proof(nodes, 1, USER)),
             (1, 53, proof(nodes, 1, USER)),
         ):
-            with pytest.raises(FormationError, match="not published"):
-                async with nodes[caller].network.ingress.streams.connect_routed(
-                    nodes.keys[0].node_id, RoutedPort(vm_id, port, "tcp", ownership)
-                ):
-                    pass
+            for wanted in (RoutedPort(vm_id, port, "tcp", ownership), Visit(vm_id, port, "tcp", ownership, bytes(4))):
+                with pytest.raises(FormationError, match="not published"):
+                    async with nodes[caller].network.ingress.streams.connect_routed(nodes.keys[0].node_id, wanted):
+                        pass
+        of_older_node = RoutedPort(vm_id, 80, "tcp", proof(nodes, 1, USER))
+        async with nodes[1].network.ingress.streams.connect_routed(nodes.keys[0].node_id, of_older_node) as stream:
+            await stream.send_all(b"older")
+            assert await stream.receive_some(100) == b"OLDER"
 
         with socket.create_server((hosts[1], PORT + 1)), socket.create_server((hosts[2], PORT + 2)):
             shown = (await nodes.client(1).get("/v1/net/ports")).json()
