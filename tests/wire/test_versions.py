@@ -33,7 +33,7 @@ LATER_FIELDS = (
     *("dial", "architecture", "other_images", "retains_disks", "keeps_volumes", "sets_layout"),
     *("is_app_vm", "runs_in", "runs_in_id", "container", "ContainerOptions", "further_disks", "only_volumes", "root_of"),
     *("clone_of", "is_sealed", "is_offline", "source_name", "discards_point"),
-    *("LanOptions", "LanLink", "LoopbackPort", "RelayedPorts", "NasMount", "SerialDevice"),
+    *("LanOptions", "LanLink", "LoopbackPort", "RelayedPorts", "NasMount", "NasVolume", "SerialDevice"),
 )
 """Fields that were added to released events, and their types. An event that sets one needs a newer release."""
 

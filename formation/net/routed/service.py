@@ -152,7 +152,7 @@ class RoutedPorts:
             return []
         guest_port, found = port.port.guest_port, []
         for machine in port.machines(self.names):
-            leased = ((each.guest_port, each.transport) for each in machine.reach.ports)
+            leased = [(each.guest_port, each.transport) for each in machine.reach.ports]
             if (guest_port, key[0]) in leased if port.is_leased else machine.node_id:
                 vm_id, is_near = machine.identity, machine.node_id in self._mesh_peers
                 is_own = machine.node_id in self.owners.nodes(port.owner)
