@@ -5,10 +5,13 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Iterator
+from functools import partial
 
 import dns.message
 import pytest
+import trio
 
+from formation.net.lan.probe import find_holder
 from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.images import WHOAMI, Image
 from tests.e2e.homelab.lan import HUB, MARKS, Device, Lan, Node, home_lan
@@ -103,7 +106,6 @@ def test_a_media_server_on_the_host_network_is_discovered_also_after_a_move(lan:
     attic, client = lan.add_node("attic"), lan.client
     host_network = attic.run("ip -4 address; ip route")
     printed = attic.formation("up", "--yes", cwd=lan.project("media", MEDIA))
-    inside(attic, "media-web", "ip address; ip route; ip rule")
     (address,) = lan_status(attic, "media-player")["addresses"]
     assert address in printed.stdout + printed.stderr
     eventually(lambda: discover(client) == address, "the client discovers the server")
@@ -171,13 +173,21 @@ def test_a_dhcp_and_name_server_on_a_macvlan_network_serves_the_lan(lan: Lan) ->
     serve_dhcp(lan)
     eventually(lambda: lan_status(attic, "tunnel-web").get("addresses"), "a late DHCP server is found")
     assert "ROLE=admin" in inside(attic, "tunnel-web", "wget -qO- http://192.168.1.64/")
+    attic.formation("app", "clone", "tunnel", "copy")
+    assert "192.168.1." not in (addresses := inside(attic, "copy-web", "ip address"))
+    assert "eth0" in addresses
+    attic.formation("vm", "stop", "copy--vm")
     attic.formation("down", "--yes", cwd=lan.directory / "projects/tunnel")
 
     attic.cut_power()
     attic.unplug()
     attic.start_node()
     eventually(lambda: "not connected" in lan_status(attic, "hole-dns").get("problem", ""), "it notices the cable")
+    assert "not connected" in str(attic.formation("plan", cwd=project, status=None))
     attic.plug()
     eventually(resolves, "it answers after a reboot with a late link")
+    # A node that took the app over would ask in the same way.
+    assert client.inside(lambda: trio.run(partial(find_holder, "eth0", mac="02:42:c0:a8:01:35", address="")))
+    assert "02:42:c0:a8:01:35" in attic.run("bridge fdb show")
     attic.formation("down", "--yes", cwd=project)
     eventually(lambda: "02:42:c0:a8:01:35" not in attic.run("bridge fdb show"), "its macvlan is removed")

@@ -30,8 +30,7 @@ static const char *const OPTIONS[][3] = {
     {"ipv4", "arp_ignore", "1"},
     {"ipv4", "arp_announce", "2"},
     {"ipv4", "rp_filter", "1"},
-    /* The node finds another instance by its link-local address. Matter needs that too, and the routes of Thread routers. */
-    {"ipv6", "addr_gen_mode", "0"},
+    /* Matter needs the routes that Thread border routers advertise. */
     {"ipv6", "accept_ra", "2"},
     {"ipv6", "accept_ra_rt_info_max_plen", "64"},
 };
