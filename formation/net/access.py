@@ -26,13 +26,16 @@ class AllowedAccess:
         """The apps whose permissions were first confirmed on this node."""
         self.obstacles: dict[str, Callable[[], Awaitable[str]]] = {}
         """For a permission, returns why this node could not honour it, or "". A plan shows that."""
+        self.unusable: Set[str] = frozenset()
+        """The permissions that had an obstacle at the last check."""
         self.changed = trio.Event()
         """Set, and replaced, at each change. Take it before you read the permissions, and then wait for it."""
 
     @property
     def labels(self) -> dict[str, str]:
-        """The node labels that advertise the permissions."""
-        return access_labels(self.by_app, self.confirmed_here)
+        """The node labels that advertise the permissions. An app prefers another node to one that cannot honour them."""
+        usable = {key: each.keys() - self.unusable for key, each in self.by_app.items()}
+        return access_labels(usable, {key for key in self.confirmed_here if self.unusable.isdisjoint(self.by_app.get(key, ()))})
 
     def replace(self, by_app: Mapping[tuple[str, str], Permissions]) -> None:
         """Put other permissions in force."""

@@ -55,7 +55,7 @@ def list_features(node: Node) -> list[Feature]:
         images_feature(local, key, pack, submitter, node.relay, node.kernel_store, vmm, owners),
         dns_feature(local, network.dns, mesh, network.rotation),
         mesh_feature(local, mesh, net, network.devices, zone, vm_views, survey, advertiser, vmm.gate),
-        lan_feature(local, mesh, net),
+        lan_feature(local, mesh, net, advertiser),
         vms_feature(local, vmm, node.dispatch, vm_views, zone, submitter, advertiser),
         guests_feature(local, key, node.attach, vmm.secrets),
         sleep_feature(local, vm_views, vmm.guests),

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from formation.core.app import Outcome, release_in_use
 from formation.core.failover import is_eligible
-from formation.core.model.access import allow_command
+from formation.core.model.access import LAN_ADDRESS, allow_command
 from formation.core.spec import NodeRecord, PortMap, VmRecord, VmSpec
 from formation.core.spec.access import advertised_access, kind_of, required_access
 from formation.vmm.allocator.volumes import volume_rejections
@@ -80,6 +80,8 @@ def access_rejections(view: StateView, owner: str, spec: VmSpec) -> dict[str, st
         ]
         if len(lacking) < len(view.nodes()):
             why = f"has not allowed it with `{allow_command(spec.app.app, [permission], account=owner)}`"
+            if permission == LAN_ADDRESS:
+                why = f"cannot give it an address on the LAN, or {why}"
             rejections |= {node.node_id: why for node in lacking}
     return rejections
 

@@ -26,6 +26,7 @@ from formation.core.spec import MEMORY_MIB_MIN, VOLUME_COUNT_MAX, VmSpec
 from formation.core.spec.app_vm import RESERVED_CPU_MILLIS, exported, named_disks, with_containers, with_policies
 from formation.core.spec.architectures import architecture_of, images_of
 from formation.core.spec.definition import replicas_of
+from formation.core.spec.lan import is_on_host_network, lan_options
 from formation.core.spec.visitors import relayed_ranges
 
 SERVER_SIZE = {
@@ -177,5 +178,7 @@ def _shared_volumes(containers: Sequence[ServiceRelease]) -> set[str]:
 def _why_contained(service: ServiceRelease, served: Collection[str]) -> str:
     if service.required_vm == "shared" or relayed_ranges(service.spec):
         return "its Compose file needs that"
+    if lan_options(service.spec).links or is_on_host_network(service.spec):
+        return "only a container can be on the LAN or the host network"
     is_full = max(len(served), len(set(volume_paths(service.spec)).difference(served))) > VOLUME_COUNT_MAX
     return f"any other VM has at most {VOLUME_COUNT_MAX} volumes" if is_full else ""

@@ -48,6 +48,7 @@ from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, V
 from formation.core.spec.architectures import images_of, running_architecture
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.definition import replicas_of
+from formation.core.spec.lan import is_on_host_network, lan_options
 from formation.core.spec.mounts import seen_at
 
 # The memory that most nodes let a guest without a limit see.
@@ -430,6 +431,8 @@ class ServicePlanner:
             return why
         if spec.gpus:
             return "it has a GPU"
+        if lan_options(spec).links or is_on_host_network(spec):
+            return "two versions cannot have the same address and ports"
         if spec.serial_devices:
             return "it has a serial device"
         outer = self._observed.vms.get(spec.runs_in or "")

@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from formation.core.errors import HostError
 from formation.core.model.workload.lan import LanLink, LanStatus
 from formation.core.spec import PortMap
+from formation.core.spec.access import Kind, advertised_access
+from formation.net.access import AllowedAccess
 from formation.net.containers.lan_plan import parse_report
 from formation.net.containers.namespaces import HOST_NUMBER, assign_namespaces
 from formation.net.lan.choice import Uplink, check_any_uplink, choose_uplink, fixed_settings, link_holders, link_mac
@@ -84,3 +86,12 @@ def test_a_detected_port_gives_way_to_a_published_one() -> None:
     hub = msgspec.structs.replace(hub, status=msgspec.structs.replace(hub.status, lan=LanStatus(ports=(80, 8123))))
     ports = app_ports([hub, container("b", "proxy", publish=(PortMap(80, "tcp", 80),))], lambda *_: None)
     assert {number: port.service for (_, number), port in routed_ports(ports).items()} == {80: "proxy", 8123: "hub"}
+
+
+def test_a_node_on_wifi_does_not_attract_the_app() -> None:
+    access = AllowedAccess()
+    access.replace({("ann", "hub"): {"lan-address": None, "host": None}})
+    access.confirmed_here = {("ann", "hub")}
+    assert advertised_access(access.labels, "ann", "hub") == Kind.CONNECT | Kind.LAN_ADDRESS | Kind.CONFIRMED_HERE
+    access.unusable = {"lan-address"}
+    assert advertised_access(access.labels, "ann", "hub") == Kind.CONNECT
