@@ -15,7 +15,7 @@ import msgspec
 import zstandard
 
 from formation.client.apps.engine.journal import Journal, pack
-from formation.compose.mapping.reach import find_places
+from formation.compose.mapping.network.reach import find_places
 from formation.core.codec import Hash, decode, encode, encode_plain
 from formation.core.errors import DecodeError, FormationError, HostError, RemoteFault, UsageError
 from formation.core.event.copies import Receipt

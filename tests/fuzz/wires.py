@@ -31,7 +31,7 @@ from formation.core.model.join_token import JoinToken, Member, format_token, par
 from formation.core.model.peer_address import parse_peer_addresses
 from formation.core.model.vm_networks import Network, invite_device, read_statement
 from formation.core.model.workload.docker_names import read_names
-from formation.core.model.workload.relayed_ports import RelayedPorts
+from formation.core.model.workload.host.relayed_ports import RelayedPorts
 from formation.net.ingress.challenge_sharing import SharedChallenge
 from formation.net.ingress.haproxy.plan import Wanted, server_commands
 from formation.net.ingress.haproxy.statistics import parse_statistics

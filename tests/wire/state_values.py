@@ -142,8 +142,8 @@ from formation.core.model.copies import CopyPolicy, CopyStatus, PointRef, Sealed
 from formation.core.model.process import ProcessSpec
 from formation.core.model.sharing import Limits, Sharing, SharingPolicy, UnusedDisk
 from formation.core.model.workload.guest import CopiedMount, GuestOptions, SharedMount, Tmpfs
+from formation.core.model.workload.host.lan import LanStatus
 from formation.core.model.workload.job import JobSpec
-from formation.core.model.workload.lan import LanStatus
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.model.workload.runs import RunOutcome
 from formation.core.model.workload.workflow import NeededPoint, NeededSecrets, Scope

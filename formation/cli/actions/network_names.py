@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from formation.cli.actions.lookup import own_id
 from formation.cli.framework.context import Cli
-from formation.client.networks import read_docker_names
+from formation.client.vms.networks import read_docker_names
 from formation.compose.names import is_converted_network_name, slug
 from formation.compose.network_table import NetworkTable
 from formation.core.model.workload.docker_names import check_docker_network_name

@@ -124,7 +124,7 @@ def _allowed(app: AppStatus) -> str:
 
 
 def _blocked(app: AppStatus) -> str:
-    from formation.client.apps.access import how_to_allow
+    from formation.client.apps.placement.permissions import how_to_allow
 
     return "\n".join(
         f"{each['permission']}, {since_text(each['at_ms'])} ago; "

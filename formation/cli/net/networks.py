@@ -29,8 +29,8 @@ from formation.cli.framework.completion import complete_vms
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.net.check import group
-from formation.client.networks import name_network
 from formation.client.vms.condition import label_of
+from formation.client.vms.networks import name_network
 from formation.compose.names import is_converted_network_name
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.ids import is_vm_id

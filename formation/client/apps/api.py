@@ -327,14 +327,14 @@ class Apps:
 
     def allow(self, name: str, *permissions: str, account: str = "") -> ShownAccess:
         """Give an app permissions, such as `lan` or `host:11434`. A node's operator names another owner with `account`."""
-        from formation.client.apps.access import change_access
+        from formation.client.apps.placement.permissions import change_access
 
         owner = account or self._find_signer().account_id
         return change_access(self._api, self._find_signer, name, owner=owner, allow=permissions)
 
     def deny(self, name: str, *permissions: str, account: str = "") -> ShownAccess:
         """Undo `allow`, and end the connections that needed these permissions."""
-        from formation.client.apps.access import change_access
+        from formation.client.apps.placement.permissions import change_access
 
         owner = account or self._find_signer().account_id
         return change_access(self._api, self._find_signer, name, owner=owner, deny=permissions)

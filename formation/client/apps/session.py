@@ -23,10 +23,10 @@ from formation.client.apps.urls import node_ports
 from formation.client.images.platforms import labels_of
 from formation.client.intents import Account, sign_permit
 from formation.client.keystore import Signer
-from formation.client.networks import read_docker_names
 from formation.client.node import Client
 from formation.client.trees.sealed_paths import open_app
 from formation.client.vm_request import nodes_older_than
+from formation.client.vms.networks import read_docker_names
 from formation.client.volumes import TRANSFER_NAME
 from formation.compose.definition import AppDefinition
 from formation.compose.network_table import NetworkTable

@@ -148,7 +148,7 @@ def app_summaries(api: Client, owner: str) -> list[AppSummary]:
 
 def app_status(api: Client, owner: str, name: str) -> AppStatus:
     """Describe an app: its state, release, services with their VMs, URLs and volumes. Raises NotFoundError."""
-    from formation.client.apps.access import app_access
+    from formation.client.apps.placement.permissions import app_access
     from formation.client.apps.updates.messages import last_result
     from formation.client.apps.urls import app_urls
     from formation.client.backups.folders import app_folders

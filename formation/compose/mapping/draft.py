@@ -15,11 +15,11 @@ from formation.compose.mapping.key_check import Findings
 from formation.core.app import BindMount, Route
 from formation.core.errors import UsageError
 from formation.core.model.access import parse_permission
-from formation.core.model.workload.attached import NasMount, SerialDevice
+from formation.core.model.workload.host.attached import NasMount, SerialDevice
+from formation.core.model.workload.host.lan import LanOptions
+from formation.core.model.workload.host.relayed_ports import RelayedPorts
 from formation.core.model.workload.kernel_modules import KernelFile
-from formation.core.model.workload.lan import LanOptions
 from formation.core.model.workload.private import PrivateFile
-from formation.core.model.workload.relayed_ports import RelayedPorts
 from formation.core.spec import PortMap
 
 REFERENCE_PREFIXES = ("service:", "container:")

@@ -26,8 +26,8 @@ from formation.core.model.gpu import parse_gpus
 from formation.core.model.ingress import why_not_published
 from formation.core.model.restriction import ONLY_ON_COUNT_MAX
 from formation.core.model.workload import update_policy
+from formation.core.model.workload.host.lan import ADDRESS_PATTERN
 from formation.core.model.workload.job import JOB_TIMEOUT_S_MAX
-from formation.core.model.workload.lan import ADDRESS_PATTERN
 from formation.core.model.workload.sleep import SLEEP_AFTER_S_MAX
 from formation.core.scaling import TARGET_CPU_PERCENT_MAX, TARGET_CPU_PERCENT_MIN, parse_replicas
 from formation.core.share import check_share_name

@@ -8,8 +8,8 @@ import re
 from formation.compose.definition import Omission
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
-from formation.compose.mapping.grouping.kernel import map_kernel_file
 from formation.compose.mapping.host_paths import is_video_accelerator
+from formation.compose.mapping.kernel import map_kernel_file
 from formation.compose.mapping.key_check import EXTENSION, removal_hint
 from formation.compose.mapping.storage.serial import is_serial_entry
 from formation.core.model.access import HOST_GATEWAY

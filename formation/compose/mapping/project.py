@@ -17,28 +17,28 @@ from formation.compose.load.model import Node, Project
 from formation.compose.mapping import file_server, image, lifecycle, machine, process, size
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import SERVICE_OPTIONS, TOP_LEVEL_OPTIONS, Setting, read_options
-from formation.compose.mapping.grouping.addressing import map_addressing
 from formation.compose.mapping.grouping.app_vm import app_vm_draft, define_app_vm, with_modules
 from formation.compose.mapping.grouping.container import map_container
-from formation.compose.mapping.grouping.docker_api import leave_out_updaters, map_labels
-from formation.compose.mapping.grouping.kernel import map_modules
 from formation.compose.mapping.grouping.layout import Layout
 from formation.compose.mapping.grouping.references import dependencies_of, resolve_references, start_after
+from formation.compose.mapping.kernel import map_modules
 from formation.compose.mapping.key_check import EXTENSION, Findings, check_keys
-from formation.compose.mapping.lan.networks import uses_host_network
-from formation.compose.mapping.lan.options import map_lan, requires_lan
-from formation.compose.mapping.mounts import Storage
-from formation.compose.mapping.networks import (
+from formation.compose.mapping.network.addressing import map_addressing
+from formation.compose.mapping.network.lan_options import map_lan, requires_lan
+from formation.compose.mapping.network.lans import uses_host_network
+from formation.compose.mapping.network.networks import (
     choose_networks,
     map_networks,
     map_outside_access,
     project_names,
 )
+from formation.compose.mapping.network.ports import check_ports_of_app, map_ports
+from formation.compose.mapping.network.reach import map_reach
 from formation.compose.mapping.omissions import apply_omissions
 from formation.compose.mapping.platforms import map_platforms
-from formation.compose.mapping.ports import check_ports_of_app, map_ports
-from formation.compose.mapping.reach import map_reach
-from formation.compose.mapping.sharing import find_shared, share_in_app_vm, share_on_server
+from formation.compose.mapping.storage.docker_api import leave_out_updaters, map_labels
+from formation.compose.mapping.storage.mounts import Storage
+from formation.compose.mapping.storage.sharing import find_shared, share_in_app_vm, share_on_server
 from formation.compose.mapping.updates import map_updates
 from formation.core.app import SERVICE_COUNT_MAX
 from formation.core.errors import UsageError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from formation.core.event.base import Effect, Event, Percent, RecordKind, Topic, Writer
-from formation.core.model.workload.lan import LanStatus
+from formation.core.model.workload.host.lan import LanStatus
 from formation.core.spec import PortMap, Resources, Snapshot, VmPhase
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from formation.core.model.workload.lan import LanOptions
+from formation.core.model.workload.host.lan import LanOptions
 from formation.core.spec.records import PortMap, VmRecord, VmSpec
 
 _NONE = LanOptions()

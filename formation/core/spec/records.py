@@ -15,13 +15,13 @@ from formation.core.health import HealthCheck
 from formation.core.model.copies import CopyPolicy, CopyStatus, PointRef
 from formation.core.model.process import ProcessSpec
 from formation.core.model.vm_networks import DEFAULT_NETWORK
-from formation.core.model.workload.attached import (
+from formation.core.model.workload.guest import GuestOptions
+from formation.core.model.workload.host.attached import (
     NasMount,
     SerialDevice,
 )
-from formation.core.model.workload.guest import GuestOptions
+from formation.core.model.workload.host.lan import LanStatus
 from formation.core.model.workload.job import JobSpec
-from formation.core.model.workload.lan import LanStatus
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.model.workload.runs import JobStatus
 from formation.core.model.workload.sizing import FIXED, MILLIS_PER_CPU, Sizing

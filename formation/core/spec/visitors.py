@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from itertools import islice
 
-from formation.core.model.workload.relayed_ports import RELAYED_COUNT_MAX, RelayedPorts
+from formation.core.model.workload.host.relayed_ports import RELAYED_COUNT_MAX, RelayedPorts
 from formation.core.spec.lan import lan_options
 from formation.core.spec.records import PORT_MAX, PortMap, VmSpec
 

@@ -14,7 +14,7 @@ import trio
 from formation.core.errors import HostError
 from formation.core.linux.host_addresses import family_of_host
 from formation.core.linux.mdns_socket import IP_PKTINFO
-from formation.core.model.workload.relayed_ports import IN_USE, ONLY_FOR_ROOT
+from formation.core.model.workload.host.relayed_ports import IN_USE, ONLY_FOR_ROOT
 from formation.net.host.public_address import is_port_free
 from formation.net.routed.table import PortKey
 

@@ -20,7 +20,7 @@ from formation.core.crypto.ownership import Ownership
 from formation.core.errors import HostError
 from formation.core.ids import NodeId
 from formation.core.linux.host_addresses import has_address, host_addresses
-from formation.core.model.workload.relayed_ports import IN_USE, NOT_ROUTING, OF_INGRESS, ONLY_FOR_ROOT
+from formation.core.model.workload.host.relayed_ports import IN_USE, NOT_ROUTING, OF_INGRESS, ONLY_FOR_ROOT
 from formation.core.spec import PortMap
 from formation.net.config.firewall import Grant
 from formation.net.config.ports import routed_conflict

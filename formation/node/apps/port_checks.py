@@ -14,7 +14,7 @@ from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError
 from formation.core.ids import NodeId
 from formation.core.linux.host_addresses import has_address
-from formation.core.model.workload.relayed_ports import CHECKED_COUNT_MAX, NO_ADDRESS, RELAYED_COUNT_MAX, RelayedPorts
+from formation.core.model.workload.host.relayed_ports import CHECKED_COUNT_MAX, NO_ADDRESS, RELAYED_COUNT_MAX, RelayedPorts
 from formation.net.routed.service import RoutedPorts
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
 from formation.node.queries.local import LocalNode

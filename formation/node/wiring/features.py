@@ -14,13 +14,13 @@ from formation.node.features.backup_targets import backup_targets_feature
 from formation.node.features.copies import copies_feature
 from formation.node.features.dashboard import dashboard_feature
 from formation.node.features.disks import disks_feature
-from formation.node.features.dns import dns_feature
 from formation.node.features.guests import guests_feature
 from formation.node.features.images import images_feature
-from formation.node.features.ingress import ingress_feature
-from formation.node.features.lan import lan_feature
 from formation.node.features.membership import membership_feature
-from formation.node.features.mesh import mesh_feature
+from formation.node.features.network.dns import dns_feature
+from formation.node.features.network.ingress import ingress_feature
+from formation.node.features.network.lan import lan_feature
+from formation.node.features.network.mesh import mesh_feature
 from formation.node.features.notifications import notifications_feature
 from formation.node.features.peers import peers_feature
 from formation.node.features.process import process_feature

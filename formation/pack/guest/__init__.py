@@ -32,7 +32,7 @@
 | `setup/tree.c`, `setup/tree_change.c`, `setup/sha256.c` | `agent volumes tree`: reads and writes a volume for `client/trees` |
 | `setup/modules.c` | loads the kernel's optional modules on demand |
 | `net/vpn/` | the network of a service that may change it, and of the services behind it |
-| `net/nfs_server.c`, `net/nfs_client.c` | `agent export`, the service of an app's file server; the mounts of its volumes |
+| `attached/nfs_*.c` | `agent export`, the service of an app's file server; the mounts of its volumes |
 
 The initramfs is the image's archives followed by one small archive per VM (`vm_config_cpio`), which a clone of a template
 unpacks later:
@@ -362,7 +362,7 @@ def _image_values(config: ImageConfig, *, layer_serials: Sequence[str]) -> dict[
 
 
 def _shared_entry(mount: SharedMount) -> tuple[str, str, str]:
-    """Return the arguments of `mount_shared` in `net/nfs_client.c`."""
+    """Return the arguments of `mount_shared` in `attached/nfs_client.c`."""
     mode = "copied" if mount.is_copied and not mount.is_read_only else access_of(mount.is_read_only)
     return f"{mount.server}:{mount.volume}/{mount.subpath}".rstrip("/"), mount.path, mode
 

@@ -234,7 +234,7 @@ void redirect_watches(void);
 /* `agent watches`: connect the host to those watches, until it ends this program. */
 int connect_watches(void);
 
-/* ---- net/nfs_client.c */
+/* ---- attached/nfs_client.c */
 
 /* Mount `SERVER:VOLUME[/SUBPATH]`. `mode` is `ro`, `rw`, or `copied`, which is writable but not filled. Returns NULL, or why not. */
 const char *mount_shared(const char *source, const char *path, const char *mode);
@@ -301,7 +301,7 @@ void forget_closed_connections(void);
 void start_resolver(void);
 /* net/connect.c: `agent connect` checks that a port accepts connections, and responds. */
 int connect_to(const char *port, const char *path, const char *host);
-/* net/nfs_server.c: `agent export` serves the volumes of an app's file server. */
+/* attached/nfs_server.c: `agent export` serves the volumes of an app's file server. */
 int serve_exports(void);
 
 #endif

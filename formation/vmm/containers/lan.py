@@ -9,7 +9,7 @@ import trio
 
 from formation.core.event import LanReported
 from formation.core.model.access import HOST, LAN_ADDRESS
-from formation.core.model.workload.lan import PROBLEM_LENGTH_MAX, LanStatus
+from formation.core.model.workload.host.lan import PROBLEM_LENGTH_MAX, LanStatus
 from formation.core.spec import VmRecord
 from formation.core.spec.lan import lan_options
 from formation.net.containers.lan_plan import OpenLink, link_line, loopback_lines, parse_report

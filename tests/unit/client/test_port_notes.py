@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from formation.client.apps.placement.ports import port_notes
 from formation.core.app import Route
 from formation.core.errors import NotFoundError
-from formation.core.model.workload.relayed_ports import IN_USE, ONLY_FOR_ROOT
+from formation.core.model.workload.host.relayed_ports import IN_USE, ONLY_FOR_ROOT
 from formation.core.spec import PortMap
 from tests.unit.client.apps.model import World, service, target
 

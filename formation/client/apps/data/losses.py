@@ -16,9 +16,9 @@ from formation.client.apps.planning.steps import Target
 from formation.compose.names import is_data_volume
 from formation.core.app import MountKind, ServiceRelease
 from formation.core.model.guest_path import is_at_or_below
-from formation.core.model.workload.attached import NasMount
 from formation.core.model.workload.copied import TREE_DIRECTORY, hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
+from formation.core.model.workload.host.attached import NasMount
 from formation.core.spec import VmSpec
 
 

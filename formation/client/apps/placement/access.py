@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from formation.api.apps import NodeAccess, ShownAccess
-from formation.client.apps.access import change_access, connected_node, get_access, how_to_allow
+from formation.client.apps.placement.permissions import change_access, connected_node, get_access, how_to_allow
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.steps import Problem
 from formation.client.apps.progress import Reporter

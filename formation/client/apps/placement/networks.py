@@ -9,7 +9,7 @@ import msgspec
 
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.session import Session
-from formation.client.networks import name_network, read_docker_names
+from formation.client.vms.networks import name_network, read_docker_names
 from formation.compose.definition import AppDefinition
 from formation.compose.names import network_name
 from formation.compose.network_table import NetworkTable

@@ -15,7 +15,7 @@ from formation.client.apps.urls import node_ports
 from formation.client.node import Client
 from formation.core.app import ServiceRelease
 from formation.core.errors import DeniedError, NotFoundError
-from formation.core.model.workload.relayed_ports import (
+from formation.core.model.workload.host.relayed_ports import (
     CHECKED_COUNT_MAX,
     IN_USE,
     NO_ADDRESS,

@@ -10,7 +10,7 @@ from ipaddress import IPv4Network
 from itertools import islice
 from pathlib import Path
 
-from formation.client.apps.access import get_access
+from formation.client.apps.placement.permissions import get_access
 from formation.client.apps.session import Session
 from formation.compose.definition import AppDefinition, ServiceDefinition
 

@@ -22,7 +22,7 @@ from formation.core.health import DOCKER_TIMEOUT_S_DEFAULT, TIMEOUT_S_DEFAULT, H
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.guest_path import is_at_or_below
 from formation.core.model.workload.guest import CopiedMount, GuestOptions
-from formation.core.model.workload.lan import BROADCAST_PORTS
+from formation.core.model.workload.host.lan import BROADCAST_PORTS
 from formation.core.spec import PUBLISH_COUNT_MAX, VOLUME_COUNT_MAX, PortMap, VmSpec, VolumeSpec, check_vm_spec
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.definition import replicas_of

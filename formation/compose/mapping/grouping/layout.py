@@ -23,10 +23,10 @@ from formation.compose.graph import connected
 from formation.compose.history import History
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import Setting
-from formation.compose.mapping.grouping.docker_api import needs_docker_api
 from formation.compose.mapping.key_check import EXTENSION
-from formation.compose.mapping.lan.options import requires_lan
 from formation.compose.mapping.lifecycle import has_replicas, replica_range
+from formation.compose.mapping.network.lan_options import requires_lan
+from formation.compose.mapping.storage.docker_api import needs_docker_api
 from formation.compose.mapping.storage.volume_uses import Use
 from formation.core.app import SERVICE_COUNT_MAX
 from formation.core.spec.merged_settings import PLACEMENT_KEYS, STRICTEST, merged

@@ -18,8 +18,8 @@ from formation.compose.load.model import Node
 from formation.compose.mapping.storage.mount import Mount
 from formation.core.errors import UsageError
 from formation.core.model.guest_path import check_volume_path
-from formation.core.model.workload.attached import NFS_VERSION, NasMount, NasVolume
 from formation.core.model.workload.container import MOUNT_COUNT_MAX
+from formation.core.model.workload.host.attached import NFS_VERSION, NasMount, NasVolume
 
 NAS_TYPES = ("nfs", "nfs4", "cifs", "smb3")
 _NFS_PORT, _CIFS_PORT = 2049, 445

@@ -8,15 +8,15 @@ from typing import Annotated
 import msgspec
 
 from formation.core.model.access import PERMISSION_COUNT_MAX
-from formation.core.model.workload.attached import (
+from formation.core.model.workload.host.attached import (
     SERIAL_DEVICE_COUNT_MAX,
     NasMount,
     SerialDevice,
 )
+from formation.core.model.workload.host.lan import LanOptions
+from formation.core.model.workload.host.relayed_ports import RANGE_COUNT_MAX, RelayedPorts
 from formation.core.model.workload.kernel_modules import KernelFile
-from formation.core.model.workload.lan import LanOptions
 from formation.core.model.workload.member import Name
-from formation.core.model.workload.relayed_ports import RANGE_COUNT_MAX, RelayedPorts
 
 CONTAINERS_VARIABLE = "FORMATION_CONTAINERS"
 """An image that is built with this variable gets crun, and the kernel modules that containers need."""

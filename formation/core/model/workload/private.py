@@ -9,11 +9,11 @@ import msgspec
 from formation.core.errors import UsageError
 from formation.core.model.guest_path import check_guest_file
 from formation.core.model.process import ProcessSpec
-from formation.core.model.workload.attached import (
+from formation.core.model.workload.container import HOOK_COUNT_MAX, Hook
+from formation.core.model.workload.host.attached import (
     NAS_OPTION_COUNT_MAX,
     NAS_OPTION_SIZE_MAX_BYTES,
 )
-from formation.core.model.workload.container import HOOK_COUNT_MAX, Hook
 
 # With the spec's variables, these fit the guest's limits: 2048 variables, in a file of 256 KiB (pack/guest/begin.c, home.c).
 VARIABLE_COUNT_MAX = 1500

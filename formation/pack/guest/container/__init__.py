@@ -40,10 +40,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from formation.core.model.guest_exec import Program, start_payload
-from formation.core.model.workload.attached import NasMount
 from formation.core.model.workload.container import SHARES_DIRECTORY, ContainerOptions, Hook, docker_id
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions, SharedMount
+from formation.core.model.workload.host.attached import NasMount
 from formation.pack.fs.cpio import CpioEntry, character_device, directory, regular_file, symbolic_link, with_parents, write_cpio
 from formation.pack.guest import VmGuestConfig, access_of, config_entries, encode_list
 from formation.pack.guest.container.attached import serial_entries

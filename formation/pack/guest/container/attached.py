@@ -13,7 +13,7 @@ import stat
 from collections.abc import Iterator, Sequence
 
 from formation.core.codec import sha256
-from formation.core.model.workload.attached import SerialDevice
+from formation.core.model.workload.host.attached import SerialDevice
 from formation.pack.fs.cpio import CpioEntry, character_device, regular_file
 from formation.pack.guest import encode_list
 

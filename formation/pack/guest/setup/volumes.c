@@ -1,7 +1,7 @@
 /* `agent volumes …`: manages the VM's additional disks, each identified by its serial.
  *
  *   mount                    mount the volumes in `vm/volumes`: name, path, and `ro` or `rw`, each NUL-terminated;
- *                            a name with a colon is that of a file server's volume (net/nfs_client.c)
+ *                            a name with a colon is that of a file server's volume (attached/nfs_client.c)
  *   add NAME PATH ro|rw      mount a hot-plugged volume
  *   remove NAME              unmount a volume before it is unplugged; fails while a file on it is open
  *   grow                     grow every file system, including the root, to its disk's current size

@@ -19,7 +19,7 @@ import trio
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.model.access import METADATA_NETWORK, allow_command
 from formation.core.model.guest_exec import AGENT, Frame, Kind, Program
-from formation.core.model.workload.attached import NasMount, NasVolume
+from formation.core.model.workload.host.attached import NasMount, NasVolume
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import containers_of
 from formation.net.access import AllowedAccess

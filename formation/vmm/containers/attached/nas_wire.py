@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from formation.core.errors import UsageError
-from formation.core.model.workload.attached import NFS_VERSION, NasMount, NasVolume
+from formation.core.model.workload.host.attached import NFS_VERSION, NasMount, NasVolume
 from formation.core.model.workload.reasons import NAS_VOLUME, REFUSED
 from formation.pack.guest import encode_list
 

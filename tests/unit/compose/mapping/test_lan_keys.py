@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from formation.core.model.workload.lan import LanLink
+from formation.core.model.workload.host.lan import LanLink
 from tests.unit.compose.mapping.apps import errors, load, one, text_of, web
 
 

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
-from formation.core.model.workload.lan import LanLink, LanOptions
+from formation.core.model.workload.host.lan import LanLink, LanOptions
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import VmRecord
 from tests.unit.net.mesh_values import ANN, vm, vm_id

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from formation.core.errors import HostError
-from formation.core.model.workload.lan import LanLink, LanStatus
+from formation.core.model.workload.host.lan import LanLink, LanStatus
 from formation.core.spec import PortMap
 from formation.core.spec.access import Kind, advertised_access
 from formation.net.access import AllowedAccess

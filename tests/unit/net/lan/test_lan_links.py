@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from formation.core.model.access import LAN_ADDRESS
 from formation.core.model.workload.gate import Gate
-from formation.core.model.workload.lan import LanLink
+from formation.core.model.workload.host.lan import LanLink
 from formation.net.access import AllowedAccess
 from formation.net.config.firewall import tap_of
 from formation.net.containers.lan_plan import OpenLink

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 from formation.core.app import AppRecord, AppRelease, Route, ServiceRelease
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
+from formation.core.model.workload.host.relayed_ports import RelayedPorts
 from formation.core.model.workload.member import AppMember
-from formation.core.model.workload.relayed_ports import RelayedPorts
 from formation.core.spec import Desired, PortMap
 from formation.net.config.firewall import Grant
 from formation.net.config.ports import may_open

@@ -11,7 +11,7 @@ from formation.core.model.copies import CopyState
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.runs import JobRun, JobStatus, RunOutcome
 from formation.core.spec import Placement, VmPhase, VmRecord, VmSpec, VmStatus
-from formation.node.features.ingress import ingress_feature
+from formation.node.features.network.ingress import ingress_feature
 from formation.node.owner.entries import REMOVAL_COUNT_MAX, Entry, merged, values_of, written
 from formation.node.owner.notices import Reporter, compose
 from formation.node.owner.problem import Problem, Problems

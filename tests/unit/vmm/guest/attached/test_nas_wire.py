@@ -5,7 +5,7 @@ from ipaddress import IPv4Address
 import pytest
 
 from formation.core.errors import UnavailableError
-from formation.core.model.workload.attached import NasMount, NasVolume
+from formation.core.model.workload.host.attached import NasMount, NasVolume
 from formation.core.model.workload.reasons import WAITING_PREFIX, reports_refused_mount
 from formation.vmm.containers.attached.nas import server_address
 from formation.vmm.containers.attached.nas_wire import explain

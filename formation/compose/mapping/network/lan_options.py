@@ -8,17 +8,23 @@ from msgspec.structs import replace
 
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.key_check import EXTENSION
-from formation.compose.mapping.lan.networks import (
+from formation.compose.mapping.lifecycle import has_replicas
+from formation.compose.mapping.network.lans import (
     declared_lans,
     lan_networks,
     read_link,
     read_mac,
     uses_host_network,
 )
-from formation.compose.mapping.lifecycle import has_replicas
-from formation.compose.mapping.networks import is_internal
+from formation.compose.mapping.network.networks import is_internal
 from formation.core.model.access import HOST, LAN_ADDRESS
-from formation.core.model.workload.lan import LAN_LINK_COUNT_MAX, LOOPBACK_PORT_COUNT_MAX, LanLink, LanOptions, LoopbackPort
+from formation.core.model.workload.host.lan import (
+    LAN_LINK_COUNT_MAX,
+    LOOPBACK_PORT_COUNT_MAX,
+    LanLink,
+    LanOptions,
+    LoopbackPort,
+)
 
 # DHCP, NetBIOS, Jellyfin, UniFi, Syncthing and Plex. Docker passes broadcasts to a published port, but no multicast.
 _DISCOVERY_PORTS = (67, 137, 7359, 10001, 21027, 32410, 32412, 32413, 32414)

@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from formation.compose.load.model import Node
-from formation.core.model.workload.relayed_ports import RelayedPorts
+from formation.core.model.workload.host.relayed_ports import RelayedPorts
 from formation.core.spec import PUBLISH_COUNT_MAX, PortMap
 
 LOOPBACK = "127.0.0.1"

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
 from formation.compose.mapping.key_check import removal_hint
-from formation.compose.mapping.lan.networks import LAN_DRIVERS, uses_host_network
+from formation.compose.mapping.network.lans import LAN_DRIVERS, uses_host_network
 from formation.compose.names import app_label, network_name
 from formation.compose.network_table import NetworkTable
 from formation.core.errors import UsageError

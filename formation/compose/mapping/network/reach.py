@@ -12,7 +12,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
-from formation.compose.mapping.networks import is_internal
+from formation.compose.mapping.network.networks import is_internal
 from formation.core.model.access import HOST_GATEWAY, HOST_NAME, permissions_to_reach
 from formation.core.model.workload.guest import HOST_COUNT_MAX
 

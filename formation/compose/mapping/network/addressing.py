@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.key_check import EXTENSION
-from formation.compose.mapping.lan.networks import lan_networks
+from formation.compose.mapping.network.lans import lan_networks
 from formation.core.model.access import HOST_GATEWAY, permissions_to_reach
 from formation.core.model.workload.container import (
     FIXED_ADDRESS_COUNT_MAX,

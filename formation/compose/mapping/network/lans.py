@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping.draft import Draft
-from formation.core.model.workload.lan import INTERFACE_PATTERN, MAC_PATTERN, LanLink
+from formation.core.model.workload.host.lan import INTERFACE_PATTERN, MAC_PATTERN, LanLink
 
 LAN_DRIVERS = ("macvlan", "ipvlan")
 

@@ -12,11 +12,11 @@ from formation.compose.load.values import parse_ports
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.known_images import DATABASE_PORTS
-from formation.compose.mapping.lan.networks import declared_lans, uses_host_network
-from formation.compose.mapping.networks import is_internal
-from formation.compose.mapping.port_ranges import LOOPBACK, Entry, split_relayed
+from formation.compose.mapping.network.lans import declared_lans, uses_host_network
+from formation.compose.mapping.network.networks import is_internal
+from formation.compose.mapping.network.port_ranges import LOOPBACK, Entry, split_relayed
 from formation.core.app import Route
-from formation.core.model.workload.relayed_ports import RANGE_COUNT_MAX, RELAYED_COUNT_MAX, RelayedPorts
+from formation.core.model.workload.host.relayed_ports import RANGE_COUNT_MAX, RELAYED_COUNT_MAX, RelayedPorts
 from formation.core.spec import PUBLISH_COUNT_MAX, PortMap
 
 # In the order of preference.

@@ -1,1 +1,0 @@
-"""Maps `network_mode: host`, and macvlan and ipvlan networks."""

@@ -1,0 +1,1 @@
+"""Maps a service's networks, addresses and ports."""

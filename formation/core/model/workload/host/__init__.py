@@ -1,0 +1,1 @@
+"""What a container uses of its node's machine and LAN."""

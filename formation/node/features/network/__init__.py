@@ -1,0 +1,1 @@
+"""The features that connect VMs with each other and with their clients."""
