@@ -12,6 +12,7 @@ from formation.backup.attachment import Attachment, StoredContainer
 from formation.client.backups.new_vm import NewVm
 from formation.core.errors import NotFoundError
 from formation.core.spec import VmSpec
+from formation.core.spec.containers import check_may_run_alone
 from formation.core.spec.layout import options_of
 from formation.core.spec.service_backups import lone_spec
 
@@ -33,6 +34,7 @@ def find_service(attachment: Attachment, backups: ShownBackups, point: ShownPoin
 
 def plan_lone_service(container: StoredContainer, attachment: Attachment, plan: Callable[[VmSpec, bytes], NewVm]) -> NewVm:
     """Plan a VM with a container's definition and files. `plan` does that for a VM's definition and secrets."""
+    check_may_run_alone(container.spec)
     planned = plan(replace(lone_spec(container.spec, attachment.spec), root_of=container.vm_id), container.secrets)
     return dataclasses.replace(planned, changes=(*_differences(container), *planned.changes))
 
@@ -43,5 +45,5 @@ def _differences(container: StoredContainer) -> Iterator[str]:
     options = options_of(container.spec)
     if options.lan and options.lan.links:
         yield "it has no address of its own on the LAN"
-    for other in sorted({options.network_of, options.pid_of, options.ipc_of} - {""}):
+    for other in sorted({options.pid_of, options.ipc_of} - {""}):
         yield f"it no longer shares a namespace with {other}"

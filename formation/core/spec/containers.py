@@ -51,11 +51,24 @@ def mounted_volumes(spec: VmSpec) -> frozenset[str]:
 
 
 def check_may_clone(spec: VmSpec) -> None:
-    """Raise `ConflictError` for an app VM, whose snapshots contain several services."""
+    """Raise `ConflictError` for an app VM, whose snapshots contain several services, and as `check_may_run_alone` does."""
+    check_may_run_alone(spec)
     if spec.is_app_vm:
         raise ConflictError(
             f"cannot clone {spec.name}: its disks belong to all of its services",
             hint="clone one of the services, or deploy a second app with formation up -p NAME",
+        )
+
+
+def check_may_run_alone(spec: VmSpec) -> None:
+    """Raise `ConflictError` for a container that `as_own_vm` would leave without its NAS, or take out of a VPN."""
+    lost = [f"its files in {each.volume.source}" for each in spec.nas_mounts]
+    if spec.guest and spec.guest.container and spec.guest.container.network_of:
+        lost.append(f"the network of {spec.guest.container.network_of}, which may be a VPN")
+    if lost:
+        raise ConflictError(
+            f"in a VM of its own, {spec.name} would start without {lost[0]}",
+            hint="copy its whole app with formation app clone, or get its files with formation backup extract",
         )
 
 

@@ -9,15 +9,17 @@ from msgspec.structs import replace
 from formation.backup.attachment import Attachment, StoredContainer, decode_attachment, encode_attachment, fitted
 from formation.backup.folders.choice import mounted_folders
 from formation.client.backups.guest_files import mounts_of
-from formation.client.backups.lone_service import find_service
+from formation.client.backups.lone_service import find_service, plan_lone_service
 from formation.core import codec
 from formation.core.app import AppRelease, BindMount, MountKind, ServiceRelease
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.model.workload.container import SHARES_DIRECTORY, ContainerOptions
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, BoundMount, GuestOptions, SharedMount
+from formation.core.model.workload.host.attached import NasMount, NasVolume
 from formation.core.share import NODE_ID_LABEL, ShareSpec, folder_share_name
 from formation.core.spec import VolumeSpec, check_vm_spec
+from formation.core.spec.containers import check_may_clone
 from formation.core.spec.service_backups import lone_spec
 from tests.unit.backup.archives import SPEC
 
@@ -56,6 +58,16 @@ def test_a_service_sees_the_same_files_in_a_vm_of_its_own(spec):
 def test_a_service_is_not_made_without_one_of_its_volumes():
     with pytest.raises(ConflictError, match="lacks volume gone"):
         lone_spec(container({"path": "/data", "volume": "gone"}), APP_VM)
+
+
+def test_a_service_is_not_made_without_its_nas_or_its_vpn():
+    mount = NasMount(volume=NasVolume(name="v", protocol="cifs", server="nas", port=445, export="/films"), path="/films")
+    for options, lost in ((ContainerOptions(nas_mounts=(mount,)), "//nas/films"), (ContainerOptions(network_of="vpn"), "VPN")):
+        spec = replace(container(), guest=GuestOptions(container=options))
+        with pytest.raises(ConflictError, match=lost):
+            check_may_clone(spec)
+        with pytest.raises(ConflictError, match=lost):
+            plan_lone_service(StoredContainer(vm_id="", spec=spec, secrets=b""), attachment(), lambda *_: None)
 
 
 def test_a_renamed_service_is_found_by_its_id():
