@@ -189,6 +189,8 @@ def _values(content: bytes) -> list[bytes]:
         return []
     private = secrets.private
     texts = (*private.env.values(), *(private.entrypoint or ()), *(private.args or ()), *private.health_command)
+    options = (each.partition("=")[2] for volume in (private.nas_options or {}).values() for each in volume)
+    texts += (*(private.labels or {}).values(), *options)
     files = (file.content for file in private.files if len(file.content) <= _FILE_SIZE_MAX_BYTES)
     return [*(secret.value for secret in secrets.named), *(text.encode() for text in texts), *files]
 

@@ -49,13 +49,15 @@ def plant(node: FakeNode, home: Path, monkeypatch: pytest.MonkeyPatch) -> dict[s
     write_key_file(data / "node.key", NODE_KEY)
     (data / "api.token").write_text(f"{TOKEN}\n")
     write_key_file(data / "mesh" / "tunnel.key", TUNNEL_KEY)
-    private = private_secret(PrivateConfig(env={"a.b": "private-value-7"}))
+    labels, options = {"widget.key": "label-value-8"}, {"media": ("password=option-value-9",)}
+    private = private_secret(PrivateConfig(env={"a.b": "private-value-7"}, labels=labels, nas_options=options))
     given = Secrets(account=ACCOUNT.account_id, salt=bytes(32), secrets=(Secret("DB", f"{GIVEN}\n".encode()), private))
     (data / "vms" / "secrets").mkdir(parents=True)
     (data / "vms" / "secrets" / "0123").write_bytes(b"formation-secrets 1\n" + encode_secrets(given))
     (data / "private.key").write_text(f"/key/swarm/psk/1.0.0/\n/base16/\n{NETWORK_KEY.hex()}\n")
     secrets = {"node": NODE_KEY.seed, "tunnel": TUNNEL_KEY.seed, "account": ACCOUNT.seed, "network": NETWORK_KEY}
     secrets |= {"token": TOKEN.encode(), "given": GIVEN.encode(), "private": b"private-value-7"}
+    secrets |= {"label": b"label-value-8", "option": b"option-value-9"}
     planted = {name: forms(secret) for name, secret in secrets.items()} | {"password": [PASSWORD.encode()]}
     told = [form.decode("utf-8") for name, each in planted.items() if name != "password" for form in each[1:]]
     told += [TOKEN, GIVEN]
