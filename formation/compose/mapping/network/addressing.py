@@ -119,8 +119,9 @@ def _name_servers(draft: Draft, drafts: Sequence[Draft]) -> tuple[str, ...]:
         servers.append(node.value)
         for permission in () if node.value in fixed else permissions_to_reach(node.value, _DNS_PORT):
             draft.request_access(node, permission, "its dns")
-            may_be_blocked = True
-    # The service must work without that permission, as it did in earlier releases.
+        address = ip_address(node.value)
+        may_be_blocked |= not (address.is_global or address.is_loopback or node.value in fixed)
+    # The service must work without that server, as it did in earlier releases.
     return (*servers, _HOST_RESOLVER) if may_be_blocked else tuple(servers)
 
 

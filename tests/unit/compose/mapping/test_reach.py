@@ -25,3 +25,9 @@ def test_only_destinations_are_requested(tmp_path: Path, keys: str, permissions:
     assert [each.permission for each in app.access] == permissions
     assert not any(each.is_required for each in app.access)
     assert "hunter2" not in repr(app.access)
+
+
+@pytest.mark.parametrize(("server", "count"), [("1.1.1.1", 1), ("127.0.0.1", 1), ("192.168.1.5", 2), ("100.100.100.100", 2)])
+def test_the_hosts_resolver_follows_a_name_server_that_may_be_blocked(tmp_path: Path, server: str, count: int) -> None:
+    [service] = load(tmp_path, f"services: {{web: {{image: shop, dns: {server}, x-formation: {{vm: shared}}}}}}").services
+    assert service.container.name_servers == (server, "10.0.2.3")[:count]
