@@ -232,7 +232,7 @@ class RoutedPorts:
 
     def _current_inputs(self) -> tuple[object, dict[str, list[NodeId]]]:
         nodes_of = {account: self.owners.nodes(account) for account in self.owners.accounts()}
-        return (self.names.serial, self.net.leases(), self.state.view.ipv4_range()), nodes_of
+        return (self.names.serial, self.net.leases(), self.net.access.changed, self.state.view.ipv4_range()), nodes_of
 
     def _update_table(self) -> None:
         if self._inputs == (inputs := self._current_inputs()):
@@ -256,7 +256,8 @@ class RoutedPorts:
 
     def _ports_of(self, account: str) -> list[AppPort]:
         view, machines = self.state.view, map(self.names.machine, self.names.vm_ids_of(account))
-        return app_ports(filter(None, (view.vm(each.identity) for each in machines if each and each.app)), view.app)
+        vms = filter(None, (view.vm(each.identity) for each in machines if each and each.app))
+        return app_ports(vms, view.app, self.net.access)
 
     def _why_not_wanted(self, port: AppPort, reserved: Collection[PortKey]) -> str:
         if port.stays_on_node:

@@ -5,7 +5,8 @@
    hypervisor has would then answer nowhere, so it yields to the others, and to an older one of its kind.
 3. Only the owner's nodes may reach a routed port over the mesh.
 4. A port that is bound to an address is routed only by the node that has the address, also to a guest of its own.
-5. A port that was only detected on a host network gives way to one that a file states.
+5. A port that was only detected on a host network gives way to one that a file states. It needs this node's permission,
+   because the node that reports it may be someone else's.
 """
 
 from __future__ import annotations
@@ -16,9 +17,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from formation.core.app import AppRecord
+from formation.core.model.access import LAN_ADDRESS
 from formation.core.spec import Desired, PortMap, VmRecord
 from formation.core.spec.lan import detected_ports
 from formation.core.spec.visitors import relayed_ports
+from formation.net.access import AllowedAccess
 from formation.net.config.firewall import Grant
 from formation.net.dns.index import Machine, Names
 
@@ -67,13 +70,15 @@ class PortStatus:
     """Why this node does not answer on it; empty if it does."""
 
 
-def app_ports(vms: Iterable[VmRecord], app_of: Callable[[str, str], AppRecord | None]) -> list[AppPort]:
+def app_ports(
+    vms: Iterable[VmRecord], app_of: Callable[[str, str], AppRecord | None], access: AllowedAccess | None = None
+) -> list[AppPort]:
     """Return the ports of these VMs' services, the oldest first. `app_of` takes an owner and the name of an app."""
     found: dict[AppPort, None] = {}
     for vm in sorted(vms, key=lambda each: each.created_ms):
         spec = vm.spec
         ports = [port for port in spec.publish if port.host_port]
-        relayed, detected = relayed_ports(spec), detected_ports(vm)
+        relayed, detected = relayed_ports(spec), detected_ports(vm) if access and access.allows(vm, LAN_ADDRESS) else ()
         if not (ports or relayed or detected) or spec.app is None or spec.stands_in_for or spec.desired is Desired.STOPPED:
             continue
         kept = _node_ports(app_of(vm.owner, spec.app.app), vm)

@@ -81,10 +81,13 @@ def test_whatever_a_guest_reports_is_a_valid_status(lines: list[str]) -> None:
     assert msgspec.convert({"addresses": [*addresses.values()], "ports": ports}, LanStatus).ports == ports
 
 
-def test_a_detected_port_gives_way_to_a_published_one() -> None:
+def test_a_detected_port_needs_the_permission_and_gives_way_to_a_published_one() -> None:
     hub = on_lan("a", "hub", LanLink(), is_host_network=True)
     hub = msgspec.structs.replace(hub, status=msgspec.structs.replace(hub.status, lan=LanStatus(ports=(80, 8123))))
-    ports = app_ports([hub, container("b", "proxy", publish=(PortMap(80, "tcp", 80),))], lambda *_: None)
+    access = AllowedAccess()
+    assert not app_ports([hub], lambda *_: None, access)
+    access.replace({(hub.owner, hub.spec.app.app): {"lan-address": None}})
+    ports = app_ports([hub, container("b", "proxy", publish=(PortMap(80, "tcp", 80),))], lambda *_: None, access)
     assert {number: port.service for (_, number), port in routed_ports(ports).items()} == {80: "proxy", 8123: "hub"}
 
 
