@@ -89,6 +89,8 @@ def test_one_confirmation_covers_the_owners_nodes_until_the_app_is_removed(monke
             await command(f"app allow {APP} lan")
             assert "lan on n1" in (await command(f"app show {APP}"))[1]
             assert "it is part of lan" in (await command(f"app deny {APP} {NAS}"))[2]
+            await command(f"app allow {APP} lan-address")
+            assert "deny lan-address too" in (await command(f"app deny {APP} lan"))[2]
         await do(lambda cloud: cloud.apps.down(APP, volumes=True))
         await eventually(lambda: allowed(world) == [[], [], []])
 

@@ -60,13 +60,15 @@ def deny_access(cli: Cli, app: App, permissions: Annotated[list[str], _PERMISSIO
     Its connections end at once, and formation up stops asking for these permissions. A service that requires one does not
     start again until it is allowed.
     """
-    from formation.core.model.access import is_covered, parse_permission
+    from formation.core.model.access import LAN, LAN_ADDRESS, is_covered, parse_permission
 
     name, _, shown = _change(cli, app, account, allow=[], deny=permissions)
     for node in (each for each in shown["nodes"] if not account or each["node_id"] == shown["node_id"]):
         for permission in map(parse_permission, permissions):
             if is_covered(permission, node["allowed"]):
                 cli.out.warn(f"{node['name']} still allows {name} {permission}; run this command on that machine")
+            elif is_covered(permission, [LAN]) and LAN_ADDRESS in node["allowed"]:
+                cli.out.warn(f"{name} can still reach the LAN of {node['name']} from its own address; deny {LAN_ADDRESS} too")
             elif any(is_covered(permission, [each]) or is_covered(each, [permission]) for each in node["vm_reach"]):
                 cli.out.warn(f"node.vm_reach on {node['name']} still lets every VM connect to {', '.join(node['vm_reach'])}")
 

@@ -63,7 +63,7 @@ def parse_permission(text: str) -> str:
         raise UsageError(f"{text[:80]!r} is not a plain device path", hint="write it like /dev/ttyUSB0")
     if text.startswith(STORAGE_PREFIX) and not _SERVER.fullmatch(text.removeprefix(STORAGE_PREFIX)):
         raise UsageError(f"{text[:80]!r} does not name a file server", hint=f"write it like {STORAGE_PREFIX}nas.lan")
-    return str(destination_of(text) or text)
+    return text.lower() if text.startswith(STORAGE_PREFIX) else str(destination_of(text) or text)
 
 
 def is_permission(text: str) -> bool:
@@ -117,6 +117,8 @@ def permissions_to_reach(host: str, port: int = 0) -> tuple[str, ...]:
 
 def is_covered(permission: str, allowed: Iterable[str]) -> bool:
     """Whether a permission is among others, or is a part of one."""
+    if permission.startswith(STORAGE_PREFIX):
+        return any(each in (permission, permission.rpartition(":")[0]) for each in allowed)
     inner = destination_of(permission)
     return any(each == permission or _includes(destination_of(each), inner) for each in allowed)
 
@@ -141,7 +143,8 @@ def describe_permission(permission: str) -> str:
     if permission == DOCKER_API:
         return "read the state, labels and logs of all of its account's services"
     if permission.startswith(STORAGE_PREFIX):
-        return f"mount shares of {permission.removeprefix(STORAGE_PREFIX)}"
+        server = permission.removeprefix(STORAGE_PREFIX)
+        return f"mount shares of {server}{'' if ':' in server else ' and connect to any of its ports'}"
     return f"use the device {permission}"
 
 
