@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
-from formation.core.model.access import LAN
+from formation.core.model.access import HOST, LAN
 from formation.core.model.workload.container import MOUNT_COUNT_MAX
 from formation.core.model.workload.kernel_modules import KERNEL_FILES
 from formation.releases import Capability
@@ -58,11 +58,15 @@ def map_modules(draft: Draft, *, older_nodes: Sequence[str]) -> None:
 
 
 def _request_lan(draft: Draft) -> None:
-    """The purpose of a VPN server at home is to lead its peers to the LAN, which none of its settings has to name."""
+    """A VPN server at home leads its peers to the LAN and to the apps on its host, which none of its settings has to name."""
     if any(port.transport == "udp" and port.guest_port in _SERVER_PORTS for port in draft.fields.get("publish", ())):
-        draft.request_access(draft.at("ports"), LAN, "the peers of its VPN")
+        node, origin = draft.at("ports"), "the peers of its VPN"
     elif draft.node.value_at("environment", "TS_ROUTES"):
-        draft.request_access(draft.at("environment", "TS_ROUTES"), LAN, "the variable TS_ROUTES")
+        node, origin = draft.at("environment", "TS_ROUTES"), "the variable TS_ROUTES"
+    else:
+        return
+    for permission in (LAN, HOST):
+        draft.request_access(node, permission, origin)
 
 
 def _report_propagation(draft: Draft) -> None:

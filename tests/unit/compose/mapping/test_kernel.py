@@ -37,7 +37,7 @@ def test_the_network_of_another_project_is_refused_without_an_offer_to_drop_it(t
     assert finding.omission is None
 
 
-@pytest.mark.parametrize(("port", "permissions"), [("443:51820/udp", ["lan"]), ("6881:6881/udp", [])])
+@pytest.mark.parametrize(("port", "permissions"), [("443:51820/udp", ["lan", "host"]), ("6881:6881/udp", [])])
 def test_only_a_vpn_server_asks_for_the_lan(tmp_path, port, permissions):
     app = load(tmp_path, one(f"cap_add: [NET_ADMIN], ports: ['{port}']"))
     assert [request.permission for request in app.access] == permissions
