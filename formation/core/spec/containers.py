@@ -60,12 +60,17 @@ def check_may_clone(spec: VmSpec) -> None:
         )
 
 
-def check_may_run_alone(spec: VmSpec) -> None:
-    """Raise `ConflictError` for a container that `as_own_vm` would leave without its NAS, or take out of a VPN."""
+def lost_in_own_vm(spec: VmSpec) -> list[str]:
+    """Describe what `as_own_vm` takes from a container that must not start without it: its NAS, and its VPN."""
     lost = [f"its files in {each.volume.source}" for each in spec.nas_mounts]
     if spec.guest and spec.guest.container and spec.guest.container.network_of:
         lost.append(f"the network of {spec.guest.container.network_of}, which may be a VPN")
-    if lost:
+    return lost
+
+
+def check_may_run_alone(spec: VmSpec) -> None:
+    """Raise `ConflictError` if a container must not start in a VM of its own."""
+    if lost := lost_in_own_vm(spec):
         raise ConflictError(
             f"in a VM of its own, {spec.name} would start without {lost[0]}",
             hint="copy its whole app with formation app clone, or get its files with formation backup extract",

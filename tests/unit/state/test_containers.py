@@ -361,6 +361,13 @@ def test_a_transferred_container_leaves_its_app_vm_and_takes_no_volume(shop):
     assert (shop[shop.web].owner, check_vm_spec(shop[shop.web].spec).runs_in, shop[shop.web].placement) == (FRIEND, UNSET, None)
 
 
+def test_a_container_that_loses_its_vpn_does_not_start_by_itself(shop):
+    guest = GuestOptions(container=ContainerOptions(network_of="shop-web"))
+    client = shop.create(replace(container("shop-client", shop.vm), guest=guest))
+    assert not shop.submit(VmDeleted(), shop.vm)
+    assert (shop[client].spec.desired, shop[shop.web].spec.desired) == (Desired.STOPPED, Desired.RUNNING)
+
+
 def test_roles_on_all_services_reach_the_whole_vm_until_another_one_joins(shop):
     event = VmSleepSet(sleep_after_s=60)
     assert not shop.submit(GrantGiven(account=FRIEND, level=Role.MANAGER), shop.web)

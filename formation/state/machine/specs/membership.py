@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from formation.core.failover import HANDED_OVER
 from formation.core.model.workload.container import CONTAINER_COUNT_MAX
-from formation.core.spec import VmPhase, VmSpec
+from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.architectures import architecture_of
-from formation.core.spec.containers import as_own_vm
+from formation.core.spec.containers import as_own_vm, lost_in_own_vm
 from formation.core.spec.layout import Layout, layout_of
 from formation.state.crdt import Fields, Stamp
 from formation.state.machine.object_table import VM, ObjectTable
@@ -120,7 +120,8 @@ class Membership:
         """Make an unplaced VM of a container."""
         self._remove(container_id)
         before = read_spec(cell.fields[""])
-        write_spec(cell.fields[""], before, as_own_vm(before), stamp)
+        desired = Desired.STOPPED if lost_in_own_vm(before) else before.desired
+        write_spec(cell.fields[""], before, replace(as_own_vm(before), desired=desired), stamp)
         cell.placed = None
         keep_status_of(cell, "")
         self.objects.touch(VM, container_id, cell)
