@@ -17,15 +17,15 @@ pytestmark = MARKS
 # As in linuxserver/wireguard, because /proc/sys is read-only.
 START = """#!/bin/bash -e
 sed -i /src_valid_mark/d /usr/bin/wg-quick
-echo libc_restart=: >>/etc/resolvconf.conf
+echo RESTARTCMD=: >>/etc/resolvconf.conf
 resolvconf -a control </etc/resolv.conf 2>/dev/null || :
 resolvconf -u
 echo "$CONFIG" >/tmp/wg0.conf
-echo $$ >/tmp/pid
 while [ -e /hold ]; do sleep 15; done
 wg-quick up /tmp/wg0.conf
 trap 'wg-quick down /tmp/wg0.conf; sleep 2; exit' TERM
 trap 'exit 1' USR1
+echo $$ >/tmp/pid
 sleep 86400 & wait
 """
 # The firewall admits the networks that gluetun does. Creating its chains and its set fails if an earlier run has left them.
@@ -174,6 +174,16 @@ def eventually(text, read):
     wait_for(lambda: text in read() or time.sleep(2), what=f"the output has {text}", timeout_s=180)
 
 
+def await_start(node, vm):
+    eventually("/tmp/pid", lambda: inside(node, vm, "sleep 3; ls /tmp/pid", status=None))
+
+
+def crash(node, vm):
+    await_start(node, vm)
+    inside(node, vm, "read pid </tmp/pid; rm /tmp/pid; kill -USR1 $pid", status=None)
+    await_start(node, vm)
+
+
 def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
     lan = attic.lan
     keys, interface = start_peer(lan.outside, "172.30.0.1/24", "allowed-ips 172.30.0.2,fd30::2")
@@ -192,11 +202,12 @@ def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
             inside(attic, vm, f"timeout 20 wget -qO /dev/null http://{host}/")
 
     def assert_silent():
-        inside(attic, "media-app", "sleep 8; pgrep -f 'bin/[c]hatter'")
+        inside(attic, "media-app", "sleep 8; grep chatter /proc/1/comm")
         assert not leaks
 
     project = lan.project("media", CLIENT.format(version=1, **keys))
     attic.formation("up", "--yes", cwd=project)
+    await_start(attic, "media-vpn")
     assert_tunnelled()
     attic.formation("up", cwd=lan.project("front", PROXY))
     assert_connected()
@@ -207,11 +218,11 @@ def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
     assert_silent()
     inside(attic, "media-vpn", "iptables-legacy -P OUTPUT ACCEPT")
     assert_silent()
-    inside(attic, "media-vpn", f"{send}; timeout 2 nslookup canary.example.net 127.0.0.11 || sleep 6")
+    inside(attic, "media-vpn", f"{send}; timeout 2 nslookup canary.example.net 127.0.0.11 || sleep 10")
     assert set(leaks) == {7, 53}
     leaks.clear()
 
-    inside(attic, "media-vpn", "kill -USR1 1", status=None)
+    crash(attic, "media-vpn")
     assert_tunnelled()
     assert_connected()
     attic.formation("down", cwd=lan.project("front", PROXY))
@@ -229,7 +240,7 @@ def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
     inside(attic, "media-vpn", "touch /hold; sync")
     attic.cut_power()
     attic.start_node()
-    eventually("httpd", lambda: inside(attic, "media-app", "pgrep -l httpd", status=None))
+    eventually("chatter", lambda: inside(attic, "media-app", "cat /proc/1/comm", status=None))
     assert_silent()
     inside(attic, "media-vpn", "rm /hold")
     assert_tunnelled()
@@ -254,7 +265,6 @@ def test_a_server_leads_its_peers_to_the_internet_the_lan_and_other_services(att
 
     assert_serves()
     # The next run would fail if it found this one's interface.
-    inside(attic, "home-server", "kill -USR1 $(cat /tmp/pid)", status=None)
-    eventually("ended with status 1", lambda: attic.formation("vm", "logs", "home-server").stdout)
+    crash(attic, "home-server")
     assert_serves()
     assert "already exists" not in attic.formation("vm", "logs", "home-server").stdout

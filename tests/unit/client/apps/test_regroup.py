@@ -122,7 +122,10 @@ async def test_nothing_stops_if_the_backup_before_a_regrouping_fails(user, autoj
 
 async def test_an_image_with_an_init_system_gets_its_own_vm_and_the_app_vm_keeps_its_image(user, autojump_clock, monkeypatch):
     def describe(_, digest):
-        return {"digest": digest, "config": {"entrypoint": ["/sbin/init" if digest == digest_of("db:1") else "serve"]}}
+        return {
+            "digest": digest,
+            "config": {"env": [], "entrypoint": ["/sbin/init" if digest == digest_of("db:1") else "serve"]},
+        }
 
     async with user() as me:
         me.extension = {"vm": "shared"}

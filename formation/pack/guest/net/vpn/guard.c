@@ -156,6 +156,8 @@ static _Noreturn void run_guard(int supervisor) {
         if (polls[0].revents) send(supervisor, "", 1, MSG_NOSIGNAL);
     }
     if (read_state() != STOPPED) enter_state(STOPPED);
+    /* The kernel would keep serving the tunnels of a VPN that was killed. */
+    reset_network();
     _exit(0);
 }
 
