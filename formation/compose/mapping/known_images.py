@@ -52,6 +52,10 @@ _LOSSES = {
         "the Docker API is read-only, so it cannot stop services for a backup",
         "use formation app backup",
     ),
+    r"beszel-agent|glances": (
+        "it sees the CPU and memory of your services, but measures its own VM in place of the host",
+        "install it on the host to measure that",
+    ),
     r"nginx-proxy(?!-manager)|docker-gen|acme-companion": (
         "the Docker API shows no variables, so it finds no VIRTUAL_HOST",
         "give the services an x-formation.hostname, or use a proxy that reads labels",

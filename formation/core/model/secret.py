@@ -5,6 +5,7 @@ secrets, which prevents guessing.
 2. A node that receives secrets verifies them against that digest.
 3. Secrets include their account's id, so another account's VM cannot obtain them by naming the same digest.
 4. A service's `PrivateConfig` is one more entry, under a name that no other secret can have.
+5. Its labels are encoded as one more file, because clients before version 0.4.0 read backups and reject unknown fields.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import msgspec
 from formation.core.codec import NATIVE, decode, encode
 from formation.core.errors import DecodeError, NotFoundError, UsageError
 from formation.core.ids import digest_of
-from formation.core.model.workload.private import PrivateConfig, check_private
+from formation.core.model.workload.private import PrivateConfig, PrivateFile, check_private
 
 SALT_SIZE_BYTES = 32
 SECRET_COUNT_MAX = 32
@@ -31,6 +32,7 @@ CHANGE_VERB = "secrets.change"
 """The verb of the permit for a `SecretsChange`. Its body is the change's SHA-256."""
 FILE_MARKER = b"formation-secrets "
 """Starts the first line of a stored file, before the CBOR that the digest covers. Files of version 0.1.0 have no such line."""
+_LABELS_PATH = "/.formation-labels"
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,62}")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
@@ -76,7 +78,7 @@ class Secrets(msgspec.Struct, array_like=True, frozen=True, kw_only=True, forbid
             return PrivateConfig()
         try:
             # By field name, because backups outlive releases: a field that is added later takes its default.
-            return msgspec.convert(decode(data, dict[str, Any]), PrivateConfig, builtin_types=NATIVE)
+            return _with_labels_unpacked(msgspec.convert(decode(data, dict[str, Any]), PrivateConfig, builtin_types=NATIVE))
         except (DecodeError, msgspec.ValidationError):
             # The cause may quote a value.
             raise DecodeError("secrets: the private configuration is malformed, or from a newer version") from None
@@ -112,7 +114,21 @@ class PermittedChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 def private_secret(config: PrivateConfig) -> Secret:
     """Return the entry that carries a private configuration. Raises UsageError if that is invalid."""
     check_private(config)
-    return Secret(PRIVATE_NAME, encode(config))
+    return Secret(PRIVATE_NAME, encode(_with_labels_packed(config)))
+
+
+def _with_labels_packed(config: PrivateConfig) -> PrivateConfig:
+    if not config.labels:
+        return config
+    file = PrivateFile(path=_LABELS_PATH, content=encode([config.labels, config.exposed_ports or ()]), mode=0, uid=0, gid=0)
+    return msgspec.structs.replace(config, files=(*config.files, file), labels=msgspec.UNSET, exposed_ports=msgspec.UNSET)
+
+
+def _with_labels_unpacked(config: PrivateConfig) -> PrivateConfig:
+    if not config.files or config.files[-1].path != _LABELS_PATH:
+        return config
+    labels, ports = decode(config.files[-1].content, tuple[dict[str, str], tuple[tuple[int, str], ...]])
+    return msgspec.structs.replace(config, files=config.files[:-1], labels=labels, exposed_ports=ports or msgspec.UNSET)
 
 
 def changed_secrets(old: Secrets, change: SecretsChange) -> Secrets | None:

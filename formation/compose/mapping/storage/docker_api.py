@@ -18,6 +18,8 @@ from formation.releases import Capability
 
 _DEFAULT_PATH = "/var/run/docker.sock"
 _SOCKET = re.compile(r".*/(docker(\.raw)?|podman|balena(-engine)?)\.sock(\.raw)?|.*/pipe/docker_engine")
+# A name without a dot is another service, which passes the socket on.
+_SOCKET_PROXY = re.compile(r"(tcp://)?[\w-]+:[0-9]+/?")
 _UPDATES_HINT = f"to keep an app up to date, add `{EXTENSION}: {{updates: apply}}` to its file, or `notify` only to be told"
 
 
@@ -48,6 +50,8 @@ def map_docker_sockets(draft: Draft) -> tuple[str, ...]:
     if node is None:
         if is_updater(draft.image_name):
             draft.warn(draft.node, "it cannot check or update the images of Formation's apps", _UPDATES_HINT)
+        elif _SOCKET_PROXY.fullmatch(draft.node.value_at("environment", "DOCKER_HOST") or ""):
+            _warn_of_loss(draft, draft.at("environment", "DOCKER_HOST"))
         return ()
     if not draft.grouping.is_container:
         if feature := _optional_feature(draft):
@@ -55,8 +59,7 @@ def map_docker_sockets(draft: Draft) -> tuple[str, ...]:
             draft.warn(node, f"its own VM has no Docker socket, so it runs without {feature}", hint, is_limitation=True)
         return ()
     draft.request_access(node, DOCKER_API, "its Docker socket", is_required=needs_docker_api(draft))
-    if loss := loss_without_engine(draft.node.value_at("image", default=draft.name)):
-        draft.warn(node, *loss, is_limitation=True)
+    _warn_of_loss(draft, node)
     return tuple(sockets)
 
 
@@ -71,6 +74,11 @@ def map_labels(draft: Draft, *, older_nodes: Sequence[str]) -> None:
     draft.private["labels"] = dict(sorted(labels.items()))
     if ports := _exposed_ports(draft):
         draft.private["exposed_ports"] = ports
+
+
+def _warn_of_loss(draft: Draft, node: Node) -> None:
+    if loss := loss_without_engine(draft.node.value_at("image", default=draft.name)):
+        draft.warn(node, *loss, is_limitation=True)
 
 
 def _sockets(draft: Draft) -> dict[str, Node]:

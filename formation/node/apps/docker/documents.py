@@ -15,6 +15,7 @@ from typing import Any
 
 from formation import __version__
 from formation.core.clock import NS_PER_MS, NS_PER_S
+from formation.core.model.access import HOST_GATEWAY
 from formation.core.model.workload.container import docker_id
 from formation.core.spec import Restart, VmSpec
 from formation.core.spec.layout import options_of
@@ -257,12 +258,14 @@ def _state(container: Container) -> Document:
 
 
 def _bindings(container: Container, number: int, transport: str) -> list[dict[str, str]]:
-    status = container.record.status
+    """Clients read these at the `start` event, when the status may not have them yet."""
+    spec, status = container.record.spec, container.record.status
+    by_address = {_ANY_ADDRESS: status.ports or spec.publish, "127.0.0.1": status.local_ports or spec.local_ports}
     return [
         {"HostIp": address, "HostPort": str(port.host_port)}
-        for address, ports in ((_ANY_ADDRESS, status.ports), ("127.0.0.1", status.local_ports))
+        for address, ports in by_address.items()
         for port in ports
-        if (port.guest_port, port.transport) == (number, transport)
+        if port.host_port and (port.guest_port, port.transport) == (number, transport)
     ]
 
 
@@ -276,7 +279,8 @@ def _endpoints(host: Host, container: Container) -> Document:
             "Aliases": [container.name, member.service],
             "IPAddress": container.address,
             "IPPrefixLen": host.subnet.prefixlen if container.address else 0,
-            "Gateway": "",
+            # Clients take this for the host, where they find published ports.
+            "Gateway": str(HOST_GATEWAY) if container.address else "",
             "MacAddress": "",
             "GlobalIPv6Address": "",
         }

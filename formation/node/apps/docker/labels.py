@@ -73,7 +73,7 @@ class LabelCache:
         record, entry.due_s = entry.record, math.inf
         try:
             async with self._fetches[node_of(record)]:
-                labels = await self._sharing.fetch_labels(node_of(record), labels_request(self._reader_id, record))
+                labels = await self._sharing.fetch_labels(self._reader_id, record)
         except FormationError as exc:
             entry.failure, is_complete = exc, False
         else:

@@ -20,11 +20,12 @@ from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.access import DOCKER_API
+from formation.core.model.secret import Secrets
 from formation.core.model.workload.private import LABELS_SIZE_MAX_BYTES, PrivateConfig
 from formation.core.spec import VmRecord
 from formation.core.spec.architectures import running_image
 from formation.net.access import AllowedAccess
-from formation.node.apps.docker.visibility import Labels, check_may_read, node_of
+from formation.node.apps.docker.visibility import Labels, check_may_read, is_believed, node_of
 from formation.node.owner.settings import OwnerSettings
 from formation.node.proxy.log_reader import CHUNK_SIZE_BYTES, LOG_TAIL_LINES_MAX, LogReader
 from formation.node.queries.local import LocalNode
@@ -103,8 +104,11 @@ class Sharing:
         self.local.p2p.serve_requests(LABELS_PROTOCOL, self._serve_labels, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
         self.local.p2p.serve_stream(LOG_PROTOCOL, self._serve_log, is_bulk=True)
 
-    async def fetch_labels(self, node_id: NodeId, request: LabelsRequest) -> Labels:
+    async def fetch_labels(self, reader_id: str, record: VmRecord) -> Labels:
         """Return the labels of a service on any node."""
+        node_id, request, reader = node_of(record), labels_request(reader_id, record), self.local.state.view.vm(reader_id)
+        if reader is None or not is_believed(reader, record, own_nodes=self._own_nodes(record)):
+            return await self._stored_labels(record)
         if node_id == self.local.node_id:
             return await self._read_labels(node_id, request)
         with trio.move_on_after(REQUEST_TIMEOUT_S):
@@ -126,6 +130,9 @@ class Sharing:
             await request_on(stream, encode(request), timeout_s=REQUEST_TIMEOUT_S)
             yield partial(receive_frame, stream, size_max_bytes=CHUNK_SIZE_BYTES)
 
+    def _own_nodes(self, record: VmRecord) -> list[NodeId]:
+        return self.owners.nodes(record.owner) if record.owner in self.owners.accounts() else []
+
     def _authorize(self, caller: NodeId, request: LabelsRequest | LogRequest) -> VmRecord:
         view = self.local.state.view
         reader, record = view.vm(request.reader_id, Level.FINAL), view.vm(request.vm_id)
@@ -133,7 +140,7 @@ class Sharing:
             raise DeniedError("the calling node does not run the service with the Docker socket", hint="try again in a moment")
         if record is None or node_of(record) != self.local.node_id:
             raise UnavailableError("the service has left its node", hint="try again in a moment")
-        own_nodes = self.owners.nodes(record.owner) if record.owner in self.owners.accounts() else ()
+        own_nodes = self._own_nodes(record)
         check_may_read(reader, record, own_nodes=own_nodes)
         if own_nodes and not self.access.allows(reader, DOCKER_API):
             hint = f"run this on {self.local.settings.name}: {self.access.command(reader, DOCKER_API)}"
@@ -144,11 +151,23 @@ class Sharing:
         record = self._authorize(caller, request)
         if request != labels_request(request.reader_id, record):
             raise UnavailableError("its node has another version of it", hint="try again in a moment")
-        of_image = dict(options_of(self.pack.manifest(request.image).config).labels)
-        secrets = await self.secrets.find(record)
+        secrets, guest = await self.secrets.find(record), self.guests.find(record.vm_id)
+        return self._labels_in(secrets, request.image, started_ms=guest.started_ms if guest else 0)
+
+    async def _stored_labels(self, record: VmRecord) -> Labels:
+        """Read this node's own copies, which their digests prove. It has them if the service was deployed through it."""
+        secrets, image = await self.secrets.stored(record) if record.spec.secrets else None, running_image(record.spec)
+        if (record.spec.secrets and secrets is None) or not self.pack.has_image(image):
+            raise DeniedError(
+                f"it runs on {self.local.node_name(node_of(record))}, which is not yours and could forge its labels",
+                hint="move it to a node of yours, or name the nodes that you trust in its x-formation.only_on",
+            )
+        return self._labels_in(secrets, image, started_ms=record.created_ms)
+
+    def _labels_in(self, secrets: Secrets | None, image: str, *, started_ms: int) -> Labels:
         private = secrets.private if secrets else PrivateConfig()
-        guest = self.guests.find(record.vm_id)
-        return Labels(private.labels or {}, of_image, private.exposed_ports or (), guest.started_ms if guest else 0)
+        of_image = dict(options_of(self.pack.manifest(image).config).labels)
+        return Labels(private.labels or {}, of_image, private.exposed_ports or (), started_ms)
 
     @asynccontextmanager
     async def _read_log(self, caller: NodeId, request: LogRequest) -> AsyncIterator[NextChunk]:

@@ -56,6 +56,11 @@ def are_complete(labels: Labels, record: VmRecord, project: ProjectNames | None)
     return project is not None and record.spec.app is not None and record.spec.app.service not in project.labelled
 
 
+def is_believed(reader: VmRecord, record: VmRecord, *, own_nodes: Collection[str]) -> bool:
+    """Whether a service's node may state its labels. They configure a proxy, and any member can claim an unrestricted VM."""
+    return not own_nodes or node_of(record) in (*own_nodes, *record.spec.only_on, *reader.spec.only_on)
+
+
 def check_may_read(reader: VmRecord, record: VmRecord, *, own_nodes: Collection[str]) -> None:
     """Raise `DeniedError` unless a service's labels and log may go to a reader's node.
 

@@ -63,5 +63,6 @@ def test_an_updater_is_left_out_unless_its_socket_is_skipped(tmp_path: Path) -> 
     [("portainer/agent", True), ("nginxproxy/nginx-proxy", True), ("jc21/nginx-proxy-manager", False), ("traefik", False)],
 )
 def test_an_image_that_needs_a_real_engine_gets_a_warning(tmp_path: Path, image: str, is_limited: bool) -> None:
-    app = load(tmp_path, f"services: {{web: {{image: {image}, {MOUNT}}}}}")
-    assert any(each.is_limitation for each in app.warnings) == is_limited
+    for keys in (MOUNT, 'environment: {DOCKER_HOST: "tcp://socket-proxy:2375"}'):
+        app = load(tmp_path, f"services: {{web: {{image: {image}, {keys}}}}}")
+        assert any(each.is_limitation for each in app.warnings) == is_limited

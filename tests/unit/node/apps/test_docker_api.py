@@ -147,6 +147,18 @@ async def test_the_owners_node_serves_only_another_of_them_and_only_with_the_per
         assert (await proxy.get(log))[0] == 403
 
 
+async def test_the_owners_node_takes_no_labels_from_a_node_that_the_owner_has_not_named(tmp_path):
+    async with running_proxy(tmp_path, 2) as proxy:
+        shop = proxy.shop
+        await shop[0].owners.claim(proof(shop, 0, USER))
+        await proxy.allow({DOCKER_API: None})
+        blog = await proxy.add("blog", failover_s=0)
+        assert "/blog-web-1" not in await proxy.logins()
+        await shop[0].vmm.secrets.keep(await shop[1].vmm.secrets.of_account(blog.owner, blog.spec.secrets))
+        await trio.sleep(10)
+        assert (await proxy.logins())["/blog-web-1"] == "blog"
+
+
 async def test_other_requests_are_denied_and_a_broken_relay_is_started_again(tmp_path):
     async with running_proxy(tmp_path, 1) as proxy:
         for line, status in {

@@ -6,12 +6,15 @@ from urllib.parse import quote
 import pytest
 from msgspec.structs import replace
 
+from formation.core.codec import decode
 from formation.core.errors import UsageError
 from formation.core.health import HealthCheck
+from formation.core.model.secret import Secrets, private_secret
 from formation.core.model.workload.container import ContainerOptions, docker_id
 from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.member import AppMember
+from formation.core.model.workload.private import PrivateConfig
 from formation.core.spec import VmPhase, VmStatus
 from formation.net.dns.index import Presence
 from formation.node.apps.docker.events import events_between
@@ -93,6 +96,13 @@ def test_no_labels_are_believed_only_if_the_file_had_none():
 def test_an_image_keeps_its_labels_except_the_huge_ones():
     options = run_defaults(RunConfig(labels={"a": "b\0\n", "sbom": "x" * 70_000, "odd": None}), what="image").options
     assert options_of(with_options(MANIFEST.config, options)).labels == (("a", "b\0\n"),)
+
+
+def test_labels_are_stored_in_the_fields_that_older_clients_know():
+    config = PrivateConfig(labels={"a": "b"}, exposed_ports=((80, "tcp"),))
+    entry = private_secret(config)
+    assert decode(entry.value, dict).keys() == {"env", "files", "entrypoint", "args", "health_command"}
+    assert Secrets(account="", salt=bytes(32), secrets=(entry,)).private == config
 
 
 def is_selected(**filters):
