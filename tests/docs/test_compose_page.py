@@ -64,9 +64,8 @@ def test_override_example_makes_a_refused_file_deployable(tmp_path: Path) -> Non
     (tmp_path / "compose.override.yaml").write_text(re.findall(r"(?s)```yaml\n(.*?)```", PAGE.read_text())[0])
     (tmp_path / "compose.yaml").write_text("""
 services:
-  web: {image: shop, devices: [/dev/ttyUSB0], volumes: ["/var/run/docker.sock:/var/run/docker.sock", "/usr/share:/media"]}
+  web: {image: shop, pid: host, devices: [/dev/dri], volumes: ["/proc:/host/proc", "/usr/share:/media"]}
   db: {image: postgres, ports: ["5432:5432"], volumes: ["pgdata:/var/lib/postgresql/data"]}
-  watchtower: {image: watchtower, pid: host}
 volumes: {pgdata: {}}
 """)
     app = load_app(directory=tmp_path, name="shop", environ={})
