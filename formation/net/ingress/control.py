@@ -38,9 +38,9 @@ class Route(msgspec.Struct, array_like=True, frozen=True):
     redirects: bool = False
     """Whether HTTP is redirected to HTTPS while there is a certificate."""
     shows_visitor: bool = False
-    """Whether TCP and undecrypted TLS are to reach the guest from the visitor's address."""
-    shows_http_visitor: bool = False
-    """The same for HTTP, where other guests expect the address of a proxy."""
+    """Whether the relay is to take all connections, so that the guest sees each visitor's address."""
+    masks_outside: bool = False
+    """Whether TCP and undecrypted TLS from the internet must otherwise not come from this node's private address."""
     source: str = ""
     """This node's IPv4 address on the mesh; empty if it has none."""
 

@@ -228,11 +228,11 @@ class IngressService:
             return route
         source = self.mesh.ipv4_address(self.node_id) if self.mesh and self.mesh.namespace else None
         # A plain VM may date from a release in which it had to trust the ingress's address for `X-Forwarded-For`. On this
-        # node and without the mesh, the relay could not show it a visitor either.
+        # node and without the mesh, it can get no placeholder either.
         return msgspec.structs.replace(
             route,
-            shows_visitor=bool(record.spec.runs_in or source or any(each.node_id for each in backends)),
-            shows_http_visitor=bool(record.spec.runs_in) and is_reverse_proxy(record.spec),
+            masks_outside=bool(record.spec.runs_in or source or any(each.node_id for each in backends)),
+            shows_visitor=bool(record.spec.runs_in) and is_reverse_proxy(record.spec),
             source=str(source or ""),
         )
 

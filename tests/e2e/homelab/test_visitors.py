@@ -82,7 +82,7 @@ def check_every_path(lan, attic):
     wait_for(is_settled, what="each node answers", timeout_s=90)
     wait_for(lambda: all(over_tcp(lan.client, node.address, 8000) for node in lan.nodes), what="Traefik serves", timeout_s=90)
     for client in (lan.client, lan.outside):
-        seen = {"ingress": over_tcp(client, attic.address, 7000), "bound": over_tcp(client, attic.address, 8081)}
+        seen = {"bound": over_tcp(client, attic.address, 8081)}
         for node in lan.nodes:
             with connect(client, node.address, 50200) as connection:
                 seen[node.name, "range"] = ask(connection)
@@ -91,6 +91,9 @@ def check_every_path(lan, attic):
         assert seen == dict.fromkeys(seen, client.address)
         assert f"X_FORWARDED_FOR={client.address}" in get(client, attic.address, 80, "web")
     assert over_tcp(lan.outside, attic.address, 80, "web").startswith("10.213.")
+    assert over_tcp(lan.client, attic.address, 7000).startswith("10.213.")
+    # The relay, which serves while HAProxy has no direct path, keeps the address.
+    assert re.fullmatch(f"{PLACEHOLDER}|{lan.outside.address}", over_tcp(lan.outside, attic.address, 7000))
     for place in ((attic.address, 80, "proxy"), *((node.address, 8000) for node in lan.nodes)):
         assert f"X_REAL_IP={lan.client.address}" in get(lan.client, *place), place
         assert get(lan.outside, *place) == "Forbidden", place

@@ -31,7 +31,7 @@ def visitor_notes(
     yield from _ingress_notes(spec, [route for route in routes if is_at_risk or route.key not in observed.routes])
     forwarders = [node for node in own if node["is_routing"] and set(hosts) != {node["name"]}]
     routed = [port for port in spec.publish if forwarders and port.host_port and port not in (service.node_ports or ())]
-    is_relayed = bool(routed or relayed or any(_shows_visitor(spec, route) for route in routes))
+    is_relayed = bool(routed or relayed or (routes and _gets_addresses(spec)) or any(map(_is_tcp, routes)))
     for node in nodes:
         has_mesh = node.get("mesh") is not None or LOCAL_MESH_LABELS.items() <= node["labels"].items()
         if Capability.VISITORS.is_absent_from(node["version"]):
@@ -53,14 +53,21 @@ def visitor_notes(
         yield f"if it runs a VPN or containers, a forwarded visitor {masked}"
 
 
-def _shows_visitor(spec: VmSpec, route: Route) -> bool:
-    return bool(route.key.isdigit() or route.tls_port or (spec.runs_in and is_reverse_proxy(spec)))
+def _gets_addresses(spec: VmSpec) -> bool:
+    return bool(spec.runs_in) and is_reverse_proxy(spec)
+
+
+def _is_tcp(route: Route) -> bool:
+    return bool(route.key.isdigit() or route.tls_port)
 
 
 def _ingress_notes(spec: VmSpec, routes: Sequence[Route]) -> Iterator[str]:
-    if any(_shows_visitor(spec, route) for route in routes):
+    if routes and _gets_addresses(spec):
         yield f"a visitor who reaches the ingress over IPv6, or on a node that is not yours, has {_PLACEHOLDER}"
-    if hidden := [route.key for route in routes if not _shows_visitor(spec, route)]:
+        return
+    if masked := [route.key for route in routes if _is_tcp(route)]:
+        yield f"on the route {masked[0]}, a visitor has the ingress's address, or {_PLACEHOLDER} if it comes from the internet"
+    if hidden := [route.key for route in routes if not _is_tcp(route)]:
         text = f"requests for {hidden[0]} come from the ingress's private address, and name the visitor in X-Forwarded-For"
         risk = ", so its rules for private addresses admit everyone; formation app regroup fixes that"
         yield text + (risk if is_reverse_proxy(spec) else "")

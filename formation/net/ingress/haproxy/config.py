@@ -15,9 +15,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from formation.core.linux.private_ranges import PRIVATE_NETWORKS
+from formation.core.linux.private_ranges import LAN_NETWORKS, PRIVATE_NETWORKS
 from formation.net.ingress.control import Listening
-from formation.net.ingress.haproxy.plan import HOME, HTTP, TCP, Certificate, Wanted, assign_slots, resolve_maps, secure_lines
+from formation.net.ingress.haproxy.plan import (
+    HOME,
+    HTTP,
+    OUTSIDE,
+    TCP,
+    Certificate,
+    Wanted,
+    assign_slots,
+    resolve_maps,
+    secure_lines,
+)
 from formation.net.ingress.haproxy.statistics import INTERNAL_FRONTEND, Statistics
 
 CONFIG_FILE, CERTIFICATE_LIST, INTERNAL_SOCKET = "haproxy.cfg", "certificates.list", "decrypt.sock"
@@ -40,6 +50,7 @@ _UPLOAD_BUFFER_BYTES = 4 * 1024 * 1024
 # The trusted proxies that a request may pass in a row. HAProxy has no loops.
 PROXY_HOP_COUNT_MAX = 4
 _NEARBY = " ".join(("127.0.0.0/8", *PRIVATE_NETWORKS, "::1", "fc00::/7", "fe80::/10"))
+_FROM_LAN = f"{{ src 127.0.0.0/8 {' '.join(LAN_NETWORKS)} ::1 fc00::/7 fe80::/10 }}"
 # For HAProxy's own use, probes of failed servers, and further requests of HTTP/2 clients.
 _FILE_RESERVE = 256
 _ERRORS = {
@@ -240,7 +251,7 @@ frontend https from {TCP}
 {binds("https")}{admit}\
   tcp-request inspect-delay {limits.head_s}s
   tcp-request content reject unless {{ req.ssl_hello_type 1 }}
-  tcp-request content set-var(txn.slot) req.ssl_sni,lower,rtrim(.),map_str({HOME}/tls.map)
+{_choose_slot("req.ssl_sni,lower,rtrim(.)", "tls")}\
   use_backend %[var(txn.slot)] if {{ var(txn.slot) -m found }}
   default_backend to_{INTERNAL_FRONTEND}
 backend to_{INTERNAL_FRONTEND} from {TCP}
@@ -251,8 +262,14 @@ frontend {INTERNAL_FRONTEND} from {HTTP}
     for index, (kind, _, _) in enumerate(layout.listeners):
         if kind == "tcp":
             text += f"frontend {port_frontend(index)} from {TCP}\n  bind fd@{FIRST_LISTENER_FD + index}\n{admit}"
-            text += f"  use_backend %[dst_port,map_str({HOME}/port.map,closed)]\n"
+            text += f"{_choose_slot('dst_port', 'port')}  use_backend %[var(txn.slot,closed)]\n"
     return text
+
+
+def _choose_slot(key: str, map_name: str) -> str:
+    """A lookup that finds nothing leaves the variable as it is."""
+    rule, lookup = f"  tcp-request content set-var(txn.slot) {key}", f"map_str({HOME}/{map_name}.map)"
+    return f"{rule},{lookup}\n{rule},concat({OUTSIDE}),{lookup} unless {_FROM_LAN}\n"
 
 
 def _http_rules(scheme: str, limits: Limits, *, redirects: bool = False) -> str:

@@ -11,8 +11,8 @@ Rules:
 3. Servers are disabled but never deleted, because HAProxy 2.6 can free a server that a connection still refers to.
 4. A slot passes to another pool only when it has no requests left, because a retry would reach the new pool's guests.
 5. Each pool has one server for the node's relay. It serves the backends without a direct address, or else is the backup.
-6. Only the relay can name a visitor to a guest. For a pool that needs this, the direct servers are the backup, and their source
-   ports give the visitor a placeholder.
+6. In a *masked* pool, the source ports of the direct servers give each visitor a placeholder, and the relay learns its address.
+   A TCP route has a second, masked pool for the internet. A reverse proxy has only masked pools, and prefers the relay.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ HTTP, TCP = "h", "t"
 HOME = "/proc/self/fd/5"
 """HAProxy's directory, as an inherited descriptor, because its user cannot pass through the node's data directory."""
 MAPS = ("http", "grpc", "close", "tls", "port", "acme")
+OUTSIDE = "/outside"
+"""Ends the key in the map `tls` or `port` that applies to visitors from the internet, if there is one."""
 RELAY = "relay"
 """The name of the relay's directory, and its tag in server names."""
 # A list entry must fit in one runtime command.
@@ -98,25 +100,29 @@ def derive(table: Table) -> Wanted:
     wanted = Wanted()
     maps = wanted.maps
 
-    def pool(route: Route, backends: tuple[Backend, ...], kind: str, protocol: str = "") -> str:
+    def pool(route: Route, backends: tuple[Backend, ...], kind: str, protocol: str = "", *, is_outside: bool = False) -> str:
         if not backends:
             return "unavailable" if kind == HTTP else "closed"
         socket = tag_of(kind, route.target or backends[0].vm_id, backends[0].guest_port, route.tells_client)
-        if shows_visitor := not route.tells_client and (route.shows_visitor if kind == TCP else route.shows_http_visitor):
-            socket = tag_of(socket, "visitor")
+        if is_masked := not route.tells_client and (route.shows_visitor or is_outside):
+            socket = tag_of(socket, "masked", route.shows_visitor)
         pool_id = tag_of(socket, protocol)
         if pool_id not in wanted.pools:
             options = protocol + (" send-proxy-v2" if route.tells_client else "")
-            servers = _servers(pool_id, socket, backends, options, shows_visitor=shows_visitor, source=route.source)
+            servers = _servers(pool_id, socket, backends, options, masked=route if is_masked else None)
             wanted.pools[pool_id] = Pool(kind=kind, servers=servers)
-            wanted.relayed[socket] = RelayedPool(kind, backends, shows_visitor)
+            wanted.relayed[socket] = RelayedPool(kind, backends, is_masked)
         return pool_id
+
+    def tcp_entries(key: str, route: Route, backends: tuple[Backend, ...]) -> dict[str, str]:
+        outside = {key + OUTSIDE: pool(route, backends, TCP, is_outside=True)} if route.masks_outside else {}
+        return outside | {key: pool(route, backends, TCP)}
 
     for host, route in table.hosts.items():
         if host.isdigit() or why_not_published(host):
             continue
         if route.tls_backends:
-            maps["tls"][host] = pool(route, route.tls_backends, TCP)
+            maps["tls"] |= tcp_entries(host, route, route.tls_backends)
         if route.tls_backends and not route.backends:
             maps["http"][host] = maps["grpc"][host] = "redirect"
             continue
@@ -127,7 +133,7 @@ def derive(table: Table) -> Wanted:
         if _relayed_count(route.backends) or not any(backend.is_well for backend in route.backends):
             maps["close"][host] = "1"
     for port, route in table.ports.items():
-        maps["port"][f"{port:d}"] = pool(route, route.backends, TCP)
+        maps["port"] |= tcp_entries(f"{port:d}", route, route.backends)
     maps["acme"].update(item for item in table.challenges.items() if _CHALLENGE.fullmatch(" ".join(item)))
     return wanted
 
@@ -204,23 +210,22 @@ def _relayed_count(backends: tuple[Backend, ...]) -> int:
     return sum(backend.is_well and backend.direct is None for backend in backends)
 
 
-def _servers(
-    pool_id: str, socket: str, backends: tuple[Backend, ...], options: str, *, shows_visitor: bool, source: str
-) -> dict[str, str]:
+def _servers(pool_id: str, socket: str, backends: tuple[Backend, ...], options: str, *, masked: Route | None) -> dict[str, str]:
     servers = {}
     # The last resort cannot be left to the relay: a VM whose node process is down is reachable only over the mesh.
     for backend in [backend for backend in backends if backend.is_well] or backends:
         # Without the mesh, a hypervisor's listener would show every visitor with a private address.
-        if backend.direct is not None and (source or not shows_visitor):
+        if backend.direct is not None and (masked is None or masked.source):
             # Each new HAProxy process probes its servers once.
             check = "" if backend.may_sleep else f" {_CHECK}"
             arguments = f"{IPv4Address(backend.direct[0])}:{backend.direct[1]:d}{options}{check}"
-            # HAProxy ignores the ports of a wildcard source.
-            arguments += f" backup source {IPv4Address(source)}:{UNNAMED_PORTS}" if shows_visitor else ""
+            if masked is not None:
+                # HAProxy ignores the ports of a wildcard source.
+                arguments += f" source {IPv4Address(masked.source)}:{UNNAMED_PORTS}{' backup' if masked.shows_visitor else ''}"
             servers[f"{pool_id}.{tag_of(backend.vm_id)}.{tag_of(arguments)[:12]}"] = arguments
     share = f"weight {count}" if (count := _relayed_count(backends)) else "backup"
-    if shows_visitor:
-        share = f"send-proxy {_CHECK}" if servers else "send-proxy"
+    if masked is not None:
+        share = f"send-proxy {_CHECK if masked.shows_visitor and servers else share}"
     # The name changes with the VMs, so that no request uses a kept connection to one that has left.
     version = tag_of(share, sorted((backend.vm_id, backend.is_well) for backend in backends))[:12]
     return servers | {f"{pool_id}.{RELAY}.{version}": f"unix@{HOME}/../{RELAY}/{socket}{options} {share}"}
