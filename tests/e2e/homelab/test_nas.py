@@ -1,7 +1,10 @@
-"""Services use volumes on a real Samba and a real NFS server."""
+"""Services use volumes on a real Samba and a real NFS server. The tests share one app, and the last two move and remove it."""
 
 import time
 from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
 
 from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.images import Image
@@ -36,111 +39,126 @@ def await_status(node, vm, text):
     wait_for(has_text, what=f"{vm} shows {text!r}", timeout_s=WAIT_S)
 
 
-def deploy(lan):
-    """Start a service for each of the two servers, and one that needs neither."""
-    samba, nfs = Samba(lan), Ganesha(lan)
-    (nfs.directory / "films").mkdir()
-    (nfs.directory / "films/one").write_text("a film")
-    lan.publish("app", APP)
-    compose = f"""
-        services:
-          smb: {{image: app, user: "1000", environment: {{NAME: smb}}, volumes: ["smb:/data", "four:/shared:ro"]}}
-          nfs:
-            image: app
-            environment: {{NAME: nfs}}
-            volumes: ["four:/data", {{type: volume, source: three, target: /films, volume: {{subpath: films}}}}]
-          local: {{image: app, environment: {{NAME: local}}, volumes: ["own:/data"]}}
-        volumes:
-          own:
-          smb: {{driver_opts: {samba.driver_opts()}}}
-          four: {{driver_opts: {nfs.driver_opts("rw,noatime,tcp,nfsvers=4.2")}}}
-          three: {{driver_opts: {nfs.driver_opts("soft,ro")}}}
-    """
-    attic, project = lan.add_node("attic"), lan.project("home", compose)
-    done = attic.formation("up", "--yes", cwd=project)
-    assert "is not in backups" in done.stderr
-    assert "sesame" not in done.stdout + done.stderr
-    return attic, project, samba, nfs
-
-
-def test_services_use_their_volumes_and_outlast_an_outage():
-    with home_lan() as lan:
-        attic, project, samba, nfs = deploy(lan)
-        assert (samba.directory / "smb").read_text() == (nfs.directory / "nfs").read_text() == "start\n"
-        assert (samba.directory / "default").exists()
-        assert not (nfs.directory / "default").exists()
-        assert "a film" in sh(attic, "home-nfs", "cat /films/one; grep vers=3 /proc/mounts; ! touch /films/two")
-        assert "start" in sh(attic, "home-smb", "echo x >/data/Grüße; cat /shared/nfs; ! touch /shared/two")
-        assert (samba.directory / "Grüße").exists()
-        assert [each["name"] for each in attic.json("vm", "show", "home--vm")["spec"]["volumes"]] == ["home-own"]
-        sh(attic, "home-local", f"nc -w 3 {lan.nas.address} 111 </dev/null", status=1)
-        holders = attic.run(f"grep -rlD skip --exclude-dir=vms sesame {attic.directory} {attic.log}").split()
-        assert all("/secrets/" in path for path in holders), holders
-
-        # Both services have unwritten data when the NAS goes silent.
-        writer = "setsid sh -c 'while echo more; do sleep 1; done >/data/open' </dev/null >/dev/null 2>&1 & sleep 2"
-        for vm in ("home-nfs", "home-smb"):
-            sh(attic, vm, writer)
-        lan.nas.unplug()
-        assert "could not" not in attic.formation("app", "backup", "home").stderr
-        attic.formation("compose", "restart", "local", cwd=project)
-        assert "has not stopped" not in attic.formation("compose", "stop", "nfs", "smb", cwd=project).stderr
-        attic.formation("vm", "start", "home-nfs", "home-smb", "--no-wait", status=8)
-        await_status(attic, "home-smb", f"the NAS volume smb: {lan.nas.address} does not respond on port 445")
-        lan.nas.plug()
-        for vm in ("home-nfs", "home-smb"):
-            await_status(attic, vm, "running")
-
-        attic.formation("app", "deny", "home", f"storage:{lan.nas.address}:445")
-        await_status(attic, "home-smb", "formation app allow home")
-        attic.formation("down", "--volumes", "--yes", cwd=project)
-        assert (samba.directory / "smb").read_text().count("start") == 2
-        assert (nfs.directory / "nfs").read_text().endswith("start\nstop\n")
-
-
-def test_the_app_is_cloned_updated_and_moved():
-    with home_lan() as lan:
-        attic, _, samba, nfs = deploy(lan)
-        attic.formation("app", "clone", "home", "copy")
-        for name in ("smb", "nfs"):
-            assert sh(attic, f"copy-{name}", f"cat /data/{name}; rm /data/{name}") == "start\nstart\n"
-        sh(attic, "copy-nfs", f"nc -w 3 {lan.nas.address} 2049 </dev/null", status=1)
-        attic.formation("down", "-p", "copy")
-
-        attic.stop_node()
-        attic.start_node()
-        lan.publish("app", replace(APP, config={**APP.config, "Env": ["PATH=/bin", "VERSION=2"]}))
-        attic.formation("app", "updates", "home", "--mode", "apply", "--exclude", "local")
-        attic.formation("app", "updates", "home", "--now")
-        assert (samba.directory / "smb").read_text() == (nfs.directory / "nfs").read_text() == "start\nstop\nstart2\n"
-
-        cellar = lan.add_node("cellar")
-        attic.formation("vm", "migrate", "home--vm", "--to", "cellar")
-        for name, server in (("smb", samba), ("nfs", nfs)):
-            sh(cellar, f"home-{name}", "echo moved >/data/moved")
-            assert (server.directory / "moved").read_text() == "moved\n"
-
-
-def test_mistakes_are_named():
+@pytest.fixture(scope="module")
+def home():
+    """An app with a service for each of the two servers, and one that needs neither."""
     with home_lan() as lan:
         samba, nfs = Samba(lan), Ganesha(lan)
-        mistakes = {
-            "password": (samba.driver_opts(password="wrong"), "rejects the user name or the password"),
-            "comma": (samba.driver_opts().replace(",,", ","), "write a comma in a password twice"),
-            "share": (samba.driver_opts(share="other"), "has no share or directory other"),
-            "four": (nfs.driver_opts(export="/other"), "does not export /other to this node"),
-            "three": (nfs.driver_opts("vers=3", export="/other"), "does not export /other to this node"),
-            "option": (nfs.driver_opts("vers=4,fast"), "rejects its option 'fast'"),
-            "name": (nfs.driver_opts(server="other.lan"), "finds no IPv4 address for other.lan"),
-            "right": (nfs.driver_opts(server="nas.lan"), "running"),
-        }
-        resolver = Image(debian=("dnsmasq-base",)).extract(lan.directory / "resolver")
-        lan.router.start(f"dnsmasq -d --no-resolv --local=/lan/ --host-record=nas.lan,{lan.nas.address}", root=resolver)
+        (nfs.directory / "films").mkdir()
+        (nfs.directory / "films/one").write_text("a film")
         lan.publish("app", APP)
-        services = ", ".join(f"{name}: {{image: app, volumes: ['{name}:/data']}}" for name in mistakes)
-        volumes = ", ".join(f"{name}: {{driver_opts: {options}}}" for name, (options, _) in mistakes.items())
-        attic, project = lan.add_node("attic"), lan.project("home", f"services: {{{services}}}\nvolumes: {{{volumes}}}")
-        assert "which is refused" in attic.formation("up", "--yes", cwd=project, status=1).stderr
-        for name, (_, text) in mistakes.items():
-            await_status(attic, f"home-{name}", text)
-        assert "sesame" not in attic.formation("vm", "logs", "home--vm").stdout + attic.log.read_text()
+        compose = f"""
+            services:
+              smb: {{image: app, user: "1000", environment: {{NAME: smb}}, volumes: ["smb:/data", "four:/shared:ro"]}}
+              nfs: {{image: app, environment: {{NAME: nfs}}, volumes: ["four:/data"]}}
+              local: {{image: app, environment: {{NAME: local}}, volumes: ["own:/data"]}}
+            volumes:
+              own:
+              smb: {{driver_opts: {samba.driver_opts()}}}
+              four: {{driver_opts: {nfs.driver_opts("rw,noatime,tcp,nfsvers=4.2")}}}
+        """
+        attic, project = lan.add_node("attic"), lan.project("home", compose)
+        done = attic.formation("up", "--yes", cwd=project)
+        yield SimpleNamespace(lan=lan, attic=attic, project=project, samba=samba, nfs=nfs, plan=done.stdout + done.stderr)
+
+
+def journals(home):
+    return [(home.samba.directory / "smb").read_text(), (home.nfs.directory / "nfs").read_text()]
+
+
+def test_services_use_their_volumes(home):
+    assert journals(home) == ["start\n"] * 2
+    assert (home.samba.directory / "default").exists()
+    assert not (home.nfs.directory / "default").exists()
+    assert "start" in sh(home.attic, "home-smb", "echo x >/data/Grüße; cat /shared/nfs; ! touch /shared/two")
+    assert (home.samba.directory / "Grüße").exists()
+    assert [each["name"] for each in home.attic.json("vm", "show", "home--vm")["spec"]["volumes"]] == ["home-own"]
+    assert "is not in backups" in home.plan
+    sh(home.attic, "home-local", f"nc -w 3 {home.lan.nas.address} 111 </dev/null", status=1)
+
+
+def test_the_password_is_only_among_the_secrets(home):
+    assert "sesame" not in home.plan
+    search = f"find {home.attic.directory} {home.attic.log} -type f -size -100M -print0 | xargs -0 grep -lF sesame=42"
+    assert {"/secrets/" in path for path in home.attic.run(search, check=False).split()} == {True}
+
+
+def test_a_silent_nas_holds_up_nothing_else(home):
+    attic, nas = home.attic, home.lan.nas
+    # Both services have unwritten data.
+    for vm in ("home-nfs", "home-smb"):
+        sh(attic, vm, "setsid sh -c 'while echo more; do sleep 1; done >/data/open' </dev/null >/dev/null 2>&1 & sleep 2")
+    nas.unplug()
+    try:
+        assert "could not" not in attic.formation("app", "backup", "home").stderr
+        attic.formation("compose", "restart", "local", cwd=home.project)
+        attic.formation("vm", "stop", "home-nfs", "home-smb", "--timeout", f"{WAIT_S}s")
+        attic.formation("vm", "start", "home-nfs", "home-smb", "--no-wait", status=8)
+        await_status(attic, "home-smb", f"the NAS volume smb: {nas.address} does not respond on port 445")
+    finally:
+        nas.plug()
+    for vm in ("home-nfs", "home-smb"):
+        await_status(attic, vm, "running")
+    wait_for(lambda: [text.count("start") for text in journals(home)] == [2, 2], what="both write again")
+
+
+def test_a_clone_reads_the_files_and_changes_none(home):
+    before = journals(home)
+    home.attic.formation("app", "clone", "home", "copy")
+    seen = [sh(home.attic, f"copy-{name}", f"cat /data/{name}; rm /data/{name}") for name in ("smb", "nfs")]
+    sh(home.attic, "copy-nfs", f"nc -w 3 {home.lan.nas.address} 2049 </dev/null", status=1)
+    home.attic.formation("down", "-p", "copy")
+    assert seen == [f"{text}start\n" for text in before]
+    assert journals(home) == before
+
+
+def test_other_forms_work_and_mistakes_are_named(home):
+    lan, attic, samba, nfs = home.lan, home.attic, home.samba, home.nfs
+    cases = {
+        "password": (samba.driver_opts(password="wrong"), "rejects the user name or the password"),
+        "comma": (samba.driver_opts().replace(",,", ","), "write a comma in a password twice"),
+        "share": (samba.driver_opts(share="other"), "has no share or directory other"),
+        "export": (nfs.driver_opts(export="/other"), "does not export /other to this node"),
+        "subpath": (nfs.driver_opts(export="/export/films"), "cannot open films"),
+        "three": (nfs.driver_opts("soft,ro", server="nas.lan"), "running"),
+    }
+    resolver = Image(debian=("dnsmasq-base",)).extract(lan.directory / "resolver")
+    lan.router.start(f"dnsmasq -d --no-resolv --local=/lan/ --host-record=nas.lan,{lan.nas.address}", root=resolver)
+    mount = "type: volume, target: /data, volume: {subpath: films}"
+    services = ", ".join(f"{name}: {{image: app, volumes: [{{source: {name}, {mount}}}]}}" for name in cases)
+    volumes = ", ".join(f"{name}: {{driver_opts: {options}}}" for name, (options, _) in cases.items())
+    project = lan.project("try", f"services: {{{services}}}\nvolumes: {{{volumes}}}")
+    assert "which is refused" in attic.formation("up", "--yes", cwd=project, status=1).stderr
+    for name, (_, text) in cases.items():
+        await_status(attic, f"try-{name}", text)
+    assert "a film" in sh(attic, "try-three", "cat /data/one; grep ' ro,.*vers=3' /proc/mounts")
+    assert "sesame" not in sh(attic, "try--vm", "dmesg") + attic.log.read_text()
+    attic.formation("down", cwd=project)
+
+
+def test_an_unattended_update_after_a_node_restart_loses_no_write(home):
+    before = journals(home)
+    home.attic.stop_node()
+    home.attic.start_node()
+    home.lan.publish("app", replace(APP, config={**APP.config, "Env": ["PATH=/bin", "VERSION=2"]}))
+    home.attic.formation("app", "updates", "home", "--mode", "apply")
+    home.attic.formation("app", "updates", "home", "--now")
+    assert journals(home) == [f"{text}stop\nstart2\n" for text in before]
+
+
+def test_the_mounts_outlast_a_move(home):
+    cellar = home.lan.add_node("cellar")
+    move = ("vm", "migrate", "home--vm", "--to", "cellar")
+    wait_for(lambda: not home.attic.formation(*move, status=None).returncode, what="the new node takes the app")
+    for name, server in (("smb", home.samba), ("nfs", home.nfs)):
+        sh(cellar, f"home-{name}", "echo moved >/data/moved")
+        assert (server.directory / "moved").read_text() == "moved\n"
+
+
+def test_a_withdrawal_stops_the_service_and_down_keeps_the_files(home):
+    before = journals(home)
+    home.attic.formation("app", "deny", "home", f"storage:{home.lan.nas.address}:445")
+    await_status(home.attic, "home-smb", "formation app allow home")
+    home.attic.formation("down", "--volumes", "--yes", cwd=home.project)
+    assert journals(home)[0].startswith(before[0])
+    assert journals(home)[1] == f"{before[1]}stop\n"

@@ -80,7 +80,7 @@ def test_a_service_keeps_its_stick():
         started_s = time.monotonic()
         stick.check_inverter()
         print(f"a round trip took {time.monotonic() - started_s:.3f} s")
-        second_user = """python3 -c 'import serial; serial.Serial("/dev/ttyACM0", exclusive=True)'"""
+        second_user = """python3 -c 'import serial; serial.Serial("/dev/ttyACM0", exclusive=True)' 2>&1"""
         assert "Could not exclusively lock" in sh(attic, "home-radio", second_user, status=1)
 
         # A read that waits can be interrupted, or has a timeout.
