@@ -310,6 +310,10 @@ class FakeHypervisor:
     async def apply_rules(self, vm_id: str) -> None:
         """See `Hypervisor`."""
 
+    def file_servers(self, vm_id: str) -> FileServers:
+        """See `Hypervisor`."""
+        return {}
+
     async def set_file_servers(self, vm_id: str, servers: FileServers) -> bool:
         """See `Hypervisor`."""
         return True

@@ -413,6 +413,9 @@ class Hypervisor(Protocol):
     async def apply_rules(self, vm_id: str) -> None:
         """Give a VM's process, if any, its present rules, and end the connections that they deny. Raises `HostError`."""
 
+    def file_servers(self, vm_id: str) -> FileServers:
+        """Return what this or an earlier node process has set for a VM's process. Raises `HostError`."""
+
     async def set_file_servers(self, vm_id: str, servers: FileServers) -> bool:
         """Let a VM's process reach these, whatever its seal and its gate. Raises `HostError`.
 

@@ -15,6 +15,7 @@ from formation.supervision import TaskStatus
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import DiskSpace
 from formation.vmm.hypervisor.interface import Capabilities
+from formation.vmm.sandbox.egress import FileServers
 
 
 class MissingHypervisor:
@@ -81,6 +82,10 @@ class MissingHypervisor:
     def snapshot_path(self, vm_id: str, name: str) -> Path:
         """Return a placeholder path."""
         return Path(vm_id, name)
+
+    def file_servers(self, vm_id: str) -> FileServers:
+        """See `Hypervisor`."""
+        return {}
 
     def inventory(self) -> tuple[str, ...]:
         """Return no VMs."""

@@ -165,6 +165,10 @@ class MixedHypervisor:
         """See `Hypervisor`."""
         await self._drivers[self._kind_in_control(vm_id)].apply_rules(vm_id)
 
+    def file_servers(self, vm_id: str) -> FileServers:
+        """See `Hypervisor`."""
+        return self._drivers[self._kind_in_control(vm_id)].file_servers(vm_id)
+
     async def set_file_servers(self, vm_id: str, servers: FileServers) -> bool:
         """See `Hypervisor`."""
         return await self._drivers[self._kind_in_control(vm_id)].set_file_servers(vm_id, servers)

@@ -44,6 +44,9 @@ async def watch_containers(context: LifecycleContext, vm: BootedVm) -> None:
     apps.follow(vm.vm_id)
     if (upkeep := apps.upkeeps.get(vm.vm_id)) is None:
         return
+    if context.hypervisor.file_servers(vm.vm_id):
+        # A withdrawal must close those, also if no container that uses them runs.
+        context.attachments().nas_client(upkeep.guest)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(supervise, "container network", apps.networks.follow, vm)
         nursery.start_soon(supervise, "container upkeep", upkeep.run, partial(_is_stray, context, upkeep))

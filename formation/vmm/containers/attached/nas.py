@@ -17,7 +17,7 @@ import structlog
 import trio
 
 from formation.core.errors import FormationError, UnavailableError
-from formation.core.model.access import METADATA_NETWORK, allow_command
+from formation.core.model.access import METADATA_NETWORK, allow_command, is_covered
 from formation.core.model.guest_exec import AGENT, Frame, Kind, Program
 from formation.core.model.workload.host.attached import NasMount, NasVolume
 from formation.core.spec import VmRecord
@@ -47,7 +47,7 @@ def why_not_allowed(access: AllowedAccess, record: VmRecord, volume: NasVolume) 
     """Return why a container may not mount a volume on this node; empty if it may."""
     app = record.spec.clone_of or (record.spec.app.app if record.spec.app else "")
     allowed = {*access.of(record), *access.by_app.get((record.owner, app), ())}
-    if volume.permission in allowed or volume.permission.removesuffix(f":{volume.port}") in allowed:
+    if is_covered(volume.permission, allowed):
         return ""
     account = "" if record.owner in access.owners else record.owner
     return f"its node does not allow it; run there: {allow_command(app, [volume.permission], account=account)}"
@@ -69,6 +69,9 @@ class NasClient:
         self._addresses: dict[str, list[IPv4Address]] = {}
         self._mount_ports: dict[NasVolume, int] = {}
         self._servers: FileServers | None = None
+        self._inherited = self.hypervisor.file_servers(self.guest.vm_id)
+        """From before a node restart. The mounts use these addresses, whatever the names resolve to now."""
+        self._first_permissions = {volume.permission for _, volume in self._uses()}
         self._kept: set[str] | None = None
         self._has_low_ports = False
         self._lock = trio.Lock()
@@ -110,11 +113,13 @@ class NasClient:
                 await changed.wait()
 
     def _allowed_volumes(self) -> set[NasVolume]:
+        return {volume for record, volume in self._uses() if not why_not_allowed(self.access, record, volume)}
+
+    def _uses(self) -> list[tuple[VmRecord, NasVolume]]:
         # Until it is final, a record can name any VM.
         app = self.state.view.vm(self.guest.vm_id)
         own = (each for each in containers_of(self.guest.vm_id, self.state.view.vms()) if app and each.owner == app.owner)
-        used = ((record, mount.volume) for record in (*own, *self.started.values()) for mount in record.spec.nas_mounts)
-        return {volume for record, volume in used if not why_not_allowed(self.access, record, volume)}
+        return [(record, mount.volume) for record in (*own, *self.started.values()) for mount in record.spec.nas_mounts]
 
     async def _resolve(self, server: str) -> IPv4Address:
         try:
@@ -129,9 +134,12 @@ class NasClient:
 
     async def _open_servers(self) -> None:
         async with self._lock:
-            servers = {
+            volumes = self._allowed_volumes()
+            if not volumes or self._first_permissions - {volume.permission for volume in volumes}:
+                self._inherited = {}
+            servers = self._inherited | {
                 (int(address), port): volume.protocol != "cifs"
-                for volume in self._allowed_volumes()
+                for volume in volumes
                 for address in self._addresses.get(volume.server, ())
                 for port in (volume.port, self._mount_ports.get(volume, volume.port))
             }

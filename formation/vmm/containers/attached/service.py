@@ -73,7 +73,7 @@ class Attachments:
         for mount in record.spec.nas_mounts:
             secrets = await self.secrets.find(record)
             options = (secrets.private.nas_options if secrets else None) or {}
-            if obstacle := await self._client(guest).mount(record, mount, options.get(mount.volume.name, ())):
+            if obstacle := await self.nas_client(guest).mount(record, mount, options.get(mount.volume.name, ())):
                 return obstacle
         return None
 
@@ -90,7 +90,7 @@ class Attachments:
                 nursery.start_soon(relay, path)
             while self._is_allowed(record):
                 if record.spec.nas_mounts:
-                    self._client(guest).started[record.vm_id] = record
+                    self.nas_client(guest).started[record.vm_id] = record
                 with trio.move_on_after(OWNER_POLL_S):
                     await self.access.changed.wait()
             losses.append("a permission that its node has withdrawn")
@@ -104,7 +104,8 @@ class Attachments:
             return False
         return all(self.access.device_user(record, path) is not None for path in _device_paths(record))
 
-    def _client(self, guest: AppGuest) -> NasClient:
+    def nas_client(self, guest: AppGuest) -> NasClient:
+        """Return the client of an app VM's process, which follows its permissions from then on."""
         self._clients = {vm_id: each for vm_id, each in self._clients.items() if not each.process.has_ended}
         client = self._clients.get(guest.vm_id)
         if client is None or client.process is not guest.process:

@@ -20,6 +20,7 @@ import trio
 
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
+from formation.core.files.atomic_write import disk_errors
 from formation.core.files.os_errors import host_errors
 from formation.core.files.starvation import StarvedError
 from formation.core.linux.architecture import Architecture
@@ -52,7 +53,7 @@ from formation.vmm.hypervisor.process.vm import VmProcess
 from formation.vmm.hypervisor.process.vm_directory import ARRIVING_FILE, SPEC_FILE, VmDirectory, VmState, vm_ids_in
 from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.sandbox.confine import Sandbox
-from formation.vmm.sandbox.egress import OFFLINE, FileServers
+from formation.vmm.sandbox.egress import OFFLINE, FileServers, read_servers
 from formation.vmm.sandbox.limits import end_group, end_orphans, limits_of
 
 log = structlog.get_logger(__name__)
@@ -253,6 +254,11 @@ class ProcessHypervisor(Generic[V]):
         async with self._gate_lock:
             path, rules = VmDirectory(self._root, vm_id).path, self._rules_of(vm_id)
             await trio.to_thread.run_sync(partial(egress_rules.set_rules, path, rules, reach=self._quota.reach, is_new=is_new))
+
+    def file_servers(self, vm_id: str) -> FileServers:
+        """See `Hypervisor`."""
+        with disk_errors(path := VmDirectory(self._root, vm_id).path):
+            return read_servers(str(path))
 
     async def set_file_servers(self, vm_id: str, servers: FileServers) -> bool:
         """See `Hypervisor`."""
