@@ -1,0 +1,5 @@
+services:
+  player:
+    image: player
+    restart: always
+    network_mode: host

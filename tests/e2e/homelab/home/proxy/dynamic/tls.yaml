@@ -1,0 +1,3 @@
+tls:
+  certificates:
+    - {certFile: /certificates/home.pem, keyFile: /certificates/home.key}
