@@ -20,6 +20,7 @@ import trio
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import Desired, VmRecord
+from formation.core.spec.layout import options_of
 from formation.net.dns.index import Machine, Names, Presence, targets_of
 from formation.net.dns.zone import TTL_MESH_S
 from formation.net.rotation.announcer import Announcer
@@ -45,6 +46,8 @@ SHORT_DRAIN_S_MAX = 10.0
 # In a swap with a stand-in, a guest serves for this long after it has left DNS, because other VMs may hold its address. The
 # extra second is for the announcement to arrive.
 CACHED_ANSWER_S = TTL_MESH_S + 1.0
+# A proxy that reads the Docker API acknowledges no drain. Traefik inspects every container again, and then waits up to 2 s.
+PROXY_RELOAD_S = 15.0
 # How long a replica on a draining node waits for the previous one to serve again: a boot, or a typical migration.
 TURN_WAIT_S_MAX = 300.0
 TURN_POLL_S = 0.5
@@ -142,7 +145,9 @@ class TrafficGate:
         if guest.vm.is_paused:
             return
         began_s = trio.current_time()
-        if not keeps_running and any(guest.record.spec.stands_in_for or each.stands_in_for for each in successors):
+        if not keeps_running and has_successor and self._may_have_proxy(guest.record):
+            await trio.sleep(min(limit_s, PROXY_RELOAD_S))
+        elif not keeps_running and any(guest.record.spec.stands_in_for or each.stands_in_for for each in successors):
             await trio.sleep(min(limit_s, CACHED_ANSWER_S))
         if not self._published_ports(guest):
             return
@@ -181,6 +186,11 @@ class TrafficGate:
     def _successors(self, guest: _Guest) -> list[Machine]:
         record = guest.record
         return self.names.live_siblings(record.owner, targets_of(record.spec), record.vm_id)
+
+    def _may_have_proxy(self, record: VmRecord) -> bool:
+        """The socket may be in any of the owner's networks, because a socket proxy can pass it on."""
+        own = (each.spec for each in self.state.view.vms() if each.owner == record.owner and each.spec.runs_in)
+        return record.spec.app is not None and any(options_of(spec).docker_sockets for spec in own)
 
     def _is_under_way(self, vm_id: str) -> bool:
         record, machine = self.state.view.vm(vm_id), self.names.machine(vm_id)

@@ -54,7 +54,7 @@ services:
     image: whoami
     restart: always
     environment: {VERSION: "%s", TOKEN: hunter2-token}
-    healthcheck: {test: "test hunter2-check", interval: 5s}
+    healthcheck: {test: "wget -qO /dev/null 127.0.0.1 && test hunter2-check", interval: 5s}
     networks: [default, Proxy_Net]
     labels:
       traefik.enable: "true"
@@ -98,7 +98,8 @@ COMPARED = {
     "/networks": ('filters={"name":["Proxy"]}', "Id Created Subnet"),
     "/events": ('until=NOW&filters={"container":["Talker"],"event":["create"]}', "id ID time timeNano"),
 }
-OF_ENDPOINTS = {"NetworkID", "EndpointID", "IPAddress", "IPPrefixLen", "Gateway", "MacAddress"}
+# Compose makes any one of a service's networks its mode.
+OF_ENDPOINTS = {"NetworkMode", "NetworkID", "EndpointID", "IPAddress", "IPPrefixLen", "Gateway", "MacAddress"}
 
 
 class Home:
@@ -110,7 +111,7 @@ class Home:
         self.shop = self.lan.project("my_shop", SHOP % (version, version))
         self.attic.formation("up", cwd=self.shop)
 
-    def run(self, script: str, *, app: str = "proxy", status: int = 0):
+    def run(self, script: str, *, app: str = "proxy", status: int | None = 0):
         command = ("timeout", "120", "sh", "-ec", script)
         return self.attic.formation("vm", "exec", "--user", "app", f"{app}-tools", "--", *command, status=status)
 
@@ -132,7 +133,7 @@ class Home:
             yield
         finally:
             visitor.kill()
-        assert set(path.read_text().split()) == {status}, path.read_text().split()
+        assert set(path.read_text().split()) == {status}, " ".join(path.read_text().split())
 
 
 @pytest.fixture(scope="module")
@@ -209,10 +210,32 @@ def test_logs_keep_their_streams_and_end_with_the_service(home: Home) -> None:
 
 
 def test_an_update_with_other_labels_loses_no_request(home: Home) -> None:
+    home.expect("200")
     with home.always("200"):
         home.deploy_shop("two")
     home.expect("200", host="two")
     home.expect("404", host="one")
+
+
+def test_the_login_outlasts_a_move_and_a_restart_of_the_node(home: Home) -> None:
+    home.lan.add_node("cellar")
+    with home.always("401", options=""):
+        home.attic.formation("vm", "migrate", "my-shop--vm", "--to", "cellar")
+        home.attic.stop_node()
+        home.attic.start_node()
+        wait_for(lambda: home.run("true", status=None).returncode == 0, what="the node has found its containers")
+        assert "my_shop-web-1" in home.run("docker ps").stdout
+    home.expect("200")
+    assert home.run("docker logs -f -n0 Talker | head -n2").stdout == "tick\ntick\n"
+    home.attic.formation("compose", "stop", "web", cwd=home.shop)
+    home.expect("404")
+
+
+def test_the_permission_can_be_withdrawn_at_once(home: Home) -> None:
+    home.attic.formation("app", "deny", "proxy", "docker-api")
+    assert "formation app allow proxy docker-api" in home.run("docker ps", status=1).stderr
+    home.attic.formation("app", "allow", "proxy", "docker-api")
+    assert "Talker" in home.run("docker ps").stdout
 
 
 def test_a_sleeping_service_in_its_own_vm_is_woken_at_its_exposed_port(home: Home) -> None:
@@ -230,23 +253,3 @@ def test_a_clone_sees_nothing_and_is_not_seen(home: Home) -> None:
     assert home.run("docker ps -aq", app="copy").stdout == ""
     assert len(home.run("docker ps -aq").stdout.split()) == 4
     home.attic.formation("down", "-p", "copy", "--yes")
-
-
-def test_the_login_outlasts_a_move_and_a_restart_of_the_node(home: Home) -> None:
-    home.lan.add_node("cellar")
-    with home.always("401", options=""):
-        home.attic.formation("vm", "migrate", "my-shop--vm", "--to", "cellar")
-        home.attic.stop_node()
-        home.attic.start_node()
-        assert "my_shop-web-1" in home.run("docker ps").stdout
-    home.expect("200")
-    assert home.run("docker logs -f -n0 Talker | head -n2").stdout == "tick\ntick\n"
-    home.attic.formation("compose", "stop", "web", cwd=home.shop)
-    home.expect("404")
-
-
-def test_the_permission_can_be_withdrawn_at_once(home: Home) -> None:
-    home.attic.formation("app", "deny", "proxy", "docker-api")
-    assert "formation app allow proxy docker-api" in home.run("docker ps", status=1).stderr
-    home.attic.formation("app", "allow", "proxy", "docker-api")
-    assert "Talker" in home.run("docker ps").stdout
