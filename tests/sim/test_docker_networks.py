@@ -52,7 +52,7 @@ async def test_a_default_network_is_not_the_network_with_the_name_of_its_project
     await home.run("net create media")
     await home.up("media")
     assert "media" not in home.vm("media").spec.networks
-    assert "network Edge_Net does not exist" in await home.up("media", "Edge_Net", status=2)
+    assert "network Edge_Net does not exist" in await home.up("media", "Edge_Net", status=6)
     await home.up("media", "Edge_Net", flags="--yes")
     await home.run("down -p media --volumes --yes")
     await home.run("net delete media")

@@ -15,6 +15,7 @@ from formation.client.apps.planning.steps import (
     CreateNetwork,
     CreateVolume,
     Plan,
+    Problem,
     RemoveNetwork,
     SendData,
     ServicePlan,
@@ -87,6 +88,10 @@ class AppPlan:
 
     def unconfirmed(self) -> AppPlan:
         """Return the plan that applies if nobody can answer this one's questions. It may still have some."""
+        if missing := [each for each in self.networks.questions if each in self.questions] if self.networks else []:
+            # Scripts know a missing network by the exit status of a conflict.
+            problems = (Problem(each, "confirm it with --yes, or first run formation net create NAME") for each in missing)
+            return replace(self, plan=replace(self.plan, problems=(*self.plan.problems, *problems)))
         if self.plan_unconfirmed is None or not self.questions:
             return self
         # `observed` stays, so that a release which someone else has made meanwhile is still noticed.

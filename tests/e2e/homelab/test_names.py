@@ -56,7 +56,7 @@ def test_projects_find_each_other_by_docker_names(attic) -> None:
         networks: {{proxy: {{external: true}}, {", ".join(f"{each}: {{}}" for each in many)}}}
         """,
     )
-    assert "external network proxy does not exist" in attic.formation("up", cwd=proxy, status=2).stderr
+    assert "external network proxy does not exist" in attic.formation("up", cwd=proxy, status=6).stderr
     attic.formation("compose", "up", "-d", "--yes", cwd=proxy)
     shop = attic.lan.project(
         "my_shop",
