@@ -158,13 +158,13 @@ def test_a_dhcp_and_name_server_on_a_macvlan_network_serves_the_lan(lan: Lan) ->
     eventually(resolves, "it answers at its fixed address")
     assert lan_status(attic, "hole-dns")["addresses"] == ["192.168.1.53"]
     assert "02:42:c0:a8:01:35" in client.run("ip neighbour")
-    assert "lease of 192.168.1.200" in client.run("udhcpc -fnq -s /bin/true 2>&1", root=tools)
     assert "has 192.168.1.64" in attic.formation("app", "show", "hole").stdout
     lan.nas.run("ip address del 192.168.1.64/24 dev eth0")
     eventually(lambda: "ROLE=admin" in get(client, "192.168.1.64"), "it takes the address once that is free")
     assert "ROLE=store" in inside(attic, "hole-admin", "wget -qO- http://172.30.0.5/")
     attic.formation("vm", "restart", "hole-dns")
     eventually(resolves, "it answers after a restart")
+    assert "lease of 192.168.1.200" in client.run("udhcpc -fnq -s /bin/true 2>&1", root=tools)
 
     # The client has the only address of the first app's DHCP range.
     attic.formation("up", "--yes", cwd=lan.project("tunnel", "services: {web: {image: whoami, network_mode: host}}"))
@@ -173,11 +173,6 @@ def test_a_dhcp_and_name_server_on_a_macvlan_network_serves_the_lan(lan: Lan) ->
     serve_dhcp(lan)
     eventually(lambda: lan_status(attic, "tunnel-web").get("addresses"), "a late DHCP server is found")
     assert "ROLE=admin" in inside(attic, "tunnel-web", "wget -qO- http://192.168.1.64/")
-    attic.formation("app", "clone", "tunnel", "copy")
-    assert "192.168.1." not in (addresses := inside(attic, "copy-web", "ip address"))
-    assert "eth0" in addresses
-    attic.formation("vm", "stop", "copy--vm")
-    attic.formation("down", "--yes", cwd=lan.directory / "projects/tunnel")
 
     attic.cut_power()
     attic.unplug()
@@ -191,3 +186,7 @@ def test_a_dhcp_and_name_server_on_a_macvlan_network_serves_the_lan(lan: Lan) ->
     assert "02:42:c0:a8:01:35" in attic.run("bridge fdb show")
     attic.formation("down", "--yes", cwd=project)
     eventually(lambda: "02:42:c0:a8:01:35" not in attic.run("bridge fdb show"), "its macvlan is removed")
+
+    attic.formation("app", "clone", "tunnel", "copy")
+    assert "192.168.1." not in (addresses := inside(attic, "copy-web", "ip address"))
+    assert "eth0" in addresses
