@@ -33,7 +33,7 @@ def main(command: list[str]) -> None:
     os.mknod(TUN, stat.S_IFCHR, device)
     os.chmod(TUN, 0o666)
     os.chdir("/")
-    os.setgroups([])
+    os.setgroups([group for group in os.getgroups() if group == USER])
     os.setgid(USER)
     os.setuid(USER)
     os.execvp(command[0], command)

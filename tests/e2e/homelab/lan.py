@@ -26,6 +26,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, chdir, contextmanager, suppress
+from multiprocessing import forkserver
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
@@ -141,6 +142,8 @@ class Node(Device):
             "DOCKER_HOST": f"unix://{self.directory}/no-docker.sock",
         }
         self.client = Client(str(self.socket))
+        self.launcher: Sequence[str] = ()
+        """A command prefix for the node's process."""
 
     def formation(self, *arguments: str | Path, cwd: Path | None = None, status: int | None = 0):
         """Run a command, print it with its output, and return the completed process. A `status` of None accepts any."""
@@ -163,7 +166,7 @@ class Node(Device):
         self.config.write_text(text)
 
     def start_node(self) -> None:
-        self.process = self.start(f"exec {shlex.join(PROGRAM)} node --config {self.config}")
+        self.process = self.start(f"exec {shlex.join((*self.launcher, *PROGRAM))} node --config {self.config}")
         self.lan.stack.callback(self.stop_node)
 
         def is_ready() -> bool:
@@ -223,7 +226,7 @@ class Lan:
         """)
         return device
 
-    def add_node(self, name: str, *, settings: Sequence[str] = ()) -> Node:
+    def add_node(self, name: str, *, settings: Sequence[str] = (), launcher: Sequence[str] = ()) -> Node:
         """Start a node. The first creates the cluster, and the others join it with the same owner."""
         node = self.add_device(name, 11 + len(self.nodes), Node)
         if self.nodes:
@@ -237,6 +240,7 @@ class Lan:
         # The last two would reach the host's own systemd.
         own = (f'api_socket = "{node.socket}"', 'keep_awake = "off"', 'dns_host = "off"')
         node.configure(*own, mirrors, *settings)
+        node.launcher = launcher
         node.start_node()
         self.nodes.append(node)
         first = self.nodes[0].client
@@ -275,6 +279,8 @@ class Lan:
 @contextmanager
 def home_lan() -> Iterator[Lan]:
     """Yield a LAN without nodes. At its end, print the last lines of each device's log."""
+    # In a node's namespace, the server of `run_forked` would end with that node.
+    forkserver.ensure_running()
     with ExitStack() as stack:
         stack.callback(os.umask, os.umask(0o022))
         # It is not below /tmp, where a bind mount means the guest's own /tmp.

@@ -77,7 +77,10 @@ volumes:
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
     with home_lan() as lan:
-        yield lan.add_node("attic")
+        # Only this node sees the group of its operators.
+        (groups := lan.directory / "group").write_text(f"formation:x:{as_user.USER}:\n{Path('/etc/group').read_text()}")
+        launcher = ("unshare", "--mount", "sh", "-ec", 'mount --bind "$0" /etc/group; exec "$@"', str(groups))
+        yield lan.add_node("attic", launcher=launcher)
 
 
 @pytest.fixture
@@ -122,7 +125,7 @@ def move_as_user(node: Node, project: Path) -> str:
     script = f"""
         install -d -o {user} {home}; install -o {user} -m 600 {node.directory}/account.key {node.config} {home}
         chgrp {user} {node.socket} ${{DOCKER_HOST#unix://}}; chmod g+rw {node.socket}
-        unshare --mount {sys.executable} -m {as_user.__name__} \\
+        setpriv --groups {user} unshare --mount {sys.executable} -m {as_user.__name__} \\
             env -C {project} {variables} {shlex.join(PROGRAM)} up --from-docker 2>&1
     """
     print(printed := node.run(script, cwd=ROOT, check=False))
@@ -169,7 +172,8 @@ def test_a_project_arrives_with_its_data_and_exact_images(node: Node, engine: Ex
     assert "nothing has changed" in node.formation(*MOVE, *tools, cwd=shop).stdout
     for image, status in ((SERVER, "current"), (newer, "moved")):
         node.lan.publish("server", image)
-        assert [(row["service"], row["status"]) for row in node.json("app", "outdated", "my-shop")] == [("web", status)]
+        rows = node.json("app", "outdated", "my-shop", "--all")
+        assert [(row["service"], row["status"]) for row in rows] == [("web", status)]
     node.formation("up", *tools, cwd=shop)
     assert here(node, shop, "web", "cat /data/new /version") == "new\n2"
 

@@ -39,7 +39,7 @@ def _find(docker: Docker, inventory: Inventory, app: AppDefinition, service: Ser
         return None
     is_built = not service.image or any(each.build for each in app.services if each.image == service.image)
     is_pulled = not is_built and any(each.repo_digests for each in (image, tagged) if each)
-    # Updates follow only an image with the name of a pull. A local one must not be replaced by a stranger's of the same name.
+    # Updates follow only an image with the name of a pull. A local one must not be replaced by a registry's of that name.
     name = docker_reference(service.image).image_name if is_pulled else unique_name(app.name, service.name)
     volumes = tuple((image.config and image.config.volumes) or ())
     return LocalImage(key=f"{image.id} {name}", volumes=volumes, copy=partial(_copy, docker, image, name))
