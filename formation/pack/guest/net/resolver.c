@@ -113,7 +113,7 @@ static void release(struct query *query) {
 /* The node and the host are outside a VPN's tunnel, so they must not learn which public names its users look up. */
 static int connect_beside_vpn(enum server server, int type) {
     static bool is_reported;
-    if (is_tunnelled()) {
+    if (must_hide_queries()) {
         /* With `dns:`, the host is not asked. */
         if (server == FALLBACK && !is_reported) {
             report("note " RESOLVER_ADDRESS " resolves no public name outside the tunnel; set the VPN's DNS server, or dns:");
@@ -273,7 +273,7 @@ static void serve_connection(int client) {
         char address[INET6_ADDRSTRLEN];
         for (size_t i = 0; !size && i < find_fallback(i, address) && strcmp(address, servers[FALLBACK]); i++)
             size = exchange(connect_dns(address, SOCK_STREAM), query, query_size, answer);
-        for (enum server server = NODE; !size && server < SERVER_COUNT && !is_tunnelled(); server++)
+        for (enum server server = NODE; !size && server < SERVER_COUNT && !must_hide_queries(); server++)
             size = exchange(connect_server(server, SOCK_STREAM), query, query_size, answer);
         if (!size || send(client, answer, size, MSG_NOSIGNAL) != size) return;
     }

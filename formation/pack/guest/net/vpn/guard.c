@@ -32,6 +32,8 @@ enum {
     /* For a service that is never idle. One that has added an interface is probably about to route into it. */
     STARTING_MS_MAX = 60 * 1000,
     CONNECTING_MS_MAX = 300 * 1000,
+    /* The time for the name server to read what the members sent before they were blocked. */
+    QUERY_DRAIN_MS = 3000,
     /* RTMGRP_LINK, RTMGRP_IPV4_ROUTE and RTMGRP_IPV4_RULE of linux/rtnetlink.h. */
     ROUTING_EVENTS = 0x01 | 0x40 | 0x80,
     PATH_SIZE_MAX = 256,
@@ -92,14 +94,26 @@ static void prepare_run(void) {
 
 /* ---- the guard */
 
+/* The fixed width lets one write replace the value. */
+static void hide_queries_until(long long until_ms) {
+    char text[32];
+    snprintf(text, sizeof text, "%020lld", until_ms);
+    write_text(in_home("hidden_until_ms"), text);
+}
+
+/* A tunnel is gone before the guard can block the members, and a VPN's firewall admits the name server's upstream addresses. */
+bool must_hide_queries(void) { return is_tunnelled() || now_ms() < (int64_t)read_field(in_home("hidden_until_ms"), "", 10); }
+
 static void enter_state(enum state state) {
     int lock = lock_namespaces();
+    if (state == TUNNELLED) hide_queries_until(INT64_MAX);
     char *plan = read_file(ROUTER_PLAN, "", &(size_t){0}), member[64];
     for (char *rest = plan, *line; (line = strsep(&rest, "\n"));) {
         unsigned found;
         if (sscanf(line, "container %u %63s", &found, member) != 2 || found != number || !strcmp(member, id)) continue;
         if (!access(state_path(member, "runtime/formation/words"), F_OK)) apply_state(member, state);
     }
+    if (state != TUNNELLED) hide_queries_until(read_state() == TUNNELLED ? now_ms() + QUERY_DRAIN_MS : 0);
     if (state == STARTING) prepare_run();
     write_text(in_home("state"), (char[]){state, 0});
     free(plan);

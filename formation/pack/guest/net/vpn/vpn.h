@@ -36,6 +36,8 @@ const char *join_guard(const char *id);
 bool awaits_tunnel(void);
 /* In a keeper, after the sub-guest has ended. */
 void leave_guard(void);
+/* In a name server: whether a query may be from a container that is meant to be behind a tunnel. */
+bool must_hide_queries(void);
 /* In a supervisor: before each start of the service, and as soon as the service is to stop or has ended. */
 void begin_network_run(void);
 void end_network_run(void);
