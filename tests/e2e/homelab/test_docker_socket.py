@@ -144,6 +144,7 @@ def home():
         lan.publish("traefik", TRAEFIK)
         lan.publish("whoami", replace(WHOAMI, config={**WHOAMI.config, "Labels": {"vendor": "us", "traefik.enable": "false"}}))
         home = Home(lan)
+        home.attic.formation("net", "create", "Proxy_Net")
         assert "watchtower would be left out" in home.attic.formation("up", cwd=home.proxy, status=2).stderr
         home.attic.formation("up", "--yes", cwd=home.proxy)
         home.deploy_shop("one")
