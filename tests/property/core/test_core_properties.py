@@ -40,6 +40,7 @@ from formation.core.ids import (
 )
 from formation.core.intent import Intent, parse_intent, sign_intent
 from formation.core.manifest import found_network, read_manifest
+from formation.core.model.workload.host.relayed_ports import RelayedPorts
 from formation.core.spec import Cordon, Desired, PortMap, Resources, Restart
 from formation.core.units import GIB, KIB, MIB, format_duration, format_size, parse_duration_s, parse_size_bytes
 
@@ -99,6 +100,10 @@ def values_of(kind: msgspec.inspect.Type) -> st.SearchStrategy[Any]:
             return st.dictionaries(values_of(key), values_of(value), max_size=3)
         case msgspec.inspect.LiteralType(values=values):
             return st.sampled_from(values)
+        case msgspec.inspect.StructType(cls=cls, fields=fields) if cls is RelayedPorts:
+            # Its constructor checks the address, and the end of the range.
+            valid = {"address": st.sampled_from(["", "192.168.1.10", "fd00::1"]), "count": st.just(1)}
+            return st.builds(cls, **{each.name: values_of(each.type) for each in fields} | valid)
         case msgspec.inspect.StructType(cls=cls, fields=fields):
             return st.builds(cls, **{each.name: values_of(each.type) for each in fields})
         case msgspec.inspect.UnionType(types=types):

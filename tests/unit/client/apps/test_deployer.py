@@ -101,7 +101,8 @@ def user(tmp_path, monkeypatch):
             made = User(nodes, monkeypatch, tmp_path / "shop")
 
             def begin(vm_id, programs):
-                spec = nodes.record(vm_id).spec
+                # A container can start before the other nodes know of it.
+                spec = next(record.spec for node in nodes.running.values() if (record := node.state.view.vm(vm_id)))
                 made.boots.extend([] if spec.is_app_vm else [spec.name])
 
                 async def check(_run):
