@@ -30,6 +30,8 @@ DEEP_PARTS = (
     "arm64",
     "docker",
     "homelab",
+    "lan",
+    "modules",
 )
 
 

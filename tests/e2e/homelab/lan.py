@@ -49,7 +49,6 @@ from tests.runner.network import RESOLVER
 from tests.unit.pack.container_images import NEEDS_REGISTRY, LocalRegistry
 
 MARKS = [
-    pytest.mark.deep("homelab"),
     pytest.mark.vm,
     pytest.mark.processes,
     pytest.mark.timeout(1800),

@@ -5,12 +5,14 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.images import BUSYBOX, Image
 from tests.e2e.homelab.lan import MARKS, Device, Lan, Node, home_lan
 from tests.runner.network import RESOLVER
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("lan"), *MARKS]
 
 HOME = """
 services:

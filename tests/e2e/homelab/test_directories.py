@@ -1,10 +1,12 @@
 """A media server with many host folders, of which one is a bound volume, runs without what a VM cannot have."""
 
+import pytest
+
 from formation.core.model.workload.container import APP_VM_SHARE_COUNT_MAX
 from tests.e2e.homelab.images import BUSYBOX
 from tests.e2e.homelab.lan import MARKS, home_lan
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("homelab"), *MARKS]
 
 
 def test_override_and_the_most_host_folders():

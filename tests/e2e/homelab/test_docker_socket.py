@@ -17,16 +17,19 @@ from tests.e2e.docker.specification import differences, violations
 from tests.e2e.homelab.images import TRAEFIK, WHOAMI, Image
 from tests.e2e.homelab.lan import MARKS, home_lan
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("lan"), *MARKS]
 
 PROXY = """
 x-formation: {only_on: [attic]}
 services:
   traefik:
     image: traefik
-    command: [--providers.docker, --providers.docker.exposedbydefault=false, --entrypoints.web.address=:80]
+    command:
+      - --providers.docker.exposedbydefault=false
+      - --providers.file.filename=/tls/tls.yaml
+      - --entrypoints.web.address=:80
     ports: ["80:80"]
-    volumes: [/var/run/docker.sock:/var/run/docker.sock:ro]
+    volumes: [/var/run/docker.sock:/var/run/docker.sock:ro, ./tls:/tls:ro]
     networks: [Proxy_Net]
   tools:
     image: tools
@@ -40,6 +43,9 @@ services:
 networks:
   Proxy_Net: {external: true}
 """
+# Without a default certificate, Traefik generates an RSA key at each reload, which is slow in an emulated guest.
+TLS = "tls: {stores: {default: {defaultCertificate: {certFile: /tls/cert.pem, keyFile: /tls/key.pem}}}}"
+MAKE_CERTIFICATE = "openssl req -x509 -newkey ed25519 -nodes -keyout key.pem -out cert.pem -subj /CN=home"
 HAPROXY = """
 listen docker
   mode http
@@ -105,7 +111,8 @@ OF_ENDPOINTS = {"NetworkMode", "NetworkID", "EndpointID", "IPAddress", "IPPrefix
 class Home:
     def __init__(self, lan) -> None:
         self.lan, self.attic = lan, lan.add_node("attic")
-        self.proxy = lan.project("proxy", PROXY)
+        self.proxy = lan.project("proxy", PROXY, {"tls/tls.yaml": TLS})
+        self.attic.run(MAKE_CERTIFICATE, cwd=self.proxy / "tls")
 
     def deploy_shop(self, version: str) -> None:
         self.shop = self.lan.project("my_shop", SHOP % (version, version))

@@ -20,7 +20,7 @@ from tests.e2e.conftest import PROGRAM, ROOT, wait_for
 from tests.e2e.homelab.images import Image
 from tests.e2e.homelab.lan import MARKS, Node, home_lan
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("homelab"), *MARKS]
 MOVE = ("up", "--from-docker", "--yes")
 # As a database does, it writes its last data when it is stopped.
 SERVE = """#!/bin/sh

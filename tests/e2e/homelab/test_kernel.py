@@ -5,7 +5,7 @@ import pytest
 from tests.e2e.homelab.images import Image
 from tests.e2e.homelab.lan import MARKS, home_lan
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("modules"), *MARKS]
 TOOLS = Image(debian=("bindfs", "iproute2", "ipset", "iptables", "kmod", "nftables", "socat"))
 FIREWALLS = """
     httpd -p 8000 -h /etc

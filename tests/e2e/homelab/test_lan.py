@@ -16,7 +16,7 @@ from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.images import WHOAMI, Image
 from tests.e2e.homelab.lan import HUB, MARKS, Device, Lan, Node, home_lan
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("lan"), *MARKS]
 
 DNSMASQ = Image(debian=("dnsmasq-base",), config={"Entrypoint": ["dnsmasq", "-d", "-R", "-l", "/tmp/leases"], "Cmd": []})
 PLAYER = Image(

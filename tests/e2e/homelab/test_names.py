@@ -9,7 +9,7 @@ from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.images import BUSYBOX, Image
 from tests.e2e.homelab.lan import MARKS, home_lan
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("lan"), *MARKS]
 
 TOOLS = Image(debian=("dnsmasq-base", "sqlite3", "unbound"))
 DNSMASQ = "dnsmasq --keep-in-foreground --user=root --group=root --no-resolv --no-hosts --pid-file="

@@ -11,7 +11,7 @@ from tests.e2e.homelab.images import Image
 from tests.e2e.homelab.lan import MARKS, home_lan
 from tests.e2e.homelab.nas import Ganesha, Samba
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("modules"), *MARKS]
 WAIT_S = 150
 _SERVICE = "trap 'echo stop >>/data/$NAME; exit' TERM; echo start$VERSION >>/data/$NAME; sleep 86400 & wait"
 APP = Image(

@@ -8,11 +8,13 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.homelab.images import Image
 from tests.e2e.homelab.lan import MARKS, home_lan
 from tests.e2e.homelab.test_nas import WAIT_S, await_status, sh
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("modules"), *MARKS]
 # A pseudo-terminal in the guest would refuse the modem lines.
 _INVERTER = """
 import serial

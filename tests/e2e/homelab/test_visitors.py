@@ -5,11 +5,13 @@ import socket
 from contextlib import suppress
 from dataclasses import replace
 
+import pytest
+
 from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.images import TRAEFIK, WHOAMI
 from tests.e2e.homelab.lan import MARKS, NETWORK, home_lan
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("lan"), *MARKS]
 
 TAILSCALE, OUTSIDE_IPV6 = "100.100.1.2", "2001:db8::50"
 PLACEHOLDER = r"192\.88\.99\.\d+"

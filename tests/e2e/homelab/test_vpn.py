@@ -13,7 +13,7 @@ from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.images import WHOAMI, Image
 from tests.e2e.homelab.lan import MARKS, OUTSIDE_ADDRESS, PUBLIC_ADDRESS, home_lan
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("modules"), *MARKS]
 # As in linuxserver/wireguard, because /proc/sys is read-only.
 START = """#!/bin/bash -e
 sed -i /src_valid_mark/d /usr/bin/wg-quick

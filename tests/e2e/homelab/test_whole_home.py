@@ -26,7 +26,7 @@ from tests.e2e.homelab.lan import MARKS, OUTSIDE_ADDRESS, PUBLIC_ADDRESS, Device
 from tests.e2e.homelab.nas import PASSWORD, USER, Samba
 from tests.e2e.homelab.test_vpn import WIREGUARD, start_peer
 
-pytestmark = MARKS
+pytestmark = [pytest.mark.deep("homelab"), *MARKS]
 PROJECTS = ("proxy", "wiki", "downloads", "library", "player")
 PATIENCE_S, POLL_S = 120, 5
 LOGIN, FORGERY = "-u ann:sesame", "-H 'X-Forwarded-For: 192.168.1.50'"
