@@ -60,7 +60,7 @@ class AccessRequest:
     """A permission that a service asks for. It grants nothing."""
 
     permission: str
-    """As in `formation.core.model.access`."""
+    """As in `formation.core.model.workload.host.access`."""
     service: str
     location: Location
     origin: str

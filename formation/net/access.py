@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Set
 
 import trio
 
-from formation.core.model.access import allow_command, is_covered, is_permission
+from formation.core.model.workload.host.access import allow_command, is_covered, is_permission
 from formation.core.spec import VmRecord
 from formation.core.spec.access import access_labels
 

@@ -22,11 +22,11 @@ from formation.core.event.copies import Receipt
 from formation.core.files.space import Space
 from formation.core.ids import digest_of
 from formation.core.linux.architecture import ARCHITECTURES
-from formation.core.model.access import is_permission, parse_permission, permissions_to_reach
 from formation.core.model.copies import PointRef
 from formation.core.model.images.builds import with_build
 from formation.core.model.images.tag import read_tag
 from formation.core.model.secret import SALT_SIZE_BYTES, Secret, Secrets, encode_secrets, parse_secrets
+from formation.core.model.workload.host.access import is_permission, parse_permission, permissions_to_reach
 from formation.core.model.workload.use import DiskFill, VmUse
 from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.api.disks import DiskPermit

@@ -44,7 +44,7 @@ def allow_access(
     this.
     """
     from formation.client.apps.placement.permissions import how_to_allow
-    from formation.core.model.access import is_covered, parse_permission
+    from formation.core.model.workload.host.access import is_covered, parse_permission
 
     name, owner, shown = _change(cli, app, account, allow=permissions or [], deny=[])
     for node in (each for each in shown["nodes"] if each["has_app"] and not account):
@@ -60,7 +60,7 @@ def deny_access(cli: Cli, app: App, permissions: Annotated[list[str], _PERMISSIO
     Its connections end at once, and formation up stops asking for these permissions. A service that requires one does not
     start again until it is allowed.
     """
-    from formation.core.model.access import LAN, LAN_ADDRESS, is_covered, parse_permission
+    from formation.core.model.workload.host.access import LAN, LAN_ADDRESS, is_covered, parse_permission
 
     name, _, shown = _change(cli, app, account, allow=[], deny=permissions)
     for node in (each for each in shown["nodes"] if not account or each["node_id"] == shown["node_id"]):

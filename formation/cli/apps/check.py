@@ -22,7 +22,7 @@ from formation.compose.load.project import load_project
 from formation.compose.override import override_path, write_override
 from formation.compose.survey import compose_file_in, find_projects
 from formation.core.errors import UsageError
-from formation.core.model.access import allow_command, describe_permission, destination_of
+from formation.core.model.workload.host.access import allow_command, describe_permission, destination_of
 from formation.core.units import format_count
 
 _SHOWN_REASON_COUNT_MAX = 2

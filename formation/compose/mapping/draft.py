@@ -14,7 +14,7 @@ from formation.compose.mapping.extension import Setting
 from formation.compose.mapping.key_check import Findings
 from formation.core.app import BindMount, Route
 from formation.core.errors import UsageError
-from formation.core.model.access import parse_permission
+from formation.core.model.workload.host.access import parse_permission
 from formation.core.model.workload.host.attached import NasMount, SerialDevice
 from formation.core.model.workload.host.lan import LanOptions
 from formation.core.model.workload.host.relayed_ports import RelayedPorts

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
-from formation.core.model.access import HOST, LAN
 from formation.core.model.workload.container import MOUNT_COUNT_MAX
+from formation.core.model.workload.host.access import HOST, LAN
 from formation.core.model.workload.kernel_modules import KERNEL_FILES
 from formation.releases import Capability
 

@@ -12,8 +12,8 @@ from formation.compose.mapping.host_paths import is_video_accelerator
 from formation.compose.mapping.kernel import map_kernel_file
 from formation.compose.mapping.key_check import EXTENSION, removal_hint
 from formation.compose.mapping.storage.serial import is_serial_entry
-from formation.core.model.access import HOST_GATEWAY
 from formation.core.model.copies import CopyPolicy
+from formation.core.model.workload.host.access import HOST_GATEWAY
 from formation.core.spec import FAILOVER_S_DEFAULT, WhenCutOff
 from formation.core.spec.merged_settings import COPY_FIELDS
 from formation.core.units import MIB

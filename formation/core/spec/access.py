@@ -12,7 +12,7 @@ from base64 import urlsafe_b64encode
 from collections.abc import Container, Iterable, Mapping
 from enum import IntFlag
 
-from formation.core.model.access import DOCKER_API, LAN_ADDRESS, STORAGE_PREFIX, is_device
+from formation.core.model.workload.host.access import DOCKER_API, LAN_ADDRESS, STORAGE_PREFIX, is_device
 from formation.core.share import SHARE_LABEL_PREFIX
 from formation.core.spec.records import VmSpec
 

@@ -13,7 +13,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
 from formation.core.errors import UsageError
 from formation.core.linux.private_ranges import PRIVATE_NETWORKS
-from formation.core.model.access import HOST, HOST_GATEWAY, LAN, LAN_NETWORKS, METADATA_NETWORK, destination_of
+from formation.core.model.workload.host.access import HOST, HOST_GATEWAY, LAN, LAN_NETWORKS, METADATA_NETWORK, destination_of
 from formation.core.spec import PORT_MAX
 from formation.net.config.firewall import DNS_PORT
 

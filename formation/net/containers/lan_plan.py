@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from formation.core.model.access import HOST_GATEWAY
+from formation.core.model.workload.host.access import HOST_GATEWAY
 from formation.core.model.workload.host.lan import ADDRESS_PATTERN, LISTENING_PORT_COUNT_MAX
 from formation.core.spec import PORT_MAX, VmRecord
 from formation.core.spec.lan import detected_ports, lan_options

@@ -20,9 +20,9 @@ from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network, IPv6Network
 
 from formation.core.app import AppRecord, Outcome
-from formation.core.model.access import LAN_ADDRESS, destination_of
 from formation.core.model.dns_alias import Address, Alias
 from formation.core.model.vm_networks import Network
+from formation.core.model.workload.host.access import LAN_ADDRESS, destination_of
 from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.sealing import is_offline
 from formation.net.access import AllowedAccess

@@ -23,8 +23,8 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address
 from math import gcd
 
-from formation.core.model.access import HOST_GATEWAY, HOST_NAME
 from formation.core.model.dns_alias import MESH_LABEL, SERVER_LABEL, Address, Alias
+from formation.core.model.workload.host.access import HOST_GATEWAY, HOST_NAME
 from formation.core.spec import PortMap
 from formation.net.config.acl import Networks
 from formation.net.dns.index import Behind, Machine, Names, is_local, reach_at

@@ -9,7 +9,7 @@ from hashlib import blake2b
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from formation.core.errors import HostError
-from formation.core.model.access import is_on_lan
+from formation.core.model.workload.host.access import is_on_lan
 from formation.core.model.workload.host.lan import LanLink
 from formation.core.spec import VmPhase, VmRecord
 from formation.core.spec.lan import is_on_host_network, lan_options

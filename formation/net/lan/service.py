@@ -15,8 +15,8 @@ from hashlib import blake2b
 import trio
 
 from formation.core.errors import HostError
-from formation.core.model.access import LAN_ADDRESS
 from formation.core.model.workload.gate import gate_of
+from formation.core.model.workload.host.access import LAN_ADDRESS
 from formation.core.model.workload.host.lan import LanLink
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import enclosing_vm_id

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from formation.core.app import AppRecord
-from formation.core.model.access import LAN_ADDRESS
+from formation.core.model.workload.host.access import LAN_ADDRESS
 from formation.core.spec import Desired, PortMap, VmRecord
 from formation.core.spec.lan import detected_ports
 from formation.core.spec.visitors import relayed_ports

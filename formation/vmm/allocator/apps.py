@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from formation.core.app import Outcome, release_in_use
 from formation.core.failover import is_eligible
-from formation.core.model.access import LAN_ADDRESS, allow_command
+from formation.core.model.workload.host.access import LAN_ADDRESS, allow_command
 from formation.core.spec import NodeRecord, PortMap, VmRecord, VmSpec
 from formation.core.spec.access import advertised_access, kind_of, required_access
 from formation.vmm.allocator.volumes import volume_rejections

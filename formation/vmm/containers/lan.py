@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 import trio
 
 from formation.core.event import LanReported
-from formation.core.model.access import HOST, LAN_ADDRESS
+from formation.core.model.workload.host.access import HOST, LAN_ADDRESS
 from formation.core.model.workload.host.lan import PROBLEM_LENGTH_MAX, LanStatus
 from formation.core.spec import VmRecord
 from formation.core.spec.lan import lan_options

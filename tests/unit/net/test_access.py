@@ -1,7 +1,7 @@
 """What a permission includes, and how a node advertises it."""
 
 from formation.core.codec import encode
-from formation.core.model.access import describe_permission, is_covered, parse_permission
+from formation.core.model.workload.host.access import describe_permission, is_covered, parse_permission
 from formation.core.share import share_label
 from formation.core.spec import LABEL_COUNT_MAX, LABEL_VALUE_LENGTH_MAX
 from formation.core.spec.access import Kind, advertised_access

@@ -13,7 +13,7 @@ from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.compose.definition import AccessRequest
 from formation.core.app import ServiceRelease
-from formation.core.model.access import PERMISSION_COUNT_MAX, describe_permission, is_covered, is_device
+from formation.core.model.workload.host.access import PERMISSION_COUNT_MAX, describe_permission, is_covered, is_device
 from formation.core.spec.access import required_access
 from formation.releases import Capability
 

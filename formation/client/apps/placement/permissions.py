@@ -10,7 +10,7 @@ from formation.client.intents import network_id_of, sign_permit
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.core.errors import ConflictError, DeniedError, NotFoundError
-from formation.core.model.access import ACCESS_VERB, allow_command, is_device, parse_permission
+from formation.core.model.workload.host.access import ACCESS_VERB, allow_command, is_device, parse_permission
 from formation.releases import Capability
 
 

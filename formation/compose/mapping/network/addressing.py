@@ -13,7 +13,6 @@ from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.network.lans import lan_networks
-from formation.core.model.access import HOST_GATEWAY, permissions_to_reach
 from formation.core.model.workload.container import (
     FIXED_ADDRESS_COUNT_MAX,
     NAME_SERVER_COUNT_MAX,
@@ -21,6 +20,7 @@ from formation.core.model.workload.container import (
     SEARCH_DOMAIN_PATTERN,
     ContainerOptions,
 )
+from formation.core.model.workload.host.access import HOST_GATEWAY, permissions_to_reach
 
 _REFERRING_KEYS = ("environment", "command", "entrypoint", "extra_hosts", "dns", "healthcheck")
 # The guest's own networks, and the addresses that no interface can have.

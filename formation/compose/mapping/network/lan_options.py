@@ -17,7 +17,7 @@ from formation.compose.mapping.network.lans import (
     uses_host_network,
 )
 from formation.compose.mapping.network.networks import is_internal
-from formation.core.model.access import HOST, LAN_ADDRESS
+from formation.core.model.workload.host.access import HOST, LAN_ADDRESS
 from formation.core.model.workload.host.lan import (
     LAN_LINK_COUNT_MAX,
     LOOPBACK_PORT_COUNT_MAX,

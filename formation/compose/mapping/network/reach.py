@@ -13,8 +13,8 @@ from ipaddress import IPv4Address, IPv4Network
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.network.networks import is_internal
-from formation.core.model.access import HOST_GATEWAY, HOST_NAME, permissions_to_reach
 from formation.core.model.workload.guest import HOST_COUNT_MAX
+from formation.core.model.workload.host.access import HOST_GATEWAY, HOST_NAME, permissions_to_reach
 
 # More would make the question unreadable. The others show in `app show` once they are blocked.
 REQUEST_COUNT_MAX = 16

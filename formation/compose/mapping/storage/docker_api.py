@@ -12,7 +12,7 @@ from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.known_images import feature_of_socket, is_updater, loss_without_engine
 from formation.compose.mapping.storage.mount import normalised
-from formation.core.model.access import DOCKER_API
+from formation.core.model.workload.host.access import DOCKER_API
 from formation.core.spec import PUBLISH_COUNT_MAX
 from formation.releases import Capability
 

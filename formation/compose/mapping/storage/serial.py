@@ -10,7 +10,7 @@ from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.host_paths import resolved
 from formation.compose.mapping.lifecycle import has_replicas
 from formation.compose.mapping.storage.mount import normalised
-from formation.core.model.access import PERMISSION_LENGTH_MAX
+from formation.core.model.workload.host.access import PERMISSION_LENGTH_MAX
 from formation.core.model.workload.host.attached import SERIAL_DEVICE_COUNT_MAX, SerialDevice
 
 # The kernel's and udev's names, and those that people give their own links. The node checks what a path really is.

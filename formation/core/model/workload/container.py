@@ -7,7 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from formation.core.model.access import PERMISSION_COUNT_MAX
+from formation.core.model.workload.host.access import PERMISSION_COUNT_MAX
 from formation.core.model.workload.host.attached import (
     SERIAL_DEVICE_COUNT_MAX,
     NasMount,

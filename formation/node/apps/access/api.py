@@ -17,7 +17,7 @@ from formation.api.apps import CHANGE_ACCESS, GET_ACCESS, NodeAccess, ShownAcces
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, HostError, UsageError
 from formation.core.ids import NodeId, check_label, public_key_of_account
-from formation.core.model.access import (
+from formation.core.model.workload.host.access import (
     ACCESS_VERB,
     PERMISSION_COUNT_MAX,
     Destination,

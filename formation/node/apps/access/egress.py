@@ -12,7 +12,7 @@ import trio
 from formation.api.apps import BlockedConnection
 from formation.core.errors import HostError
 from formation.core.linux.private_ranges import own_addresses
-from formation.core.model.access import HOST, HOST_GATEWAY, Destination, is_on_lan
+from formation.core.model.workload.host.access import HOST, HOST_GATEWAY, Destination, is_on_lan
 from formation.core.spec import VmRecord
 from formation.core.spec.sealing import is_offline
 from formation.net.config.egress import HostNetwork, Rule, permitted_rules

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from formation.core.errors import ConflictError, UsageError
-from formation.core.model.access import PERMISSION_COUNT_MAX, is_covered, is_device, is_permission
+from formation.core.model.workload.host.access import PERMISSION_COUNT_MAX, is_covered, is_device, is_permission
 
 _LIMIT = msgspec.Meta(max_length=PERMISSION_COUNT_MAX)
 

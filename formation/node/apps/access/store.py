@@ -21,7 +21,7 @@ from formation.core.errors import FormationError, HostError, UsageError
 from formation.core.event.apps import AppRemoved
 from formation.core.files.atomic_write import disk_errors, replace_durably
 from formation.core.files.formats import UnreadableFileError, encode_file, read_list
-from formation.core.model.access import is_device
+from formation.core.model.workload.host.access import is_device
 from formation.net.access import AllowedAccess
 from formation.node.apps.access.grants import Grant, read_shared, understood, with_allowed, with_denied
 from formation.node.owner.problem import Problem

@@ -15,8 +15,8 @@ from typing import Any
 
 from formation import __version__
 from formation.core.clock import NS_PER_MS, NS_PER_S
-from formation.core.model.access import HOST_GATEWAY
 from formation.core.model.workload.container import docker_id
+from formation.core.model.workload.host.access import HOST_GATEWAY
 from formation.core.spec import Restart, VmSpec
 from formation.core.spec.layout import options_of
 from formation.core.units import MIB

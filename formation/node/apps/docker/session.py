@@ -8,7 +8,7 @@ import structlog
 import trio
 
 from formation.core.errors import DeniedError, FormationError
-from formation.core.model.access import DOCKER_API
+from formation.core.model.workload.host.access import DOCKER_API
 from formation.core.spec import VmRecord
 from formation.node.apps.docker.api import DockerApi
 from formation.node.apps.docker.connection import Connection

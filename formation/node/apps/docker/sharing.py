@@ -19,8 +19,8 @@ import trio
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, UnavailableError
 from formation.core.ids import NodeId
-from formation.core.model.access import DOCKER_API
 from formation.core.model.secret import Secrets
+from formation.core.model.workload.host.access import DOCKER_API
 from formation.core.model.workload.private import LABELS_SIZE_MAX_BYTES, PrivateConfig
 from formation.core.spec import VmRecord
 from formation.core.spec.architectures import running_image

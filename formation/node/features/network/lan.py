@@ -10,7 +10,7 @@ from functools import partial
 import trio
 
 from formation.core.errors import FormationError
-from formation.core.model.access import LAN_ADDRESS
+from formation.core.model.workload.host.access import LAN_ADDRESS
 from formation.core.spec import VmRecord
 from formation.core.spec.lan import is_on_host_network
 from formation.net.access import AllowedAccess

@@ -17,8 +17,8 @@ import structlog
 import trio
 
 from formation.core.errors import FormationError, UnavailableError
-from formation.core.model.access import METADATA_NETWORK, allow_command, is_covered
 from formation.core.model.guest_exec import AGENT, Frame, Kind, Program
+from formation.core.model.workload.host.access import METADATA_NETWORK, allow_command, is_covered
 from formation.core.model.workload.host.attached import NasMount, NasVolume
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import containers_of

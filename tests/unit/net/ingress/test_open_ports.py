@@ -9,7 +9,7 @@ from formation.net.dns.index import REPLACED_KEEP_S, Names
 from formation.net.ingress.open_ports import OpenPorts
 from formation.net.ingress.routing_table import is_published
 from tests.unit.net.zones import ADA, BOB, SUFFIX, lease, vm, vm_id, zone
-from tests.unit.node.test_liveness import HandClock
+from tests.unit.node.observability.test_liveness import HandClock
 
 
 def test_only_the_owners_valid_claims_open_ports() -> None:

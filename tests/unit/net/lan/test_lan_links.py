@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from formation.core.model.access import LAN_ADDRESS
 from formation.core.model.workload.gate import Gate
+from formation.core.model.workload.host.access import LAN_ADDRESS
 from formation.core.model.workload.host.lan import LanLink
 from formation.net.access import AllowedAccess
 from formation.net.config.firewall import tap_of

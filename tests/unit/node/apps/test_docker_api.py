@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from formation.core.codec import encode
 from formation.core.errors import DeniedError
 from formation.core.event import VmRedefined
-from formation.core.model.access import DOCKER_API
 from formation.core.model.guest_exec import AGENT, Frame, FrameDecoder, Kind
 from formation.core.model.secret import Secrets, encode_secrets, private_secret
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
+from formation.core.model.workload.host.access import DOCKER_API
 from formation.core.model.workload.private import PrivateConfig
 from formation.core.spec import definition_of
 from formation.node.apps.docker.relay import PROGRAM

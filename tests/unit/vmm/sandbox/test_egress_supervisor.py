@@ -6,7 +6,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 
-from formation.core.model.access import is_permission
+from formation.core.model.workload.host.access import is_permission
 from formation.net.config.egress import HostNetwork, combined_rules, permitted_rules, reach_rules
 from formation.vmm.sandbox.egress import HEARD_COUNT_MAX, HEARD_S
 from formation.vmm.sandbox.egress_supervisor import EgressPolicy

@@ -15,8 +15,8 @@ from formation.client.images.names import docker_reference
 from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.names import anonymous_volume_name
 from formation.core.errors import UsageError
-from formation.core.model.access import LAN_ADDRESS
 from formation.core.model.guest_path import is_at_or_below
+from formation.core.model.workload.host.access import LAN_ADDRESS
 from formation.core.units import format_names
 
 NAMED_COUNT_MAX = 6

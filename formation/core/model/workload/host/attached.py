@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from formation.core.codec import encode, sha256
-from formation.core.model.access import PERMISSION_LENGTH_MAX, STORAGE_PREFIX
+from formation.core.model.workload.host.access import PERMISSION_LENGTH_MAX, STORAGE_PREFIX
 
 # Each takes one of the commands that a container's agent can run at once.
 SERIAL_DEVICE_COUNT_MAX = 4

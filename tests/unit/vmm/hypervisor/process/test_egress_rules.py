@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from formation.core.model.access import PERMISSION_COUNT_MAX
 from formation.core.model.workload.gate import Gate
+from formation.core.model.workload.host.access import PERMISSION_COUNT_MAX
 from formation.net.config.egress import HostNetwork, permitted_rules
 from formation.net.linux.namespace import make_namespace, remove_namespace, within
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
