@@ -30,7 +30,7 @@ _UPDATERS = frozenset(
 _LOSSES = {
     r"portainer/|dockge|yacht|komodo|arcane|doco-cd|dockhand|coolify|cosmos-server": (
         "the Docker API is read-only, so it cannot create, change or stop anything",
-        "use formation compose and formation dashboard",
+        "use formation compose, or formation dashboard",
     ),
     r"autoheal|deunhealth": (
         "the Docker API is read-only, so it cannot restart anything",
