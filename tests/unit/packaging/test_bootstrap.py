@@ -30,6 +30,8 @@ class Checkout:
         self.programs.mkdir()
         for name in ("bootstrap", "requirements.lock", "pyproject.toml"):
             shutil.copy(ROOT / name, self.path)
+        script = self.path / "bootstrap"
+        script.write_text(script.read_text().replace("/usr/bin/python3", f"{self.programs}/system-python"))
         self.fake("python3", PYTHON)
         self.fake("nox", 'echo "nox $*"')
         self.fake("sudo", '[ "$1" = -n ] || exec "$@"')
@@ -65,9 +67,16 @@ def test_an_unsupported_python_is_passed_over_unless_it_was_chosen(checkout: Che
     assert (checkout.path / ".venv/bin/python").read_text() == (checkout.programs / "python3.13").read_text()
 
 
+@pytest.mark.parametrize(("lacks", "chosen"), [("none", "system-python"), ("ensurepip", "python3"), ("sysconfig", "python3")])
+def test_the_distributions_python_is_preferred_if_it_is_complete(checkout: Checkout, lacks: str, chosen: str) -> None:
+    checkout.fake("system-python", f'case "$*" in *{lacks}*) exit 1 ;; esac{PYTHON}')
+    checkout.run()
+    assert (checkout.path / ".venv/bin/python").read_text() == (checkout.programs / chosen).read_text()
+
+
 def test_a_python_is_downloaded_once_if_the_system_has_only_a_newer_one(checkout: Checkout) -> None:
-    script, programs = checkout.path / "bootstrap", checkout.programs
-    script.write_text(script.read_text().replace("/usr/bin/python3", f"{programs}/python3"))
+    programs = checkout.programs
+    checkout.fake("system-python", TOO_NEW)
     for name in ("python3.11", "python3.12", "python3.13"):
         checkout.fake(name, "exit 127")
     make_environment = f'mkdir -p "$4/bin"; cp /bin/true "$4/bin/python"; cp {programs}/uv "$4/bin"'
