@@ -18,7 +18,7 @@ its node, so a line's meaning must not change.
 | `range N PREFIX SOURCE MTU` | its routes to the mesh |
 | `udp N PORT` | its IPv6 replies from this port leave through the mesh |
 | `forwarding N [ADDRESS]` | it forwards packets, and keeps the replies from this mesh address out of its tunnels |
-| `guarded N [masquerade]` | its owner may be a VPN; see `pack/guest/net/vpn/guard.c` |
+| `guarded N [masquerade] [vpn]` | its owner may be a VPN, or is known as one; see `pack/guest/net/vpn/guard.c` |
 | `replies N FIRST LAST [PREFIX]` | so do its IPv4 datagrams from these ports to the prefix; without one, routes go first |
 | `route TABLE PREFIX [INTERFACE [GATEWAY]]` | a route of the VM; without an interface, it drops |
 | `rule TABLE SOURCE INTERFACE` | such packets use that table |
@@ -57,6 +57,9 @@ _ANY_IPV4, _ANY_IPV6 = "0.0.0.0/0", "::/0"
 # The kernel reserves the tables 253 to 255. Each group has two tables after these, which are for arriving packets.
 _PRIVATE_TABLE, _MESH_TABLE = 256, 257
 _LISTED = re.compile(rb"^container ([0-9]{3}) (vm-[a-z2-7]{16}) (owner|member)$", re.MULTILINE)
+_VPN_IMAGE = re.compile(r"(vpn|wireguard|gluetun|nordlynx|surfshark)[^/]*$")
+# wg-quick needs this to route the internet into a tunnel.
+_WG_QUICK_SYSCTL = "net.ipv4.conf.all.src_valid_mark"
 _NAME = re.compile(r"[a-z0-9_.-]{1,253}")
 
 
@@ -178,7 +181,8 @@ class _Plan:
             if vpn.membership.is_owner and options_of(vpn.record.spec).lan is None and (guest := vpn.record.spec.guest):
                 # A server such as wg-easy sets up NAT only for eth0, which in Docker also leads to the other containers.
                 is_server = guest.sysctls.get("net.ipv4.ip_forward") == "1"
-                yield f"guarded {vpn.number}{' masquerade' if is_server else ''}"
+                is_vpn = _VPN_IMAGE.search(vpn.record.spec.image_name) or guest.sysctls.get(_WG_QUICK_SYSCTL) == "1"
+                yield f"guarded {vpn.number}{' masquerade' if is_server else ''}{' vpn' if is_vpn else ''}"
 
     def tables(self) -> Iterator[str]:
         for each in self._containers:

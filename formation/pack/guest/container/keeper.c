@@ -132,6 +132,7 @@ static bool await_network(void) {
     if (why) puts(why);
     for (int64_t until_ms = now_ms() + OWNER_TIMEOUT_MS; !why && awaits_tunnel() && now_ms() < until_ms;)
         if (!pause_unless_stopped()) return false;
+    note_block();
     return !why;
 }
 

@@ -67,11 +67,6 @@ static void set_forwarding(const struct step *step) {
     if (*step->words[0]) add_early_reply_rule(step->words[0]);
 }
 
-static void set_guarded(const struct step *step) {
-    unlink(in_home(GUARDED_FILE));
-    if (!netlink.is_deleting) check(write_text(in_home(GUARDED_FILE), step->words[0]));
-}
-
 static void set_fixed(const struct step *step) { add_fixed_address(step->words[0]); }
 
 static void set_peer(const struct step *step) { add_peer_route(step->words[0], step->words[1]); }
@@ -193,7 +188,7 @@ static const struct kind {
     {"udp", set_udp, true},
     {"replies", set_replies, true},
     {"forwarding", set_forwarding, true},
-    {"guarded", set_guarded, true},
+    {"guarded", set_file, true},
     {"fixed", set_fixed, true},
     {"peer", set_peer, true},
     {"dns", set_file, true},

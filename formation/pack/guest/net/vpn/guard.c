@@ -5,6 +5,7 @@
  *
  *   - while the VPN is stopping or does not run;
  *   - while it is starting, which lasts until the internet is routed into a tunnel, or it has gone idle without that;
+ *   - while a known VPN has no tunnel, and until a new one has had the time to get that route;
  *   - whenever there is no such route, if the member has ever had one. That is recorded on the member's disk.
  *
  * The state and the blocks change only under the lock of the namespaces, so a member that starts misses no change.
@@ -24,7 +25,7 @@
 #include "../router.h"
 #include "vpn.h"
 
-enum state { STOPPED = 'x', STARTING = 's', DIRECT = 'd', TUNNELLED = 't' };
+enum state { STOPPED = 'x', STARTING = 's', DOWN = 'n', CONNECTING = 'c', DIRECT = 'd', TUNNELLED = 't' };
 enum {
     /* A VPN that uses less than a hundredth of a processor for this long has set up its firewall. */
     IDLE_MS = 5000,
@@ -39,13 +40,15 @@ enum {
     PATH_SIZE_MAX = 256,
 };
 
-#define BLOCKED_NOTE "no internet until its VPN's tunnel is up; if the tunnel is gone for good, run formation down and up"
+#define BLOCKED_NOTE "no internet until its VPN's tunnel is up; "
 
 static const char *id;
 /* The `home` of the container's namespace; NULL if that is not guarded. */
 static const char *directory;
 static unsigned number;
 static pid_t guard;
+/* Other owners, such as Pi-hole, may never have a tunnel. */
+static bool is_known_vpn;
 /* The supervisor sends STARTING and STOPPED to the guard, which confirms each. */
 static int requests = -1;
 
@@ -56,22 +59,39 @@ static enum state read_state(void) {
     return state;
 }
 
+static const char *why_blocked(enum state state, bool needs_tunnel) {
+    if (state == TUNNELLED || (state == DIRECT && !needs_tunnel)) return NULL;
+    return state == DIRECT ? BLOCKED_NOTE "if the tunnel is gone for good, run formation down and up" : BLOCKED_NOTE "see the VPN's log";
+}
+
+static bool is_settling(enum state state) { return state == STARTING || state == CONNECTING; }
+
 /* ---- in the namespace, with the lock */
+
+static bool has_option(const char *word) {
+    char *options = read_file(home, "/" GUARDED_FILE, &(size_t){0});
+    bool is_found = options && strstr(options, word);
+    free(options);
+    return is_found;
+}
 
 static bool apply_state(const char *member, enum state state) {
     char record[PATH_SIZE_MAX], cgroup[PATH_SIZE_MAX];
     snprintf(record, sizeof record, UPPER_LAYERS "/%s/tunnelled", member);
     snprintf(cgroup, sizeof cgroup, CGROUPS "/%s", member);
-    bool needs_tunnel = !access(record, F_OK), is_blocked = state != TUNNELLED && (state != DIRECT || needs_tunnel);
+    bool needs_tunnel = !access(record, F_OK);
+    const char *why = why_blocked(state, needs_tunnel);
     if (state == TUNNELLED && !needs_tunnel) {
         make_directories(formatted(UPPER_LAYERS "/%s", member));
         write_text(record, "");
     }
-    bool is_changed = set_blocked(cgroup, is_blocked);
-    const char *words = state_path(member, "runtime/formation/words");
-    if (is_changed && needs_tunnel && state != STARTING)
-        write_text(words, is_blocked ? "note " BLOCKED_NOTE "\n" : "note its VPN's tunnel is up\n");
-    return is_changed || !is_blocked;
+    bool is_changed = set_blocked(cgroup, why);
+    if (is_changed && (needs_tunnel || is_known_vpn) && !is_settling(state)) {
+        char *note = formatted("note %s\n", why ? why : "its VPN's tunnel is up");
+        write_text(state_path(member, "runtime/formation/words"), note);
+        free(note);
+    }
+    return is_changed || !why;
 }
 
 static void write_shared_dns(const char *text) {
@@ -82,14 +102,12 @@ static void write_shared_dns(const char *text) {
 
 static void prepare_run(void) {
     char *dns = read_file(state_path(id, "runtime/formation/vm/dns"), "", &(size_t){0});
-    char *options = read_file(home, "/" GUARDED_FILE, &(size_t){0});
     if (!access(in_home("used"), F_OK)) reset_network();
     write_text(in_home("used"), "");
     if (dns) write_shared_dns(dns);
-    if (options && !strcmp(options, "masquerade") && !masquerade_to_mesh())
+    if (has_option("masquerade") && !masquerade_to_mesh())
         report("note its peers cannot reach other services, because the kernel has rejected the NAT rule");
     free(dns);
-    free(options);
 }
 
 /* ---- the guard */
@@ -113,7 +131,9 @@ static void enter_state(enum state state) {
         if (sscanf(line, "container %u %63s", &found, member) != 2 || found != number || !strcmp(member, id)) continue;
         if (!access(state_path(member, "runtime/formation/words"), F_OK)) apply_state(member, state);
     }
-    if (state != TUNNELLED) hide_queries_until(read_state() == TUNNELLED ? now_ms() + QUERY_DRAIN_MS : 0);
+    if (state != TUNNELLED && read_state() == TUNNELLED) hide_queries_until(now_ms() + QUERY_DRAIN_MS);
+    /* The VPN itself looks up its server. */
+    if (state == STARTING) hide_queries_until(0);
     if (state == STARTING) prepare_run();
     write_text(in_home("state"), (char[]){state, 0});
     free(plan);
@@ -136,16 +156,25 @@ static bool is_delayed(void) {
     return is_found;
 }
 
-static bool has_settled(int64_t started_at_ms) {
+static bool has_settled(int64_t started_at_ms, bool has_new_routes) {
     static int64_t busy_at_ms, used_us;
     char path[PATH_SIZE_MAX];
     snprintf(path, sizeof path, CGROUPS "/%s/service/cpu.stat", id);
     int64_t at_ms = now_ms(), total_us = read_field(path, "usage_usec ", 10);
-    if (busy_at_ms < started_at_ms || llabs(total_us - used_us) > IDLE_CPU_US || is_delayed()) {
+    if (has_new_routes || busy_at_ms < started_at_ms || llabs(total_us - used_us) > IDLE_CPU_US || is_delayed()) {
         busy_at_ms = at_ms;
         used_us = total_us;
     }
     return at_ms - busy_at_ms >= IDLE_MS || at_ms - started_at_ms >= (has_added_interface() ? CONNECTING_MS_MAX : STARTING_MS_MAX);
+}
+
+static enum state observe(enum state state, int64_t started_at_ms, bool has_new_routes) {
+    /* The kernel reports a change before it removes the routes. Listing the interfaces waits for that, so it comes first. */
+    bool has_tunnel = has_tunnel_interface();
+    if (is_tunnelled()) return TUNNELLED;
+    if (is_settling(state) && !has_settled(started_at_ms, has_new_routes)) return state;
+    if (is_known_vpn && !has_tunnel) return DOWN;
+    return state == DOWN ? CONNECTING : DIRECT;
 }
 
 static _Noreturn void run_guard(int supervisor) {
@@ -156,16 +185,18 @@ static _Noreturn void run_guard(int supervisor) {
     int64_t started_at_ms = 0;
     for (char state = STOPPED;;) {
         struct pollfd polls[] = {{supervisor, POLLIN, 0}, {events, POLLIN, 0}};
-        poll(polls, 2, state == STARTING ? IDLE_MS / 10 : -1);
+        poll(polls, 2, is_settling(state) ? IDLE_MS / 10 : -1);
         while (recv(events, &(char){0}, 1, 0) > 0) continue;
         char next = state;
         if (polls[0].revents) {
             if (read(supervisor, &next, 1) != 1) break;
-            started_at_ms = now_ms();
         } else if (state != STOPPED) {
-            next = is_tunnelled() ? TUNNELLED : state == STARTING && !has_settled(started_at_ms) ? STARTING : DIRECT;
+            next = observe(state, started_at_ms, polls[1].revents);
         }
-        if (next != state) enter_state(next);
+        if (next != state) {
+            enter_state(next);
+            started_at_ms = now_ms();
+        }
         state = next;
         if (polls[0].revents) send(supervisor, "", 1, MSG_NOSIGNAL);
     }
@@ -179,6 +210,7 @@ static _Noreturn void run_guard(int supervisor) {
 
 static bool start_guard(void) {
     int ends[2];
+    is_known_vpn = has_option("vpn");
     /* What the guard and the namespace's name server report goes to the VPN's log. */
     unlink(in_home("words"));
     link(state_path(id, "runtime/formation/words"), in_home("words"));
@@ -194,11 +226,7 @@ static bool start_guard(void) {
 static bool join_namespace(bool is_owner) {
     if (access(in_home(SHARED_DNS_FILE), F_OK)) write_shared_dns("nameserver " RESOLVER_ADDRESS "\n");
     if (link(in_home(SHARED_DNS_FILE), state_path(id, "runtime/formation/" SHARED_DNS_FILE))) return false;
-    if (is_owner) return start_guard();
-    enum state state = read_state();
-    if (state == STOPPED || (state == DIRECT && !access(formatted(UPPER_LAYERS "/%s/tunnelled", id), F_OK)))
-        write_text(state_path(id, "runtime/formation/notes"), "formation: " BLOCKED_NOTE "\n");
-    return apply_state(id, state);
+    return is_owner ? start_guard() : apply_state(id, read_state());
 }
 
 const char *join_guard(const char *container_id) {
@@ -218,6 +246,12 @@ const char *join_guard(const char *container_id) {
 }
 
 bool awaits_tunnel(void) { return directory && !guard && read_state() == STARTING; }
+
+void note_block(void) {
+    if (!directory || guard) return;
+    const char *why = why_blocked(read_state(), !access(formatted(UPPER_LAYERS "/%s/tunnelled", id), F_OK));
+    if (why) write_text(state_path(id, "runtime/formation/notes"), formatted("formation: %s\n", why));
+}
 
 void leave_guard(void) {
     if (guard <= 0) return;

@@ -58,6 +58,21 @@ bool has_added_interface(void) {
     return is_found;
 }
 
+static bool is_routable(const struct sockaddr *address) {
+    if (address->sa_family == AF_INET6) return !IN6_IS_ADDR_LINKLOCAL(&((const struct sockaddr_in6 *)address)->sin6_addr);
+    return address->sa_family == AF_INET;
+}
+
+bool has_tunnel_interface(void) {
+    struct ifaddrs *all;
+    if (getifaddrs(&all)) return false;
+    bool is_found = false;
+    for (struct ifaddrs *each = all; each; each = each->ifa_next)
+        is_found |= is_added_name(each->ifa_name) && each->ifa_flags & IFF_RUNNING && each->ifa_addr && is_routable(each->ifa_addr);
+    freeifaddrs(all);
+    return is_found;
+}
+
 bool is_tunnelled(void) {
     struct sockaddr_in source, target = {.sin_family = AF_INET, .sin_port = htons(1), .sin_addr = {inet_addr(PUBLIC_ADDRESS)}};
     int fd = socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0);

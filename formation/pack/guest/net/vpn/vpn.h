@@ -17,6 +17,8 @@ void allow_forwarding(void);
 bool is_forwarding_allowed(void);
 /* Whether a service has added an interface. */
 bool has_added_interface(void);
+/* Whether such an interface is up, and has an address. */
+bool has_tunnel_interface(void);
 /* Whether the route to the internet leads into a tunnel. */
 bool is_tunnelled(void);
 /* Remove the interfaces, routes, rules and packet filters that a service has added. */
@@ -34,6 +36,8 @@ bool masquerade_to_mesh(void);
 const char *join_guard(const char *id);
 /* Whether the container should wait, because the VPN whose network it uses is starting. */
 bool awaits_tunnel(void);
+/* After that wait: if the container is blocked, begin its log with the reason. */
+void note_block(void);
 /* In a keeper, after the sub-guest has ended. */
 void leave_guard(void);
 /* In a name server: whether a query may be from a container that is meant to be behind a tunnel. */
