@@ -19,6 +19,7 @@ from formation.core.model.workload.container import docker_id
 from formation.core.model.workload.host.access import HOST_GATEWAY
 from formation.core.spec import Restart, VmSpec
 from formation.core.spec.layout import options_of
+from formation.core.spec.visitors import relayed_ports
 from formation.core.units import MIB
 from formation.node.apps.docker.events import Event
 from formation.node.apps.docker.listing import CREATED, EXITED, PAUSED, RESTARTING, RUNNING, STARTING, Container
@@ -96,9 +97,8 @@ def info(host: Host, containers: Collection[Container], *, now_ms: int) -> Docum
 def summary(host: Host, container: Container, *, now_ms: int) -> Document:
     """Return `ContainerSummary`."""
     ports: list[Document] = []
-    for number, transport in container.ports if container.is_running else ():
+    for (number, transport), bindings in _bindings(container).items() if container.is_running else ():
         port = {"PrivatePort": number, "Type": transport}
-        bindings = _bindings(container, number, transport)
         ports += [port | {"IP": each["HostIp"], "PublicPort": int(each["HostPort"])} for each in bindings] or [port]
     return {
         "Id": container.id,
@@ -120,7 +120,7 @@ def summary(host: Host, container: Container, *, now_ms: int) -> Document:
 def inspection(host: Host, container: Container) -> Document:
     """Return `ContainerInspectResponse`."""
     spec, options = container.record.spec, options_of(container.record.spec)
-    ports = {f"{number}/{transport}": _bindings(container, number, transport) or None for number, transport in container.ports}
+    ports = {f"{number}/{transport}": bindings or None for (number, transport), bindings in _bindings(container).items()}
     return {
         "Id": container.id,
         "Name": f"/{container.name}",
@@ -257,16 +257,18 @@ def _state(container: Container) -> Document:
     return state
 
 
-def _bindings(container: Container, number: int, transport: str) -> list[dict[str, str]]:
-    """Clients read these at the `start` event, when the status may not have them yet."""
+def _bindings(container: Container) -> dict[tuple[int, str], list[dict[str, str]]]:
+    """Return the host's side of each port. Clients read it at the `start` event, when the status may not have it yet."""
     spec, status = container.record.spec, container.record.status
-    by_address = {_ANY_ADDRESS: status.ports or spec.publish, "127.0.0.1": status.local_ports or spec.local_ports}
-    return [
-        {"HostIp": address, "HostPort": str(port.host_port)}
-        for address, ports in by_address.items()
-        for port in ports
-        if port.host_port and (port.guest_port, port.transport) == (number, transport)
-    ]
+    published = [(address or _ANY_ADDRESS, port) for address, port in relayed_ports(spec)]
+    published += ((_ANY_ADDRESS, port) for port in status.ports or spec.publish)
+    published += (("127.0.0.1", port) for port in status.local_ports or spec.local_ports)
+    bindings: dict[tuple[int, str], list[dict[str, str]]] = {port: [] for port in container.ports}
+    for address, port in published:
+        if port.host_port:
+            binding = {"HostIp": address, "HostPort": str(port.host_port)}
+            bindings.setdefault((port.guest_port, port.transport), []).append(binding)
+    return bindings
 
 
 def _endpoints(host: Host, container: Container) -> Document:

@@ -1,6 +1,7 @@
 """How records become Docker's containers, events and logs."""
 
 import json
+from ipaddress import IPv4Network
 from urllib.parse import quote
 
 import pytest
@@ -13,10 +14,12 @@ from formation.core.model.secret import Secrets, private_secret
 from formation.core.model.workload.container import ContainerOptions, docker_id
 from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.model.workload.guest import GuestOptions
+from formation.core.model.workload.host.relayed_ports import RelayedPorts
 from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.private import PrivateConfig
-from formation.core.spec import VmPhase, VmStatus
+from formation.core.spec import PortMap, VmPhase, VmStatus
 from formation.net.dns.index import Presence
+from formation.node.apps.docker.documents import Host, summary
 from formation.node.apps.docker.events import events_between
 from formation.node.apps.docker.listing import Service, list_containers
 from formation.node.apps.docker.log_frames import STDERR, STDOUT, LogFrames
@@ -86,6 +89,15 @@ def test_a_service_in_anothers_network_names_that_container():
     inner = service(guest=GuestOptions(container=ContainerOptions(network_of="vpn")))
     found = list_containers([inner, service("vpn")])[docker_id("web")]
     assert (found.network_mode, found.networks) == (f"container:{docker_id('vpn')}", ())
+
+
+def test_ports_with_an_address_and_ranges_are_listed():
+    relayed = RelayedPorts(address="192.168.1.10", transport="udp", host_port=5300, guest_port=53, count=2)
+    options = GuestOptions(container=ContainerOptions(relayed_ports=(relayed,)))
+    (container,) = list_containers([service(guest=options, publish=(PortMap(80, "tcp", 8080),))]).values()
+    host = Host(id="", name="", architecture="amd64", cpu_count=1, memory_bytes=1, subnet=IPv4Network("10.213.0.0/16"))
+    ports = [(each["IP"], each["PublicPort"], each["PrivatePort"]) for each in summary(host, container, now_ms=0)["Ports"]]
+    assert ports == [("0.0.0.0", 8080, 80), ("192.168.1.10", 5300, 53), ("192.168.1.10", 5301, 54)]
 
 
 def test_no_labels_are_believed_only_if_the_file_had_none():
