@@ -128,7 +128,7 @@ ROWS = (
         f"{SERVICE}.deploy",
         ("replicas", FULL, "more than one makes a [service](services.md), which cannot have anonymous volumes"),
         ("resources restart_policy update_config", FULL, ""),
-        ("mode", PARTIAL, "`replicated-job` is a job; the global modes are refused"),
+        ("mode", PARTIAL, "`replicated-job` is a job; `global` has no effect, and `global-job` is refused"),
         ("placement", FULL, ""),
         ("labels", HARMLESS, "only Docker Swarm uses it"),
         ("endpoint_mode rollback_config", HARMLESS, _SWARM),

@@ -44,7 +44,9 @@ def map_restart(draft: Draft) -> None:
     if node and retries:
         draft.findings.no_effect("the retry count of restart", node.location)
     mode = draft.node.value_at("deploy", "mode", default="replicated")
-    if mode not in ("replicated", "replicated-job"):
+    if mode == "global":
+        draft.warn(draft.at("deploy", "mode"), "deploy.mode: global has no effect, as in Docker without Swarm")
+    elif mode not in ("replicated", "replicated-job"):
         draft.error(draft.at("deploy", "mode"), f"deploy.mode: {mode} is not supported", "set deploy.replicas instead")
     if is_job(draft) and draft.setting("job") is False:
         message = "it has job: false, but it is scheduled, or another service waits for its completion"

@@ -41,7 +41,9 @@ def map_devices(draft: Draft) -> None:
         source = node.value_at("source", default="")
         if is_serial_entry(node) or map_kernel_file(draft, node, source=source, target=node.value_at("target") or source):
             continue
-        if _GPU_DEVICES.fullmatch(source):
+        if not source:
+            draft.error(node, "one of its devices has no path on the host", "set the variable in it, or write the path")
+        elif _GPU_DEVICES.fullmatch(source):
             requests.append(node)
         elif is_video_accelerator(source):
             accelerators.append(node)

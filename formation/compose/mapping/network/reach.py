@@ -46,7 +46,7 @@ def map_reach(draft: Draft) -> None:
             hosts = draft.guest["extra_hosts"] = (*hosts, (HOST_NAME, str(HOST_GATEWAY)))
         if _is_in(host, [_GUEST_NETWORK]):
             message = f"it cannot reach {host}, because guests use {_GUEST_NETWORK} themselves"
-            draft.warn(node, message, "give that machine a further address outside this range")
+            draft.warn(node, message, "give that machine a further address outside this range", is_limitation=True)
             continue
         for permission in permissions_to_reach(host, port):
             found.setdefault(permission, (node, origin))

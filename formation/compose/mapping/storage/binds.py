@@ -15,9 +15,10 @@ from formation.compose.mapping.storage.bind_kinds import Bind, BindKinds
 from formation.compose.mapping.storage.mount import Mount
 from formation.compose.mapping.storage.volume_uses import Use, Uses, add_bound
 from formation.core.app import BindMount, MountKind
+from formation.core.model.guest_path import check_guest_path
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import BoundMount
-from formation.core.share import SHARED_FILE, ShareSpec, check_shares, file_share_path, folder_share_name
+from formation.core.share import SHARED_FILE, ShareSpec, file_share_path, folder_share_name
 
 
 class Binds:
@@ -166,7 +167,7 @@ def _map_folder(bind: Bind, *, is_file: bool, is_new: bool) -> None:
             mount, BoundMount(source=file, path=mount.target, is_read_only=mount.is_read_only, is_file=True, is_awaited=True)
         )
     with draft.checking(mount.node):
-        check_shares((share,), volume_paths=())
+        check_guest_path(share.path, what=f"the host folder {bind.source.identity}")
         draft.fields["shares"] = (*others, share)
         folder = HostFolder(source=bind.path, path=mount.target, is_read_only=mount.is_read_only, origin=bind.source.name)
         draft.folders.append(replace(folder, is_file=is_file, is_new=is_new))

@@ -147,3 +147,20 @@ def test_override_for_named_files_must_be_named_too(capsys: pytest.CaptureFixtur
 def test_override_never_takes_a_service_out_of_its_vpn() -> None:
     project(".", "network_mode: 'container:vpn', x-formation: {without: network_mode}")
     assert (run_command_line(["plan", "--write-override"]), Path("compose.override.yaml").exists()) == (2, False)
+
+
+@pytest.mark.parametrize(
+    ("keys", "result", "details"),
+    [
+        ("devices: ['${STICK}:/dev/zwave']", "blocked", "one of its devices has no path"),
+        ("volumes: ['~/disk:/dev/sda1:ro']", "blocked", "the host folder ~/disk: /dev/sda1 is reserved"),
+        ("environment: [ROUTER=https://10.0.2.1]", "limited", "cannot reach 10.0.2.1"),
+        ("deploy: {mode: global}", "ready", ""),
+    ],
+)
+def test_line_says_what_stands_in_the_way(keys: str, result: str, details: str, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("disk").mkdir()
+    project("one", keys)
+    run_command_line(["plan", "--check", "--json"])
+    (row,) = json.loads(capsys.readouterr().out)
+    assert (row["result"], details in row["details"], "folder-" in row["details"]) == (result, True, False)
