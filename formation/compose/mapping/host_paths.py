@@ -131,6 +131,11 @@ def is_provided(path: Path) -> bool:
     return _PROVIDED.fullmatch(str(path)) is not None
 
 
+def is_system_path(path: Path) -> bool:
+    """Whether a path belongs to the host's system, and so has no data of an app."""
+    return str(path) in ZONE_PATHS or any(each.fullmatch(str(path)) for each in (_PROVIDED, _ENGINE_DATA, _HOST))
+
+
 def is_video_accelerator(path: str) -> bool:
     """Whether this is a device that media servers use if it exists, and otherwise replace by the CPU."""
     return _VIDEO_ACCELERATOR.fullmatch(path) is not None

@@ -30,7 +30,7 @@ from formation.client.apps.session import Session
 from formation.client.images.session import ImageSession
 from formation.client.trees.local import denied_error
 from formation.compose.definition import AppDefinition
-from formation.compose.mapping.host_paths import Content, content_of, resolved
+from formation.compose.mapping.host_paths import Content, content_of, is_system_path, resolved
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.units import GIB, format_count, format_names, format_size
 
@@ -159,17 +159,25 @@ def _check_paths(app: AppDefinition, inventory: Inventory, findings: Findings) -
         directory = container.label("project.working_dir")
         if directory and not _is_directory_of(app, directory):
             findings.questions.append(f"Docker's {inventory.project} comes from {directory}, and may be another project")
-        sources = services[container.service].bind_sources if container.service in services else {}
-        for mount in container.mounts or ():
-            if mount.type != "bind" or not mount.is_writable or (ours := sources.get(mount.destination)) is None:
+        if (service := services.get(container.service)) is None:
+            continue
+        for mount in (each for each in container.mounts or () if each.type == "bind" and each.is_writable):
+            text = f"{container.service} has {mount.source} at {mount.destination} in Docker"
+            if (ours := service.bind_sources.get(mount.destination)) is None:
+                if _may_have_data(Path(mount.source)):
+                    findings.questions.append(f"{text}, and would start without those files")
                 continue
             content, theirs = content_of(ours), resolved(Path(mount.source))
-            text = f"{container.service} has {mount.source} at {mount.destination} in Docker, and would get {ours}"
+            text += f", and would get {ours}"
             if (content is Content.ABSENT and container.state.running) or (theirs != ours and content in _WITHOUT_FILES):
                 hint = "run this on Docker's machine, with the directory and variables that docker compose had"
                 findings.problems.append(Problem(f"{text}, which has no files", hint))
             elif theirs != ours:
                 findings.questions.append(text)
+
+
+def _may_have_data(path: Path) -> bool:
+    return not is_system_path(path) and content_of(path) not in (*_WITHOUT_FILES, Content.SPECIAL)
 
 
 def _unreadable_files(plan: AppPlan) -> Iterator[Problem]:

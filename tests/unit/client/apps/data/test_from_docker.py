@@ -141,3 +141,12 @@ async def test_the_plan_names_what_would_be_lost(autojump_clock, user, docker):
     }
     assert [text for kind, texts in expected.items() for text in texts if text not in str(shown[kind])] == []
     assert not docker.changes
+
+
+async def test_a_bind_mount_that_only_docker_has_is_not_left_behind_unasked(autojump_clock, user, docker, tmp_path):
+    """Docker may have been given a further file with -f."""
+    for source, path in ((str(tmp_path), "/data"), ("/proc", "/host/proc")):
+        docker["db"]["Mounts"].append({"Type": "bind", "Source": source, "Destination": path, "RW": True})
+    async with user() as me:
+        shown = await me.call(me.apps.plan, me.write(shop()), from_docker=True)
+        assert shown.questions == (f"db has {tmp_path} at /data in Docker, and would start without those files",)
