@@ -203,6 +203,8 @@ class NodeAccess(TypedDict):
     """The permissions that were withdrawn, and that a deployment does not ask for again."""
     vm_reach: list[str]
     """The LAN addresses that the node allows every VM."""
+    addresses: list[str]
+    """Its own addresses, which `lan` does not include. They are shown only for an app that has a permission."""
     obstacles: dict[str, str]
     """Why the node could not honour a permission."""
     blocked: list[BlockedConnection]

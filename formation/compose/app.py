@@ -62,6 +62,7 @@ def load_app(
             has_default_name=project.has_default_name,
             has_name_from_file=is_named_by_file,
             selected_files=selected_files,
+            named_paths=project.named_paths,
             usual_name=usual_name.replace("_", "-"),
             is_selection=bool(services),
             docker_volumes=_docker_volumes(project),

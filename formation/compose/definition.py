@@ -237,6 +237,8 @@ class AppDefinition:
     """Maps the same files for an app that has been deployed before."""
     selected_files: tuple[str, ...] = ()
     """The Compose and environment files, relative to the directory; empty if they are its default ones."""
+    named_paths: tuple[Path, ...] = ()
+    """As in `Project`."""
     usual_name: str = ""
     """The name that the directory's default files give, if it has any."""
     app_vm: ServiceDefinition | None = None

@@ -190,3 +190,62 @@ def test_plan_names_the_range_from_which_a_proxy_connects(monkeypatch):
         assert "app.yaml trusts Docker's 172.18.0.0/16" in file
 
     play(story, is_deployed=False)
+
+
+@pytest.mark.deep("faults")
+def test_lan_does_not_cover_the_address_of_the_apps_own_node(monkeypatch):
+    async def story(world, user, do):
+        up = await set_up(world, user, USER)
+        await do(lambda cloud: cloud.apps.allow(APP, "lan"))
+        for address, expected in (("192.168.1.2", ["lan"]), ("192.168.1.20", [NAS, "lan"])):
+            with monkeypatch.context() as patch:
+                patch.setattr("formation.node.apps.access.api.own_addresses", lambda address=address: (address,))
+                await do(up(ON_LAN, yes=True))
+            assert allowed(world) == [expected]
+
+    play(story, is_deployed=False)
+
+
+@pytest.mark.deep("faults")
+def test_a_script_reads_the_plan_as_in_earlier_releases(monkeypatch):
+    async def story(world, user, do):
+        await do((await set_up(world, user, USER))(ON_LAN))
+        with monkeypatch.context() as patch:
+            patch.chdir(user._directory)
+            command = CommandLine(user._terminal, patch).run
+            plan = json.loads((await command("plan -o json"))[1])
+            assert (plan["has_changes"], plan["questions"], plan["access"][0]["permission"]) == (False, [], NAS)
+
+            (user._directory / "compose.override.yaml").write_text("networks: {default: {name: proxy, external: true}}")
+            status, output, _ = await command("plan -o json")
+            assert (status, json.loads(output)["questions"]) == (6, [])
+            assert json.loads(output)["problems"][0]["message"] == "the external network proxy does not exist"
+            for line, expected in (("up", 6), ("up --dry-run", 6), ("up --dry-run --yes", 0)):
+                assert (await command(line))[0] == expected
+            with pytest.raises(ConflictError):
+                await do(lambda cloud: cloud.apps.plan(user._directory, environ={}).check())
+            patch.setattr(Cli, "is_interactive", lambda _: True)
+            patch.setattr("typer.confirm", lambda *_, **__: True)
+            assert [(await command(line))[0] for line in ("plan", "plan -o json", "up", "plan -o json")] == [0, 6, 0, 0]
+
+    play(story, is_deployed=False)
+
+
+@pytest.mark.deep("faults")
+def test_only_a_terminal_asks_about_a_file_outside_the_project(monkeypatch, tmp_path):
+    async def story(world, user, _):
+        write, answers = await set_up(world, user, USER), [False, True]
+        with monkeypatch.context() as patch:
+            patch.chdir(user._directory)
+            command = CommandLine(user._terminal, patch).run
+            write(DB | {"env_file": f"{tmp_path}/first"})
+            status, output, _ = await command("up")
+            assert (status, f"{tmp_path}/first, which is outside" in output) == (0, True)
+            patch.setattr(Cli, "is_interactive", lambda _: True)
+            patch.setattr("typer.confirm", lambda *_, **__: answers.pop(0))
+            write(DB | {"env_file": f"{tmp_path}/second"})
+            assert [(await command("up"))[0] for _ in range(3)] == [1, 0, 0]
+
+    for name in ("first", "second"):
+        (tmp_path / name).write_text(f"NAME={name}")
+    play(story, is_deployed=False)

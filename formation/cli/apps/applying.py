@@ -54,27 +54,33 @@ def parse_timeout_s(text: str | None) -> float | None:
     return parse_duration_s(f"{text}s" if text.isdecimal() else text, what="--timeout")
 
 
-def _print_plan(cli: Cli, plan: AppPlan) -> None:
+def _print_plan(cli: Cli, plan: AppPlan, *, can_confirm: bool) -> None:
     """Print a plan as the command's result."""
     from formation.cli.apps.plan_output import plan_lines
 
+    shown = plan.as_dict(can_confirm=can_confirm)
     if not cli.out.is_for_people:
-        cli.out.record(plan.as_dict(), (), name="name")
+        cli.out.record(shown, (), name="name")
         return
-    for line in plan_lines(plan.as_dict(), color=cli.out.color_out):
+    for line in plan_lines(shown, color=cli.out.color_out):
         cli.out.styled_line(line)
 
 
-def preview_plan(cli: Cli, plan: AppPlan) -> int:
+def preview_plan(cli: Cli, plan: AppPlan, *, yes: bool = False) -> int:
     """Print a plan without applying it, and raise if it could not be applied."""
-    _print_plan(cli, plan)
-    plan.check()
+    can_confirm = yes or (cli.is_interactive() and cli.out.is_for_people)
+    _print_plan(cli, plan, can_confirm=can_confirm)
+    for warning in plan.access.warnings if plan.access else ():
+        cli.out.warn(warning)
+    plan.check(can_confirm=can_confirm)
     return 0
 
 
-def rehearse_plan(cli: Cli, plan: AppPlan, *, timeout_s: float | None) -> int:
+def rehearse_plan(cli: Cli, plan: AppPlan, *, yes: bool, timeout_s: float | None) -> int:
     """Print a plan, and try it on a sealed clone without applying it."""
     preview_plan(cli, plan)
+    if not (yes or _may_read_outside(cli, plan)):
+        return 1
     with live_progress(cli, plan.name, changes_app=False) as on_progress:
         apps_of(cli).rehearse(plan, timeout_s=timeout_s, on_progress=on_progress)
     cli.out.hint(f"{plan.name} was not changed. Apply it: {plan.command}")
@@ -85,11 +91,15 @@ def apply_plan(
     cli: Cli, plan: AppPlan, *, yes: bool, ignore_backup_failure: bool, timeout_s: float | None, rehearse: bool = False
 ) -> int:
     """Show a plan, ask if it would lose something, apply it, and print the app's URLs."""
-    if not yes and not cli.is_interactive():
+    can_confirm = yes or cli.is_interactive()
+    if not can_confirm:
         plan = plan.unconfirmed()
-    if cli.out.is_for_people and (plan.has_changes or plan.plan.problems):
-        _print_plan(cli, plan)
-    plan.check()
+    is_shown = plan.has_changes or plan.questions or plan.plan.problems
+    if cli.out.is_for_people and is_shown:
+        _print_plan(cli, plan, can_confirm=can_confirm)
+    plan.check(can_confirm=can_confirm)
+    if not (yes or _may_read_outside(cli, plan)):
+        return 1
     if plan.asks_only_for_optional_access and not (yes or plan.cautions):
         if not typer.confirm(f"Allow this? Otherwise {plan.name} is deployed without that access.", err=True):
             plan = plan.unconfirmed()
@@ -113,9 +123,9 @@ def apply_plan(
             on_progress=on_progress,
         )
     if not cli.out.is_for_people:
-        cli.out.record(asdict(done) | {"plan": plan.as_dict()}, (), name="name")
+        cli.out.record(asdict(done) | {"plan": plan.as_dict(can_confirm=can_confirm)}, (), name="name")
         return 0
-    for note in () if plan.has_changes else plan.plan.notes:
+    for note in () if is_shown else plan.plan.notes:
         cli.out.warn(note)
     outcome = f"is {'defined' if plan.target.stopped else 'up'}: release {done.release}"
     cli.out.line(f"{done.name} {outcome if done.has_changed else 'is up to date: nothing has changed'}.")
@@ -130,6 +140,11 @@ def apply_plan(
         if any(service.spec.volumes for service in apps_of(cli).history(done.name)[-1].services):
             print_key_warning(cli)
     return 0
+
+
+def _may_read_outside(cli: Cli, plan: AppPlan) -> bool:
+    question = f"Give {plan.name} the content of {', '.join(map(str, plan.outside_paths))}, from outside its project?"
+    return not plan.outside_paths or is_confirmed(cli, question, refusal=None)
 
 
 def print_urls(cli: Cli, done: Deployment) -> None:

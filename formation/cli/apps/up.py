@@ -99,7 +99,7 @@ def plan_app(
     request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer, from_docker)
     with options.in_hints():
         preview_plan(cli, plan := request.plan(cli, app))
-    cli.out.hint(f"Apply it: {options.up(*request.words())}" if plan.has_changes else "Nothing would change.")
+    cli.out.hint(f"Apply it: {options.up(*request.words())}" if plan.has_changes or plan.questions else "Nothing would change.")
     return 0
 
 
@@ -161,7 +161,7 @@ def deploy_app(
     with options.in_hints(), interrupted_by_termination() if from_docker else nullcontext():
         plan = replace(request.plan(cli, app), command=replace(options, name=app.name).up(*request.words()))
         if dry_run:
-            return rehearse_plan(cli, plan, timeout_s=timeout_s) if rehearse else preview_plan(cli, plan)
+            return rehearse_plan(cli, plan, yes=yes, timeout_s=timeout_s) if rehearse else preview_plan(cli, plan, yes=yes)
         return apply_plan(
             cli, plan, yes=yes, ignore_backup_failure=ignore_backup_failure, timeout_s=timeout_s, rehearse=rehearse
         )

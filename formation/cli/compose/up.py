@@ -148,7 +148,7 @@ def bring_up(
         return status
 
     if project.is_dry_run:
-        return preview_plan(replace(project.cli, quiet=False), plan)
+        return preview_plan(replace(project.cli, quiet=False), plan, yes=yes)
     if is_detached or no_start:
         return deploy()
     named = own if attach_dependencies else services or own

@@ -12,6 +12,7 @@ from formation.client.apps.data.common_paths import common_path_notes, common_pa
 from formation.client.apps.data.history import as_deployed
 from formation.client.apps.data.move_record import unfinished_move_questions
 from formation.client.apps.data.orphans import orphan_questions
+from formation.client.apps.data.outside_paths import outside_file_questions, plan_outside_paths
 from formation.client.apps.data.renaming import find_renaming, release_origin
 from formation.client.apps.data.request import Request, wanted_by
 from formation.client.apps.engine.deployer import SupersededError
@@ -22,13 +23,7 @@ from formation.client.apps.engine.workflows import await_update
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.access import apply_access, needs_of_files, needs_of_release, plan_access
 from formation.client.apps.placement.docker_api import proxy_notes, updater_questions
-from formation.client.apps.placement.folders import (
-    FolderPlan,
-    offer_folders,
-    outside_file_questions,
-    plan_folders,
-    replaceable_folders,
-)
+from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders, replaceable_folders
 from formation.client.apps.placement.networks import plan_networks, prepare_networks
 from formation.client.apps.placement.ports import port_notes
 from formation.client.apps.placement.trusted_ranges import trusted_range_notes
@@ -89,6 +84,8 @@ def plan_files(
     notes += [f"{path} is empty, so without a terminal or --yes it becomes a volume instead" for path in sorted(optional)]
     notes += [f"{path} is empty and not offered as a host folder, so it becomes a volume" for path in sorted(request.unoffered)]
     notes += common_path_notes(app, request.other_uses or (), request.common)
+    app, outside_paths = plan_outside_paths(app, observed, session.signer.key)
+    notes += [f"this gives the app the content of {path}, which is outside its project" for path in outside_paths]
     networks = plan_networks(app, observed)
     observed, notes = networks.applied_to(observed), [*notes, *networks.notes]
     notes += proxy_notes(app, observed)
@@ -172,6 +169,7 @@ def plan_files(
         plan_again=lambda: plan_files(session, images, loaded, request).without_questions(questions),
         may_be_other_project=bool(signs),
         cautions=renaming.cautions,
+        outside_paths=outside_paths,
         target=target,
         observed=observed,
         plan=plan,
@@ -193,7 +191,7 @@ def _plan_with_common(plan: Callable[[Request], AppPlan], request: Request, comm
     """Plan with these paths as host folders. If that is impossible, or nobody confirms it, the app gets its own copies."""
     try:
         shared = plan(dataclasses.replace(request, common=common))
-        shared.check()
+        shared.check(can_confirm=True)
     except (ConflictError, UsageError) as exc:
         apart = plan(request)
         note = f"the paths that other projects mount too cannot be host folders ({exc.message.splitlines()[0]})"
@@ -236,7 +234,7 @@ def apply_plan(
     if shown.definition is not None and shown.sources is not None:
         wanted = wanted_by(session, shown.definition, shown.sources, observed, shown.request, yes=yes)
         target = wanted.target
-        dataclasses.replace(shown, plan=Plan(problems=tuple(wanted.transfers.problems))).check()
+        dataclasses.replace(shown, plan=Plan(problems=tuple(wanted.transfers.problems))).check(can_confirm=yes)
         if not yes:
             _refuse([each for each in wanted.questions if each not in shown.data_questions])
             _refuse(list(orphan_questions(session, target, observed, shown=shown.target)))
@@ -250,7 +248,7 @@ def apply_plan(
     if number := join_release(session, report, target, timeout_s=timeout_s, needs_backups=needs_backups):
         return number, True
     plan, _ = plan_with_placement(session, target, observed)
-    dataclasses.replace(shown, plan=plan).check()
+    dataclasses.replace(shown, plan=plan).check(can_confirm=yes)
     if unseen := set(plan.losses) - set(shown.plan.losses):
         raise ConflictError(f"the plan would now also delete {min(unseen)}; nothing was changed", hint="run the command again")
     for service, message in unreachable_services(shown.definition, target.services) if shown.definition else ():
@@ -304,7 +302,7 @@ def rehearse_plan(
 
 def made_ready(session: Session, shown: AppPlan, report: Reporter, *, yes: bool) -> tuple[AppPlan, Observed]:
     """Make a plan's images, and wait for an unattended update. Return the plan that then applies, and the app."""
-    shown.check()
+    shown.check(can_confirm=yes)
     if not yes:
         _refuse(shown.questions)
     if shown.make_images is not None and (revised := shown.make_images(report)):

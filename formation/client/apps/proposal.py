@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from formation.client.apps.data.history import path_volumes
@@ -56,6 +57,8 @@ class AppPlan:
     """One of the questions is whether the app belongs to another project of the same name."""
     cautions: tuple[str, ...] = ()
     """What may be a mistake, but is usual in scripts. The CLI asks about it only on a terminal."""
+    outside_paths: tuple[Path, ...] = ()
+    """What the app would first get from outside its project. That too is asked about only on a terminal."""
     rollback_of: int = 0
     command: str = ""
     """The command that makes this plan again, which is shown if the release is interrupted. Only its paths are private."""
@@ -88,10 +91,6 @@ class AppPlan:
 
     def unconfirmed(self) -> AppPlan:
         """Return the plan that applies if nobody can answer this one's questions. It may still have some."""
-        if missing := [each for each in self.networks.questions if each in self.questions] if self.networks else []:
-            # Scripts know a missing network by the exit status of a conflict.
-            problems = (Problem(each, "confirm it with --yes, or first run formation net create NAME") for each in missing)
-            return replace(self, plan=replace(self.plan, problems=(*self.plan.problems, *problems)))
         if self.plan_unconfirmed is None or not self.questions:
             return self
         # `observed` stays, so that a release which someone else has made meanwhile is still noticed.
@@ -100,31 +99,24 @@ class AppPlan:
     @property
     def asks_only_for_optional_access(self) -> bool:
         """Whether `unconfirmed` differs only in its permissions, and has no questions."""
-        if (
-            self.access is None
-            or self.plan_unconfirmed is None
-            or not self.questions
-            or self.questions != self.access.questions
-        ):
-            return False
-        return not any(need.is_required for need in self.access.granted)
+        return bool(self.questions) and self.questions == self._optional_questions
 
     @property
     def has_changes(self) -> bool:
-        """Whether applying it would do anything."""
-        if (self.updates and self.updates.action != "keep") or (self.access and self.access.granted):
+        """Whether applying it would do anything. An optional permission is no change, because `up` may never add it."""
+        if (self.updates and self.updates.action != "keep") or (self.access and self.access.has_required):
             return True
         return bool(self.plan.steps or (self.folders and self.folders.offers)) or any(
             source.work for source in self._sources.values()
         )
 
-    def check(self) -> None:
-        """Raise `ConflictError` if the plan cannot be applied."""
-        if problems := self.plan.problems:
+    def check(self, *, can_confirm: bool = False) -> None:
+        """Raise `ConflictError` if the plan cannot be applied. `can_confirm`: there is a terminal, or `yes`."""
+        if problems := self._problems(can_confirm=can_confirm):
             lines = [problems[0].message, *(f"{each.message} ({each.hint})" for each in problems[1:])]
             raise ConflictError(f"cannot deploy {self.name}: " + "\n".join(lines), hint=problems[0].hint)
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self, *, can_confirm: bool = False) -> dict[str, Any]:
         """Return the plan as `formation plan -o json` prints it. It contains no value of a variable or a secret."""
         steps = self.plan.steps
         created = {step.name for step in steps if isinstance(step, CreateVolume)}
@@ -140,6 +132,8 @@ class AppPlan:
         sizes = {name: volume.size_gib for name, volume in self.observed.volumes.items()}
         outer = {service_of(spec) for spec in (*specs, *(vm.spec for vm in self.observed.members())) if spec.is_app_vm}
         lasting = total_of(amounts_of(spec) for spec in specs if spec.job is None)
+        optional = () if can_confirm else self._optional_questions
+        unasked = () if can_confirm else (*optional, *self._missing_networks)
         return {
             "name": self.name,
             "release": self.observed.number,
@@ -176,11 +170,25 @@ class AppPlan:
                 "memory_mib": lasting[1],
                 "disk_gib": sum(amounts_of(spec)[2] for spec in specs),
             },
-            "notes": list(self._notes()),
-            "questions": list(self.questions),
-            "problems": [{"message": each.message, "hint": each.hint} for each in self.plan.problems],
+            "notes": [*self._notes(), *(f"{each}, but only if you confirm it" for each in optional)],
+            "questions": [each for each in self.questions if each not in unasked],
+            "problems": [{"message": each.message, "hint": each.hint} for each in self._problems(can_confirm=can_confirm)],
             "has_mixed_nodes": len(offers(self.observed)) > 1,
         }
+
+    def _problems(self, *, can_confirm: bool) -> tuple[Problem, ...]:
+        return self.plan.problems if can_confirm else (*self.plan.problems, *self._missing_networks.values())
+
+    @property
+    def _missing_networks(self) -> dict[str, Problem]:
+        missing = self.networks.questions if self.networks and self.move is None else {}
+        return {question: problem for question, problem in missing.items() if question in self.questions}
+
+    @property
+    def _optional_questions(self) -> tuple[str, ...]:
+        if self.access is None or self.access.has_required or self.plan_unconfirmed is None:
+            return ()
+        return self.access.questions
 
     @property
     def _sources(self) -> Mapping[str, Source]:

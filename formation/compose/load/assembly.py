@@ -27,6 +27,8 @@ class Assembler:
     report: Report
     home: str
     """What `~` stands for."""
+    named_paths: set[Path] = field(default_factory=set)
+    """The files that `include` and `extends` have read."""
     _documents: dict[Path, list[Node]] = field(default_factory=dict)
     _load_count: int = 0
 
@@ -36,6 +38,8 @@ class Assembler:
             if not path.is_absolute() and named_at is not None:
                 raise self.report.fatal(named_at, "files from Git or a registry are not supported", "download the file")
             self._documents[path] = read_documents(path, self.report, named_at=named_at)
+            if named_at is not None:
+                self.named_paths.add(path)
         return self._documents[path]
 
     def load(
@@ -92,6 +96,7 @@ class Assembler:
                 directory, variables
             )
             self.report.spend(item.location, count=len(variables))
+            self.named_paths.update(env_files)
             inner = read_variables(env_files, variables, self.report, named_at=item.location)
             loaded = self.load(paths, directory, inner, chain, item.location)
             self._warn_of_conflicts(model, loaded)

@@ -134,6 +134,8 @@ class Project:
     warnings: tuple[Finding, ...] = ()
     has_default_name: bool = False
     """The name is that of the directory, and nobody chose it."""
+    named_paths: tuple[Path, ...] = ()
+    """The paths that the files name, other than in mounts, and whose content can reach an active service."""
 
     def section(self, name: str) -> dict[str, Node]:
         """Return the entries of one of `SECTIONS`."""

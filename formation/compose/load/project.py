@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from formation.compose.definition import Finding, Location
@@ -73,6 +73,7 @@ def load_project(
     entries = model.entries | {"services": section.with_value(active)}
     if any(service.get("networks", "default") for service in active.values()):
         entries["networks"] = entries["networks"].derive({"default": {}, **entries["networks"].entries})
+    named_paths = assembler.named_paths.union(*(_named_paths(service, model) for service in selected.values()))
     return Project(
         name=name,
         has_default_name=not chosen,
@@ -81,6 +82,7 @@ def load_project(
         model=model.with_value(entries),
         inactive_services={key: service for key, service in section.entries.items() if key not in active},
         environment=variables,
+        named_paths=tuple(sorted(named_paths)),
         warnings=_distinct(report.warnings),
     )
 
@@ -108,6 +110,17 @@ def project_name(
     report.raise_errors()
     chosen = _chosen_name("", sources, Assembler(report, ""))
     return (chosen, None) if chosen else (_default_name(sources, report), sources.directory)
+
+
+def _named_paths(service: Node, model: Node) -> Iterator[Path]:
+    texts = [item.get("path") for key in ("env_file", "label_file") for item in service.value_at(key, default=())]
+    for keys in (("secrets",), ("configs",), ("build", "secrets")):
+        texts += (model.value_at(keys[-1], use.get("source"), "file") for use in service.value_at(*keys, default=()))
+    if context := service.value_at("build", "context"):
+        texts += (context, os.path.join(context, service.value_at("build", "dockerfile", default="")))
+        texts += service.value_at("build", "additional_contexts", default={}).values()
+    # The others are URLs.
+    return (Path(text) for text in texts if text and os.path.isabs(text))
 
 
 def _checked_name(name: str, location: Location, report: Report) -> str:

@@ -13,7 +13,7 @@ from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.compose.definition import AccessRequest
 from formation.core.app import ServiceRelease
-from formation.core.model.workload.host.access import PERMISSION_COUNT_MAX, describe_permission, is_covered, is_device
+from formation.core.model.workload.host.access import LAN, PERMISSION_COUNT_MAX, describe_permission, is_covered, is_device
 from formation.core.spec.access import required_access
 from formation.releases import Capability
 
@@ -48,6 +48,11 @@ class AccessPlan:
     def has_optional(self) -> bool:
         """Whether it allows something without which the app can be deployed."""
         return not all(need.is_required for need in self.granted)
+
+    @property
+    def has_required(self) -> bool:
+        """Whether it allows something without which the app cannot be deployed."""
+        return any(need.is_required for need in self.granted)
 
     def rows(self) -> list[dict[str, object]]:
         """Return the needs as a plan shows them."""
@@ -174,7 +179,11 @@ class _Planner:
 
     def _has(self, permission: str, node: NodeAccess) -> bool:
         is_withdrawn = self._plan.is_reset and self._can_grant(permission, node)
-        return is_covered(permission, node["vm_reach"] if is_withdrawn else (*node["allowed"], *node["vm_reach"]))
+        allowed = [] if is_withdrawn else node["allowed"]
+        if any(permission.partition(":")[0] in each["addresses"] for each in self._hosts):
+            # `lan` leaves out the node on which the app runs.
+            allowed = [each for each in allowed if each.partition(":")[0] != LAN]
+        return is_covered(permission, (*allowed, *node["vm_reach"]))
 
     def _has_room(self) -> bool:
         return len(self._plan.granted) + (0 if self._plan.is_reset else len(self._here["allowed"])) < PERMISSION_COUNT_MAX

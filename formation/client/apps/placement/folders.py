@@ -97,12 +97,6 @@ def _sources(app: AppDefinition) -> set[Path]:
     return {folder.source for service in app.services for folder in service.folders}
 
 
-def outside_file_questions(app: AppDefinition) -> list[str]:
-    """Ask before a file from outside the project is first sent."""
-    paths = dict.fromkeys(path for service in app.services for path in service.outside_files)
-    return [f"this gives the app a copy of {path}, and your edits of it at each up or restart" for path in paths]
-
-
 def offer_folders(session: Session, plan: FolderPlan) -> None:
     """Make a confirmed plan's offers, add its folders to the backups, and return once placement can see the offers."""
     for share in plan.backed_up:

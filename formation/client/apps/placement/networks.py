@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 import msgspec
 
 from formation.client.apps.planning.observed import Observed
+from formation.client.apps.planning.steps import Problem
 from formation.client.apps.session import Session
 from formation.client.vms.networks import name_network, read_docker_names
 from formation.compose.definition import AppDefinition
@@ -25,7 +27,8 @@ class NetworkPlan:
     created: tuple[str, ...]
     docker_names: Mapping[str, tuple[str, ...]]
     """The names that each of the app's networks will have."""
-    questions: tuple[str, ...]
+    questions: Mapping[str, Problem]
+    """Each has the problem that it is if nobody can confirm it. Scripts know a missing network as a conflict."""
     notes: tuple[str, ...]
 
     def applied_to(self, observed: Observed) -> Observed:
@@ -40,7 +43,7 @@ def plan_networks(app: AppDefinition, observed: Observed) -> NetworkPlan:
     for docker_name, name in own.items():
         table = table.with_name(name, docker_name)
     created = tuple(name for name in app.external_networks if name not in (DEFAULT_NETWORK, *observed.networks))
-    questions, notes = [], list(_merged(app, table))
+    questions, notes = dict[str, Problem](), list(_merged(app, table))
     for docker_name in map(table.shown, created):
         # Earlier releases took that other network without a question, so a script cannot be asked one now.
         if (other := network_name(docker_name)) in observed.networks and other not in created:
@@ -49,9 +52,11 @@ def plan_networks(app: AppDefinition, observed: Observed) -> NetworkPlan:
                 f"to join that one, write `name: {table.shown(other)}`"
             )
         else:
-            questions.append(f"the external network {docker_name} does not exist, and would be created")
+            message = f"the external network {docker_name} does not exist"
+            hint = f"deploy with --yes, or first run: formation net create {shlex.quote(docker_name)}"
+            questions[f"{message}, and would be created"] = Problem(message, hint)
     docker_names = {name: table.docker_names[name] for name in own.values()}
-    return NetworkPlan(created=created, docker_names=docker_names, questions=tuple(questions), notes=tuple(notes))
+    return NetworkPlan(created=created, docker_names=docker_names, questions=questions, notes=tuple(notes))
 
 
 def prepare_networks(session: Session, plan: NetworkPlan, app: AppDefinition, observed: Observed) -> Observed:

@@ -44,6 +44,8 @@ class ProjectNames(msgspec.Struct, frozen=True, kw_only=True):
     """The services that have labels. A VM of theirs that has none is from an earlier release, or from an older client."""
     left_out: tuple[str, ...] = ()
     """The updaters that are not deployed. `up` asks only about new ones."""
+    outside_paths: tuple[str, ...] = ()
+    """Keyed digests of the paths outside the project whose files the app has got."""
 
 
 def network_names_key(network: str) -> str:

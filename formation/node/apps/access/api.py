@@ -17,6 +17,7 @@ from formation.api.apps import CHANGE_ACCESS, GET_ACCESS, NodeAccess, ShownAcces
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, HostError, UsageError
 from formation.core.ids import NodeId, check_label, public_key_of_account
+from formation.core.linux.private_ranges import own_addresses
 from formation.core.model.workload.host.access import (
     ACCESS_VERB,
     PERMISSION_COUNT_MAX,
@@ -42,6 +43,8 @@ REQUEST_TIMEOUT_S = 4.0
 REQUEST_SIZE_MAX_BYTES = 1024
 # Four full lists of the longest permissions.
 RESPONSE_SIZE_MAX_BYTES = 128 * 1024
+# A host with Docker has an address for each of its networks.
+ADDRESS_COUNT_MAX = 256
 
 _Permissions = Annotated[tuple[str, ...], msgspec.Meta(max_length=PERMISSION_COUNT_MAX)]
 
@@ -190,14 +193,16 @@ class AccessApi:
         except HostError as exc:
             problem = exc.message
         reach = (str(Destination(each.network, each.port)) for each in local.settings.vm_reach)
+        allowed = sorted(self._access.by_app.get((subject.owner, subject.app), ()))
         return NodeAccess(
             node_id=local.node_id,
             name=local.settings.name,
             is_owned=subject.owner in self._access.owners,
             has_app=bool(vms),
-            allowed=sorted(self._access.by_app.get((subject.owner, subject.app), ())),
+            allowed=allowed,
             denied=self._store.denied(subject.owner, subject.app),
             vm_reach=list(filter(is_permission, reach)),
+            addresses=list(own_addresses()[:ADDRESS_COUNT_MAX]) if allowed else [],
             obstacles={permission: why for permission, find in self._access.obstacles.items() if (why := await find())},
             blocked=await self._keeper.blocked(vms),
             problem=problem,

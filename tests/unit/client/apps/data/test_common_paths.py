@@ -6,10 +6,12 @@ import pytest
 
 from formation.client.apps.data.common_paths import PathUse, common_path_notes, common_paths
 from formation.client.apps.data.history import as_deployed
-from formation.client.apps.placement.folders import outside_file_questions
+from formation.client.apps.data.outside_paths import outside_file_questions, plan_outside_paths
+from formation.compose.app import load_app
 from formation.compose.neighbours import mounts_of, nearby_projects
 from formation.core.app import MountKind
 from tests.unit.client.apps.data.project import Project
+from tests.unit.node.nodes import USER
 
 
 def neighbours(project):
@@ -71,3 +73,36 @@ def test_consent_for_a_file_outlasts_its_renewal_and_does_not_cover_its_sibling(
     assert not outside_file_questions(project.load())
     project.services["web"] = [f"{tmp_path}/key:/cert"]
     assert len(outside_file_questions(project.load())) == 1
+
+
+@pytest.mark.parametrize(
+    ("keys", "named"),
+    [
+        ("volumes: ['../keys/id:/k:ro']", ["keys/id"]),
+        ("volumes: ['../keys:/k']", ["keys"]),
+        ("volumes: ['${HOME}/keys/id:/k']", ["keys/id"]),
+        ("volumes: ['./link:/k:ro']", ["keys/id"]),
+        ("volumes: ['~/keys:/k'], x-formation: {mounts: {/k: copy}}", ["keys"]),
+        ("volumes: ['~/keys:/k'], x-formation: {mounts: {/k: data}}", ["keys"]),
+        ("env_file: ../keys/id", ["keys/id"]),
+        ("label_file: link", ["keys/id"]),
+        ("secrets: [id]", ["keys/id"]),
+        ("build: {context: ../keys, dockerfile_inline: FROM a}", ["keys"]),
+        ("build: {dockerfile_inline: FROM a, secrets: [id], additional_contexts: {k: ../keys}}", ["keys", "keys/id"]),
+        ("extends: {file: ../base.yaml, service: a}", ["base.yaml"]),
+        ("volumes: ['.:/app', '../absent:/new', '/etc/localtime:/etc/localtime:ro']", []),
+        # These have questions of their own.
+        ("volumes: ['~/keys:/k', '~/base.yaml:/b:ro']", []),
+    ],
+)
+def test_each_way_out_of_the_project_is_named_once(tmp_path, keys, named):
+    project = Project(tmp_path / "own")
+    (tmp_path / "keys").mkdir()
+    (tmp_path / "keys/id").write_text("KEY=1")
+    (tmp_path / "base.yaml").write_text("services: {a: {image: a}}")
+    (tmp_path / "own/link").symlink_to("../keys/id")
+    (tmp_path / "own/compose.yaml").write_text(f"services: {{a: {{image: a, {keys}}}}}\nsecrets: {{id: {{file: ../keys/id}}}}")
+    app, observed = load_app(directory=project.directory, environ={"HOME": str(tmp_path)}), project.world.observed
+    recorded, paths = plan_outside_paths(app, observed, USER)
+    assert list(paths) == [tmp_path / each for each in named]
+    assert plan_outside_paths(app, replace(observed, project_names=recorded.project_names), USER) == (recorded, ())
