@@ -92,6 +92,9 @@ class PortForwarder(Protocol):
     def check_may_take(self, vm_id: str, ports: Collection[PortMap]) -> None:
         """Raise `HostError` if one of a VM's ports leads to another account's app."""
 
+    def why_not_open(self, key: tuple[str, int], address: str, reserved: Collection[tuple[str, int]]) -> str:
+        """Return why this node could not open a port for a new service; empty if it could, or if an app has the port."""
+
     def adjust(self) -> None:
         """Close and open listeners at once, after a change of the reserved ports."""
 

@@ -65,6 +65,7 @@ from formation.vmm.hypervisor.cloud_hypervisor.wire import EventDecoder, causes_
 from formation.vmm.hypervisor.qemu.qmp import QmpCodec
 from formation.vmm.migration.wire import Channel, GuestCheck, Offer, PlacementRef, Seed, TransferDone
 from formation.vmm.service.conditions import Condition
+from formation.vmm.service.obstacles import ObstacleReport
 from formation.vmm.service.use import UseReport
 from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
 from tests.unit.pack.manifests import CONFIG, MANIFEST, D
@@ -249,6 +250,7 @@ DOCUMENTS: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     ),
     "dial-back request": (struct_of(DialBackRequest), (encode(DialBackRequest((4700,), (80,))),)),
     "node paths": (struct_of(Paths), (encode(Paths((Link("b", "192.0.2.1"),))),)),
+    "node obstacles": (struct_of(ObstacleReport), (encode(ObstacleReport({"a/b": "c"})),)),
     "node condition": (struct_of(Condition), (encode(Condition(Space.FULL, ("vm-" + "a" * 16,))),)),
     "hold request": (struct_of(HoldRequest), (encode(HoldRequest("vm-" + "a" * 16, bytes(32), 7, False, (bytes(32),))),)),
     "hold update": (struct_of(HoldUpdate), (encode(HoldUpdate(1, 2, Receipt("n", True, bytes(64)))),)),

@@ -55,6 +55,11 @@ def advertised_access(labels: Mapping[str, str], owner: str, app: str) -> Kind:
     return Kind(int(found[1], 16) if found else 0)
 
 
+def is_advertised(labels: Mapping[str, str], owner: str, app: str) -> bool:
+    """Whether a node with these labels knows of an app's permissions, even if it can honour none."""
+    return _digest(owner, app) in labels.get(_LABEL, "")
+
+
 def kind_of(permission: str) -> Kind:
     """Return the flag that stands for a permission."""
     if permission.startswith(STORAGE_PREFIX):

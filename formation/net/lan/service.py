@@ -76,6 +76,8 @@ class LanService:
     ) -> None:
         self._mesh, self._access, self._containers, self._vm_mbit = mesh, access, containers, vm_mbit
         self._devices: LanDevices | None = None
+        self._uplinks: Sequence[Uplink] | None = None
+        """The host's interfaces, as `obstacle` has last read them."""
         self._lock = trio.Lock()
         self._needed = trio.Event()
         self._refusals: dict[str, tuple[float, str]] = {}
@@ -96,10 +98,21 @@ class LanService:
         """Return why this node could open no link even if that were allowed; empty if nothing is known."""
         try:
             self._find_devices()
-            check_any_uplink(await read_uplinks())
+            self._uplinks = await read_uplinks()
+            check_any_uplink(self._uplinks)
         except (HostError, OSError) as exc:
             return _explain(exc)
         return ""
+
+    def lacks_uplink(self, link: LanLink) -> bool:
+        """Whether this host is known to have no interface for a link, as when it is on another LAN."""
+        if self._uplinks is None:
+            return False
+        try:
+            choose_uplink(link, self._uplinks)
+        except HostError:
+            return True
+        return False
 
     async def run(self) -> None:
         """Reconcile until cancelled. The links stay for the guests that keep running."""

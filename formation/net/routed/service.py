@@ -131,7 +131,7 @@ class RoutedPorts:
         return sorted(key for key in bound if self._is_foreign(key, self.net.listening.bound))
 
     def why_not_open(self, key: PortKey, address: str, reserved: Collection[PortKey]) -> str:
-        """Return why this node could not open a port for a new service; empty if it could, or if an app has the port."""
+        """See `PortForwarder`."""
         if key[0] == "tcp" and self.is_of_ingress(key[1]):
             return OF_INGRESS
         if why := self._why_not_on(address):

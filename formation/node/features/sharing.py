@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from functools import partial
 
-from formation.core.errors import FormationError
 from formation.net.service import NetService
 from formation.node.api.folders import FolderApi
 from formation.node.apps.access.api import AccessApi
 from formation.node.apps.access.egress import EgressKeeper
+from formation.node.apps.access.publisher import AccessPublisher
 from formation.node.apps.access.store import AccessStore
 from formation.node.cluster.advertise import Advertiser
 from formation.node.feature import Feature
@@ -33,15 +33,15 @@ def access_feature(
 ) -> Feature:
     """Declare the permissions of apps."""
     store, keeper = AccessStore(local, owners, net.access), EgressKeeper(local, net, hypervisor)
-
-    async def publish() -> None:
-        # The permissions are in force without a quorum, and the advertiser tries again by itself.
-        with suppress(FormationError):
-            await advertiser.publish_change(what="an app's access has changed")
-
+    advertise = partial(advertiser.publish_change, what="an app's access has changed")
+    publisher = AccessPublisher(local, owners, net.access, advertise)
     return Feature(
         name="access",
-        tasks=[Task("egress rules", keeper.run), Task("access of removed apps", store.follow_removals)],
-        routes=AccessApi(local, owners, net.access, store, keeper, publish).routes(),
+        tasks=[
+            Task("egress rules", keeper.run),
+            Task("access of removed apps", store.follow_removals),
+            Task("access labels", publisher.run),
+        ],
+        routes=AccessApi(local, owners, net.access, store, keeper, publisher.publish).routes(),
         problems=[store.problems],
     )

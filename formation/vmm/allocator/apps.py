@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from formation.core.app import Outcome, release_in_use
+from formation.core.app import AppRecord, Outcome, release_in_use
 from formation.core.failover import is_eligible
 from formation.core.model.workload.host.access import LAN_ADDRESS, allow_command
 from formation.core.spec import NodeRecord, PortMap, VmRecord, VmSpec
@@ -86,7 +86,13 @@ def access_rejections(view: StateView, owner: str, spec: VmSpec) -> dict[str, st
     return rejections
 
 
+def specs_in_use(app: AppRecord) -> list[VmSpec]:
+    """Return the specs of an app's services, unless it is down."""
+    if app.releases[-1].outcome is Outcome.REMOVED:
+        return []
+    return [service.spec for service in release_in_use(app.releases).services]
+
+
 def _planned_specs(view: StateView, owner: str, member: VmSpec) -> list[VmSpec]:
     apps = (app for app in view.apps() if member.app and (app.owner, app.name) == (owner, member.app.app))
-    releases = (release_in_use(app.releases) for app in apps if app.releases[-1].outcome is not Outcome.REMOVED)
-    return [service.spec for release in releases for service in release.services]
+    return [spec for app in apps for spec in specs_in_use(app)]

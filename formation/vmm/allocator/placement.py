@@ -106,6 +106,8 @@ class Placer:
     moves: Moves
     local_cordon: LocalCordon
     conditions: NodeConditions
+    obstacles_of: Callable[[str, VmSpec], Mapping[str, str]]
+    """Returns why an account's VM would not work on a node, by node id."""
     is_live: Callable[[NodeId], bool]
     """Whether another node is reachable from this one."""
     clock: Clock
@@ -465,6 +467,9 @@ class Placer:
             if group and vm.spec.spread == group:
                 spread[node_id] += 1
         others = (vm for vm in self._totals().placed if vm.vm_id != vm_id)
+        record = self.state.view.vm(vm_id)
+        holder = record.placement.node_id if record and record.placement else ""
+        obstacles = {node_id: why for node_id, why in self.obstacles_of(owner, spec).items() if node_id != holder}
         return Constraints(
             only_on=self._named_nodes(spec),
             architectures=architectures_of(spec),
@@ -475,10 +480,13 @@ class Placer:
             taken_ports=taken_ports,
             shares=spec.shares,
             owner=owner,
+            avoided=frozenset(obstacles),
             copy_ranks=copy_ranks(start_points_of(self.state.view, vm_id) or ()),
             app_key=own_app,
             app_ranks=app_ranks(self.state.view, owner, spec, others=others, nodes=nodes),
             rejections={node.node_id: why for node in nodes if (why := violation(node))}
+            # A placed VM rather waits for its node, because nothing would move it back. Any other has nothing to lose.
+            | (obstacles if holder else {})
             | access_rejections(self.state.view, owner, spec)
             | volume_rejections(self.state.view, owner, spec, nodes)
             | {

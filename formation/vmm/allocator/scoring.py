@@ -10,6 +10,7 @@ the choices that it wins or had won.
 6. Among the nodes that fit, those that hold a copy of the VM's disks come first, even before a spread group.
 7. A dedicated CPU uses up as many vCPUs as the node offers per host CPU. One host CPU always stays shared.
 8. After copies and spread groups, an app's VMs prefer one node. They hash by their app, so even its first VMs agree.
+9. A node on which a VM would not work is the last choice, unless it holds the best copy.
 """
 
 from __future__ import annotations
@@ -70,6 +71,8 @@ class Constraints:
     """The account that it must offer them to."""
     rejections: Mapping[str, str] = field(default_factory=dict)
     """Node id -> why its sharing policy rejects the VM."""
+    avoided: frozenset[str] = frozenset()
+    """Nodes that cannot open one of its ports, or are not on its LAN."""
     copy_ranks: Mapping[str, int] = field(default_factory=dict)
     """Node id -> how much of the VM's data it holds; higher is better, and 0 is none."""
     app_key: str = ""
@@ -170,6 +173,7 @@ def _place_among_willing(
         return Decision(node_id=None, why=_shortage(needs, free_of_group, free))
     rank = max(wants.copy_ranks.get(node.node_id, 0) for node in fitting)
     nearest = [node for node in fitting if wants.copy_ranks.get(node.node_id, 0) == rank]
+    nearest = [node for node in nearest if node.node_id not in wants.avoided] or nearest
     fewest = min(wants.spread_counts.get(node.node_id, 0) for node in nearest)
     even = [node for node in nearest if wants.spread_counts.get(node.node_id, 0) == fewest]
     best = max(even, key=lambda node: (wants.app_ranks.get(node.node_id, ()), weight(wants.app_key or vm_id, node.node_id)))

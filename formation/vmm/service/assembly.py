@@ -33,6 +33,7 @@ from formation.vmm.service.explanations import Explanations
 from formation.vmm.service.gate import GateKeeper
 from formation.vmm.service.guard_deadlines import GuardDeadlines
 from formation.vmm.service.guest_access import GuestAccess
+from formation.vmm.service.obstacles import Obstacles
 from formation.vmm.service.pins import Pins
 from formation.vmm.service.pressure import PressureMonitor
 from formation.vmm.service.storage import Storage
@@ -46,7 +47,8 @@ if TYPE_CHECKING:
 def build_vmm(basis: Basis) -> VmmService:
     """Construct the service without starting it. Raises `UnreadableFileError` if a node-wide file cannot be read."""
     node_id, state, storage = basis.node_id, basis.state, Storage(basis)
-    context = _build_context(basis, storage)
+    obstacles = Obstacles(node_id=node_id, state=state, streams=basis.streams, net=basis.net, is_live=basis.is_live)
+    context = _build_context(basis, storage, obstacles)
     placer, observer, scaler = context.placer, context.observer, context.observer.scaler
     deadlines, grower = GuardDeadlines(context, basis.guards), DiskGrower(context, storage.capacity)
     steps = StepRunner(
@@ -106,6 +108,7 @@ def build_vmm(basis: Basis) -> VmmService:
         tasks=[
             Task("leases", partial(context.leases.run, observer.has_left)),
             Task("gates", gate.run),
+            Task("placement obstacles", obstacles.run),
             Task("pins", pins.run),
             Task("memory pressure", pressure.run),
             Task("failover", partial(placer.watch_holders, context.workers.schedule)),
@@ -135,7 +138,7 @@ def build_vmm(basis: Basis) -> VmmService:
     )
 
 
-def _build_context(basis: Basis, storage: Storage) -> LifecycleContext:
+def _build_context(basis: Basis, storage: Storage, obstacles: Obstacles) -> LifecycleContext:
     node_id, state, clock, net = basis.node_id, basis.state, basis.clock, basis.net
     hypervisor, ledger, runtimes, workers = basis.hypervisor, basis.ledger, basis.runtimes, Workers()
     leases = Leases(node_id=node_id, state=state, clock=clock, schedule=workers.schedule, extend=basis.guards.extend)
@@ -148,6 +151,7 @@ def _build_context(basis: Basis, storage: Storage) -> LifecycleContext:
         moves=basis.moves,
         local_cordon=basis.cordon,
         conditions=basis.conditions,
+        obstacles_of=obstacles.of,
         is_live=basis.is_live,
         clock=clock,
     )
