@@ -38,5 +38,9 @@ def replying_ranges(spec: VmSpec) -> list[range]:
 
 def is_reverse_proxy(spec: VmSpec) -> bool:
     """Whether a service probably judges visitors by the address of their connection, and ignores `X-Forwarded-For`."""
-    name = spec.image_name.partition("@")[0].rpartition("/")[2].partition(":")[0]
-    return bool(_PROXY_IMAGE.fullmatch(name) or (spec.guest and spec.guest.container and spec.guest.container.docker_sockets))
+    return is_proxy_image(spec.image_name) or bool(spec.guest and spec.guest.container and spec.guest.container.docker_sockets)
+
+
+def is_proxy_image(reference: str) -> bool:
+    """Whether an image is a well-known reverse proxy."""
+    return bool(_PROXY_IMAGE.fullmatch(reference.partition("@")[0].rpartition("/")[2].partition(":")[0]))

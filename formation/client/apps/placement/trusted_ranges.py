@@ -1,4 +1,4 @@
-"""Notices services that trust their reverse proxy by Docker's address ranges. Here, a proxy connects from the mesh's range."""
+"""Notices settings that trust the wrong addresses here, where a reverse proxy and the ingress connect from the mesh's range."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from pathlib import Path
 from formation.client.apps.placement.permissions import get_access
 from formation.client.apps.session import Session
 from formation.compose.definition import AppDefinition, ServiceDefinition
+from formation.core.spec.visitors import is_proxy_image
 
 # Such a setting is in a mounted file, or at the top of a mounted directory, which may also be one with a million photos.
 ENTRY_COUNT_MAX = 128
@@ -23,6 +24,12 @@ _COMMENT = re.compile(r"(?m)(^|\s)#.*")
 _SETTING = re.compile(r"(?is)(?:trust|known.?prox|real.?ip|forwarded.allow|allow.?list|white.?list|source.?range).{0,400}")
 _NETWORK = re.compile(r"\b[0-9]{1,3}(?:\.[0-9]{1,3}){3}(?:/[0-9]{1,2})?")
 _DOCKER_RANGE = IPv4Network("172.16.0.0/12")
+# For nginx, Apache and Caddy: a rule for 10/8 or all private ranges, the sign that it applies to the visitor, and the fix.
+_PRIVATE_RULES = (
+    (r"\ballow\s+10\.0\.0\.0/8", r"set_real_ip_from\s+10\.", "`set_real_ip_from 10.0.0.0/8; real_ip_header X-Forwarded-For;`"),
+    (r"Require\s+ip\b.{0,200}\s10(\.0\.0\.0/8|\s)", "RemoteIPHeader", "`RemoteIPHeader X-Forwarded-For`"),
+    (r"remote_ip\b.{0,200}\s(10\.0\.0\.0/8|private_ranges)", r"remote_ip\s+forwarded", "`client_ip` with `trusted_proxies`"),
+)
 
 
 def trusted_range_notes(session: Session, app: AppDefinition) -> Iterator[str]:
@@ -36,6 +43,23 @@ def trusted_range_notes(session: Session, app: AppDefinition) -> Iterator[str]:
         if not any(map(mesh.overlaps, networks)):
             docker = next(filter(_DOCKER_RANGE.overlaps, networks))
             yield f"{service}: {place} trusts Docker's {docker}, but other services connect from {mesh}; add that range there"
+
+
+def private_rule_notes(app: AppDefinition) -> Iterator[str]:
+    """Yield a note for each rule for the LAN that would admit all of the ingress's requests."""
+    for service in filter(_sees_ingress_address, app.services):
+        texts = list(_texts(service))
+        for rule, remedy, fix in _PRIVATE_RULES:
+            places = [place for place, text in texts if re.search(rule, text)]
+            if places and not any(re.search(remedy, text) for _, text in texts):
+                yield f"{service.name}: {places[0]} admits the ingress's private address, and so the whole internet; use {fix}"
+
+
+def _sees_ingress_address(service: ServiceDefinition) -> bool:
+    has_socket = service.container and service.container.docker_sockets
+    if has_socket or (service.grouping.is_container and is_proxy_image(service.image)):
+        return False
+    return any(not (route.key.isdigit() or route.tls_port) for route in service.routes)
 
 
 def trusted_ranges(service: ServiceDefinition) -> Iterator[tuple[str, list[IPv4Network]]]:
