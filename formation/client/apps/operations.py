@@ -26,7 +26,8 @@ from formation.client.apps.placement.docker_api import proxy_notes, updater_ques
 from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders, replaceable_folders
 from formation.client.apps.placement.networks import plan_networks, prepare_networks
 from formation.client.apps.placement.ports import port_notes
-from formation.client.apps.placement.trusted_ranges import trusted_range_notes
+from formation.client.apps.placement.trusted_ranges import private_rule_notes, trusted_range_notes
+from formation.client.apps.placement.visitors import forwarding_vm_notes
 from formation.client.apps.planning import targets
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.obstacles import unbound_services
@@ -128,7 +129,7 @@ def plan_files(
         with suppress(UsageError):
             if (spread := with_own_vms(unbound_services(app, observed))) and not spread.plan.problems:
                 return spread
-    notes += () if is_files_only else trusted_range_notes(session, app)
+    notes += () if is_files_only else (*trusted_range_notes(session, app), *private_rule_notes(app), *forwarding_vm_notes(app))
     problems = (*folders.problems, *wanted.transfers.problems, *plan.problems)
     notes += port_notes(session, target, observed, placement, request.freed_ports)
     plan = dataclasses.replace(plan, problems=problems, notes=(*plan.notes, *notes))
