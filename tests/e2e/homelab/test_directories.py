@@ -18,6 +18,7 @@ def test_override_and_the_most_host_folders():
             folder.mkdir(parents=True)
             (folder / "name").write_text(folder.name)
         mounts = ["first:/media/00", *(f"{folder}:/media/{folder.name}" for folder in folders[1:]), "/proc:/host/proc:ro"]
+        mounts[1:3] = f"{folders[1]}:/media/TV Séries", f"{folders[2]}:/old films:ro", f"{folders[2]}:/media/02"
         text = f"""
             services:
               server: {{image: box, command: sleep 9999, pid: host, devices: [/dev/dri], volumes: {mounts}}}
@@ -29,8 +30,7 @@ def test_override_and_the_most_host_folders():
         assert "--write-override" in attic.formation("up", "--yes", cwd=project, status=2).stderr
         attic.formation("plan", "--write-override", cwd=project)
         attic.formation("up", "--yes", cwd=project)
-        attic.formation(
-            "vm", "exec", "films-server", "--", "sh", "-ec", "for each in /media/*; do cp $each/name $each/seen; done"
-        )
+        script = 'for each in /media/*; do cp "$each/name" "$each/seen"; done; cd "/old films"; cat seen; ! touch seen'
+        assert attic.formation("vm", "exec", "films-server", "--", "sh", "-ec", script).stdout == "02"
         assert [(folder / "seen").read_text() for folder in folders] == [folder.name for folder in folders]
         assert "Nothing would change" in attic.formation("plan", cwd=project).stderr

@@ -15,8 +15,8 @@ from formation.compose.mapping.storage.bind_kinds import Bind, BindKinds
 from formation.compose.mapping.storage.mount import Mount
 from formation.compose.mapping.storage.volume_uses import Use, Uses, add_bound
 from formation.core.app import BindMount, MountKind
-from formation.core.model.guest_path import check_guest_path
-from formation.core.model.workload.copied import hidden_path
+from formation.core.model.guest_path import check_volume_path, is_plain_guest_path
+from formation.core.model.workload.copied import TREE_DIRECTORY, hidden_path
 from formation.core.model.workload.guest import BoundMount
 from formation.core.share import SHARED_FILE, ShareSpec, file_share_path, folder_share_name
 
@@ -155,22 +155,31 @@ class Binds:
 def _map_folder(bind: Bind, *, is_file: bool, is_new: bool) -> None:
     mount, draft, name = bind.mount, bind.mount.draft, folder_share_name(bind.path)
     draft.bind_mounts.append(BindMount(source=bind.source.name, kind=MountKind.HOST, is_file=is_file))
-    share = ShareSpec(name=name, path=file_share_path(name) if is_file else mount.target, is_read_only=mount.is_read_only)
+    share = ShareSpec(name=name, path=_share_path(name, mount.target, is_file=is_file), is_read_only=mount.is_read_only)
     others = [each for each in draft.fields.get("shares", ()) if each.name != name]
-    if first := next((each for each in draft.fields.get("shares", ()) if each.name == name), None):
-        share, second = (share, first) if first.is_read_only and not share.is_read_only else (first, share)
-        if not is_file:
-            add_bound(mount, BoundMount(source=share.path, path=second.path, is_read_only=second.is_read_only, is_awaited=True))
-    if is_file:
-        file = f"{share.path}/{SHARED_FILE}"
-        add_bound(
-            mount, BoundMount(source=file, path=mount.target, is_read_only=mount.is_read_only, is_file=True, is_awaited=True)
-        )
+    # A folder is shared once, for writing if any of its mounts needs that. Its other paths are bound to the share.
+    first = next((each for each in draft.fields.get("shares", ()) if each.name == name), share)
+    if share.is_read_only or not first.is_read_only:
+        share = first
+    elif first.path != share.path:
+        add_bound(mount, BoundMount(source=share.path, path=first.path, is_read_only=True, is_awaited=True))
+    if share.path != mount.target:
+        source = f"{share.path}/{SHARED_FILE}" if is_file else share.path
+        bound = BoundMount(source=source, path=mount.target, is_read_only=mount.is_read_only, is_file=is_file, is_awaited=True)
+        add_bound(mount, bound)
     with draft.checking(mount.node):
-        check_guest_path(share.path, what=f"the host folder {bind.source.identity}")
+        if not is_file:
+            check_volume_path(mount.target, what=f"the host folder {bind.source.identity}")
         draft.fields["shares"] = (*others, share)
         folder = HostFolder(source=bind.path, path=mount.target, is_read_only=mount.is_read_only, origin=bind.source.name)
         draft.folders.append(replace(folder, is_file=is_file, is_new=is_new))
+
+
+def _share_path(name: str, target: str, *, is_file: bool) -> str:
+    """A share is a directory at a plain path, so it is out of sight if the target is a file or has a space."""
+    if is_file:
+        return file_share_path(name)
+    return target if is_plain_guest_path(target) else f"{TREE_DIRECTORY}/host-{name}"
 
 
 def _explain_absence(bind: Bind, becomes: str) -> None:

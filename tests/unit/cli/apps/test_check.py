@@ -155,6 +155,7 @@ def test_override_never_takes_a_service_out_of_its_vpn() -> None:
         ("devices: ['${STICK}:/dev/zwave']", "blocked", "one of its devices has no path"),
         ("volumes: ['~/disk:/dev/sda1:ro']", "blocked", "the host folder ~/disk: /dev/sda1 is reserved"),
         ("environment: [ROUTER=https://10.0.2.1]", "limited", "cannot reach 10.0.2.1"),
+        ("volumes: ['~/disk:/TV Shows:ro', '~/disk:/data', '~/disk:/run/Séries']", "ready", ""),
         ("deploy: {mode: global}", "ready", ""),
     ],
 )
