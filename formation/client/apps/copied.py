@@ -92,6 +92,8 @@ class PreparedCopies:
     mounts: tuple[CopiedMount, ...] = ()
     layer_digest: str = ""
     """The digest of the content that goes into the image; empty if there is none."""
+    layer_digest_without_modules: str = ""
+    """What that would be without `needs_modules`."""
     layer_size_bytes: int = 0
     """The space that this content needs on the guest's disks."""
     module_variables: tuple[str, ...] = ()
@@ -134,8 +136,9 @@ def prepare_copied(
             content = tree.header(_digest(tree, [records])) + records
             files.append(PrivateFile(path=archive.archive_path(tree.copied.path), content=content, mode=0o400, uid=0, gid=0))
         notes += _notes(tree, public)
-    layer = hashlib.sha256(b"".join(archive.archive_name(part.tree.copied.path).encode() + part.digest for part in parts))
-    layer.update("".join(variables).encode())
+    archives = b"".join(archive.archive_name(part.tree.copied.path).encode() + part.digest for part in parts)
+    layer = hashlib.sha256(archives + "".join(variables).encode())
+    plain = hashlib.sha256(archives + "".join(module_variables(needs_nfs=needs_nfs, needs_modules=False)).encode())
     whole = hashlib.sha256(layer.digest() + b"".join(file.path.encode() + file.content for file in files))
     return PreparedCopies(
         digest=f"sha256:{whole.hexdigest()}",
@@ -143,6 +146,7 @@ def prepare_copied(
         private_files=tuple(files),
         mounts=tuple(CopiedMount(path=each.path, is_read_only=each.is_read_only, volume=each.volume) for each in paths),
         layer_digest=f"sha256:{layer.hexdigest()}" if parts or variables else "",
+        layer_digest_without_modules=f"sha256:{plain.hexdigest()}" if parts or needs_nfs else "",
         module_variables=variables,
         layer_size_bytes=sum(entry.size_bytes + 4 * KIB for part in parts for entry in part.entries),
         notes=tuple(notes),

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Literal, cast
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation import __version__
@@ -68,6 +69,7 @@ class Source:
     copies: PreparedCopies
     copies_digest: str
     secrets: bytes
+    secrets_digest_without_labels: str
     only_on: tuple[str, ...]
     choice: Choice
     bases: list[FoundImage] = field(default_factory=list)
@@ -299,14 +301,17 @@ class Sources:
         builds = (other.build for other in self._app.services if other.image and other.image == service.image)
         recipe = service.build or next(filter(None, builds), None)
         guest, used_bytes = service.fields.get("guest"), sum(len(file.content) for file in service.private.files)
+        needs_modules = service.needs_modules and not is_grouped(service)
+        obstacle = self._why_no_modules(service) if needs_modules else ""
         copies = prepare_copied(
             service.copied,
             used_bytes=used_bytes,
             needs_nfs=bool(guest and guest.shared and not service.container),
-            needs_modules=service.needs_modules and not is_grouped(service),
+            needs_modules=needs_modules and not obstacle,
         )
         private = replace(service.private, files=(*service.private.files, *copies.private_files))
-        salt = source_salt(signer.key)
+        unlabelled = replace(private, labels=UNSET, exposed_ports=UNSET)
+        salt, label = source_salt(signer.key), f"{self._app.name}/{service.name}"
         # The content of an app VM's image comes with Formation.
         version = __version__.encode() if "is_app_vm" in service.fields else b""
         try:
@@ -317,9 +322,11 @@ class Sources:
                 digest=source_digest("" if recipe else service.image, recipe, salt=salt + version),
                 copies=copies,
                 copies_digest=hmac.digest(salt, copies.digest.encode(), "sha256").hex()[:16],
-                secrets=encode_private(private, signer, label=f"{self._app.name}/{service.name}"),
+                secrets=encode_private(private, signer, label=label),
+                secrets_digest_without_labels=private_digest(encode_private(unlabelled, signer, label=label)),
                 only_on=only_on,
                 choice=self._choose(service, only_on),
+                notes=[obstacle] if obstacle else [],
             )
             if service.name not in self._kept:
                 source.choice.check("it")
@@ -350,6 +357,16 @@ class Sources:
                 source.previous = self._describe(last.base_image or last.spec.image) if last else None
         self._find_layers(source)
         return source
+
+    def _why_no_modules(self, service: ServiceDefinition) -> str:
+        """The modules are a part of the image, which a VM with snapshots cannot change."""
+        for spec in (vm.spec for vm in self._observed.members(service.name)):
+            if spec.snapshots and not spec.runs_in and not self.has_modules(spec.image):
+                return (
+                    f"{service.name} gets no TUN, WireGuard, netfilter or FUSE while it has snapshots; "
+                    f"to add them, remove those and run up again: formation vm snapshot list {spec.name}"
+                )
+        return ""
 
     def _built_by_inactive(self, service: ServiceDefinition, pulled: str) -> str:
         """Return the source of the image if a service that is left out has built it. A registry's would be another one."""

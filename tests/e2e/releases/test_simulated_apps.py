@@ -10,6 +10,10 @@ from pathlib import Path
 import httpx
 import pytest
 
+from formation.client.apps import sources
+from formation.core.errors import FormationError
+from formation.core.event import ImageBuilt, ImageHeld, SnapshotWished
+from formation.core.spec import Resources
 from tests.e2e.test_upgrade import RELEASES_WITH_APPS, unpack
 from tests.sim import test_app_backups
 from tests.sim.nodes.plan import APP
@@ -29,6 +33,15 @@ CHANGES = {
     "further shared volume": (SHARING, {"db": "data files other", "web": "files other"}),
     "other sharer": (SHARING, SHARING | {"web": "", "worker": "files other"}),
     "last sharer": (SHARING, {"db": "data files"}),
+}
+WITH_MODULES = "sha256:" + "2" * 64
+# The releases accepted these keys without giving them an effect.
+NEWLY_EFFECTIVE = {
+    "labelled": {"labels": {"traefik.enable": "true"}},
+    "capable": {"cap_add": ["NET_ADMIN"]},
+    "gateway": {"extra_hosts": ["host.docker.internal:host-gateway"]},
+    "offline": {"networks": ["inner"]},
+    "saved": {"privileged": True, "labels": {"a": "b"}},
 }
 
 
@@ -105,6 +118,58 @@ def test_a_release_updates_reverts_and_rolls_back(client, change):
         await old(f"apps.rollback({APP!r}, yes=True)", "release=4", before)
         points = await do(lambda cloud: cloud.backups.get(f"{APP}-db")["points"])
         assert "before-release-4" in [each["name"] for each in points]
+
+    with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        try:
+            test_app_backups.play(story, is_deployed=False)
+        finally:
+            process.kill()
+
+
+def write_newly_effective(directory, **variables):
+    """Write a service for each kind of key. One more starts after them, and has the variables."""
+    last = {"depends_on": list(NEWLY_EFFECTIVE), "labels": {"a": "b"}}
+    services = {
+        name: test_app_backups.DB | {"environment": {"SERVICE": name, "VERSION": "0", "START_S": "0"}, "volumes": []} | keys
+        for name, keys in (NEWLY_EFFECTIVE | {"last": last}).items()
+    }
+    services["last"]["environment"] |= variables
+    model = {"name": APP, "services": services, "networks": {"inner": {"internal": True}}}
+    (directory / "compose.yaml").write_text(json.dumps(model))
+
+
+def services_with(cloud, field):
+    return {spec["app"]["service"] for spec in (vm.record["spec"] for vm in cloud.vms.list()) if spec.get(field)}
+
+
+def test_keys_that_have_gained_an_effect_keep_the_root_disk(client, monkeypatch):
+    command, env = client
+    monkeypatch.setattr(sources, "add_layer", lambda *_, **__: {"digest": WITH_MODULES})
+
+    async def story(world, user, do):
+        def up(cloud, **options):
+            cloud.apps.up(directory, **options)
+            return services_with(cloud, "root_revision")
+
+        resources = Resources(vcpus=1, memory_mib=256, disk_gib=1)
+        built = ImageBuilt(name="modules", size_bytes=1, built_by=world.node_ids[0], resources=resources, expose=())
+        for event in (built, ImageHeld()):
+            await world[0].state.append_event(event, WITH_MODULES)
+        world.quiet |= {*NEWLY_EFFECTIVE, "last"}
+        directory = world.folder / APP
+        write_newly_effective(directory)
+        await do(lambda _: serve(process, user._terminal))
+        send(process, f"apps.up({str(directory)!r}, timeout_s=60)")
+        assert "release=1" in await do(lambda _: serve(process, user._terminal))
+        await do(lambda cloud: cloud.vms.get(f"{APP}-saved")._change(SnapshotWished(name="before")))
+        write_newly_effective(directory, DEFECT="exits")
+        with pytest.raises(FormationError, match=r"(?s)last.*was reverted"):
+            await do(up)
+        write_newly_effective(directory, VERSION="1")
+        assert await do(up) == {"last"}
+        assert await do(lambda cloud: services_with(cloud, "boot_revision")) == {*NEWLY_EFFECTIVE, "last"}
+        assert not await do(lambda cloud: cloud.apps.plan(directory).has_changes)
+        assert await do(lambda cloud: up(cloud, force_recreate=["labelled"])) == {"last", "labelled"}
 
     with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         try:

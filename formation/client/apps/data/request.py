@@ -9,6 +9,7 @@ from pathlib import Path
 
 from formation.client.apps.data.common_paths import PathUse
 from formation.client.apps.data.files_only import with_files_only
+from formation.client.apps.data.kept_roots import kept_roots
 from formation.client.apps.data.losses import data_questions
 from formation.client.apps.data.sharing import sharing_questions
 from formation.client.apps.data.transfers import Transfers, plan_transfers
@@ -72,6 +73,7 @@ def wanted_by(
     target = target_of_files(app, services, observed, recreated=request.recreated)
     if request.files_only is not None:
         target = with_files_only(target, observed, request.files_only)
+    target = dataclasses.replace(target, kept_roots=kept_roots(target, sources.by_service, observed))
     transfers = plan_transfers(session, app, target, observed, prefer=request.prefer)
     target = dataclasses.replace(transfers.added_to(target, may_delete=yes), stopped=request.stopped)
     questions = (

@@ -29,6 +29,7 @@ class _Options(msgspec.Struct, frozen=True, kw_only=True):
     untouched: frozenset[str]
     succeeded: frozenset[str]
     recreated: frozenset[str]
+    kept_roots: frozenset[str] = frozenset()
     restarts_with: dict[str, tuple[str, ...]]
     stopped: frozenset[str]
 

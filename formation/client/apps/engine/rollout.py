@@ -298,6 +298,7 @@ class Rollout:
             sends=tuple(SendData(mount=mount, local=None, text="", undoes=digest) for mount, digest in self._effects.edits),
             succeeded=target.succeeded | request.options.succeeded,
             stopped=request.stays_stopped,
+            kept_roots=request.options.kept_roots,
         )
         reverter.apply(self._plan(target, observed, is_revert=True))
 

@@ -204,7 +204,8 @@ class ServicePlanner:
             redefined = []
         elif is_recreated and not redefined:
             self._changes += (redefined := ["a fresh root disk"])
-        if redefined and vm.spec.snapshots and not spec.runs_in:
+        has_fresh_root = self._service.name not in self._target.kept_roots
+        if redefined and has_fresh_root and vm.spec.snapshots and not spec.runs_in:
             self.problems.append(
                 Problem(
                     f"{spec.name} has snapshots, which depend on the root disk that an update replaces",
@@ -224,7 +225,8 @@ class ServicePlanner:
         if redefined:
             # Only a definition that has worked is worth going back to.
             has_worked = vm.has_been_up or self._observed.applied is not None
-            steps.append(RedefineVm(spec, has_trial=has_worked and spec.job is None and not (vm.is_standby or vm.is_finished)))
+            has_trial = has_worked and spec.job is None and not (vm.is_standby or vm.is_finished)
+            steps.append(RedefineVm(spec, has_trial=has_trial, has_fresh_root=has_fresh_root))
         steps += [*sends, StartVm(spec.name)]
         self._main += steps if vm.is_standby else [*steps, AwaitVm(spec, must_serve=vm.is_serving and bool(spec.scaling))]
 
@@ -446,6 +448,8 @@ class ServicePlanner:
 
     def _why_other_data(self) -> str:
         """Return why a stand-in would not have the service's data, by its new definition or by one that runs."""
+        if self._service.name in self._target.kept_roots:
+            return "it keeps its root disk"
         specs = [self._specs[0], *(vm.spec for vm in (*self._vms.values(), *self._stand_ins))]
         guests = [spec.guest or GuestOptions() for spec in specs]
         if volumes := [volume.name for spec in specs for volume in spec.volumes] or self._unshared_volumes(specs):

@@ -240,6 +240,8 @@ class Target:
     """Jobs whose effects are already in the volumes."""
     recreated: frozenset[str] = frozenset()
     """Services that restart with a fresh root disk even if nothing has changed."""
+    kept_roots: frozenset[str] = frozenset()
+    """Services that keep their root disks although their definitions change."""
     restarts_with: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """For each service, those after whose update it restarts."""
     stopped: frozenset[str] = frozenset()
