@@ -8,7 +8,7 @@ from pathlib import Path
 
 from formation.compose.definition import Finding, Location
 from formation.compose.load.assembly import Assembler
-from formation.compose.load.discovery import Sources, find_sources, normalise_name, split_list
+from formation.compose.load.discovery import Sources, default_env_files, find_sources, normalise_name, split_list
 from formation.compose.load.interpolation import interpolate
 from formation.compose.load.model import SECTIONS, Node, Project, Report
 from formation.compose.load.resolution import (
@@ -74,6 +74,8 @@ def load_project(
     if any(service.get("networks", "default") for service in active.values()):
         entries["networks"] = entries["networks"].derive({"default": {}, **entries["networks"].entries})
     named_paths = assembler.named_paths.union(*(_named_paths(service, model) for service in selected.values()))
+    # It may be a link.
+    named_paths.update(() if env_files else default_env_files(sources.directory, environ))
     return Project(
         name=name,
         has_default_name=not chosen,

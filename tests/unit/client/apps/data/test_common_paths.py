@@ -106,3 +106,12 @@ def test_each_way_out_of_the_project_is_named_once(tmp_path, keys, named):
     recorded, paths = plan_outside_paths(app, observed, USER)
     assert list(paths) == [tmp_path / each for each in named]
     assert plan_outside_paths(app, replace(observed, project_names=recorded.project_names), USER) == (recorded, ())
+
+
+def test_a_linked_env_file_is_named(tmp_path):
+    project = Project(tmp_path / "own")
+    (tmp_path / "tokens").write_text("KEY=1")
+    (tmp_path / "own/.env").symlink_to("../tokens")
+    (tmp_path / "own/compose.yaml").write_text("services: {a: {image: a, environment: [KEY]}}")
+    app = load_app(directory=project.directory, environ={})
+    assert plan_outside_paths(app, project.world.observed, USER)[1] == (tmp_path / "tokens",)
