@@ -88,8 +88,8 @@ def test_a_rule_that_admits_the_ingress_is_named(tmp_path, image, text, fix):
 
 def test_both_projects_learn_that_a_proxy_on_the_host_network_does_not_reach_the_other(tmp_path):
     proxy = load(tmp_path, "services: {edge: {image: 'traefik:3', network_mode: host, use_api_socket: true}}")
-    (note,) = proxy_notes(proxy, World().observed)
-    assert "replace its network_mode with `ports`" in note
+    (limitation,) = (each for each in proxy.warnings if each.is_limitation)
+    assert "replace its network_mode with `ports`" in limitation.hint
     deployed = service("traefik", guest=GuestOptions(container=proxy.services[0].container))
     wiki = load(tmp_path, one("labels: [traefik.http.routers.wiki.tls=true]"), name="wiki")
     (note,) = proxy_notes(wiki, SimpleNamespace(vms={"proxy": deployed}))

@@ -7,11 +7,11 @@ from collections.abc import Collection, Iterator
 
 from formation.client.apps.planning.observed import Observed
 from formation.compose.definition import AppDefinition
+from formation.compose.mapping.storage.docker_api import HOST_PROXY_HINT, LABEL_PROXY_IMAGE
 from formation.core.spec.lan import is_on_host_network
 from formation.core.spec.layout import options_of
 
 _PROXY_LABEL = re.compile(r"traefik\.(http|tcp|udp)\.|caddy([._]|$)")
-_LABEL_PROXY_IMAGE = re.compile(r"(^|/)(traefik|caddy-docker-proxy)([:@]|$)")
 
 
 def updater_questions(app: AppDefinition, observed: Observed) -> Iterator[str]:
@@ -33,12 +33,10 @@ def proxy_notes(app: AppDefinition, observed: Observed) -> Iterator[str]:
 
 def _host_network_notes(app: AppDefinition, observed: Observed, labelled: Collection[str]) -> Iterator[str]:
     """In Docker, the host has a route to every container. Here, the host network is its app's default network."""
-    fix = "replace its network_mode with `ports`, and give it an external network in common with each service behind it"
     on_host = [each for each in app.services if each.container and each.container.lan and each.container.lan.is_host_network]
-    for proxy in (each for each in on_host if _LABEL_PROXY_IMAGE.search(each.image)):
-        yield f"{proxy.name}: with network_mode: host, it reaches only the containers in this project's default network; {fix}"
     behind = [each for each in app.services if each.name in labelled and each not in on_host]
     for spec in (vm.spec for vm in observed.vms.values() if vm.spec.app and vm.spec.app.app != app.name):
-        is_proxy = is_on_host_network(spec) and _LABEL_PROXY_IMAGE.search(spec.image_name) and not spec.clone_of
+        is_proxy = is_on_host_network(spec) and LABEL_PROXY_IMAGE.search(spec.image_name) and not spec.clone_of
         if is_proxy and (apart := [each.name for each in behind if set(spec.networks).isdisjoint(each.fields["networks"])]):
-            yield f"the proxy {spec.name} has network_mode: host, and shares no network with {', '.join(apart)}; {fix}"
+            cause = f"the proxy {spec.name} has network_mode: host, and shares no network with {', '.join(apart)}"
+            yield f"{cause}; {HOST_PROXY_HINT}"
