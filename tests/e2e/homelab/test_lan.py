@@ -79,9 +79,12 @@ def discover(client: Device) -> str:
         search.settimeout(3)
         search.sendto(dns.message.make_query("_http._tcp.local", "PTR").to_wire(), ("224.0.0.251", 5353))
         try:
-            return re.search(r"player.local. .* A ([0-9.]+)", str(dns.message.from_wire(search.recv(2000))))[1]
+            response = str(dns.message.from_wire(search.recv(2000)))
         except TimeoutError:
             return ""
+    # A server that is still probing its names responds with only some of its records.
+    found = re.search(r"player.local. .* A ([0-9.]+)", response)
+    return found[1] if found else response
 
 
 def get(client: Device, place: str) -> str:
