@@ -170,15 +170,15 @@ def _folder_backups(row: AppFolder) -> str:
 _FIELDS: tuple[Column[AppStatus], ...] = (
     Column("Name", lambda row: row["name"]),
     Column("State", lambda row: row["state"], style=lambda row: _STYLES.get(row["state"], "")),
-    Column("Clone", _clone),
     Column("Ready", lambda app: f"{_ready(app)} services" if app["services"] else ""),
     Column("Release", _current_release),
     Column("Last attempt", lambda app: "" if app["newest_release"] == app["release"] else _release(app["newest_release"])),
-    Column("Last update", _last_update),
     Column("URLs", _urls),
+    Column("Left over", _left_over),
+    Column("Clone", _clone),
+    Column("Last update", _last_update),
     Column("Allowed", _allowed),
     Column("Blocked", _blocked),
-    Column("Left over", _left_over),
     Column("App VM", _app_vm),
 )
 _FOLDER_COLUMNS: tuple[Column[AppFolder], ...] = (

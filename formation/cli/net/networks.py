@@ -72,7 +72,6 @@ NETWORK_COLUMNS: tuple[Column[ShownNetwork], ...] = (
 )
 NETWORK_FIELDS: tuple[Column[ShownNetwork], ...] = (
     Column("Name", lambda row: row["name"]),
-    Column("In Compose", lambda row: ", ".join(each for each in row.get("docker_names", ()) if each != row["name"])),
     Column("VMs", lambda row: "\n".join(map(_member, row["vms"])) or "none"),
     Column("Aliases", lambda row: _aliases(row)),
     Column("Devices", lambda row: "\n".join(map(_device, row["devices"])) or "none"),
@@ -82,6 +81,7 @@ NETWORK_FIELDS: tuple[Column[ShownNetwork], ...] = (
         released="Joined with",
     ),
     Column("Rules", lambda row: "\n".join(_rule(rule) for rule in row["rules"]) or "none"),
+    Column("In Compose", lambda row: ", ".join(each for each in row.get("docker_names", ()) if each != row["name"])),
 )
 
 

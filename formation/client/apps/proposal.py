@@ -134,12 +134,12 @@ class AppPlan:
         lasting = total_of(amounts_of(spec) for spec in specs if spec.job is None)
         optional = () if can_confirm else self._optional_questions
         unasked = () if can_confirm else (*optional, *self._missing_networks)
+        # The keys are also the columns of `-o csv`, so new ones go last.
         return {
             "name": self.name,
             "release": self.observed.number,
             "rollback_of": self.rollback_of,
             "has_changes": self.has_changes,
-            "app_vm": next((self._service(each) for each in self.plan.services if each.name in outer), None),
             "services": [self._service(each) for each in self.plan.services if each.name not in outer],
             "volumes": [
                 {
@@ -161,8 +161,6 @@ class AppPlan:
                 for step in steps
                 if isinstance(step, SetRoute)
             ],
-            "access": self.access.rows() if self.access else [],
-            "updates": {"action": self.updates.action, "policy": str(self.updates)} if self.updates else None,
             "total": {
                 "vm_count": sum(not spec.runs_in for spec in specs),
                 "vcpus": -(-lasting[0] // MILLIS_PER_CPU),
@@ -174,6 +172,9 @@ class AppPlan:
             "questions": [each for each in self.questions if each not in unasked],
             "problems": [{"message": each.message, "hint": each.hint} for each in self._problems(can_confirm=can_confirm)],
             "has_mixed_nodes": len(offers(self.observed)) > 1,
+            "app_vm": next((self._service(each) for each in self.plan.services if each.name in outer), None),
+            "access": self.access.rows() if self.access else [],
+            "updates": {"action": self.updates.action, "policy": str(self.updates)} if self.updates else None,
         }
 
     def _problems(self, *, can_confirm: bool) -> tuple[Problem, ...]:

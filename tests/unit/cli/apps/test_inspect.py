@@ -98,6 +98,10 @@ def test_a_guest_cannot_control_the_terminal_or_pose_as_another_service(run: Run
     assert "app shop has no service 'wbe'" in run("app", "logs", "wbe").err
 
 
+def test_csv_begins_with_the_released_columns(run: Run) -> None:
+    assert run("app", "show", "shop", "-o", "csv").out.startswith("Name,State,Ready,Release,Last attempt,URLs,Left over,")
+
+
 def test_ps_and_top_group_apps_only_for_people(run: Run, node: FakeNode) -> None:
     assert "APP" not in run("ps", "-o", "wide").out + run("ps", "-o", "csv").out
     assert list(rows(run("ps", "--app", "shop", "--no-headers").out)) == ["shop-db", "shop-migrate", "shop-web"]
