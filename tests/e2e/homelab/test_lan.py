@@ -69,7 +69,7 @@ def lan() -> Iterator[Lan]:
 
 
 def serve_dhcp(lan: Lan) -> None:
-    options = "--port=0 --interface=lan --dhcp-range=192.168.1.100,192.168.1.150,2m --dhcp-option=option:T1,30"
+    options = "--port=0 --interface=lan --dhcp-range=192.168.1.100,192.168.1.150,2m"
     lan.router.start(f"exec dnsmasq -d -l /tmp/leases {options}", root=lan.directory / "dnsmasq")
 
 
@@ -133,7 +133,7 @@ def test_a_media_server_on_the_host_network_is_discovered_also_after_a_move(lan:
     assert discover(client) == address
     attic.start_node()
     cellar = lan.add_node("cellar")
-    assert lan.router.log.read_text().count("DHCPACK") > 1
+    eventually(lambda: lan.router.log.read_text().count("DHCPACK") > 1, "the lease is renewed after half of its time")
     attic.formation("vm", "migrate", "media--vm", "--to", "cellar")
     eventually(lambda: discover(client) == address, "the client discovers the moved server")
     for node in (attic, cellar):
