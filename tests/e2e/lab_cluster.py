@@ -56,7 +56,7 @@ def lab_cluster(
                 node.launcher = ("nsenter", f"--net={host}")
                 if is_rootless:
                     (cache := node.folder / ".cache/formation").mkdir(parents=True)
-                    parts = ("packages", "crun", base.relative_to(CACHE))
+                    parts = [each for each in ("packages", "crun", base.relative_to(CACHE)) if (CACHE / each).exists()]
                     subprocess.run(("cp", "-a", "--parents", *parts, cache), cwd=CACHE, check=True)
                     drop_root(network, node)
                 network.start(node)

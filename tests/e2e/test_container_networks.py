@@ -219,7 +219,7 @@ def test_an_app_runs_on_a_node_without_root(tmp_path: Path, mesh: str) -> None:
 def test_a_server_on_one_address_of_its_service_serves_the_other_too(tmp_path: Path, vm: str) -> None:
     """Some servers bind their first interface, and others their hostname. One on the loopback address stays private."""
     script = """
-        first=$$(ip -4 -o addr show eth0 | grep -o '10[.0-9]*' | head -1); mkdir -p /www; echo $$first >/www/index.html
+        first=$$(ip -4 -o addr show eth0 | grep -o '10[.][.0-9]*' | head -1); mkdir -p /www; echo $$first >/www/index.html
         httpd -h /www -p $$first:81; httpd -h /www -p $$(hostname -i):82; httpd -h /www -p 127.0.0.1:83
         export ADDRESS=$$first; /server ipv4; exec /server
     """
