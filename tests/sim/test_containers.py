@@ -162,6 +162,15 @@ async def test_containers_follow_their_vm_in_order_and_a_finished_job_stays_so(t
         assert app.guest.history == in_order
 
 
+async def test_a_request_right_after_a_node_restart_finds_the_container(tmp_path):
+    async with running_app(tmp_path) as app:
+        await app.nodes.kill(0)
+        await app.nodes.boot_machines(0)
+        assert app.vmm.guests.find(app.db) is None
+        await app.vmm.guests.wait_adopted(app.db)
+        assert app.vmm.guests.guest_agent(app.db)
+
+
 async def test_a_new_container_does_not_wait_for_a_sweep(tmp_path):
     async with running_app(tmp_path) as app:
         for name in ("first", "second"):

@@ -240,6 +240,7 @@ class Attach:
 
     @asynccontextmanager
     async def _awake(self, vm: VmRecord) -> AsyncIterator[None]:
+        await self._guests.wait_adopted(vm.vm_id)
         with self._guests.keep_awake(vm.vm_id):
             if self._guests.is_asleep(vm.vm_id):
                 await self._guests.wake_vm(vm.vm_id)

@@ -156,6 +156,10 @@ class VmObserver:
             return AppVmState.PAUSED
         return AppVmState.ASLEEP if guest.is_asleep else AppVmState.BUSY
 
+    def must_adopt(self, record: VmRecord) -> bool:
+        """Whether a VM may run here without this process knowing it, as just after a node restart."""
+        return self.runtime(record.vm_id).must_adopt or self._must_adopt_container(record)
+
     def _must_adopt_container(self, record: VmRecord) -> bool:
         runtime = self.runtime(record.vm_id)
         if not (record.spec.runs_in and self._is_placed_here(record) and isinstance(runtime.guest, Absent)):
@@ -336,7 +340,7 @@ class VmObserver:
             is_attached=runtime.provisions.is_attached and is_gathered,
             is_coming=self.moves.is_receiving(vm_id),
             has_come=self.moves.has_come(vm_id),
-            must_adopt=runtime.must_adopt or (record is not None and self._must_adopt_container(record)),
+            must_adopt=runtime.must_adopt if record is None else self.must_adopt(record),
             must_abort=isinstance(guest, Failing),
             must_reap=isinstance(guest, Ended) or vm is not runtime.vm,
             is_crashing=isinstance(guest, Booting) and parse_reason(guest.service.problem).is_failing,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
+import trio
+
 from formation.core.errors import ConflictError
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import enclosing_vm_id
@@ -14,6 +16,10 @@ from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.sleeper import Sleeper
 
+# Shorter than the time for which another node awaits the response.
+ADOPTION_WAIT_S_MAX = 8.0
+ADOPTION_POLL_S = 0.05
+
 
 class GuestAccess:
     """Finds a VM's guest, and checks that it can serve a request."""
@@ -21,6 +27,13 @@ class GuestAccess:
     def __init__(self, context: LifecycleContext, sleeper: Sleeper) -> None:
         self._state, self._hypervisor, self._runtimes = context.state, context.hypervisor, context.observer.runtimes
         self._sleeper, self._container_logs = sleeper, context.apps.logs
+        self._observer = context.observer
+
+    async def wait_adopted(self, vm_id: str) -> None:
+        """Wait until this node knows whether a local VM runs. After a node restart, a container's guest must be asked first."""
+        with trio.move_on_after(ADOPTION_WAIT_S_MAX):
+            while (record := self._state.view.vm(vm_id)) and self._observer.must_adopt(record):  # noqa: ASYNC110 - it is rare
+                await trio.sleep(ADOPTION_POLL_S)
 
     def enclosing_id(self, vm_id: str) -> str:
         """Return the id of a container's app VM, and any other id unchanged."""
@@ -52,6 +65,7 @@ class GuestAccess:
 
     async def follow_log(self, vm_id: str, *, before_start: Callable[[], Awaitable[None]]) -> ConsoleStream | None:
         """Open a stream of live console output, as `Console.follow` does. None, and no call, if the VM is stopped."""
+        await self.wait_adopted(vm_id)
         vm = self.find(vm_id)
         return (
             None

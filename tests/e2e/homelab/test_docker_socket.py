@@ -231,7 +231,6 @@ def test_the_login_outlasts_a_move_and_a_restart_of_the_node(home: Home) -> None
         home.attic.formation("vm", "migrate", "my-shop--vm", "--to", "cellar")
         home.attic.stop_node()
         home.attic.start_node()
-        wait_for(lambda: home.run("true", status=None).returncode == 0, what="the node has found its containers")
         assert "my_shop-web-1" in home.run("docker ps").stdout
     home.expect("200")
     assert home.run("docker logs -f -n0 Talker | head -n2").stdout == "tick\ntick\n"
