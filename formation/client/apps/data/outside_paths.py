@@ -59,5 +59,5 @@ def _outside_paths(app: AppDefinition, directory: Path) -> Iterator[Path]:
 
 def _digest(path: Path, directory: Path, key: KeyPair) -> str:
     """Every node can read the record, and another project may take the app's name."""
-    text = f"formation outside path 1\0{origin_of(directory)}\0{path}"
+    text = f"formation-outside-path-1\0{origin_of(directory)}\0{path}"
     return hmac.digest(key.seed, os.fsencode(text), "sha256").hex()[:16]
