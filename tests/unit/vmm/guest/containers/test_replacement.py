@@ -3,6 +3,7 @@
 import pytest
 import structlog
 
+from formation.vmm.guest.agent_wire import CONTAINER_SLOTS
 from formation.vmm.hypervisor.hardware import layer_serial_of
 from tests.unit.vmm.guest.containers.app_vm import app_vm, mount, options
 from tests.unit.vmm.real_guest.test_changes import ask, pytestmark  # noqa: F401
@@ -68,4 +69,6 @@ async def test_replacing_a_container_leaks_nothing(tmp_path, count):
 
 async def inventory(app):
     counts = {name: int(count) for name, count in map(str.split, (await ask(app.vm, INVENTORY)).splitlines())}
-    return counts | {"slots": len(app.vm.agent._programs) + len(app.vm.agent._abandoned)}
+    # The driver reads the guest's clock at any time, in a slot outside this range.
+    running = app.vm.agent._programs.keys() & CONTAINER_SLOTS
+    return counts | {"slots": len(running) + len(app.vm.agent._abandoned)}
