@@ -17,6 +17,7 @@ from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions,
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import Condition, Dependency
 from formation.core.spec import Desired, PortMap, Restart, VolumeSpec, definition_of
+from formation.node.proxy.attach import AttachRequest
 from formation.vmm.hypervisor.hardware import layer_serial_of
 from tests.sim import machines
 from tests.unit.node.nodes import NO_IMAGE, eventually, requested
@@ -162,13 +163,14 @@ async def test_containers_follow_their_vm_in_order_and_a_finished_job_stays_so(t
         assert app.guest.history == in_order
 
 
-async def test_a_request_right_after_a_node_restart_finds_the_container(tmp_path):
+@pytest.mark.parametrize("kind", ["exec", "use"])
+async def test_a_request_right_after_a_node_restart_finds_the_container(tmp_path, kind):
     async with running_app(tmp_path) as app:
         await app.nodes.kill(0)
         await app.nodes.boot_machines(0)
         assert app.vmm.guests.find(app.db) is None
-        await app.vmm.guests.wait_adopted(app.db)
-        assert app.vmm.guests.guest_agent(app.db)
+        async with app.nodes[0].attach.open_program(app.nodes.record(app.db), AttachRequest(kind, 0, False, b""), ""):
+            assert app.vmm.guests.guest_agent(app.db)
 
 
 async def test_a_new_container_does_not_wait_for_a_sweep(tmp_path):

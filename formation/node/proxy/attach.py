@@ -232,11 +232,12 @@ class Attach:
                 yield partial(
                     serve_session, self._guests.guest_agent(vm.vm_id), is_confined=is_confined, only_probes=only_probes
                 )
-        elif self._guests.is_asleep(vm.vm_id):
+            return
+        await self._guests.wait_adopted(vm.vm_id)
+        if self._guests.is_asleep(vm.vm_id):
             # `vm top` recognises the end of this message.
             raise ConflictError(f"{vm.spec.name} is {SLEEPING}", hint=f"formation vm wake {vm.spec.name}")
-        else:
-            yield partial(serve_session, self._guests.guest_agent(vm.vm_id), fixed=USAGE_COMMAND)
+        yield partial(serve_session, self._guests.guest_agent(vm.vm_id), fixed=USAGE_COMMAND)
 
     @asynccontextmanager
     async def _awake(self, vm: VmRecord) -> AsyncIterator[None]:
