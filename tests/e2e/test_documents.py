@@ -53,6 +53,7 @@ def test_the_readme_ends_with_a_running_app_that_is_backed_up(monkeypatch: pytes
         assert list(reader.folder.glob("usb/formation/backups/guestbook.*"))
 
 
+@pytest.mark.deep("vms")
 def test_a_single_vm(lab: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """While the VM of examples/README.md is running, this also runs the `own` blocks of the other pages."""
     # The first build downloads Debian's packages and creates the base image.
