@@ -14,6 +14,7 @@ from formation.compose.mapping.extension import Setting
 from formation.compose.mapping.key_check import Findings
 from formation.core.app import BindMount, Route
 from formation.core.errors import UsageError
+from formation.core.model.images.tag import short_name
 from formation.core.model.workload.host.access import parse_permission
 from formation.core.model.workload.host.attached import NasMount, SerialDevice
 from formation.core.model.workload.host.lan import LanOptions
@@ -134,4 +135,4 @@ class Draft:
     @property
     def image_name(self) -> str:
         """The image's repository without its registry, owner and tag, such as `postgres`."""
-        return str(self.node.value_at("image", default="")).partition("@")[0].rpartition("/")[2].partition(":")[0]
+        return short_name(str(self.node.value_at("image", default="")))

@@ -85,6 +85,11 @@ def is_updater(image_name: str) -> bool:
     return image_name in _UPDATERS
 
 
+def is_label_proxy(image_name: str) -> bool:
+    """Whether the image is a reverse proxy that takes its routes from the labels of other containers."""
+    return image_name in ("traefik", "caddy-docker-proxy")
+
+
 def loss_without_engine(reference: str) -> tuple[str, str] | None:
     """Return a warning and its hint if an image needs more than the read-only Docker API."""
     return next((loss for pattern, loss in _LOSSES.items() if re.search(pattern, reference)), None)

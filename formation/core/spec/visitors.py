@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from itertools import islice
 
+from formation.core.model.images.tag import short_name
 from formation.core.model.workload.host.relayed_ports import RELAYED_COUNT_MAX, RelayedPorts
 from formation.core.spec.lan import lan_options
 from formation.core.spec.records import PORT_MAX, PortMap, VmSpec
@@ -43,4 +44,4 @@ def is_reverse_proxy(spec: VmSpec) -> bool:
 
 def is_proxy_image(reference: str) -> bool:
     """Whether an image is a well-known reverse proxy."""
-    return bool(_PROXY_IMAGE.fullmatch(reference.partition("@")[0].rpartition("/")[2].partition(":")[0]))
+    return bool(_PROXY_IMAGE.fullmatch(short_name(reference)))

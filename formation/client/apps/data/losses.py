@@ -16,6 +16,7 @@ from formation.client.apps.planning.steps import Target
 from formation.compose.names import is_data_volume
 from formation.core.app import MountKind, ServiceRelease
 from formation.core.model.guest_path import is_at_or_below
+from formation.core.model.images.tag import short_name
 from formation.core.model.workload.copied import TREE_DIRECTORY, hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
 from formation.core.model.workload.host.attached import NasMount
@@ -124,7 +125,7 @@ def _may_have_data(files: _Files, observed: Observed) -> bool:
 
 
 def _repository(service: ServiceRelease) -> str:
-    return service.spec.image_name.partition("@")[0].rpartition("/")[2].partition(":")[0]
+    return short_name(service.spec.image_name)
 
 
 def _question(name: str, old: ServiceRelease, path: str, files: _Files, observed: Observed, *, is_hidden: bool) -> str:

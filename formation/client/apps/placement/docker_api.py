@@ -7,7 +7,9 @@ from collections.abc import Collection, Iterator
 
 from formation.client.apps.planning.observed import Observed
 from formation.compose.definition import AppDefinition
-from formation.compose.mapping.storage.docker_api import HOST_PROXY_HINT, LABEL_PROXY_IMAGE
+from formation.compose.mapping.known_images import is_label_proxy
+from formation.compose.mapping.storage.docker_api import HOST_PROXY_HINT
+from formation.core.model.images.tag import short_name
 from formation.core.spec.lan import is_on_host_network
 from formation.core.spec.layout import options_of
 
@@ -36,7 +38,7 @@ def _host_network_notes(app: AppDefinition, observed: Observed, labelled: Collec
     on_host = [each for each in app.services if each.container and each.container.lan and each.container.lan.is_host_network]
     behind = [each for each in app.services if each.name in labelled and each not in on_host]
     for spec in (vm.spec for vm in observed.vms.values() if vm.spec.app and vm.spec.app.app != app.name):
-        is_proxy = is_on_host_network(spec) and LABEL_PROXY_IMAGE.search(spec.image_name) and not spec.clone_of
+        is_proxy = is_on_host_network(spec) and is_label_proxy(short_name(spec.image_name)) and not spec.clone_of
         if is_proxy and (apart := [each.name for each in behind if set(spec.networks).isdisjoint(each.fields["networks"])]):
             cause = f"the proxy {spec.name} has network_mode: host, and shares no network with {', '.join(apart)}"
             yield f"{cause}; {HOST_PROXY_HINT}"

@@ -10,13 +10,12 @@ from formation.compose.load.model import InvalidValueError, Node
 from formation.compose.load.values import parse_ports
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.key_check import EXTENSION
-from formation.compose.mapping.known_images import feature_of_socket, is_updater, loss_without_engine
+from formation.compose.mapping.known_images import feature_of_socket, is_label_proxy, is_updater, loss_without_engine
 from formation.compose.mapping.storage.mount import normalised
 from formation.core.model.workload.host.access import DOCKER_API
 from formation.core.spec import PUBLISH_COUNT_MAX
 from formation.releases import Capability
 
-LABEL_PROXY_IMAGE = re.compile(r"(^|/)(traefik|caddy-docker-proxy)([:@]|$)")
 HOST_PROXY_HINT = "replace its network_mode with `ports`, and give it an external network in common with each service behind it"
 _DEFAULT_PATH = "/var/run/docker.sock"
 _SOCKET = re.compile(r".*/(docker(\.raw)?|podman|balena(-engine)?)\.sock(\.raw)?|.*/pipe/docker_engine")
@@ -62,7 +61,7 @@ def map_docker_sockets(draft: Draft) -> tuple[str, ...]:
         return ()
     draft.request_access(node, DOCKER_API, "its Docker socket", is_required=needs_docker_api(draft))
     _warn_of_loss(draft, node)
-    if draft.node.value_at("network_mode") == "host" and LABEL_PROXY_IMAGE.search(draft.image_name):
+    if draft.node.value_at("network_mode") == "host" and is_label_proxy(draft.image_name):
         message = "with network_mode: host, it reaches only the containers in this project's default network"
         draft.warn(draft.at("network_mode"), message, HOST_PROXY_HINT, is_limitation=True)
     return tuple(sockets)

@@ -83,3 +83,8 @@ def read_tag(account: str, key: str, value: bytes | None) -> ImageTag | None:
     except (UsageError, UnicodeDecodeError):
         # Accounts can store arbitrary values.
         return None
+
+
+def short_name(reference: str) -> str:
+    """Return an image reference without its registry, owner, tag and digest, such as `postgres`."""
+    return reference.partition("@")[0].rpartition("/")[2].partition(":")[0]
