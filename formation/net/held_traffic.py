@@ -7,12 +7,16 @@ libslirp cannot be given a listener, and a port that is closed even for a millis
 listens on a temporary address, and the node binds a copy of that socket to the port, beside its own (SO_REUSEPORT). New
 connections go to the process from then on, and the node relays those that it already has.
 
+Without the mesh, a relayed visitor has a private address, which a container must not see for one from outside. Such a visitor
+is *deferred*: the kernel drops its SYN, the drop wakes the VM, and the repeated SYN reaches the new process.
+
 Sources: socket(7), packet(7), rtnetlink(7); Linux, net/core/sock_reuseport.c.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import socket
 import struct
@@ -26,9 +30,11 @@ import trio
 from formation.core.errors import FormationError, HostError
 from formation.core.files.os_errors import host_errors
 from formation.core.linux.syscalls import FilterProgram
+from formation.net.config.visitors import outside_networks
 from formation.net.ingress.target import Target
 from formation.net.ingress.tunnel import join
 from formation.net.lease import NicLease, PortForwarder
+from formation.net.linux.blocking import block_clients, drop_count
 from formation.net.linux.namespace import open_socket, open_tap
 from formation.net.linux.netlink import Netlink, attribute
 from formation.net.mesh import MeshNic
@@ -40,6 +46,8 @@ CONNECTION_COUNT_MAX = 4096
 # The most that a tap queues by default.
 PACKET_COUNT_MAX = 1000
 PACKET_SIZE_MAX_BYTES = 64 * 1024
+# A drop causes no event. Clients repeat a SYN after a second, and the new process should listen by then.
+DROP_POLL_S = 0.4
 
 # QEMU reads a frame or two before it has loaded the guest's header format, and the guest then misreads them.
 _PADDING_COUNT = 8
@@ -72,6 +80,8 @@ class HeldTraffic:
         self._listeners: dict[int, socket.socket] = {}
         self._receivers: dict[int, socket.socket] = {}
         """The UDP sockets, like the listeners by host port."""
+        self._drop_counts: dict[socket.socket, int] = {}
+        """The listeners that defer visitors, with the drops that need no wake."""
         self._mesh: MeshNic | None = None
         self._packets: socket.socket | None = None
 
@@ -95,6 +105,19 @@ class HeldTraffic:
         for listener in self._listeners.values():
             listener.setblocking(False)
 
+    def defer_outside_visitors(self, nic: NicLease | None) -> None:
+        """Do so on the listeners of an app VM that is not on the mesh. Idempotent."""
+        if nic is None or nic.mesh is not None or not nic.container_forwards:
+            return
+        for listener in self._listeners.values():
+            if listener not in self._drop_counts and not IPv4Address(listener.getsockname()[0]).is_loopback:
+                try:
+                    self._drop_counts[listener] = drop_count(listener)
+                    block_clients(listener, outside_networks())
+                except OSError as exc:
+                    # `relay` then refuses those visitors.
+                    log.warning("net.visitors_not_deferred", vm_id=nic.vm_id, error=str(exc))
+
     async def hold(self, nic: NicLease) -> None:
         """Open whatever is not held yet, once the VM has no process. Raises `HostError` after opening all that it can."""
         failures = []
@@ -106,6 +129,7 @@ class HeldTraffic:
                     held[port.host_port] = _open_port(address, port.host_port, is_tcp=is_tcp)
             except OSError as exc:
                 failures.append(f"{port.host_port}/{port.transport}: {exc.strerror}")
+        self.defer_outside_visitors(nic)
         await self.watch_mesh(nic.mesh)
         if nic.mesh is not None and self.tap_fd < 0:
             with open_tap(Path(nic.mesh.namespace), nic.mesh.tap) as fd:
@@ -123,7 +147,7 @@ class HeldTraffic:
                 self._packets.send(_PADDING)
 
     async def wait(self) -> None:
-        """Wait until a connection or a packet is queued."""
+        """Wait until a connection or a packet is queued, or a visitor has been deferred."""
 
         async def wait_for(sock: socket.socket) -> None:
             with contextlib.suppress(trio.ClosedResourceError):
@@ -136,7 +160,9 @@ class HeldTraffic:
             for sock in (*self._listeners.values(), *self._receivers.values(), self._packets):
                 if sock is not None:
                     nursery.start_soon(wait_for, sock)
-            await trio.sleep_forever()
+            while all(drop_count(listener) == count for listener, count in self._drop_counts.items()):  # noqa: ASYNC110
+                await trio.sleep(DROP_POLL_S if self._drop_counts else math.inf)
+            nursery.cancel_scope.cancel()
 
     def has_packets(self) -> bool:
         """Whether the mesh has delivered a packet since `watch_mesh`."""
@@ -158,6 +184,7 @@ class HeldTraffic:
         """Close the queued connections and drop the queued packets."""
         for connection in self.accept():
             connection.close()
+        self._drop_counts = {listener: drop_count(listener) for listener in self._drop_counts}
         others = (sock.fileno() for sock in (*self._receivers.values(), self._packets) if sock is not None)
         for fd in (*others, self.tap_fd):
             with contextlib.suppress(OSError):
@@ -185,6 +212,7 @@ class HeldTraffic:
 
     async def aclose(self) -> None:
         """Release everything. Connections that are still queued are reset. Idempotent."""
+        self._drop_counts.clear()
         _close(self._listeners)
         _close(self._receivers)
         if self.tap_fd >= 0:

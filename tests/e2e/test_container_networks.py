@@ -187,14 +187,9 @@ def test_containers_are_reached_after_a_sleep_and_a_migration(tmp_path: Path, me
 
         formation("vm", "update", "shop--vm", "--sleep-after", "10s")
         wait_for(lambda: shop.record("shop--vm")["status"]["is_asleep"], what="the app sleeps, although its services talk")
-        try:
-            assert shop.through_proxy(new, "db") == api
-        except ConnectionResetError:
-            # The fault does not occur in every run, so a strict marker cannot hold it.
-            if mesh == "off":
-                expect_served(client, new, seen=CLIENT)
-                pytest.xfail("a node without the mesh refuses the outside visitor who wakes an app")
-            raise
+        assert shop.through_proxy(new, "db") == api
+        wait_for(lambda: shop.record("shop--vm")["status"]["is_asleep"], what="the app sleeps again")
+        assert shop.fetch(new, TCP_PORT) == CLIENT
         expect_served(client, new, seen=CLIENT)
 
 
@@ -220,6 +215,10 @@ def test_an_app_runs_on_a_node_without_root(tmp_path: Path, mesh: str) -> None:
             shop.up()
         assert (shop.fetch(FIRST, SECOND_PORT), shop.through_proxy(FIRST, "db")) == (CLIENT, api)
         assert list(hypervisors_of(vm_id)) == [process]
+
+        shop.formation("vm", "update", "shop--vm", "--sleep-after", "5s")
+        wait_for(lambda: shop.record("shop--vm")["status"]["is_asleep"], what="the app sleeps")
+        assert shop.fetch(FIRST, TCP_PORT) == CLIENT
 
 
 @pytest.mark.parametrize("vm", ["shared", "own"])

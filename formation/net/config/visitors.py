@@ -55,6 +55,16 @@ def is_outside(visitor: IPv4Address) -> bool:
     return not any(visitor in network for network in _PRIVATE)
 
 
+def outside_networks() -> list[IPv4Network]:
+    """Return the networks of all IPv4 clients that are neither private nor on loopback."""
+    networks = [IPv4Network("0.0.0.0/0")]
+    for inside in map(IPv4Network, (*LAN_NETWORKS, "127.0.0.0/8")):
+        around = next(network for network in networks if inside.subnet_of(network))
+        networks.remove(around)
+        networks += around.address_exclude(inside)
+    return networks
+
+
 def option_of(visitor: IPv4Address) -> bytes:
     """Return the IP option that names a visitor."""
     return OPTION_HEAD + int(not is_outside(visitor)).to_bytes(2) + visitor.packed

@@ -258,6 +258,7 @@ class QemuVm(MutableVm):
             except BaseException:
                 await self._abandon_save()
                 raise
+            traffic.defer_outside_visitors(request.nic)
         self._kill_reason = "its guest is saved to disk"
         return saved
 
