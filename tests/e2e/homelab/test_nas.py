@@ -2,6 +2,7 @@
 
 import time
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -147,12 +148,14 @@ def test_an_unattended_update_after_a_node_restart_loses_no_write(home):
 
 
 def test_the_mounts_outlast_a_move(home):
+    """A periodic echo of CIFS may find the lost connection before the service does, so one move proves little."""
     cellar = home.lan.add_node("cellar")
-    move = ("vm", "migrate", "home--vm", "--to", "cellar")
-    wait_for(lambda: not home.attic.formation(*move, status=None).returncode, what="the new node takes the app")
-    for name, server in (("smb", home.samba), ("nfs", home.nfs)):
-        sh(cellar, f"home-{name}", "echo moved >/data/moved")
-        assert (server.directory / "moved").read_text() == "moved\n"
+    for target, node in (("cellar", cellar), ("attic", home.attic), ("cellar", cellar)):
+        move = partial(home.attic.formation, "vm", "migrate", "home--vm", "--to", target, status=None)
+        wait_for(lambda move=move: not move().returncode, what=f"{target} takes the app")
+        for name, server in (("smb", home.samba), ("nfs", home.nfs)):
+            sh(node, f"home-{name}", f"echo {target} >/data/moved")
+            assert (server.directory / "moved").read_text() == f"{target}\n"
 
 
 def test_a_withdrawal_stops_the_service_and_down_keeps_the_files(home):

@@ -8,6 +8,8 @@
 
 /* `agent nas …`. Returns the exit status. */
 int manage_nas(int count, char **arguments);
+/* Have the kernel notice lost connections now, without waiting for that. */
+void probe_nas(void);
 /* Start a child that keeps a dead NAS from holding up the end of this container. It ends with the caller. */
 void abandon_dead_nas(const char *id);
 

@@ -153,6 +153,18 @@ int manage_nas(int count, char **arguments) {
     return count && !strcmp(arguments[0], "keep") ? keep_only(arguments + 1) : 2;
 }
 
+/* A move ends the connections silently. CIFS fails the call that finds that out, which should not be a service's. */
+void probe_nas(void) {
+    if (access(RECORDS, F_OK) || fork()) return;
+    close_from(0);
+    for (char **name = list_ids(RECORDS); *name; name++) {
+        if (fork()) continue;
+        alarm(CONNECT_TIMEOUT_S);
+        _exit(statfs(formatted(EXPORTS "/%s", *name), &(struct statfs){0}));
+    }
+    _exit(0);
+}
+
 /* A killed process still waits for its writes. A forced unmount fails them, and the open descriptor makes it do nothing else. */
 static void fail_requests_if_dead(const char *path) {
     int probe = fork_worker();

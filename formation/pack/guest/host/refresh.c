@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include "../agent.h"
+#include "../attached/attached.h"
 
 enum {
     TIME_SIZE = 8,
@@ -46,4 +47,5 @@ void refresh_guest(const uint8_t *data, size_t size) {
     for (int i = 0; i < TIME_SIZE; i++) host_ms = host_ms << 8 | data[i];
     advance_clock(host_ms);
     reseed(data + TIME_SIZE);
+    probe_nas();
 }
