@@ -50,8 +50,8 @@ class Conversion:
 
 
 def check_nodes(services: Sequence[ServiceRelease], observed: Observed) -> None:
-    """Raise ConflictError if the nodes of a service run none of its architectures."""
-    for service in services:
+    """Raise ConflictError if the nodes of a service run none of its architectures. The user's own are named first."""
+    for service in sorted(services, key=lambda each: bool(each.spec.is_app_vm)):
         images, nodes = images_of(service.spec), offers(observed, service.spec)
         if nodes and nodes.keys().isdisjoint(images):
             raise ConflictError(
