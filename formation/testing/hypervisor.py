@@ -27,7 +27,7 @@ from formation.p2p.transport import ByteStream
 from formation.supervision import TaskStatus
 from formation.testing.host import MEMORY_CHANNEL, FakeHost, FakeSnapshot, FakeVm
 from formation.vmm.hypervisor.capture import Capture, UnchangedDisk, make_token, marks_of
-from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, Feature
+from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, Feature, NeedData
 from formation.vmm.hypervisor.interface import (
     BootRequest,
     Capabilities,
@@ -303,6 +303,9 @@ class FakeHypervisor:
 
     async def apply_gate(self, vm_id: str) -> None:
         """See `Hypervisor`."""
+
+    def follow_restores(self, need: NeedData) -> None:
+        """See `Hypervisor`. A fake guest reads no blocks."""
 
     def follow_rules(self, rules_of: Callable[[str], tuple[Rule, ...]]) -> None:
         """See `Hypervisor`."""

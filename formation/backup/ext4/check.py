@@ -99,17 +99,20 @@ def replay_journal(fd: int, poll: Poll = keep_running, fill: Fill | None = None)
     return not needs_replay(fd)
 
 
-def find_damage(fd: int, poll: Poll = keep_running) -> str:
-    """Describe an image's damage; empty if none was found. Until its journal is replayed, only the superblock is checked."""
+def find_superblock_damage(fd: int) -> str:
+    """Describe the damage that an image's size and first blocks show; empty if there is none."""
     if is_truncated(fd):
         return "its file is truncated"
     if (superblock := read_superblock(fd)) is None:
         is_reformatted = any(os.pread(fd, len(signature), offset) == signature for offset, signature in _OTHER_FORMATS)
         return "" if is_reformatted else "its superblock is invalid"
-    if superblock.has_errors:
-        return "its guest found file system errors"
-    if superblock.needs_replay:
-        return ""
+    return "its guest found file system errors" if superblock.has_errors else ""
+
+
+def find_damage(fd: int, poll: Poll = keep_running) -> str:
+    """Describe an image's damage; empty if none was found. Until its journal is replayed, only the superblock is checked."""
+    if (damage := find_superblock_damage(fd)) or (superblock := read_superblock(fd)) is None or superblock.needs_replay:
+        return damage
     status, report = _e2fsck(fd, "-fn" if superblock.used_inode_count <= FULL_CHECK_INODE_COUNT_MAX else "-n", poll=poll)
     return "e2fsck found errors" if _reports_damage(status, report) else ""
 

@@ -167,6 +167,10 @@ class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         return (point.image, *(each.image for each in self.containers or () if each.is_in(point.number)))
 
 
+RESTORING = "restoring"
+"""The `CopyStatus.activity` of a VM whose disks have not all arrived."""
+
+
 class CopyStatus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What the runner reports about copying. It reports only changes, so that an idle VM writes nothing."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from formation.core.model.copies import BackupSet, CopyState, CopySummary, Point
+from formation.core.model.copies import RESTORING, BackupSet, CopyState, CopySummary, Point
 from formation.core.spec import VmRecord
 
 # A copy is late after this many intervals, as in `CopyStatus.behind_since_ms`.
@@ -78,6 +78,10 @@ def summarise_copies(
     elif policy is None:
         state, cause = CopyState.UNSET, "copies were never turned on"
         fix = f"formation vm update {name} --copies 1, or accept it with --copies 0"
+    elif status.activity == RESTORING and not is_runner_away:
+        # The guest may already be writing, and no point can be taken of an incomplete disk.
+        state, fix = CopyState.MISSING if status.problem else CopyState.STARTING, ""
+        cause = status.problem or "new writes are copied once its disks have been restored"
     elif good is None:
         if not head and (not runner or (vm.status.has is None and not status.activity)):
             state, cause, fix = CopyState.EMPTY, "the VM has no disks yet", ""

@@ -14,6 +14,7 @@ from formation.core.spec import Cordon, Resources, VmRecord
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.ledger import Ledger
+from formation.vmm.live_restore.service import LiveRestores
 from formation.vmm.runtime_state import RuntimeState
 from formation.vmm.secrets import SecretStore
 
@@ -44,6 +45,7 @@ class CopyContext(StoreContext):
     streams: Streams
     hypervisor: Hypervisor
     ledger: Ledger
+    live: LiveRestores
     secrets: SecretStore
     runtimes: Mapping[str, RuntimeState]
     rng: random.Random
@@ -55,6 +57,6 @@ class CopyContext(StoreContext):
     disk_violation: Callable[[str, int], str]
     """Why this node's sharing policy does not let an account store this many more MiB; empty if it does."""
     check_disks: Callable[[VmRecord], Awaitable[None]]
-    """Raises `HostError` if one of a local VM's disks is missing or damaged."""
+    """Waits for a local VM's disks to be complete. Raises `HostError` if one is stuck, missing or damaged."""
     rate_bytes_per_s: int = 0
     """The bandwidth limit of background transfers in each direction; 0: unlimited."""

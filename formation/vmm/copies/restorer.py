@@ -2,6 +2,7 @@
 
 The point's objects are fetched into the local store, and the disks are written into `restoring/VM_ID.ROOT/`, which becomes the
 VM's directory by one rename. Fetched objects and finished disks survive a failed attempt and a restart. There is no deadline.
+Where the hypervisor allows it, a large point skips both steps: `LiveRestores` fills its disks after the rename.
 
 An attempt that cannot use the head tries earlier points only in these cases:
 
@@ -29,6 +30,7 @@ import trio
 from formation.backup.attachment import Attachment, decode_attachment
 from formation.backup.cipher import MissingKeyError
 from formation.backup.ext4.service_root import reduce_root
+from formation.backup.incomplete_disk import trailer_of
 from formation.backup.keyring import Keyring
 from formation.backup.reader import PointManifest, count_data, read_manifest, restore_disk
 from formation.backup.store import ObjectStore
@@ -38,7 +40,7 @@ from formation.core.failover import is_handed_over
 from formation.core.files.atomic_write import disk_errors, sync_directory
 from formation.core.files.space import headroom_bytes
 from formation.core.ids import NodeId, digest_of
-from formation.core.model.copies import BackupSet, CopyStatus, Point, PointRef
+from formation.core.model.copies import RESTORING, BackupSet, CopyStatus, Point, PointRef
 from formation.core.model.restore_choice import start_points
 from formation.core.model.workload.reasons import CANNOT_RESTORE
 from formation.core.spec import DISK_GIB_MAX, ROOT_DISK, VmRecord
@@ -48,6 +50,7 @@ from formation.core.units import GIB, format_size
 from formation.p2p.router.handlers import run_while
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
+from formation.vmm.copies.point_source import PointSource, source_of
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
 from formation.vmm.dependencies import node_name
@@ -92,6 +95,7 @@ class _Job:
     fence: tuple[int, int]
     volume: str = ""
     """The named volume that is restored on its own, if any."""
+    may_start_early: bool = False
     stalled_since_s: dict[float, float] = field(default_factory=dict)
     """Limit -> the time of the first failure to which it applies. Points share it, so that many take no longer than one."""
     progress_s: dict[bytes, float] = field(default_factory=dict)
@@ -131,14 +135,25 @@ class Restorer:
         self._stores = stores
         self._transfer = transfer
         self._keys = keys
+        self._points = PointSource(context, stores, transfer)
         self._folder = context.folder.with_name(RESTORING_FOLDER)
         self._jobs: dict[str, _Job] = {}
         self._writing = trio.CapacityLimiter(WRITE_CONCURRENCY_MAX)
 
     async def restore(
-        self, record: VmRecord, point: PointRef, folder: Path, *, only: str = "", reserve: Reserve = lambda *_: None
+        self,
+        record: VmRecord,
+        point: PointRef,
+        folder: Path,
+        *,
+        only: str = "",
+        may_start_early: bool = False,
+        reserve: Reserve = lambda *_: None,
     ) -> None:
         """Write a point's disks into a directory: those that the VM's spec has, or the disk `only`.
+
+        Args:
+          may_start_early: the files may still be incomplete afterwards. The caller ensures that the state keeps the point.
 
         Raises:
           FormationError: the point, its keys or the disk `only` are not available, or the disk is too full or fails.
@@ -147,7 +162,7 @@ class Restorer:
         found = None if source is None else source.point(point.number)
         if source is None or found is None:
             raise NotFoundError(f"point {point.number} is no longer kept", hint="formation backup list")
-        job = _Job(fence=(0, 0), volume=only)
+        job = _Job(fence=(0, 0), volume=only, may_start_early=may_start_early)
         # The copy status of any other VM is its copier's.
         beside = partial(self._report_progress, record, job) if record.spec.clone_of else trio.sleep_forever
         try:
@@ -178,7 +193,9 @@ class Restorer:
         assert record.placement is not None
         job = self._jobs.get(record.vm_id)
         if job is None or job.fence != record.placement.fence:
-            job = self._jobs[record.vm_id] = _Job(fence=record.placement.fence)
+            # The source of a move deletes its originals when this node has the disks.
+            may_start_early = not is_handed_over(record.placement)
+            job = self._jobs[record.vm_id] = _Job(fence=record.placement.fence, may_start_early=may_start_early)
         try:
             attempt = partial(self._first_usable, record, head, job, reserve)
             return await _watched(job, attempt, partial(self._report_progress, record, job))
@@ -281,28 +298,58 @@ class Restorer:
             sizes = {
                 name: sizes[name] for name in ((only,) if only else self._wanted(record, source, attachment)) if name in sizes
             }
-            growing = [name for name in sizes if is_charged_by_use(record.spec, name)]
-            loads = await trio.to_thread.run_sync(_count_data, store, keyring, point.root, growing) if growing else {}
+            data = await trio.to_thread.run_sync(_count_data, store, keyring, point.root, list(sizes))
+            loads = {name: size_bytes for name, size_bytes in data.items() if is_charged_by_use(record.spec, name)}
             try:
                 reserve({name: -(-size_bytes // GIB) for name, size_bytes in sizes.items()}, loads)
             except ConflictError as exc:
                 raise _NoRoomError(exc.message, hint=exc.hint) from exc
-            await self._fetch(source, point, job, index_only=False)
+            check_space = partial(_check_space, self._context.folder, folder, loads, self._spare_bytes(record))
             write: Callable[[], None] = partial(_write_disks, store, keyring, point.root, sizes, folder, job)
             root_id = attachment.root_id(record) or ""
-            if ROOT_DISK in sizes and (root_id or record.spec.runs_in):
+            if is_reduced := ROOT_DISK in sizes and bool(root_id or record.spec.runs_in):
                 write = partial(_write_reduced, write, folder / disk_file(ROOT_DISK), root_id, job)
-            async with self._writing:
-                await trio.to_thread.run_sync(_check_space, self._context.folder, folder, loads, self._spare_bytes(record))
-                try:
-                    await trio.to_thread.run_sync(write)
-                except NotFoundError:
-                    # A local object was damaged. Find the others in one pass, because each would cost another attempt.
-                    await trio.to_thread.run_sync(_drop_damaged, store, point.root, job)
-                    self._stores.holding(source.set_id).doubt()
-                    await self._fetch(source, point, job, index_only=False)
-                    await trio.to_thread.run_sync(write)
+            if job.may_start_early and data and not is_reduced and await self._can_start_early(source, point, data):
+                await trio.to_thread.run_sync(check_space)
+                await self._begin_live(source, point, keyring, folder, list(sizes))
+            else:
+                await self._write_whole(source, point, job, check_space, write)
         await self._keep_secrets(record, attachment)
+
+    async def _can_start_early(self, source: BackupSet, point: Point, data_bytes: Mapping[str, int]) -> bool:
+        """Whether the wait would be long, and all blocks are likely to come. An earlier point is no option afterwards."""
+        # Even for one small disk, the whole point would be fetched.
+        if not self._context.live.is_worthwhile(max(point.size_bytes, sum(data_bytes.values()))):
+            return False
+        others = (NodeId(one) for one in point.holders if one != self._context.node_id)
+        return any(map(self._context.is_live, others)) or await self._stores.is_whole(source.set_id, point.root)
+
+    async def _begin_live(self, source: BackupSet, point: Point, keyring: Keyring, folder: Path, names: list[str]) -> None:
+        origin, read = source_of(source.set_id, point.root), partial(self._points.read, source.set_id, point.root)
+        await trio.to_thread.run_sync(_remove, folder)
+        with disk_errors(folder):
+            folder.mkdir(mode=0o700, parents=True)
+        for name in names:
+            path = folder / disk_file(name)
+            try:
+                await self._context.live.begin(path, origin, read, keyring=keyring, root=point.root, name=name)
+            except DecodeError as exc:
+                raise _DamagedPointError(f"its disk {name} does not decrypt") from exc
+
+    async def _write_whole(
+        self, source: BackupSet, point: Point, job: _Job, check_space: Callable[[], None], write: Callable[[], None]
+    ) -> None:
+        await self._fetch(source, point, job, index_only=False)
+        async with self._writing:
+            await trio.to_thread.run_sync(check_space)
+            try:
+                await trio.to_thread.run_sync(write)
+            except NotFoundError:
+                # A local object was damaged. Find the others in one pass, because each would cost another attempt.
+                await trio.to_thread.run_sync(_drop_damaged, self._stores.open(source.set_id), point.root, job)
+                self._stores.holding(source.set_id).doubt()
+                await self._fetch(source, point, job, index_only=False)
+                await trio.to_thread.run_sync(write)
 
     async def _keep_secrets(self, record: VmRecord, attachment: Attachment) -> None:
         needed = {each.spec.secrets for each in (record, *containers_of(record.vm_id, self._context.state.view.vms()))}
@@ -366,7 +413,7 @@ class Restorer:
         while True:
             await trio.sleep(PROGRESS_EVERY_S)
             done_bytes = min(job.done_bytes, job.total_bytes)
-            self._report(record, job, CopyStatus(activity="restoring", done_bytes=done_bytes, total_bytes=job.total_bytes))
+            self._report(record, job, CopyStatus(activity=RESTORING, done_bytes=done_bytes, total_bytes=job.total_bytes))
 
     def _report(self, record: VmRecord, job: _Job, status: CopyStatus) -> None:
         if status != job.reported:
@@ -449,7 +496,7 @@ def _write_disks(store: ObjectStore, keyring: Keyring, root: bytes, sizes: dict[
             path.unlink()
         for name, size_bytes in sizes.items():
             target, before_bytes = folder / disk_file(name), job.done_bytes
-            if not target.exists():
+            if not target.exists() or trailer_of(target):
                 try:
                     restore_disk(store, keyring, root, name, target, partial(note, before_bytes, size_bytes))
                 except DecodeError as exc:

@@ -20,6 +20,7 @@ class Copies:
 
     def __init__(self, context: CopyContext, stores: Stores) -> None:
         self.context = context
+        self.live = context.live
         self.keys = Keys(context)
         self.stores = stores
         self.transfer = Transfer(context, self.stores)
@@ -33,5 +34,6 @@ class Copies:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(supervise, "keys of copies", self.keys.run)
             nursery.start_soon(supervise, "restore clean-up", self.restorer.run)
+            nursery.start_soon(self.live.run)
             nursery.start_soon(self.upkeep.run)
             nursery.start_soon(supervise, "copies", self.copier.run)

@@ -139,10 +139,11 @@ class Holding:
 
 
 class Stores:
-    """The object stores in `vms/copies`."""
+    """The object stores in `vms/copies`. `needed_roots` returns the trees of a set that stay without a pin."""
 
-    def __init__(self, context: StoreContext) -> None:
+    def __init__(self, context: StoreContext, needed_roots: Callable[[str], set[bytes]] = lambda _: set()) -> None:
         self._context = context
+        self._needed_roots = needed_roots
         self._holdings: dict[str, Holding] = {}
         self._scans = trio.CapacityLimiter(SCAN_COUNT_MAX)
 
@@ -229,7 +230,8 @@ class Stores:
             if final is None:
                 # The operator may have removed the directory of an unknown set.
                 is_over = view.backup_set_is_removed(set_id, Level.FINAL) or not os.path.exists(self._folder(set_id))
-                if not holding.pins and (is_over or is_abandoned(holding.catalog, final_ms=status.spine_time_ms)):
+                is_used = holding.pins or self._needed_roots(set_id)
+                if not is_used and (is_over or is_abandoned(holding.catalog, final_ms=status.spine_time_ms)):
                     await self._destroy(set_id, holding)
                     return
             else:
@@ -313,7 +315,8 @@ class Stores:
         return "" if record is None or record.placement is None else record.placement.node_id
 
     async def _delete_garbage(self, final: BackupSet, holding: Holding) -> None:
-        roots = frozenset(holding.catalog.roots | {root for root in holding.pins if root is not None})
+        pinned = {root for root in holding.pins if root is not None}
+        roots = frozenset(holding.catalog.roots | pinned | self._needed_roots(final.set_id))
         index_roots = frozenset(self._index_roots(final, holding))
         if holding.collected is not None and holding.collected[0] <= roots and holding.collected[1] <= roots | index_roots:
             holding.collected = (roots, index_roots)

@@ -150,13 +150,18 @@ class Transfer:
         return receipt
 
     async def read(
-        self, node_id: NodeId, set_id: str, ids: Sequence[bytes], receive: Callable[[bytes, bytes], Awaitable[None]]
+        self,
+        node_id: NodeId,
+        set_id: str,
+        ids: Sequence[bytes],
+        receive: Callable[[bytes, bytes], Awaitable[None]],
+        *,
+        is_urgent: bool = False,
     ) -> None:
         """Read unverified objects from a holder without storing them, as `ObjectClient.read` does."""
-        request, streams = Open(set_id, False, b""), self._context.streams
-        async with open_objects(
-            streams, node_id, request, rate_min_bytes_per_s=RATE_MIN_BYTES_PER_S, limit=self._limit
-        ) as client:
+        request, streams = Open(set_id, is_urgent, b""), self._context.streams
+        limit = RateLimit(0) if is_urgent else self._limit
+        async with open_objects(streams, node_id, request, rate_min_bytes_per_s=RATE_MIN_BYTES_PER_S, limit=limit) as client:
             await client.read(ids, receive)
 
     async def sample(self, node_id: NodeId, set_id: str, root: bytes) -> None:

@@ -13,16 +13,20 @@ from pathlib import Path
 
 import structlog
 
+from formation.backup.incomplete_disk import trailer_of
 from formation.core.errors import HostError
+from formation.core.files.atomic_write import disk_errors
 from formation.core.ids import NodeId
 from formation.core.model.workload.clone import original_of
 from formation.core.model.workload.reasons import BEFORE_REPAIR, DAMAGED_ON, MISSING_ON
-from formation.core.spec import ROOT_DISK, VmRecord
+from formation.core.spec import GROWING_DISK_GIB, ROOT_DISK, VmRecord
 from formation.core.spec.kept_data import has_disposable_root
+from formation.core.units import GIB
 from formation.vmm.dependencies import State, node_name
 from formation.vmm.disks.retention import Retention
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.layout import disk_file
+from formation.vmm.live_restore.service import LiveRestores
 
 log = structlog.get_logger(__name__)
 
@@ -38,6 +42,7 @@ class DiskIntegrity:
     state: State
     hypervisor: Hypervisor
     retention: Retention
+    live: LiveRestores
     on_retained: Callable[[], Awaitable[None]]
 
     def check_present(self, record: VmRecord, names: Collection[str]) -> None:
@@ -45,6 +50,26 @@ class DiskIntegrity:
         if lost := self.retention.lost_disks(record).intersection(names):
             name = min(lost, key=lambda one: (one == ROOT_DISK, one))
             raise HostError(f"{self._subject(name, MISSING_ON)}; {self._fix(record, name)}; or put {_path(record, name)} back")
+
+    async def await_complete(self, record: VmRecord) -> None:
+        """Wait until none of a VM's disks is still being restored."""
+        await self.live.wait(self.live.disks_of(record.vm_id))
+
+    async def await_usable(self, record: VmRecord, names: Collection[str], *, starts_early: bool) -> None:
+        """Wait for those of the disks that are still being restored, and that a guest cannot use like that."""
+        spec = record.spec
+        read_only = {volume.name for volume in spec.volumes if volume.is_read_only}
+        for name in sorted(names):
+            path = self.retention.ledger.folder / record.vm_id / disk_file(name)
+            with disk_errors(path):
+                trailer = trailer_of(path)
+            if trailer is None:
+                continue
+            size_gib = max(spec.disk_sizes_gib[name], GROWING_DISK_GIB if name in spec.growing_disks else 0)
+            # Only the node can replay the journal of a read-only volume, grow a file, or repair it.
+            needs_node = name in read_only or trailer.size_bytes < size_gib * GIB
+            if needs_node or not starts_early or await self.hypervisor.find_damage(record.vm_id, name, replays=False):
+                await self.live.wait((path,))
 
     async def check(self, record: VmRecord, names: Collection[str]) -> None:
         """Check disks that a guest may be using. A disposable root does not keep the volumes from being copied."""

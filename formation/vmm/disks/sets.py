@@ -35,6 +35,7 @@ from formation.vmm.hypervisor.process.disk_check import replayed_copies
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.snapshots import SNAPSHOTS_FOLDER
 from formation.vmm.hypervisor.process.vm_directory import vm_ids_in, volume_names_in
+from formation.vmm.live_restore.service import LiveRestores
 
 EVICTED = "the node's operator evicted the VM"
 NAMED_VOLUME = "a detached named volume"
@@ -77,6 +78,7 @@ class DiskSets:
     hypervisor: Hypervisor
     retention: Retention
     data_dir: Path
+    live: LiveRestores
     is_running: Callable[[str], bool]
     """Whether a VM has, or is about to get, a process on this node."""
     open_capture: OpenCapture
@@ -165,6 +167,7 @@ class DiskSets:
           HostError: the files cannot be read, or changed meanwhile.
         """
         self.check_idle(located)
+        await self.live.wait(await trio.to_thread.run_sync(located.members))
         if located.container is None:
             await self._export_files(located, send)
             return

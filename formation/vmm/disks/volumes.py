@@ -37,6 +37,7 @@ from formation.vmm.disks.retention import NOT_IN_SPEC, Retention
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
+from formation.vmm.live_restore.service import LiveRestores
 
 log = structlog.get_logger(__name__)
 
@@ -62,6 +63,7 @@ class NamedVolumes:
     retention: Retention
     data_dir: Path
     clock: Clock
+    live: LiveRestores
     uses_disks: Callable[[str], bool]
     """Whether a VM has, or is about to get, a process on this node."""
     restore: Callable[[VmRecord, PointRef, Path, str], Awaitable[None]]
@@ -98,6 +100,9 @@ class NamedVolumes:
                 await self._release(volume, release)
             if release.disk_id in self._released:
                 await self._report(await trio.to_thread.run_sync(self._describe, volume, release), volume.owner)
+        placement = self.state.view.claim(volume.vm_id) if volume.source_name and volume.taken_ms else None
+        if placement is not None and placement.node_id == self.node_id and volume.name in self.hypervisor.volumes(volume.vm_id):
+            await self._give_back_point(volume)
         if volume.is_removed and volume.node_id == self.node_id and volume.release is None:
             if self._is_own(volume.disk_id, volume):
                 await self._vacate(volume.disk_id, volume)
@@ -201,8 +206,13 @@ class NamedVolumes:
             volume = self._attached(record, name)
         if name not in self.hypervisor.volumes(vm_id):
             await self._bring_file(record, volume)
-        if volume.source_name and volume.point is not None:
-            await self._report(DiskReturned(name=name, point=volume.point), vm_id)
+        await self._give_back_point(volume)
+
+    async def _give_back_point(self, volume: VolumeRecord) -> None:
+        """Let the original's point expire once a clone's volume has all of its data."""
+        path = self.data_dir / volume.vm_id / disk_file(volume.name)
+        if volume.source_name and volume.point is not None and self.live.progress((path,)) is None:
+            await self._report(DiskReturned(name=volume.name, point=volume.point), volume.vm_id)
 
     async def _bring_file(self, record: VmRecord, volume: VolumeRecord) -> None:
         vm_id, name = record.vm_id, volume.name

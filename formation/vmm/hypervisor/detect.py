@@ -210,6 +210,7 @@ def _capabilities(kind: str, version: str, accelerator: str, architecture: Archi
         architecture=architecture,
         ready_deadline_s=READY_DEADLINE_S[accelerator],
         features=BOARDS[architecture].features if kind == QEMU else TRAITS[architecture].features,
+        starts_early=kind == QEMU,
     )
 
 

@@ -6,6 +6,7 @@ The disk named `root` is the one that every VM has; all others are volumes.
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import StrEnum
 from hashlib import sha256
@@ -64,6 +65,18 @@ class Volume:
     """A DNS label other than `root`."""
     size_gib: int
     is_read_only: bool = False
+
+
+NeedData = Callable[[bytes, int, int, bool], Awaitable[bool]]
+"""Takes an incomplete disk's restore id, an offset, a size and whether the access writes, and waits until it may go ahead.
+
+Returns False if no such restore is in progress. Raises `OSError`.
+"""
+
+
+async def no_restores(_restore_id: bytes, _offset: int, _size_bytes: int, _is_write: bool) -> bool:
+    """Implement `NeedData` without any restore."""
+    return False
 
 
 IdMap = tuple[tuple[int, int, int], ...]

@@ -36,7 +36,7 @@ from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.console import Console
 from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.capture import Capture
-from formation.vmm.hypervisor.hardware import DiskSpace, Feature, HostUsage, Share, Size, Volume
+from formation.vmm.hypervisor.hardware import DiskSpace, Feature, HostUsage, NeedData, Share, Size, Volume
 from formation.vmm.sandbox.egress import FileServers
 
 # The default stop timeout of 10 s, then syncing a busy disk and delivering the log. A VM's own stop timeout is added to it.
@@ -47,6 +47,7 @@ ACPI_STOP_DEADLINE_S = 5.0
 KILL_DEADLINE_S = 15.0
 
 DISK_FULL_REASON = "its node's disk is full"
+DATA_LATE_REASON = "it is waiting for data that is still being restored"
 UNKNOWN_NEEDS = "its description is invalid, or comes from a later version of Formation"
 
 MAINTENANCE_MARK = "m-"
@@ -81,6 +82,8 @@ class Capabilities:
     """The name of a second hypervisor, which runs and receives existing VMs but gets no new ones."""
     unusable: Mapping[str, str] = field(default_factory=dict)
     """Why `auto` could not use a hypervisor, by its kind."""
+    starts_early: bool = False
+    """Whether a guest can use a disk that is still being restored."""
 
 
 def need_feature(can: Capabilities, feature: Feature) -> None:
@@ -406,6 +409,9 @@ class Hypervisor(Protocol):
 
     async def apply_gate(self, vm_id: str) -> None:
         """Make the user-mode network of a VM's process, if any, match its present gate. Raises `HostError`."""
+
+    def follow_restores(self, need: NeedData) -> None:
+        """Name the function that completes the parts of incomplete disks that guests use."""
 
     def follow_rules(self, rules_of: Callable[[str], tuple[Rule, ...]]) -> None:
         """Name the function that returns the egress rules of a VM's app. A new process gets them before its guest runs."""

@@ -5,7 +5,8 @@ still fit. If that one is no longer usable, the VM's next boot uses the preferre
 always controlled by the driver of its process, whatever the settings say now.
 
 Unless it has memory snapshots, a VM boots in QEMU if it sleeps when idle, or has copies on a file system without reflinks. So
-does a VM whose image has another architecture than the node offers, and an app VM where Cloud Hypervisor cannot plug disks.
+does a VM whose image has another architecture than the node offers, one whose disks are still being restored, and an app
+VM where Cloud Hypervisor cannot plug disks.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from formation.core.model.workload.gate import Gate
 from formation.net.config.egress import Blocked, Rule
 from formation.supervision import TaskStatus
 from formation.vmm.hypervisor.capture import Capture
-from formation.vmm.hypervisor.hardware import Feature
+from formation.vmm.hypervisor.hardware import Feature, NeedData
 from formation.vmm.hypervisor.interface import Arrival, BootedVm, BootRequest, Hypervisor
 from formation.vmm.hypervisor.process.disk_files import has_reflinks
 from formation.vmm.hypervisor.process.layout import DISK_FILE, QMP_SOCKET
@@ -84,6 +85,7 @@ class MixedHypervisor:
             ready_deadline_s=max(can.ready_deadline_s for can in all_usable),
             other=all_usable[1].name if all_usable[1:] else "",
             unusable=unusable,
+            starts_early=any(can.starts_early and can.accelerator == all_usable[0].accelerator for can in all_usable),
         )
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -102,7 +104,8 @@ class MixedHypervisor:
             wanted = QEMU if (request.snapshot / SHAPE_FILE).exists() else CLOUD_HYPERVISOR
         kind = wanted if wanted is not None and wanted in self._usable else self._usable[0]
         lacks_hotplug = request.is_app_vm and Feature.PLUG_DISK not in self._drivers[kind].capabilities.features
-        if (lacks_hotplug or request.architecture is not self.capabilities.architecture) and QEMU in self._drivers:
+        is_foreign = request.architecture is not self.capabilities.architecture
+        if (lacks_hotplug or is_foreign or folder.incomplete_disks()) and QEMU in self._drivers:
             kind = QEMU
         vm = await self._drivers[kind].boot_vm(request)
         _record(folder, kind)
@@ -155,6 +158,11 @@ class MixedHypervisor:
     async def apply_gate(self, vm_id: str) -> None:
         """See `Hypervisor`."""
         await self._drivers[self._kind_in_control(vm_id)].apply_gate(vm_id)
+
+    def follow_restores(self, need: NeedData) -> None:
+        """See `Hypervisor`."""
+        for driver in self._drivers.values():
+            driver.follow_restores(need)
 
     def follow_rules(self, rules_of: Callable[[str], tuple[Rule, ...]]) -> None:
         """Tell every driver."""

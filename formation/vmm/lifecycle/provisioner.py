@@ -211,6 +211,7 @@ class Provisioner:
             applied_revision = self._observer.fitted_revision(record.vm_id)
             since = max(applied_revision, entry.began_at_revision)
             reserve = partial(self._admission.grant_snapshot, record)
+            await self._await_data_for_snapshots(record)
             await apply_snapshots(
                 self._hypervisor, record.vm_id, spec, fitted_revision=since, removed=entry.snapshots.removed, reserve=reserve
             )
@@ -238,7 +239,10 @@ class Provisioner:
             applied_revision = min(applied_revision, spec.revision - 1)
             request, resumed = await self._restored(request, record)
         # A guest that resumes from a snapshot still has that snapshot's disks mounted.
-        await self._integrity.prepare(record, disks_of(spec) if request.snapshot is None else kept_disks)
+        unmounted = disks_of(spec) if request.snapshot is None else kept_disks
+        starts_early = self._hypervisor.capabilities.starts_early and request.snapshot is None
+        await self._integrity.await_usable(record, unmounted, starts_early=starts_early)
+        await self._integrity.prepare(record, unmounted)
         if self._host_devices is not None:
             request = await self._host_devices.equip(request, record.spec, others=self._observer.running().values())
         runtime.provisions.has_own_init = has_own_init(runtime.provisions.image.manifest.config)
@@ -288,6 +292,7 @@ class Provisioner:
         used_mib, provisions = await _used_memory_mib(runtime.vm, spec), runtime.provisions
         # A guest that has just arrived or was adopted must not lose the memory that it has grown to.
         provisions.peak_memory_mib, provisions.must_refit = max(provisions.peak_memory_mib, used_mib), False
+        await self._await_data_for_snapshots(record)
         unkept = await apply_snapshots(
             self._hypervisor,
             record.vm_id,
@@ -333,6 +338,15 @@ class Provisioner:
         runtime.snapshot_mib = -(-sum(snapshot.size_bytes for snapshot in snapshots) // MIB)
         self._admission.release_surplus(record, fitted.has)
 
+    async def _await_data_for_snapshots(self, record: VmRecord) -> None:
+        """Let a restore finish before a new snapshot. If it is stuck, taking the snapshot reports that."""
+        since = max(
+            self._observer.fitted_revision(record.vm_id), self._observer.retention.catalog.get(record.vm_id).began_at_revision
+        )
+        if any(snapshot.revision > since for snapshot in record.spec.snapshots):
+            with suppress(HostError):
+                await self._integrity.await_complete(record)
+
     async def _take_volumes(self, record: VmRecord) -> tuple[VmSpec, str]:
         """Take a VM's named volumes. Returns its spec without the volumes that are not usable, and why they are not."""
         spec, failures = record.spec, {}
@@ -345,6 +359,7 @@ class Provisioner:
                 if point := (spec.returning or {}).get(name):
                     await self._volumes.take_back(record, name, point, vm)
                 if vm is not None:
+                    await self._integrity.await_usable(record, (name,), starts_early=vm.capabilities.starts_early)
                     await (self._integrity.check if name in present and not point else self._integrity.prepare)(record, (name,))
             except FormationError as exc:
                 if isinstance(exc, QuorumError):

@@ -381,6 +381,7 @@ class Migration:
 
         async def send() -> int:
             await give_keys(self.copies, vm.vm_id, to)
+            await self.copies.live.wait(self.copies.live.disks_of(vm.vm_id))
             is_seeded = vm.vm_id not in self._unseeded and await request_seed(self.copies, vm.vm_id, to, open_channel)
             self._unseeded.discard(vm.vm_id)
             try:

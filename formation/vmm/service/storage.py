@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from pathlib import Path
 
 from formation.core.crypto.keys import KeyPair
@@ -10,6 +11,7 @@ from formation.core.model.copies import PointRef, is_automatic
 from formation.core.spec import VmRecord
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.copies.context import COPIES_FOLDER, CopyContext, StoreContext
+from formation.vmm.copies.point_source import needed_roots
 from formation.vmm.copies.runner.captures import Participant
 from formation.vmm.copies.service import Copies
 from formation.vmm.copies.stores import Stores
@@ -20,6 +22,7 @@ from formation.vmm.disks.sets import DiskSets
 from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.lifecycle.admission import Admission
+from formation.vmm.live_restore.service import LiveRestores
 from formation.vmm.service.basis import Basis
 from formation.vmm.service.capacity import Capacity
 from formation.vmm.service.disk_users import DiskUsers
@@ -31,6 +34,8 @@ class Storage:
     def __init__(self, basis: Basis) -> None:
         node_id, state, hypervisor, ledger, moves = basis.node_id, basis.state, basis.hypervisor, basis.ledger, basis.moves
         self._basis = basis
+        self.live = LiveRestores(basis.data_dir, can_start_early=hypervisor.capabilities.starts_early)
+        hypervisor.follow_restores(self.live.need)
         self.users = DiskUsers(node_id=node_id, state=state, runtimes=basis.runtimes, moves=moves)
         self.retention = Retention(
             node_id=node_id,
@@ -45,12 +50,14 @@ class Storage:
             hypervisor=hypervisor,
             retention=self.retention,
             data_dir=basis.data_dir,
+            live=self.live,
             is_running=self.users.uses_disks,
             open_capture=self._capture,
             evicted=basis.sharing.evicted,
             on_discarded=self.users.report_discarded,
         )
-        stores = Stores(StoreContext(node_id=node_id, folder=basis.data_dir / COPIES_FOLDER, state=state, clock=basis.clock))
+        store_context = StoreContext(node_id=node_id, folder=basis.data_dir / COPIES_FOLDER, state=state, clock=basis.clock)
+        stores = Stores(store_context, partial(needed_roots, self.live))
         self.reservations = Reservations(
             node_id=node_id,
             state=state,
@@ -86,6 +93,7 @@ class Storage:
             state=state,
             hypervisor=hypervisor,
             retention=self.retention,
+            live=self.live,
             on_retained=self.capacity.count_unused_disks,
         )
         self.copies = Copies(self._copy_context(), stores)
@@ -101,6 +109,7 @@ class Storage:
             streams=basis.streams,
             hypervisor=basis.hypervisor,
             ledger=basis.ledger,
+            live=self.live,
             secrets=basis.secrets,
             runtimes=basis.runtimes,
             clock=basis.clock,
@@ -122,6 +131,7 @@ class Storage:
             retention=self.retention,
             data_dir=basis.data_dir,
             clock=basis.clock,
+            live=self.live,
             uses_disks=self.users.may_have_guest,
             restore=self._restore_volume,
             copy_now=self._copy_last,
@@ -132,15 +142,23 @@ class Storage:
         return self.copies.copier.captures.for_backup(vm_id, Participant(), "")
 
     async def _check_disks(self, record: VmRecord) -> None:
+        await self.integrity.await_complete(record)
         await self.integrity.check(record, disks_of(record.spec))
 
     async def _restore_volume(self, record: VmRecord, point: PointRef, folder: Path, name: str) -> None:
+        # The state keeps a named volume's point until the next one, but releases that of another volume at once.
+        may_start_early = name in record.spec.named_volumes
         await self.copies.restorer.restore(
-            record, point, folder, only=name, reserve=lambda _, loads: self.admission.grant_data(record, loads)
+            record,
+            point,
+            folder,
+            only=name,
+            may_start_early=may_start_early,
+            reserve=lambda _, loads: self.admission.grant_data(record, loads),
         )
 
     async def _copy_last(self, vm_id: str) -> None:
         """Take a point of a VM that has copies, before one of its volumes leaves it."""
         record = self._basis.state.view.vm(vm_id)
-        if record is not None and is_automatic(record.spec.copies):
+        if record is not None and is_automatic(record.spec.copies) and self.live.progress_of(vm_id) is None:
             await self.copies.copier.copy_now(vm_id)

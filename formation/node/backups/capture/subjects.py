@@ -25,6 +25,7 @@ from formation.vmm.copies.service import Copies
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, marks_of
 from formation.vmm.hypervisor.process.disk_files import open_idle_disks
+from formation.vmm.hypervisor.process.layout import disk_file
 
 CaptureSince = Callable[[str], AbstractAsyncContextManager[Capture]]
 
@@ -84,6 +85,7 @@ def detached_volume(local: LocalNode, copies: Copies, disk_sets: DiskSets, volum
     @asynccontextmanager
     async def capture(since: str) -> AsyncIterator[Capture]:
         folder, marks = disk_sets.find(volume.disk_id).folder, marks_of(since)
+        await copies.live.wait([folder / disk_file(volume.name)])
         with ExitStack() as stack:
             (file,) = await trio.to_thread.run_sync(open_idle_disks, folder, [volume.name], marks, stack)
             yield Capture(disks=[file.changes(marks)], taken_ms=local.now_ms(), pause_ms=0, token=file.mark)

@@ -116,7 +116,7 @@ class ObjectServer:
         if any(head is not None and head.set_id == set_id and runner_of(vm_id) == node_id for vm_id, head in heads):
             return True
         volumes = (one for one in self._context.state.view.volumes() if one.point is not None and one.point.set_id == set_id)
-        if any(one.vm_id and runner_of(one.vm_id) == node_id for one in volumes):
+        if any((runner_of(one.vm_id) if one.vm_id else one.node_id) == node_id for one in volumes):
             return True
         return any(check(node_id, set_id, request.proof) for check in self.checks)
 

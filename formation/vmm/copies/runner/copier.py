@@ -17,7 +17,7 @@ import trio
 from formation.backup.store import storage_errors
 from formation.core.errors import ConflictError, HostError
 from formation.core.ids import NodeId
-from formation.core.model.copies import PointRef
+from formation.core.model.copies import RESTORING, PointRef
 from formation.core.spec import VmRecord
 from formation.supervision import report_fault
 from formation.vmm.copies.context import CopyContext
@@ -78,11 +78,14 @@ class Copier:
         self._suspensions = Counter[str]()
         self._inventory: frozenset[str] = frozenset()
         """The VMs that were seen to have disks since the last sweep."""
+        self._shown_restoring: set[str] = set()
+        """The VMs for which an earlier process may not have reported the end of a restore."""
         self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
         """Start, watch and end the jobs until cancelled."""
         held: tuple[str, ...] | None = None
+        self._shown_restoring = {vm.vm_id for vm in self.context.state.view.vms() if vm.status.copy.activity == RESTORING}
         try:
             async with trio.open_nursery() as self._nursery:
                 while True:
@@ -141,7 +144,7 @@ class Copier:
 
     def _sweep(self, vm_id: str) -> None:
         entry, record = self._entries.get(vm_id), self.context.state.view.vm(vm_id)
-        if entry is None and (record is None or record.spec.copies is None):
+        if entry is None and (record is None or not self._has_status(record)):
             return
         try:
             record = self.local_record(vm_id)
@@ -159,6 +162,12 @@ class Copier:
             entry.job.cadence.hurry()
             entry.job.wake()
         entry.reporter.report(record)
+
+    def _has_status(self, record: VmRecord) -> bool:
+        """Whether a VM has copies, or a restore whose progress or end is to be reported."""
+        if record.spec.copies is not None or self.context.live.progress_of(record.vm_id) is not None:
+            return True
+        return record.vm_id in self._shown_restoring
 
     def _entry(self, record: VmRecord) -> _Entry:
         """Return the job for a VM's present disks, starting it if needed."""
@@ -193,7 +202,7 @@ class Copier:
         job.fail_requests()
 
     def _is_suspended(self, vm_id: str) -> bool:
-        if vm_id in self._suspensions:
+        if vm_id in self._suspensions or self.context.live.progress_of(vm_id) is not None:
             return True
         if (runtime := self.context.runtimes.get(vm_id)) is None:
             return False

@@ -12,7 +12,7 @@ import trio
 
 from formation.core.errors import FormationError
 from formation.core.event.copies import CopyReported
-from formation.core.model.copies import BackupSet, CopyPolicy, CopyStatus, is_automatic
+from formation.core.model.copies import RESTORING, BackupSet, CopyPolicy, CopyStatus, is_automatic
 from formation.core.spec import VmRecord
 from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
@@ -51,7 +51,7 @@ class CopyReporter:
         shown = state.view.vm(record.vm_id, Level.OBSERVED)
         before = (shown or record).status.copy
         status = self._status(record, before)
-        is_progress = _without_progress(status) == _without_progress(before)
+        is_progress = _without_progress(status) == _without_progress(before) and status.activity != RESTORING
         if status == before or now_s < self._reported_s + (PROGRESS_INTERVAL_S_MIN if is_progress else REPORT_INTERVAL_S_MIN):
             return
         # Without a quorum reports would pile up, so only a change between current and behind is written.
@@ -73,6 +73,14 @@ class CopyReporter:
             # After a restart, the last problem stands until this node has looked for itself.
             is_known = job.has_planned or trio.current_time() >= self._started_s + QUIET_S
             problem = self._problem(policy, backup_set)[:PROBLEM_LENGTH_MAX] if is_known else before.problem
+        if (restore := self._context.live.progress_of(record.vm_id)) is not None:
+            return CopyStatus(
+                behind_since_ms=behind_since_ms,
+                problem=restore.problem[:PROBLEM_LENGTH_MAX],
+                activity=RESTORING,
+                done_bytes=restore.done_bytes,
+                total_bytes=restore.total_bytes,
+            )
         activity, work = ("reading", job.reading) if job.reading is not None else ("sending", None)
         work = work or min(job.sending.values(), key=lambda sending: sending.started_s, default=None)
         is_routine = bool(job.copied_ms) and not (behind_since_ms or problem or job.requests)

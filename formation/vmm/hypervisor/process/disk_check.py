@@ -48,7 +48,13 @@ class DiskChecker:
     async def find_damage(self, name: str, *, replays: bool) -> str:
         """See `Hypervisor`."""
         async with self._lock:
-            with disk_errors(self._folder.path), closing(DiskFile.open(self._folder.path, name)) as file:
+            with (
+                disk_errors(self._folder.path),
+                closing(DiskFile.open(self._folder.path, name, may_be_incomplete=True)) as file,
+            ):
+                if not file.is_complete:
+                    # Only its start is here. The guest replays the journal, and checks what it reads.
+                    return await trio.to_thread.run_sync(check.find_superblock_damage, file.fd)
                 try:
                     return await trio.to_thread.run_sync(self._examine, file, replays)
                 except HostError as exc:

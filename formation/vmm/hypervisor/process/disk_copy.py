@@ -7,6 +7,7 @@ from pathlib import Path
 
 import trio
 
+from formation.backup.incomplete_disk import still_restoring, trailer_of
 from formation.core.errors import HostError
 from formation.core.files.atomic_write import disk_errors, sync_file
 from formation.vmm.hypervisor.process.layout import disk_file
@@ -20,6 +21,9 @@ async def copy_disks(names: Sequence[str], *, source: Path, target: Path) -> tup
       HostError: a copy failed; nothing has changed.
     """
     files = [disk_file(name) for name in names]
+    with disk_errors(source):
+        if incomplete := [name for name in names if trailer_of(source / disk_file(name))]:
+            raise still_restoring(incomplete[0])
     try:
         for file in files:
             # Use reflinks where the file system supports them, and keep the file sparse.

@@ -27,6 +27,7 @@ from tempfile import TemporaryFile
 
 import trio
 
+from formation.backup.incomplete_disk import read_trailer, still_restoring
 from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource
 from formation.core.errors import HostError
 from formation.core.files.starvation import raise_if_starved
@@ -149,20 +150,26 @@ class DiskFile:
     def __init__(self, name: str, fd: int) -> None:
         self.name = name
         self.fd = fd
+        trailer = read_trailer(fd)
         self._status = os.fstat(fd)
-        self.size_bytes = self._status.st_size
+        self.is_complete = trailer is None
+        self.size_bytes = self._status.st_size if trailer is None else trailer.size_bytes
         self.mark = self.current_mark()
         """The stamp when the file was opened, as a mark for a capture's token."""
 
     @classmethod
-    def open(cls, folder: Path, name: str, *, file_name: str = "") -> DiskFile:
+    def open(cls, folder: Path, name: str, *, file_name: str = "", may_be_incomplete: bool = False) -> DiskFile:
         """Open a disk in a VM's directory, or another file with its data. Raises `HostError`."""
         with read_errors(name):
             fd = os.open(folder / (file_name or disk_file(name)), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
             if not stat.S_ISREG(os.fstat(fd).st_mode):
                 os.close(fd)
                 raise HostError(f"disk {name} is not a regular file", hint=f"inspect {folder}")
-            return cls(name, fd)
+            file = cls(name, fd)
+        if not (file.is_complete or may_be_incomplete):
+            file.close()
+            raise still_restoring(name)
+        return file
 
     def close(self) -> None:
         """Close the file; later reads raise `HostError`."""

@@ -49,7 +49,7 @@ def measure_host(folder: Path) -> tuple[int, int]:
 
 
 def _measure(folder: Path, name: str) -> DiskSpace:
-    with closing(DiskFile.open(folder, name)) as file:
+    with closing(DiskFile.open(folder, name, may_be_incomplete=True)) as file:
         stored_bytes = os.fstat(file.fd).st_blocks * _STAT_BLOCK_SIZE_BYTES
         inside = read_space(partial(os.pread, file.fd)) or _estimate(file.size_bytes, stored_bytes)
         return DiskSpace(size_bytes=file.size_bytes, stored_bytes=stored_bytes, inside=inside)

@@ -30,7 +30,7 @@ from formation.net.config.egress import Blocked, Rule
 from formation.supervision import TaskStatus
 from formation.vmm.guest.console import FileLog
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, make_token, marks_of
-from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, DiskSpace, Quota
+from formation.vmm.hypervisor.hardware import NO_QUOTA, ROOT_DISK, DiskSpace, NeedData, Quota, no_restores
 from formation.vmm.hypervisor.interface import KILL_DEADLINE_S, BootRequest, Capabilities
 from formation.vmm.hypervisor.process.disk_check import DiskChecker
 from formation.vmm.hypervisor.process.disk_files import open_idle_disks, precopy_of
@@ -89,6 +89,7 @@ class ProcessHypervisor(Generic[V]):
         self._nursery: trio.Nursery | None = None
         self._gate_of: Callable[[str], Gate] = lambda _: Gate.OPEN
         self._rules_of: Callable[[str], tuple[Rule, ...]] = lambda _: ()
+        self._need: NeedData = no_restores
         self._gate_lock = trio.Lock()
 
     def _runner(self, architecture: Architecture) -> tuple[Path, Capabilities]:
@@ -111,6 +112,8 @@ class ProcessHypervisor(Generic[V]):
 
     async def _make_disks(self, folder: VmDirectory, request: BootRequest) -> tuple[Path, ...]:
         """Create the missing disks, and return their paths."""
+        if not self._runner(request.architecture)[1].starts_early:
+            folder.check_complete((ROOT_DISK, *(volume.name for volume in request.volumes)))
         return await trio.to_thread.run_sync(folder.make_disks, request.disk_gib, request.volumes)
 
     async def _begin(self, vm: V, request: BootRequest) -> None:
@@ -244,6 +247,10 @@ class ProcessHypervisor(Generic[V]):
         """See `Hypervisor`."""
         async with self._gate_lock:
             await trio.to_thread.run_sync(set_gate, VmDirectory(self._root, vm_id).path, self._gate_of(vm_id))
+
+    def follow_restores(self, need: NeedData) -> None:
+        """See `Hypervisor`."""
+        self._need = need
 
     def follow_rules(self, rules_of: Callable[[str], tuple[Rule, ...]]) -> None:
         """See `Hypervisor`."""

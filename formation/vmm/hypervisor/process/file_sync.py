@@ -10,8 +10,6 @@ list of files and size limits.
 
 from __future__ import annotations
 
-import ctypes
-import errno
 import os
 import struct
 from collections.abc import Iterator, Sequence
@@ -22,8 +20,8 @@ import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK
 from formation.core.errors import HostError
+from formation.core.files.extents import punch_hole
 from formation.core.files.os_errors import CHECK_SPACE, host_errors
-from formation.core.linux.syscalls import call
 from formation.core.units import GIB
 from formation.p2p.transport import ByteStream
 from formation.vmm.hypervisor.process.disk_files import block_digest, blocks_in_use
@@ -36,7 +34,6 @@ _HEAD = struct.Struct(">BBQI")
 _ZERO_SIZE_MAX_BYTES = GIB
 # In place of the digest of a block that was changed in part.
 _UNKNOWN = b""
-_PUNCH_HOLE_AND_KEEP_SIZE = 3
 # A rootless hypervisor can replace the entries of its VM's directory.
 _OPEN_FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
@@ -208,16 +205,5 @@ def _write(path: Path, kind: _Kind, at: int, size_bytes: int, data: bytes) -> No
             file.truncate()
         elif kind is _Kind.DATA:
             file.write(data)
-        elif size_bytes and not _punch_hole(file.fileno(), at, size_bytes):
+        elif size_bytes and not punch_hole(file.fileno(), at, size_bytes):
             file.writelines(ZERO_BLOCK[: size_bytes - done] for done in range(0, size_bytes, BLOCK_SIZE_BYTES))
-
-
-def _punch_hole(fd: int, at: int, size_bytes: int) -> bool:
-    """Zero a range by freeing it; False if the file system cannot. Raises `OSError`."""
-    try:
-        call("fallocate", fd, _PUNCH_HOLE_AND_KEEP_SIZE, ctypes.c_int64(at), ctypes.c_int64(size_bytes))
-    except OSError as exc:
-        if exc.errno != errno.EOPNOTSUPP:
-            raise
-        return False
-    return True

@@ -92,11 +92,11 @@ class MutableVm(VmProcess, ABC):
 
     async def _set_disk_full(self, *, is_full: bool) -> None:
         """Set `stall_reason`, and log a change."""
-        if is_full and not self.stall_reason:
+        if is_full and self.stall_reason != DISK_FULL_REASON:
             self.stall_reason = DISK_FULL_REASON
             log.warning("vm.waits_for_space", vm_id=self.vm_id)
             await self.console.feed(DISK_FULL_NOTICE)
-        elif self.stall_reason and not is_full:
+        elif self.stall_reason == DISK_FULL_REASON and not is_full:
             self.stall_reason = ""
             log.info("vm.has_space_again", vm_id=self.vm_id)
 
@@ -235,6 +235,8 @@ class MutableVm(VmProcess, ABC):
             if Feature.PLUG_DISK not in self.capabilities.features and volume.name in await self._disk_sizes():
                 return
             self.check(Feature.PLUG_DISK)
+            if not self.capabilities.starts_early:
+                self._folder.check_complete((volume.name,))
             await self._plug_disk(volume)
 
     async def remove_disk(self, name: str) -> None:

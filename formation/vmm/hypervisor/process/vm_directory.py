@@ -9,6 +9,7 @@
 | `serial.log`, `serial.log.1` | VM | console output, with timestamps in `serial.times` and `serial.times.1` |
 | `run/` | process | the hypervisor's sockets, such as `qmp.sock`, `serial.sock` and `agent.sock` |
 | `to-NAME.sock` | outgoing migration | the socket to which the hypervisor sends a disk or its memory |
+| `restore.sock` | process | where the node serves the disks that are still being restored |
 | `capture-N.tmp` | capture | a disk's blocks that the guest has overwritten since the capture's moment |
 | `paused` | until resumed | marker: paused on request, not by a full disk |
 | `arriving` | incoming migration | marker: the files are an incomplete copy and may be deleted |
@@ -41,6 +42,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
+from formation.backup.incomplete_disk import still_restoring, trailer_of
 from formation.core.errors import HostError
 from formation.core.files.atomic_write import (
     disk_errors,
@@ -62,7 +64,14 @@ from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
 from formation.vmm.hypervisor.process.handle import ProcessIdentity
 from formation.vmm.hypervisor.process.jail import NODE_FOLDER, give, own_folder
 from formation.vmm.hypervisor.process.layer_links import LayerLinks
-from formation.vmm.hypervisor.process.layout import INITRD_FILE, PLUGGED_FOLDER, RUN_FOLDER, disk_file, scratch_file
+from formation.vmm.hypervisor.process.layout import (
+    INITRD_FILE,
+    PLUGGED_FOLDER,
+    RESTORE_SOCKET,
+    RUN_FOLDER,
+    disk_file,
+    scratch_file,
+)
 
 log = structlog.get_logger(__name__)
 
@@ -78,7 +87,7 @@ CLONING_FILE = f"{NODE_FOLDER}/cloning"
 GATED_FILE = f"{NODE_FOLDER}/gated"
 SEED_FOLDER = f"{NODE_FOLDER}/seed"
 # Files that exist only while the process does.
-RUNTIME_FILES = (SPEC_FILE, STATE_FILE, PAUSED_FILE, INITRD_FILE, NODE_FOLDER, RUN_FOLDER)
+RUNTIME_FILES = (SPEC_FILE, STATE_FILE, PAUSED_FILE, INITRD_FILE, NODE_FOLDER, RUN_FOLDER, RESTORE_SOCKET)
 # Stands in for an unlimited lease; the kernel's clocks overflow at 292 years.
 _LEASE_S_MAX = 100 * 365 * 24 * 3600.0
 # Creating ext4 in a sparse file takes 0.1 s; a disk that needs this long is broken.
@@ -172,6 +181,7 @@ class VmDirectory:
         if disk.exists():
             self.give(disk.name)
             if disk.stat().st_size < disk_gib * GIB:
+                self.check_complete((name,))
                 os.truncate(disk, disk_gib * GIB)
             return False
         temporary = disk.with_suffix(".tmp")
@@ -235,6 +245,16 @@ class VmDirectory:
     def volume_names(self) -> tuple[str, ...]:
         """Return the names of the volumes whose files exist."""
         return volume_names_in(self.path)
+
+    def incomplete_disks(self) -> frozenset[str]:
+        """Return the names of the disks that are still being restored. Raises `HostError`."""
+        with disk_errors(self.path):
+            return frozenset(name for name in (ROOT_DISK, *self.volume_names()) if trailer_of(self.path / disk_file(name)))
+
+    def check_complete(self, names: Iterable[str]) -> None:
+        """Raise `HostError` if one of these disks is still being restored."""
+        if incomplete := self.incomplete_disks().intersection(names):
+            raise still_restoring(min(incomplete))
 
     def drop_volume(self, name: str) -> None:
         """Delete a volume's file, if it exists. Raises `HostError`."""

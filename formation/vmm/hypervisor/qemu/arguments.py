@@ -26,6 +26,7 @@ from formation.vmm.hypervisor.process.layout import (
     AGENT_SOCKET,
     INITRD_FILE,
     QMP_SOCKET,
+    RESTORE_SOCKET,
     RUN_FOLDER,
     SERIAL_SOCKET,
     VCPU_COUNT_MAX,
@@ -56,6 +57,8 @@ BLOCK_MIB = 2
 
 # Cache of translated code. QEMU's default grows to 1 GiB per VM; 64 MiB boots as fast, with at most 130 MB of overhead.
 TCG_CACHE_MIB = 64
+# How long requests wait for a node that has stopped: 68 years. Afterwards the guest would see I/O errors.
+_RECONNECT_S_MAX = (1 << 31) - 1
 # Root ports need unique chassis numbers; the lower ones are left for other devices.
 _GPU_CHASSIS_FIRST = 100
 
@@ -94,6 +97,8 @@ class Machine:
     """Host NUMA node to bind the memory to; None for any."""
     volumes: Mapping[int, Volume] = field(default_factory=dict)
     """Volumes by slot, starting at 1."""
+    incomplete_disks: frozenset[str] = frozenset()
+    """The disks that the node serves, because they are still being restored."""
     extras: tuple[str, ...] = ()
     """Those of `EXTRAS` that the guest has."""
     is_taken_over: bool = False
@@ -143,7 +148,7 @@ def qemu_arguments(machine: Machine) -> tuple[str, ...]:
         *_main_devices(machine),
         *(_added_memory(machine) if ADDED_MEMORY in machine.extras else ()),
         *(_balloon(machine.board) if BALLOON in machine.extras else ()),
-        *(argument for slot, volume in sorted(machine.volumes.items()) for argument in _volume(volume, slot, machine.board)),
+        *(argument for slot, volume in sorted(machine.volumes.items()) for argument in _volume(volume, slot, machine)),
         *(argument for index, address in enumerate(machine.gpus) for argument in _gpu(index, address)),
         *(argument for name in machine.shares for argument in _share(name)),
         # Last, so that it does not shift the PCI addresses of the other devices.
@@ -159,7 +164,7 @@ def qemu_arguments(machine: Machine) -> tuple[str, ...]:
 
 def _main_devices(machine: Machine) -> tuple[str, ...]:
     own = (
-        *(_disk() if machine.has_disk else ()),
+        *(_disk(machine, ROOT_DISK, {}, is_read_only=False) if machine.has_disk else ()),
         *(argument for index, path in enumerate(machine.layers) for argument in _layer(index, path)),
         *(_nic(machine) if machine.netdev else ()),
     )
@@ -238,8 +243,10 @@ def _agent() -> tuple[str, ...]:
     )
 
 
-def _disk() -> tuple[str, ...]:
-    return _drive(disk_node(ROOT_DISK, is_read_only=False), disk_device(ROOT_DISK, {}))
+def _disk(machine: Machine, name: str, place: Mapping[str, str], *, is_read_only: bool) -> tuple[str, ...]:
+    is_served = name in machine.incomplete_disks
+    node = disk_node(name, is_read_only=is_read_only, is_served=is_served)
+    return _drive(node, disk_device(name, place, is_served=is_served))
 
 
 def _layer(index: int, path: str) -> tuple[str, ...]:
@@ -273,8 +280,8 @@ def plugged_layer_device(serial: str, lun: int) -> dict[str, object]:
     return {"driver": "scsi-hd", "id": lun_id(lun), "drive": serial, "serial": serial, **place}
 
 
-def _volume(volume: Volume, slot: int, board: Board) -> tuple[str, ...]:
-    return _drive(disk_node(volume.name, is_read_only=volume.is_read_only), disk_device(volume.name, board.slots.place(slot)))
+def _volume(volume: Volume, slot: int, machine: Machine) -> tuple[str, ...]:
+    return _disk(machine, volume.name, machine.board.slots.place(slot), is_read_only=volume.is_read_only)
 
 
 def _drive(node: Mapping[str, object], device: Mapping[str, object]) -> tuple[str, ...]:
@@ -313,21 +320,44 @@ def disk_id(name: str) -> str:
     return f"disk-{name}"
 
 
-def disk_node(name: str, *, is_read_only: bool) -> dict[str, object]:
-    """Return a disk's block node for `-blockdev` and `blockdev-add`. The file is locked against other processes."""
+def disk_node(name: str, *, is_read_only: bool, is_served: bool = False) -> dict[str, object]:
+    """Return a disk's block node for `-blockdev` and `blockdev-add`."""
     return {
         "driver": "raw",
         "node-name": disk_id(name),
         "read-only": is_read_only,
         "discard": "unmap",
-        "file": {"driver": "file", "filename": disk_file(name), "discard": "unmap", "locking": "on"},
+        "file": _served_node(name) if is_served else file_node(name),
     }
 
 
-def disk_device(name: str, place: Mapping[str, str]) -> dict[str, object]:
+def file_node(name: str) -> dict[str, object]:
+    """Return the block node of a disk's file, which is locked against other processes."""
+    return {"driver": "file", "filename": disk_file(name), "discard": "unmap", "locking": "on"}
+
+
+def served_id(name: str) -> str:
+    """Return the name of the block node through which the node serves a disk."""
+    return f"served-{name}"
+
+
+def _served_node(name: str) -> dict[str, object]:
+    return {
+        "driver": "nbd",
+        "node-name": served_id(name),
+        "server": {"type": "unix", "path": RESTORE_SOCKET},
+        "export": name,
+        "reconnect-delay": _RECONNECT_S_MAX,
+        "discard": "unmap",
+    }
+
+
+def disk_device(name: str, place: Mapping[str, str], *, is_served: bool = False) -> dict[str, object]:
     """Return a disk's device for `-device` and `device_add`. A volume has the `place` of a slot."""
     # The default is one queue per vCPU, which would break migration after a vCPU hot-plug.
-    return {"driver": "virtio-blk-pci", "id": disk_id(name), "drive": disk_id(name), "serial": name, "num-queues": 1, **place}
+    device = {"driver": "virtio-blk-pci", "id": disk_id(name), "drive": disk_id(name), "serial": name, "num-queues": 1, **place}
+    # By default, ENOSPC pauses the guest only for a write.
+    return {**device, "rerror": "enospc"} if is_served else device
 
 
 def _nic(machine: Machine) -> tuple[str, ...]:

@@ -55,7 +55,7 @@ from formation.vmm.hypervisor.process.disk_files import (
 from formation.vmm.hypervisor.process.layout import disk_file, scratch_file
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import DISKS_SOCKET, disk_id, disk_node
-from formation.vmm.hypervisor.qemu.disks import Disk, device_path, list_disks, parse_bitmaps
+from formation.vmm.hypervisor.qemu.disks import Disk, device_path, list_disks, list_nodes, parse_bitmaps
 from formation.vmm.hypervisor.qemu.nbd.client import NbdDisk
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
 
@@ -123,7 +123,7 @@ async def begin_capture(
 
 async def count_changes(qmp: QmpConnection, folder: VmDirectory, since: frozenset[str]) -> int | None:
     """Return the bytes that have changed since a capture, or None if a disk has no bitmap from it. Raises `HostError`."""
-    nodes, total_bytes = await _list_nodes(qmp), 0
+    nodes, total_bytes = await list_nodes(qmp), 0
     for name in (ROOT_DISK, *folder.volume_names()):
         sizes_bytes = [size_bytes for mark, size_bytes in _bitmaps_of(nodes, name).items() if mark in since]
         if not sizes_bytes:
@@ -138,7 +138,7 @@ async def end_capture(qmp: QmpConnection, folder: VmDirectory, *, flush_s_max: f
     Args:
       flush_s_max: how long to write the guest's cached data out first. QEMU holds the guest up while it writes the rest.
     """
-    nodes = await _list_nodes(qmp)
+    nodes = await list_nodes(qmp)
     if any(name.startswith((_SHIM, _SCRATCH)) for name in nodes):
         with suppress(HostError):
             # It is not running if the capture failed early.
@@ -161,7 +161,7 @@ async def end_capture(qmp: QmpConnection, folder: VmDirectory, *, flush_s_max: f
 
 
 async def _check_capturable(qmp: QmpConnection, folder: VmDirectory) -> None:
-    nodes, status = await _list_nodes(qmp), await qmp.execute("query-status")
+    nodes, status = await list_nodes(qmp), await qmp.execute("query-status")
     is_active = all(node.get("active", True) for node in nodes.values())
     if not is_active or not isinstance(status, dict) or status.get("status") not in _CAPTURABLE_STATUSES:
         raise CaptureInterruptedError(f"{folder.vm_id} is migrating")
@@ -193,11 +193,11 @@ async def _attach_filters(
             began_s = trio.current_time()
             await _set_drive(qmp, name, node)
             pause_s = max(pause_s, trio.current_time() - began_s)
-        nodes = await _list_nodes(qmp)
+        nodes = await list_nodes(qmp)
         if sum(_bitmaps_of(nodes, name).get(bitmap) != 0 for name in filters) <= 1:
             return taken_ms, round(pause_s * 1000)
         await end_capture(qmp, folder, flush_s_max=0)
-    nodes = await _list_nodes(qmp)
+    nodes = await list_nodes(qmp)
     for index, file in enumerate(files):
         await _add_filter(qmp, folder, index, file.size_bytes, over=_file_node(nodes, file.name))
     await flush_disks(folder.path, filters)
@@ -256,12 +256,6 @@ async def _set_children(qmp: QmpConnection, children: Mapping[str, str]) -> None
     """Put these block nodes under the named disks, all at one moment."""
     options = [{**disk_node(name, is_read_only=False), "file": child} for name, child in children.items()]
     await qmp.execute("blockdev-reopen", {"options": options})
-
-
-async def _list_nodes(qmp: QmpConnection) -> dict[str, dict[str, Any]]:
-    found = await qmp.execute("query-named-block-nodes", {"flat": True})
-    nodes = [node for node in found if isinstance(node, dict)] if isinstance(found, list) else []
-    return {str(node.get("node-name")): node for node in nodes}
 
 
 def _file_node(nodes: Mapping[str, Mapping[str, Any]], disk: str) -> str:

@@ -15,8 +15,9 @@ import trio
 
 from formation.core.errors import ConflictError, HostError
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
+from formation.vmm.hypervisor.process.disk_files import flush_disks
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
-from formation.vmm.hypervisor.qemu.arguments import disk_device, disk_id, disk_node
+from formation.vmm.hypervisor.qemu.arguments import disk_device, disk_id, disk_node, file_node, served_id
 from formation.vmm.hypervisor.qemu.boards import Bridge
 from formation.vmm.hypervisor.qemu.qmp_connection import DELETED, REFUSED, QmpConnection
 
@@ -66,6 +67,13 @@ async def list_disks(qmp: QmpConnection) -> dict[str, Disk]:
     return found
 
 
+async def list_nodes(qmp: QmpConnection) -> dict[str, dict[str, Any]]:
+    """Return all block nodes by name."""
+    found = await qmp.execute("query-named-block-nodes", {"flat": True})
+    nodes = [node for node in found if isinstance(node, dict)] if isinstance(found, list) else []
+    return {str(node.get("node-name")): node for node in nodes}
+
+
 def device_path(name: str) -> str:
     """Return the path of a disk's device in QEMU's object tree."""
     return _PREFIX + disk_id(name) + _BACKEND
@@ -90,7 +98,7 @@ async def limit_disks(qmp: QmpConnection, bytes_per_s: int) -> None:
             await qmp.execute("block_set_io_throttle", {"id": device, "group": _LIMIT_GROUP, "bps": bytes_per_s, **each})
 
 
-async def plug_disk(qmp: QmpConnection, slots: Bridge, folder: VmDirectory, volume: Volume) -> None:
+async def plug_disk(qmp: QmpConnection, slots: Bridge, folder: VmDirectory, volume: Volume, *, is_served: bool = False) -> None:
     """Attach a volume unless it is attached, creating its file if needed.
 
     Raises:
@@ -103,8 +111,8 @@ async def plug_disk(qmp: QmpConnection, slots: Bridge, folder: VmDirectory, volu
     slot = await _free_slot(qmp, slots, disks)
     made = await trio.to_thread.run_sync(partial(folder.make_disk, volume.size_gib, name=volume.name))
     try:
-        await qmp.execute("blockdev-add", disk_node(volume.name, is_read_only=volume.is_read_only))
-        await qmp.execute("device_add", disk_device(volume.name, slots.place(slot)))
+        await qmp.execute("blockdev-add", disk_node(volume.name, is_read_only=volume.is_read_only, is_served=is_served))
+        await qmp.execute("device_add", disk_device(volume.name, slots.place(slot), is_served=is_served))
     except BaseException:
         with trio.CancelScope(shield=True):
             await _undo_plug(qmp, folder, volume.name, made=made)
@@ -133,10 +141,38 @@ async def unplug_disk(qmp: QmpConnection, name: str) -> None:
         with trio.move_on_after(UNPLUG_DEADLINE_S):
             if await qmp.wait_status(device, DELETED, REFUSED) == DELETED:
                 await qmp.execute("blockdev-del", {"node-name": device})
+                await _close_attached_file(qmp, name)
                 return
         raise ConflictError(
             f"cannot remove volume {name}: the guest has not released it", hint="unmount it in the guest, or stop the VM"
         )
+
+
+async def served_disks(qmp: QmpConnection, folder: VmDirectory) -> frozenset[str]:
+    """Return the disks that QEMU gets from the node."""
+    nodes = await list_nodes(qmp)
+    return frozenset(name for name in (ROOT_DISK, *folder.volume_names()) if served_id(name) in nodes)
+
+
+async def attach_file(qmp: QmpConnection, folder: VmDirectory, name: str) -> None:
+    """Let a served disk use its file, without the guest noticing. Can be repeated after a failure."""
+    nodes = await list_nodes(qmp)
+    is_read_only = bool(nodes.get(disk_id(name), {}).get("ro"))
+    # QEMU holds the guest up while it flushes the rest.
+    await flush_disks(folder.path, (name,))
+    if _file_id(name) not in nodes:
+        await qmp.execute("blockdev-add", {**file_node(name), "node-name": _file_id(name), "read-only": is_read_only})
+    await qmp.execute("blockdev-reopen", {"options": [{**disk_node(name, is_read_only=is_read_only), "file": _file_id(name)}]})
+
+
+async def _close_attached_file(qmp: QmpConnection, name: str) -> None:
+    """The node that `attach_file` adds does not end with its disk."""
+    if _file_id(name) in await list_nodes(qmp):
+        await qmp.execute("blockdev-del", {"node-name": _file_id(name)})
+
+
+def _file_id(name: str) -> str:
+    return f"file-{name}"
 
 
 async def slots_of(qmp: QmpConnection, slots: Bridge, disks: Mapping[str, Any]) -> dict[str, int]:

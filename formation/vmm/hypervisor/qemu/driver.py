@@ -32,7 +32,7 @@ from formation.vmm.hypervisor.process.disk_copy import restore_disks
 from formation.vmm.hypervisor.process.driver import ProcessHypervisor
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.jail import find_jail, show_prefix
-from formation.vmm.hypervisor.process.layout import DISK_FILE, INITRD_FILE
+from formation.vmm.hypervisor.process.layout import DISK_FILE, INITRD_FILE, RESTORE_SOCKET
 from formation.vmm.hypervisor.process.saved_memory import check_saved, read_saved
 from formation.vmm.hypervisor.process.vm_directory import (
     ARRIVING_FILE,
@@ -48,6 +48,7 @@ from formation.vmm.hypervisor.qemu.machine_types import machine_versions
 from formation.vmm.hypervisor.qemu.memory.base import MAPPED_FILE, check_mapped, link_base
 from formation.vmm.hypervisor.qemu.migrate_in import QemuArrival, await_guest
 from formation.vmm.hypervisor.qemu.mitigations import needless_mitigations
+from formation.vmm.hypervisor.qemu.nbd.served import ServedDisks
 from formation.vmm.hypervisor.qemu.sleep import buffer_traffic, track_changes
 from formation.vmm.hypervisor.qemu.snapshot import load_memory, read_snapshot_shape
 from formation.vmm.hypervisor.qemu.templates.handoff import hand_off
@@ -135,6 +136,8 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
         self._maker.share_runners(self._runners)
         self._examine = examine
         self._templates = Templates(folder, save=self._maker.save, describe=self._maker.describe, is_enabled=uses_templates)
+        self._served: dict[str, ServedDisks] = {}
+        """For the starting VMs that have incomplete disks, until their processes take them over."""
         self._pending: dict[str, BootRequest] = {}
         """The VMs that are starting, with their latest deadlines. One may wait for its template for longer than a lease."""
 
@@ -158,6 +161,8 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
             return await self._clone_or_boot(request.vm_id)
         finally:
             del self._pending[request.vm_id]
+            if (served := self._served.pop(request.vm_id, None)) is not None:
+                served.close()
 
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """See `Hypervisor`."""
@@ -310,6 +315,10 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
                 folder.layers.restore(request.shape.layers or (), request)
         folder.unmark(MAPPED_FILE)
         folder.unmark(CLONING_FILE)
+        folder.unmark(RESTORE_SOCKET)
+        if not isinstance(request, ResumeRequest) and folder.incomplete_disks():
+            # Before the arguments, because a disk that they take from the node may be complete a moment later.
+            folder.mark(RESTORE_SOCKET)
         if isinstance(request, CloneRequest):
             folder.mark(CLONING_FILE)
             link_base(request.template, folder)
@@ -330,6 +339,9 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
 
     async def _make_disks(self, folder: VmDirectory, request: BootRequest) -> tuple[Path, ...]:
         if not isinstance(request, ResumeRequest):
+            if folder.is_marked(RESTORE_SOCKET):
+                self._served[folder.vm_id] = ServedDisks(folder, self._need)
+                self._served[folder.vm_id].listen()
             return await super()._make_disks(folder, request)
         if isinstance(request, WakeRequest):
             return ()
@@ -379,6 +391,8 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
                 memory_node=request.cpus.memory_node if request.cpus is not None else None,
                 layers=tuple(str(path.absolute()) for path in request.layer_paths),
                 volumes=_volumes(request),
+                # A snapshot replaces the disks that its guest has.
+                incomplete_disks=frozenset() if shape else folder.incomplete_disks(),
                 plugged_layers=shape.layers if shape and shape.layers else {},
                 extras=shape.extras if shape else initial_extras(request),
                 is_taken_over=isinstance(request, ResumeRequest | CloneRequest),
@@ -395,7 +409,8 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
     def _make_vm(self, folder: VmDirectory, process: ProcessHandle, state: VmState, request: BootRequest | None) -> QemuVm:
         has_agent = not isinstance(request, CloneRequest)
         can = self._runner(request.architecture)[1] if request is not None else self.capabilities
-        vm = QemuVm(folder, process, state, self._clock, can, disk_mib=self._quota.disk_mib, has_agent=has_agent)
+        served = self._served.pop(folder.vm_id, None) or ServedDisks(folder, self._need)
+        vm = QemuVm(folder, process, state, self._clock, can, disk_mib=self._quota.disk_mib, has_agent=has_agent, served=served)
         vm.agent.is_resuming = isinstance(request, WakeRequest)
         return vm
 

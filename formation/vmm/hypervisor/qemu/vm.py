@@ -25,10 +25,10 @@ from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.supervision import supervise
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.capture import Capture
-from formation.vmm.hypervisor.hardware import Feature, Size, Volume
-from formation.vmm.hypervisor.interface import BootRequest, Capabilities, OpenChannel, PortLostError
+from formation.vmm.hypervisor.hardware import Feature, Size, Volume, no_restores
+from formation.vmm.hypervisor.interface import DATA_LATE_REASON, BootRequest, Capabilities, OpenChannel, PortLostError
 from formation.vmm.hypervisor.process.handle import ProcessHandle
-from formation.vmm.hypervisor.process.layout import AGENT_SOCKET, QMP_SOCKET, SERIAL_SOCKET
+from formation.vmm.hypervisor.process.layout import AGENT_SOCKET, QMP_SOCKET, RESTORE_SOCKET, SERIAL_SOCKET
 from formation.vmm.hypervisor.process.operations import MutableVm
 from formation.vmm.hypervisor.process.saved_memory import begin_saving, finish_saving
 from formation.vmm.hypervisor.process.user_network.gating import gate_new_ports
@@ -39,9 +39,10 @@ from formation.vmm.hypervisor.qemu.arguments import disk_id
 from formation.vmm.hypervisor.qemu.boards import BOARDS, Board, board_of
 from formation.vmm.hypervisor.qemu.capture import begin_capture, count_changes, end_capture
 from formation.vmm.hypervisor.qemu.code_cache import free_code_regions
-from formation.vmm.hypervisor.qemu.disks import limit_disks, list_disks, plug_disk, unplug_disk
+from formation.vmm.hypervisor.qemu.disks import limit_disks, list_disks, plug_disk, served_disks, unplug_disk
 from formation.vmm.hypervisor.qemu.layers import keep_layers, plug_layers
 from formation.vmm.hypervisor.qemu.migrate_out import send_guest
+from formation.vmm.hypervisor.qemu.nbd.served import ServedDisks
 from formation.vmm.hypervisor.qemu.qmp import QmpEvent
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
 from formation.vmm.hypervisor.qemu.resize import read_size, resize
@@ -97,11 +98,13 @@ class QemuVm(MutableVm):
         *,
         disk_mib: int = 0,
         has_agent: bool = True,
+        served: ServedDisks | None = None,
     ) -> None:
         super().__init__(folder, process, state, clock, can)
         self._qmp: QmpConnection | None = None
         self._disk_full = trio.Event()
         self._disk_mib = disk_mib
+        self._served = served or ServedDisks(folder, no_restores)
         self._agent_may_start = trio.Event()
         if has_agent:
             self._agent_may_start.set()
@@ -137,6 +140,7 @@ class QemuVm(MutableVm):
         return None
 
     async def _begin_capture(self, since: frozenset[str], stack: ExitStack) -> Capture:
+        await self._served.check_complete(self.control)
         return await begin_capture(self.control, self._folder, since, stack, clock=self._clock, open_socket=self.open_socket)
 
     async def _release_capture(self) -> None:
@@ -161,10 +165,13 @@ class QemuVm(MutableVm):
         return {name: disk.size_bytes for name, disk in (await list_disks(self.control)).items()}
 
     async def _grow_disk(self, name: str, size_bytes: int) -> None:
+        await self._served.check_complete(self.control, name)
         await self.control.execute("block_resize", {"node-name": disk_id(name), "size": size_bytes})
 
     async def _plug_disk(self, volume: Volume) -> None:
-        await plug_disk(self.control, self._board.slots, self._folder, volume)
+        if is_served := volume.name in self._folder.incomplete_disks():
+            self._served.listen()
+        await plug_disk(self.control, self._board.slots, self._folder, volume, is_served=is_served)
         await limit_disks(self.control, self._disk_mib * MIB)
 
     async def _unplug_disk(self, name: str) -> None:
@@ -205,6 +212,7 @@ class QemuVm(MutableVm):
         return str(await self.control.execute("human-monitor-command", {"command-line": command}))
 
     async def _snapshot(self, folder: Path) -> None:
+        await self._served.check_complete(self.control)
         await self._end_capture()
         try:
             shape = await read_shape(self.control, self.capabilities)
@@ -243,6 +251,8 @@ class QemuVm(MutableVm):
             layer_paths=tuple(str(path.absolute()) for path in request.layer_paths),
         )
         async with self._changing(Feature.SLEEP):
+            if self._served.is_in_use:
+                raise InUseError("its disks are still being restored", hint="formation ps shows the progress")
             await self._end_capture()
             shape = await read_shape(self.control, self.capabilities)
             await traffic.watch_mesh(request.nic.mesh if request.nic is not None and shape.is_on_mesh else None)
@@ -316,6 +326,7 @@ class QemuVm(MutableVm):
         return await read_needs(self.control, self.capabilities)
 
     async def _send(self, open_channel: OpenChannel, on_standstill: Callable[[], None], *, is_seeded: bool) -> None:
+        await self._served.check_complete(self.control)
         shape = await read_shape(self.control, self.capabilities)
         await send_guest(self.control, self._folder, shape, open_channel, on_standstill=on_standstill, is_seeded=is_seeded)
 
@@ -353,7 +364,8 @@ class QemuVm(MutableVm):
             case {"enabled": bool(is_kvm)}:
                 accelerator = "kvm" if is_kvm else "tcg"
                 self.capabilities = replace(self.capabilities, name=f"qemu/{accelerator}", accelerator=accelerator)
-        if await self._status() == "io-error":
+        # With a served disk, the repeated request shows the cause.
+        if await self._status() == "io-error" and not await served_disks(self.control, self._folder):
             self._disk_full.set()
         await end_transfer(self.control)
         # The node may have been killed during a capture. A failure to clean that up must not cost the VM its process.
@@ -391,6 +403,9 @@ class QemuVm(MutableVm):
         await self.control.execute("system_powerdown")
 
     async def _connect(self, readers: trio.Nursery, helpers: trio.Nursery, folder_fd: int) -> None:
+        if self._folder.is_marked(RESTORE_SOCKET):
+            self._served.listen()
+        helpers.start_soon(self._served.serve)
         qmp = self._qmp = QmpConnection(await self._open(folder_fd, QMP_SOCKET), self._on_event)
         serial = self._serial = await self._open(folder_fd, SERIAL_SOCKET)
         agent = self._agent = await self._open(folder_fd, AGENT_SOCKET)
@@ -402,6 +417,8 @@ class QemuVm(MutableVm):
         helpers.start_soon(self._release_agent_at_exit)
         await qmp.execute("qmp_capabilities")
         await limit_disks(qmp, self._disk_mib * MIB)
+        helpers.start_soon(supervise, "restored disks", self._served.follow_transfers, qmp, self._lock)
+        helpers.start_soon(supervise, "wait for data", self._served.follow_pauses, self._set_data_late, self._resume_stalled)
 
     async def _release_agent_at_exit(self) -> None:
         try:
@@ -410,6 +427,7 @@ class QemuVm(MutableVm):
             self.connect_agent()
 
     def _close_control(self) -> None:
+        self._served.close()
         if self._qmp is not None:
             self._qmp.close_nowait()
 
@@ -424,9 +442,20 @@ class QemuVm(MutableVm):
         log.debug("qmp.event", vm_id=self.vm_id, name=event.name)
         if event.name == "SHUTDOWN":
             self._shutdown_reason = str(event.data.get("reason", ""))[:40]
-        elif event.name == "BLOCK_IO_ERROR" and event.data.get("action") == "stop":
+        elif event.name == "BLOCK_IO_ERROR" and event.data.get("action") == "stop" and not self._served.explains_pause():
             # QEMU's default (werror=enospc) pauses the guest, so that it sees no error and loses no data.
             self._disk_full.set()
+
+    def _set_data_late(self, is_late: bool) -> None:
+        if self.stall_reason in ("", DATA_LATE_REASON):
+            self.stall_reason = DATA_LATE_REASON if is_late else ""
+        log.info("vm.waits_for_data" if is_late else "vm.has_data_again", vm_id=self.vm_id)
+
+    async def _resume_stalled(self) -> None:
+        # A save or a snapshot relies on the guest staying paused.
+        async with self._lock:
+            await self.let_run()
+        self.agent.refresh_nowait()
 
     async def _wait_for_space(self) -> None:
         """Keep resuming a guest that was paused by a full disk."""
@@ -447,10 +476,7 @@ class QemuVm(MutableVm):
                 self._disk_full = trio.Event()
                 await trio.sleep(DISK_RETRY_S)
                 try:
-                    # A save or a snapshot relies on the guest staying paused.
-                    async with self._lock:
-                        await self.let_run()
-                    self.agent.refresh_nowait()
+                    await self._resume_stalled()
                 except HostError as exc:
                     log.warning("vm.not_resumed", vm_id=self.vm_id, error=exc.message)
                     self._disk_full.set()

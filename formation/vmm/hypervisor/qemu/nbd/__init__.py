@@ -1,4 +1,4 @@
-"""Constants of the Network Block Device protocol, which QEMU speaks for captures and migrations.
+"""Constants of the Network Block Device protocol, which QEMU speaks for captures, migrations and live restores.
 
 Source: https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md
 """
