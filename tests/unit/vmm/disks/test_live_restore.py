@@ -22,19 +22,10 @@ from tests.unit.backup.points import ZEROS, MemoryDisk, blocks_at
 from tests.unit.vmm.disks.live_source import Backup
 from tests.unit.vmm.machines import VM
 
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
 BLOCK_COUNT, SECTOR = 400, 512
 CONTENT = blocks_at([*range(0, BLOCK_COUNT, 19), 63, 64, BLOCK_COUNT - 1])
-
-
-@pytest.fixture(autouse=True)
-def _without_threads(monkeypatch, autojump_clock):
-    async def run_sync(function, *arguments, **_):
-        await trio.lowlevel.checkpoint()
-        result = function(*arguments)
-        await trio.lowlevel.cancel_shielded_checkpoint()
-        return result
-
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
 
 
 @pytest.fixture
