@@ -16,7 +16,7 @@ from urllib.request import ProxyHandler, build_opener
 from bench.macro.state_network import formation_network
 from bench.results import LIMIT
 from bench.sheet import CannotMeasureError, Sheet, require
-from formation.cli.demo.local_network import LocalCluster
+from formation.cli.demo.local_network import LocalCluster, LocalNode
 from formation.client import connect
 from formation.core.errors import FormationError
 from tests.e2e.conftest import Commands, hypervisors_of
@@ -75,11 +75,10 @@ def _destroy(network: LocalCluster, name: str) -> tuple[float, float]:
     vm = connect(str(network.nodes[0].socket), account_key=key).vms.get(name)
     home = next(node for node in network.nodes if node.name == vm.node)
     witness = next(node for node in network.nodes if node is not home)
-    _await_copy(network, name)
+    # The guest must have written to the point.
+    await_copy(network, name, after_ms=vm.record["status"]["since_ms"] + 2000, timeout_s=TIMEOUT_S)
     vm = connect(str(witness.socket), account_key=key).vms.get(name)
-    network.kill(home)
-    for pid in hypervisors_of(vm.id):
-        os.kill(pid, signal.SIGKILL)
+    kill_machine(network, home, vm.id)
     killed_s, opener = time.time(), build_opener(ProxyHandler({}))
     while time.time() < killed_s + TIMEOUT_S:
         time.sleep(POLL_S)
@@ -97,12 +96,19 @@ def _destroy(network: LocalCluster, name: str) -> tuple[float, float]:
     raise CannotMeasureError(f"the VM did not come back within {TIMEOUT_S:.0f} s")
 
 
-def _await_copy(network: LocalCluster, name: str) -> None:
-    """Wait until another node has a point that the guest has written to, which on a busy machine can take longer."""
+def kill_machine(network: LocalCluster, node: LocalNode, vm_id: str) -> None:
+    """Kill a node and its VM."""
+    network.kill(node)
+    for pid in hypervisors_of(vm_id):
+        os.kill(pid, signal.SIGKILL)
+
+
+def await_copy(network: LocalCluster, name: str, *, after_ms: int, timeout_s: float) -> None:
+    """Wait until another node has a point of a VM from after this time."""
     cloud = connect(str(network.nodes[0].socket), account_key=network.folder / "account.key")
-    ready_ms, deadline_s = cloud.vms.get(name).record["status"]["since_ms"], time.monotonic() + TIMEOUT_S
+    deadline_s = time.monotonic() + timeout_s
     while not any(
-        one["taken_ms"] > ready_ms + 2000 and set(one["holders"]) - {one["runner"]} for one in cloud.backups.get(name)["points"]
+        one["taken_ms"] > after_ms and set(one["holders"]) - {one["runner"]} for one in cloud.backups.get(name)["points"]
     ):
         if time.monotonic() > deadline_s:
             raise CannotMeasureError("the VM got no copy")
