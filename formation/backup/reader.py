@@ -14,12 +14,13 @@ from formation.backup.index import Disk, Entry, decrypt_root, read_page
 from formation.backup.keyring import Keyring
 from formation.backup.objects import BLOCK, LEAF_LEVEL, SLOT_BITS, SLOT_COUNT, TOP, Position, decode_header
 from formation.backup.parallel import map_in_threads
-from formation.backup.source import BLOCK_SIZE_BYTES
+from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK
 from formation.backup.store import start_writeback, storage_errors, write_at
 from formation.backup.tree import ObjectSource, Pages
 from formation.backup.writer import Progress
 from formation.core.errors import DecodeError, NotFoundError
 from formation.core.files.atomic_write import sync_directory
+from formation.core.files.extents import punch_hole
 
 _LEAF_SIZE_BYTES = SLOT_COUNT * BLOCK_SIZE_BYTES
 
@@ -60,7 +61,10 @@ def count_data(store: ObjectSource, keyring: Keyring, root: bytes, name: str) ->
     cipher = Cipher(keyring)
     disk = decrypt_root(cipher, store.get(root)).disk(name)
     leaves = () if disk is None else _DiskReader(store, cipher, disk).leaves(TOP, disk.top, None)
-    return BLOCK_SIZE_BYTES * sum(len(read_page(store, cipher, leaf.position, leaf.entry)) for leaf in leaves)
+    # A leaf's id proves its header, so it need not be decrypted.
+    return BLOCK_SIZE_BYTES * sum(
+        len(decode_header(store.get(leaf.entry.object_id), leaf.position).children) for leaf in leaves
+    )
 
 
 def verify_object(data: bytes, cipher: Cipher) -> None:
@@ -119,6 +123,30 @@ def restore_disk(
         sync_directory(target.parent)
 
 
+def update_disk(
+    store: ObjectSource, keyring: Keyring, root: bytes, name: str, path: Path, progress: Progress, *, base: bytes | None
+) -> None:
+    """Change a file from a disk of the point `base` to that of another, and sync it. Raises like `restore_disk`.
+
+    After an interruption, only the same call makes the file usable again.
+    """
+    cipher = Cipher(keyring)
+    disk = find_disk(store, cipher, root, name)
+    old = None if base is None else decrypt_root(cipher, store.get(base)).disk(name)
+    # What was within a larger disk may be beyond the end of this one.
+    old_top = old.top if old and old.size_bytes <= disk.size_bytes else None
+    with storage_errors("restore a disk to", path):
+        fd = os.open(path, os.O_WRONLY if old_top else os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        try:
+            reader = _DiskReader(store, cipher, disk)
+            for offset in reader.removed(TOP, disk.top, old_top):
+                if not punch_hole(fd, offset, BLOCK_SIZE_BYTES):
+                    write_at(fd, ZERO_BLOCK, offset)
+            reader.copy_to(fd, progress, base=old_top)
+        finally:
+            os.close(fd)
+
+
 def verify_point(
     store: ObjectSource, keyring: Keyring, root: bytes, *, base: bytes | None = None, progress: Progress | None = None
 ) -> None:
@@ -160,12 +188,23 @@ class _DiskReader:
         for slot, child in self._page(position, entry).items():
             yield from self.leaves(position.child(slot), child, old.get(slot))
 
+    def removed(self, position: Position, entry: Entry | None, base: Entry | None) -> Iterator[int]:
+        """Yield the offsets of the blocks below a page that only the base has."""
+        if base is None or entry == base:
+            return
+        new = read_page(self._store, self._cipher, position, entry)
+        for slot, child in self._page(position, base).items():
+            if position.level != LEAF_LEVEL:
+                yield from self.removed(position.child(slot), new.get(slot), child)
+            elif slot not in new:
+                yield (position.number << SLOT_BITS | slot) * BLOCK_SIZE_BYTES
+
     def verify_leaf(self, leaf: _Leaf) -> int:
         for _ in self._blocks(leaf, self._store.get):
             pass
         return self._end_of(leaf)
 
-    def copy_to(self, fd: int, progress: Progress) -> None:
+    def copy_to(self, fd: int, progress: Progress, *, base: Entry | None = None) -> None:
         def copy_leaf(leaf: _Leaf) -> int:
             # The tag and the digest prove the content, and checking the id too would double the CPU time.
             for offset, content in self._blocks(leaf, self._store.get_unverified):
@@ -175,7 +214,7 @@ class _DiskReader:
 
         size_bytes = self._disk.size_bytes
         os.ftruncate(fd, size_bytes)
-        with map_in_threads(copy_leaf, self.leaves(TOP, self._disk.top, None)) as offsets:
+        with map_in_threads(copy_leaf, self.leaves(TOP, self._disk.top, base)) as offsets:
             for offset in offsets:
                 progress(offset, size_bytes)
         os.fsync(fd)

@@ -205,7 +205,7 @@ class Keys:
             self._retry_at_s = {key: at_s for key, at_s in self._retry_at_s.items() if at_s > now_s}
             self._keep_until_s = {key: at_s for key, at_s in self._keep_until_s.items() if at_s > now_s}
             sets = {one.set_id: one for one in self._context.state.view.backup_sets()}
-            standing_by = {set_id for set_id, one in sets.items() if self._is_standby(one, self._node_id)}
+            standing_by = {set_id for set_id, one in sets.items() if self.is_standby(one, self._node_id)}
             self._fetched = {set_id: boxes for set_id, boxes in self._fetched.items() if set_id in standing_by}
             wanted = standing_by | self._wanted_by_vms(sets.values())
             async with trio.open_nursery() as nursery:
@@ -220,7 +220,7 @@ class Keys:
             if backup_set is None and not (view.backup_set_is_removed(set_id) or view.vm_is_deleted(set_id, Level.FINAL)):
                 return
             is_sealed = backup_set is None or await self._seal_to_new_keys(backup_set)
-            if backup_set is not None and self._is_standby(backup_set, self._node_id):
+            if backup_set is not None and self.is_standby(backup_set, self._node_id):
                 await self._refresh(backup_set)
             elif is_sealed and not is_wanted:
                 await self._delete(set_id)
@@ -296,7 +296,8 @@ class Keys:
         view = self._context.state.view
         return permits(record.spec.only_on, node_id) and view.node(node_id) is not None and view.may_write(node_id)
 
-    def _is_standby(self, backup_set: BackupSet, node_id: str) -> bool:
+    def is_standby(self, backup_set: BackupSet, node_id: str) -> bool:
+        """Whether a node holds the copies of a VM that may fail over to it."""
         record = self._context.state.view.vm(backup_set.set_id)
         return record is not None and node_id in _holders_of(backup_set) and self._may_be_standby(record, node_id)
 
@@ -307,7 +308,7 @@ class Keys:
 
     def _may_fetch(self, backup_set: BackupSet, vm_id: str, caller: str) -> bool:
         if vm_id == backup_set.set_id:
-            is_our_standby = self._holds_lease(vm_id, self._node_id) and self._is_standby(backup_set, caller)
+            is_our_standby = self._holds_lease(vm_id, self._node_id) and self.is_standby(backup_set, caller)
             return is_our_standby or self._holds_lease(vm_id, caller)
         if is_volume_source(self._context.state.view, backup_set, vm_id):
             return self._holds_lease(vm_id, caller)
@@ -390,7 +391,7 @@ class Keys:
         if not keyrings:
             raise DeniedError(f"these are not the keys of {backup_set.name}", hint="try again in a moment")
         async with self._lock:
-            if not self._is_standby(backup_set, self._node_id):
+            if not self.is_standby(backup_set, self._node_id):
                 self._keep_until_s[set_id] = trio.current_time() + KEEP_UNUSED_S
             held = await self._files.get(set_id)
             if not (new := [keyring for keyring in keyrings if keyring not in held.keyrings]):

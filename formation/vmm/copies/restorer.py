@@ -3,6 +3,7 @@
 The point's objects are fetched into the local store, and the disks are written into `restoring/VM_ID.ROOT/`, which becomes the
 VM's directory by one rename. Fetched objects and finished disks survive a failed attempt and a restart. There is no deadline.
 Where the hypervisor allows it, a large point skips both steps: `LiveRestores` fills its disks after the rename.
+Elsewhere, `Standby` may have the disks of a failover ready.
 
 An attempt that cannot use the head tries earlier points only in these cases:
 
@@ -51,6 +52,7 @@ from formation.p2p.router.handlers import run_while
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.point_source import PointSource, source_of
+from formation.vmm.copies.standby import Standby
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
 from formation.vmm.dependencies import node_name
@@ -130,11 +132,12 @@ class _StoppedError(Exception):
 class Restorer:
     """Restores points on this node."""
 
-    def __init__(self, context: CopyContext, *, stores: Stores, transfer: Transfer, keys: Keys) -> None:
+    def __init__(self, context: CopyContext, *, stores: Stores, transfer: Transfer, keys: Keys, standby: Standby) -> None:
         self._context = context
         self._stores = stores
         self._transfer = transfer
         self._keys = keys
+        self._standby = standby
         self._points = PointSource(context, stores, transfer)
         self._folder = context.folder.with_name(RESTORING_FOLDER)
         self._jobs: dict[str, _Job] = {}
@@ -313,6 +316,10 @@ class Restorer:
                 await trio.to_thread.run_sync(check_space)
                 await self._begin_live(source, point, keyring, folder, list(sizes))
             else:
+                if point.root not in self._stores.holding(source.set_id).whole:
+                    await self._fetch(source, point, job, index_only=False)
+                if source.set_id == record.vm_id:
+                    await self._standby.take(source.set_id, point.root, folder)
                 await self._write_whole(source, point, job, check_space, write)
         await self._keep_secrets(record, attachment)
 
@@ -339,7 +346,6 @@ class Restorer:
     async def _write_whole(
         self, source: BackupSet, point: Point, job: _Job, check_space: Callable[[], None], write: Callable[[], None]
     ) -> None:
-        await self._fetch(source, point, job, index_only=False)
         async with self._writing:
             await trio.to_thread.run_sync(check_space)
             try:

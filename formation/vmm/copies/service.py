@@ -10,6 +10,7 @@ from formation.vmm.copies.holder import Holder
 from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.restorer import Restorer
 from formation.vmm.copies.runner.copier import Copier
+from formation.vmm.copies.standby import Standby
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
 from formation.vmm.copies.upkeep.service import Upkeep
@@ -25,7 +26,8 @@ class Copies:
         self.stores = stores
         self.transfer = Transfer(context, self.stores)
         self.holder = Holder(context, self.stores, self.transfer, local_keys=self.keys.local)
-        self.restorer = Restorer(context, stores=self.stores, transfer=self.transfer, keys=self.keys)
+        self.standby = Standby(context, self.stores, self.keys)
+        self.restorer = Restorer(context, stores=self.stores, transfer=self.transfer, keys=self.keys, standby=self.standby)
         self.upkeep = Upkeep(context, self.stores, self.transfer, self.holder)
         self.copier = Copier(context, stores=self.stores, transfer=self.transfer, keys=self.keys, suspects=self.upkeep.suspects)
 
@@ -35,5 +37,7 @@ class Copies:
             nursery.start_soon(supervise, "keys of copies", self.keys.run)
             nursery.start_soon(supervise, "restore clean-up", self.restorer.run)
             nursery.start_soon(self.live.run)
+            nursery.start_soon(supervise, "standby disks", self.standby.follow)
+            nursery.start_soon(supervise, "removal of standby disks", self.standby.trim)
             nursery.start_soon(self.upkeep.run)
             nursery.start_soon(supervise, "copies", self.copier.run)

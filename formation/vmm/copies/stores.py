@@ -145,6 +145,8 @@ class Stores:
         self._context = context
         self._needed_roots = needed_roots
         self._holdings: dict[str, Holding] = {}
+        self.shortfall_bytes = 0
+        """The space that a refused write has lacked. `Standby` frees it if it can, and resets this."""
         self._scans = trio.CapacityLimiter(SCAN_COUNT_MAX)
 
     def set_ids(self) -> list[str]:
@@ -272,6 +274,7 @@ class Stores:
     def check_spare(self, growth_bytes: int) -> None:
         """Raise `HostError` unless this many bytes fit above the reserve."""
         if growth_bytes > (spare_bytes := self.spare_bytes()):
+            self.shortfall_bytes = growth_bytes - spare_bytes
             raise HostError(
                 f"no space: {format_size(growth_bytes)} more are needed, and {format_size(max(0, spare_bytes))} are free "
                 "above the reserve",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 
 import msgspec
 import trio
@@ -15,6 +16,7 @@ from formation.vmm.allocator.limits import NO_USAGE, Usage, free_disk_mib, polic
 from formation.vmm.allocator.local_sharing import LocalSharing
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.allocator.scoring import NOTHING, free_of
+from formation.vmm.copies.standby import standby_bytes
 from formation.vmm.copies.stores import Stores
 from formation.vmm.dependencies import State, node_name
 from formation.vmm.disks.sets import DiskSets
@@ -36,6 +38,7 @@ class Capacity:
     reservations: Reservations
     disks: DiskSets
     stores: Stores
+    data_dir: Path
     _retained_gib: int = 0
 
     @property
@@ -51,11 +54,11 @@ class Capacity:
         return free_of(capacity, self.reservations.promises().get(node_id, NOTHING))
 
     async def stored_bytes(self) -> int:
-        """Return the space that VMs, retained disks and copies take, all of which counts against the capacity."""
+        """Return the space that VMs, retained disks and copies take. It counts against the capacity, or is given up for it."""
 
         def measure() -> int:
             vms = map(self.hypervisor.measure_disks, self.hypervisor.inventory())
-            return sum(disk.stored_bytes for disks in vms for disk in disks.values())
+            return sum(disk.stored_bytes for disks in vms for disk in disks.values()) + standby_bytes(self.data_dir)
 
         return await trio.to_thread.run_sync(measure) + await self.disks.retained_bytes() + self.stores.charged_bytes
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
-from functools import partial
 from pathlib import Path
 
 from formation.core.crypto.keys import KeyPair
@@ -14,6 +13,7 @@ from formation.vmm.copies.context import COPIES_FOLDER, CopyContext, StoreContex
 from formation.vmm.copies.point_source import needed_roots
 from formation.vmm.copies.runner.captures import Participant
 from formation.vmm.copies.service import Copies
+from formation.vmm.copies.standby import standby_roots
 from formation.vmm.copies.stores import Stores
 from formation.vmm.disks.catalog import disks_of
 from formation.vmm.disks.integrity import DiskIntegrity
@@ -57,7 +57,7 @@ class Storage:
             on_discarded=self.users.report_discarded,
         )
         store_context = StoreContext(node_id=node_id, folder=basis.data_dir / COPIES_FOLDER, state=state, clock=basis.clock)
-        stores = Stores(store_context, partial(needed_roots, self.live))
+        stores = Stores(store_context, self._needed_roots)
         self.reservations = Reservations(
             node_id=node_id,
             state=state,
@@ -78,6 +78,7 @@ class Storage:
             reservations=self.reservations,
             disks=self.disks,
             stores=stores,
+            data_dir=basis.data_dir,
         )
         self.admission = Admission(
             node_id=node_id,
@@ -137,6 +138,9 @@ class Storage:
             copy_now=self._copy_last,
             on_changed=self.capacity.count_unused_disks,
         )
+
+    def _needed_roots(self, set_id: str) -> set[bytes]:
+        return needed_roots(self.live, set_id) | standby_roots(self._basis.data_dir, set_id)
 
     def _capture(self, vm_id: str) -> AbstractAsyncContextManager[Capture]:
         return self.copies.copier.captures.for_backup(vm_id, Participant(), "")
