@@ -197,6 +197,7 @@ class FakeHypervisor:
         """What is held for each VM since it last fell asleep."""
         self.pause_ms = 0
         """What captures of running VMs report."""
+        self.prepared: list[BootRequest] = []
         self.arriving: dict[str, FakeVm] = {}
         """The processes that were created for incoming migrations."""
         self._clock = clock
@@ -366,6 +367,10 @@ class FakeHypervisor:
             self.world.disks.setdefault(vm_id, {})[name] = size_gib
             path.unlink()
         source.rmdir()
+
+    async def prepare_boot(self, request: BootRequest) -> None:
+        """See `Hypervisor`."""
+        self.prepared.append(request)
 
     def set_shutdown_grace(self, vm_id: str, grace_s: float) -> None:
         """See `Hypervisor`."""

@@ -102,6 +102,7 @@ def assemble(
             data_dir=settings.data_dir / "vms",
             capacity=capacity,
             is_live=local.is_live_member,
+            silent_s=liveness.silent_s,
             clock=clock,
             rng=rng,
             host_devices=host_devices,

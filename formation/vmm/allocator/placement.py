@@ -58,8 +58,9 @@ from formation.vmm.runtime_state import RuntimeState
 
 # Margin past a lease's end, because the local clock may be ahead of consensus time by the voters' clock skew.
 LAPSE_MARGIN_MS = 1_000
-# Interval between reachability samples of lease holders; a failover is late by at most twice this.
+# Interval between reachability samples of lease holders. The one that ends a failover delay comes sooner.
 ABSENCE_SAMPLE_S = 1.0
+ABSENCE_SAMPLE_S_MIN = 0.02
 # A full disk is intact, so a VM rather waits for space than starts from a copy that is late by more than this.
 STRANDED_LAG_S_MAX = 120
 OTHER_HYPERVISOR_LABEL = "other-hypervisor"
@@ -110,6 +111,8 @@ class Placer:
     """Returns why an account's VM would not work on a node, by node id."""
     is_live: Callable[[NodeId], bool]
     """Whether another node is reachable from this one."""
+    silent_s: Callable[[NodeId], float]
+    """The time since another node was last connected."""
     clock: Clock
 
     def __post_init__(self) -> None:
@@ -151,15 +154,18 @@ class Placer:
         """
         lost: set[str] = set()
         while True:
-            unreachable = [node_id for node_id in self._totals().holders if not self._can_host(node_id)]
+            unreachable = {one: self.silent_s(NodeId(one)) for one in self._totals().holders if not self._can_host(one)}
             has_quorum = bool(unreachable) and self.state.status().has_quorum
             self._absence.sample(unreachable, has_quorum=has_quorum, now_s=trio.current_time(), step_s_max=2 * ABSENCE_SAMPLE_S)
-            stalled = [vm.vm_id for vm in self._totals().placed if self._is_stalled(vm)] if self.node_id in unreachable else []
+            placed = self._totals().placed if unreachable else ()
+            affected = [vm for vm in placed if vm.placement is not None and vm.placement.node_id in unreachable]
+            stalled = {vm.vm_id: 0.0 for vm in affected if self._is_stalled(vm)}
             self._stalls.sample(stalled, has_quorum=has_quorum, now_s=trio.current_time(), step_s_max=2 * ABSENCE_SAMPLE_S)
-            before, lost = lost, {vm.vm_id for vm in self._totals().placed if self.is_lost(vm)} if unreachable else set()
+            waits_s = [left_s for vm in affected if has_quorum and (left_s := self.failover_in_s(vm)) > 0]
+            before, lost = lost, {vm.vm_id for vm in placed if self.is_lost(vm)}
             for vm_id in sorted(lost - before):
                 on_lost(vm_id)
-            await trio.sleep(ABSENCE_SAMPLE_S)
+            await trio.sleep(max(ABSENCE_SAMPLE_S_MIN, min([ABSENCE_SAMPLE_S, *waits_s])))
 
     def _is_stalled(self, record: VmRecord) -> bool:
         """Whether a local VM is paused for lack of space, cannot be copied, or does not get a process."""

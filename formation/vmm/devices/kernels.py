@@ -77,6 +77,14 @@ class GuestKernels:
             runtime.notices[Notice.KERNEL] = f"it runs an older kernel, because it did not boot with {newest.kernel.version}"
         return vm
 
+    async def prepare(self, request: BootRequest) -> None:
+        """Call `Hypervisor.prepare_boot` with the files that `boot` would try first."""
+        if self._store is not None:
+            choose = partial(self._store.boot_files, request.kernel_path, request.initrd_paths, skipped=frozenset[str]())
+            files = await trio.to_thread.run_sync(choose)
+            request = replace(request, kernel_path=files.kernel_path, initrd_paths=files.initrd_paths)
+        await self._hypervisor.prepare_boot(request)
+
     def note_end(self, vm: BootedVm, end: End) -> bool:
         """Record why a guest has ended. Returns whether its next boot will use an older kernel for that reason."""
         state = self._runtimes[vm.vm_id].kernel

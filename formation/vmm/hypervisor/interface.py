@@ -365,6 +365,9 @@ class Hypervisor(Protocol):
           HostError: the start failed, and left nothing behind.
         """
 
+    async def prepare_boot(self, request: BootRequest) -> None:
+        """Make a later `boot_vm` with a similar request faster. This creates nothing of the VM. Raises `HostError`."""
+
     async def find_mismatch(self, hypervisor: str, needs: bytes) -> str:
         """Return why a running guest could not continue on this host; empty if no reason is known. Raises `HostError`.
 

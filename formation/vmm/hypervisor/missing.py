@@ -40,7 +40,7 @@ class MissingHypervisor:
 
     boot_vm = find_mismatch = receive_vm = sleep_vm = move_in = keep_disks = blocked = set_file_servers = _reject
     adopt_vm = remove_vm = move_out = drop_volume = move_volume_out = move_volume_in = bring_disks = drop_snapshot = _ignore
-    apply_gate = apply_rules = _ignore
+    apply_gate = apply_rules = prepare_boot = _ignore
     follow_gates = follow_restores = follow_rules = extend_lease = set_shutdown_grace = check_snapshot_space = _ignore_nowait
 
     def volumes(self, vm_id: str) -> tuple[str, ...]:

@@ -111,6 +111,11 @@ class MixedHypervisor:
         _record(folder, kind)
         return vm
 
+    async def prepare_boot(self, request: BootRequest) -> None:
+        """Prepare the hypervisor that the VM would get. Disks from a copy belong to QEMU."""
+        kind = QEMU if (request.has_copies or request.may_sleep) and QEMU in self._usable else self._usable[0]
+        await self._drivers[kind].prepare_boot(request)
+
     async def _is_qemu_better(self, folder: VmDirectory, request: BootRequest) -> bool:
         """Whether the VM could not sleep in Cloud Hypervisor or would pause for long, and nothing keeps it from QEMU."""
         if not (request.has_copies or request.may_sleep) or not {QEMU, CLOUD_HYPERVISOR} <= set(self._usable):

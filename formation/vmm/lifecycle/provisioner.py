@@ -232,7 +232,7 @@ class Provisioner:
             secrets=secrets,
             ceiling=self._admission.ceiling(record),
         )
-        request = replace(request, suits_older_nodes=_has_older_host(self._state))
+        request = replace(request, suits_older_nodes=has_older_host(self._state))
         is_restored, resumed = self._is_to_be_restored(record), NOTHING
         if is_restored:
             # A restored guest has the hardware of its snapshot, so the current spec must be applied again.
@@ -441,7 +441,7 @@ class Provisioner:
         await self._hypervisor.bring_disks(record.vm_id, name, of=vm_id)
 
 
-def _has_older_host(state: State) -> bool:
+def has_older_host(state: State) -> bool:
     """Whether a member runs VMs with a version before 0.3.0."""
     versions = (node.version for node in state.view.nodes() if node.hypervisor)
     return any(map(Capability.SIZING.is_absent_from, versions)) and not state.view.has_level(Capability.SIZING.since)

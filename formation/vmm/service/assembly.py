@@ -30,6 +30,7 @@ from formation.vmm.service import VmmService
 from formation.vmm.service.basis import Basis
 from formation.vmm.service.disk_grower import DiskGrower
 from formation.vmm.service.explanations import Explanations
+from formation.vmm.service.failover_preparation import FailoverPreparation
 from formation.vmm.service.gate import GateKeeper
 from formation.vmm.service.guard_deadlines import GuardDeadlines
 from formation.vmm.service.guest_access import GuestAccess
@@ -112,6 +113,7 @@ def build_vmm(basis: Basis) -> VmmService:
             Task("pins", pins.run),
             Task("memory pressure", pressure.run),
             Task("failover", partial(placer.watch_holders, context.workers.schedule)),
+            Task("failover preparation", FailoverPreparation(context, basis.pack).run),
             Task("originals of moved disks", originals.run),
             Task("volumes", storage.volumes.run),
             Task("image prefetch", partial(prefetch_images, node_id, state, basis.pack, placer)),
@@ -153,6 +155,7 @@ def _build_context(basis: Basis, storage: Storage, obstacles: Obstacles) -> Life
         conditions=basis.conditions,
         obstacles_of=obstacles.of,
         is_live=basis.is_live,
+        silent_s=basis.silent_s,
         clock=clock,
     )
     migration, arrivals = _build_migration(basis, storage.copies, leases, placer, workers)

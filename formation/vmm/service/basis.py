@@ -47,6 +47,8 @@ class Basis:
     """Tells whether another node is a member, and is reachable from this one."""
     clock: Clock
     rng: random.Random
+    silent_s: Callable[[NodeId], float] = lambda _: 0.0
+    """Returns the time since another node was last connected."""
     host_devices: HostDevices | None = None
     """Assigns GPUs, dedicated CPUs and host folders."""
     names: Names | None = None

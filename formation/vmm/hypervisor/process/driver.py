@@ -308,6 +308,9 @@ class ProcessHypervisor(Generic[V]):
         """See `Hypervisor`."""
         await trio.to_thread.run_sync(VmDirectory(self._root, vm_id).move_from, source)
 
+    async def prepare_boot(self, request: BootRequest) -> None:
+        """See `Hypervisor`. A plain boot needs nothing."""
+
     def set_shutdown_grace(self, vm_id: str, grace_s: float) -> None:
         """See `Hypervisor`."""
         vm = self._vms.get(vm_id)

@@ -164,6 +164,11 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
             if (served := self._served.pop(request.vm_id, None)) is not None:
                 served.close()
 
+    async def prepare_boot(self, request: BootRequest) -> None:
+        """Make the VM's template."""
+        await self._find_runner(request.architecture)
+        await self._templates.find(request)
+
     def extend_lease(self, vm_id: str, runs_until_s: float) -> None:
         """See `Hypervisor`."""
         if vm_id in self._pending:

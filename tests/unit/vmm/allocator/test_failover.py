@@ -18,6 +18,7 @@ from formation.core.share import ShareSpec
 from formation.core.spec import FAILOVER_S_DEFAULT, Cordon, Desired, ImageRecord, Recovery, Restart, VmPhase, WhenCutOff
 from formation.testing.host import FakeHost
 from formation.testing.hypervisor import FakeHypervisor
+from formation.vmm.allocator.absence import Absence
 from formation.vmm.allocator.placement import LAPSE_MARGIN_MS
 from formation.vmm.allocator.scoring import weight
 from formation.vmm.lifecycle.image_prefetch import PREFETCH_PAUSE_S
@@ -110,6 +111,24 @@ async def test_vm_of_a_lost_node_starts_on_one_other_node(tmp_path: Path, autoju
         nodes.lose(next(name for name in NODES if name not in (first, second)))
         assert await nodes.run_alone(but=second) == first
         assert nodes.rigs[first].state.verbs()[-1] == "vm.ready"
+
+
+async def test_only_the_next_node_prepares_during_the_delay(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
+    async with cluster(tmp_path) as nodes:
+        first = await nodes.run_alone()
+        await trio.sleep(10)
+        assert not any(rig.hypervisor.prepared for rig in nodes.rigs.values())
+        nodes.lose(first)
+        await trio.sleep(AFTER_S / 2)
+        prepared = [name for name, rig in nodes.rigs.items() for _ in rig.hypervisor.prepared]
+        assert prepared == [await nodes.run_alone(but=first)]
+
+
+@pytest.mark.parametrize(("has_quorum", "silent_s", "counted_s"), [(True, 1.5, 1.5), (True, 60, 2), (False, 1.5, 0)])
+def test_an_absence_counts_from_the_disconnection(has_quorum: bool, silent_s: float, counted_s: float) -> None:
+    absence = Absence()
+    absence.sample({"n1": silent_s}, has_quorum=has_quorum, now_s=100, step_s_max=2)
+    assert absence.absent_s("n1") == counted_s
 
 
 @pytest.mark.slow
