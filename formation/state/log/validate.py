@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any
 
 import msgspec
@@ -92,8 +92,6 @@ class _Rule:
         self.list_type: Any = list[cls]  # type: ignore[valid-type] # made at run time: mypy sees no type in it
         self.keys = tuple(sorted(cls.__struct_fields__, key=lambda name: (len(name), name)))
         """Field names in deterministic CBOR order (shorter first). `convert` decides which are optional."""
-        # A field that a later release has added is encoded only if it is set.
-        self.later_keys = frozenset(each.name for each in msgspec.structs.fields(cls) if each.default is msgspec.UNSET)
         self.op_class = cls.op_class.value
         self.is_ordered = cls.op_class is OpClass.ORDERED
         self.topic = cls.topic.value
@@ -101,6 +99,11 @@ class _Rule:
         self.is_mine = cls.writer is not Writer.ACCOUNT
         """Whether a node may write the event on its own behalf."""
         self.is_value = cls.record is RecordKind.VALUE
+
+    @cached_property
+    def later_keys(self) -> frozenset[str]:
+        """The fields that a later release has added, which are encoded only if they are set. Listing them is slow."""
+        return frozenset(each.name for each in msgspec.structs.fields(self.cls) if each.default is msgspec.UNSET)
 
 
 class IntentVerifier:
