@@ -34,7 +34,7 @@ from formation.net.config.visitors import outside_networks
 from formation.net.ingress.target import Target
 from formation.net.ingress.tunnel import join
 from formation.net.lease import NicLease, PortForwarder
-from formation.net.linux.blocking import block_clients, drop_count
+from formation.net.linux.blocking import attach_filter, block_clients, drop_count
 from formation.net.linux.namespace import open_socket, open_tap
 from formation.net.linux.netlink import Netlink, attribute
 from formation.net.mesh import MeshNic
@@ -54,7 +54,7 @@ _PADDING_COUNT = 8
 # To a multicast address, with the EtherType for experiments.
 _PADDING = bytes.fromhex("030000000000" + "020000000001" + "88b5").ljust(60, b"\0")
 _FIRST_TEMPORARY_ADDRESS = IPv4Address("127.0.0.2")
-_SO_ATTACH_FILTER, _SO_ATTACH_REUSEPORT_CBPF, _ALL_PROTOCOLS = 26, 51, 3
+_SO_ATTACH_REUSEPORT_CBPF, _ALL_PROTOCOLS = 51, 3
 # The kernel announces its own multicast groups whenever a tap is opened, which must not count.
 _IS_FOR_GUEST = FilterProgram(
     (0x20, 0, 0, 0xFFFF_F004),  # A = the packet type
@@ -92,7 +92,7 @@ class HeldTraffic:
         with host_errors(f"cannot watch interface {mesh.tap}", hint="formation doctor"):
             self._packets = open_socket(Path(mesh.namespace), socket.AF_PACKET, socket.SOCK_RAW)
             self._packets.setblocking(False)
-            self._packets.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(_IS_FOR_GUEST))
+            attach_filter(self._packets, _IS_FOR_GUEST)
             self._packets.bind((mesh.tap, _ALL_PROTOCOLS))
         self._mesh = mesh
         # The guest cannot answer address resolution, and the kernel's periodic probes would wake it.

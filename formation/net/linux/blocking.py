@@ -1,4 +1,4 @@
-"""Makes the kernel drop what arrives for an IPv4 socket, which keeps its port.
+"""Makes the kernel drop what arrives for a socket, which keeps its port.
 
 Sources: socket(7); Linux, include/uapi/linux/tcp.h (struct tcp_md5sig) and sock_diag.h.
 """
@@ -24,10 +24,15 @@ _DROPS = struct.Struct("=32xI")
 _NOT_SET = (errno.ENOENT, errno.ENOPROTOOPT, errno.EOPNOTSUPP)
 
 
+def attach_filter(sock: socket.socket, program: FilterProgram) -> None:
+    """Drop the packets that a program does not accept. Raises `OSError`."""
+    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(program))
+
+
 def block(sock: socket.socket) -> None:
-    """Block a TCP listener or a UDP socket. Idempotent. Raises `OSError`."""
+    """Block an IPv4 TCP listener or UDP socket. Idempotent. Raises `OSError`."""
     try:
-        sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(_DROP_ALL))
+        attach_filter(sock, _DROP_ALL)
     except PermissionError:
         # Newer kernels let only root filter TCP.
         block_clients(sock, (_EVERYONE,))

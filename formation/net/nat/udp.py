@@ -21,6 +21,7 @@ import trio
 from formation.core.errors import HostError
 from formation.core.linux.syscalls import FilterProgram
 from formation.core.model.ip_address import unmapped
+from formation.net.linux.blocking import attach_filter
 from formation.net.linux.fragments import let_routers_fragment
 from formation.net.nat.probe import MAGIC, in_ipv6
 from formation.net.wireguard.device import Address, Endpoint, PortTakenError
@@ -37,7 +38,6 @@ _BATCH_COUNT = 256
 _BUFFER_SIZE_BYTES = 4 * 1024 * 1024
 _KNOWN_COUNT = 4096
 _UDP_HEAD = struct.Struct("!HHHH")
-_SO_ATTACH_FILTER = 26
 # The checksum's offset in the UDP header, which the kernel fills in.
 _CHECKSUM_OFFSET = 6
 # Used only for a route lookup; nothing is sent to it.
@@ -234,7 +234,7 @@ def _open_raw(family: int, port: int) -> socket.socket:
     stream = socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_UDP)
     program = _filter(port, has_ip_head=family == socket.AF_INET)
     try:
-        stream.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(program))
+        attach_filter(stream, program)
         if family == socket.AF_INET6:
             stream.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, _CHECKSUM_OFFSET)
     except OSError:
