@@ -97,13 +97,18 @@ def _register(arguments: Sequence[str]) -> typer.Typer:
     for name in (first,) if first in CONTENTS else CONTENTS:
         for module in CONTENTS[name].modules:
             import_module(f"{__package__}.{module}")
-            if name == first and any(info.name == second for info in _commands_of(root, name)):
+            if _only_runs_node(arguments) or (name == first and any(info.name == second for info in _commands_of(root, name))):
                 return root
         _sort(_commands_of(root, name), CONTENTS[name].modules)
     ranks = {name: rank for rank, name in enumerate(CONTENTS)}
     for infos in (root.registered_commands, root.registered_groups):
         infos.sort(key=lambda info: ranks.get(str(info.name), len(ranks)))
     return root
+
+
+def _only_runs_node(arguments: Sequence[str]) -> bool:
+    """Whether the arguments are those of a service, which cannot name a subcommand of `node`."""
+    return list(arguments) == ["node"] or list(arguments[:-1]) == ["node", "--config"]
 
 
 def _commands_of(root: typer.Typer, name: str) -> list[CommandInfo]:

@@ -43,6 +43,10 @@ UNUSED_MODULES: dict[str, tuple[str, ...]] = {
     "cryptography.x509": ("Certificate", "CertificateBuilder"),
     # libp2p needs only the IP addresses of this package.
     "netaddr": ("ip:IPAddress",),
+    # Run for a host name that is not ASCII.
+    "idna": (),
+    # libp2p's memory limits and health checks, and its own list of interfaces.
+    "psutil": (),
     # Starlette's debugging page.
     "html": (),
     # Run when a peer has such a key. Nodes have Ed25519 keys.

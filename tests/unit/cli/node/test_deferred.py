@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import textwrap
+from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -21,8 +22,10 @@ NEVER_IMPORTED = {
     "aioquic", "zeroconf", "requests", "miniupnpc", "trio_websocket", "wsproto", "hpack", "greenlet",
     "asyncio.events", "cryptography.x509.base", "netaddr.eui", "coincurve", "fastecdsa", "pycparser",
     "pygments", "rich.style", "httpx._client", "pyroute2.ndb", "dns.resolver", "dns.rdata", "prometheus_client.core",
-    "libp2p.kad_dht", "libp2p.bitswap", "acme",
+    "libp2p.kad_dht", "libp2p.bitswap", "acme", "idna.core", "psutil._common", "formation.cli.node.service_plan",
 }  # fmt: skip
+# Each module adds about 0.5 ms to a node's start. The test fails when a budget is exceeded by a tenth.
+MODULE_BUDGETS = {"formation": 1267, "libraries": 665, "standard library": 232}
 HEAVY = """
 VALUE = 3
 class Key:
@@ -110,7 +113,7 @@ def test_everything_that_a_node_defers_works_when_it_is_used() -> None:
 
 
 @pytest.mark.processes
-def test_connected_idle_nodes_have_not_imported_large_libraries() -> None:
+def test_connected_idle_nodes_import_no_large_library_and_keep_their_module_budgets() -> None:
     draft = Draft(name="idle", voters=tuple((name, ("/ip4/127.0.0.1/tcp/0",)) for name in ("a", "b")))
     cluster = LocalCluster.found(draft, node_settings=('hypervisor = "none"',))
     try:
@@ -124,3 +127,13 @@ def test_connected_idle_nodes_have_not_imported_large_libraries() -> None:
     imported = set(re.findall(r"^import time:.*\| +(\S+)$", log, flags=re.MULTILINE))
     assert {"libp2p.pubsub.gossipsub", "pyroute2.netlink"} <= imported
     assert imported & NEVER_IMPORTED == set()
+    counts = Counter(map(_origin_of, imported))
+    excess = {origin: count for origin, count in counts.items() if count > 1.1 * MODULE_BUDGETS[origin]}
+    assert not excess, "import less at start-up, defer a library in unused_modules.py, or raise the budget with a reason"
+
+
+def _origin_of(module: str) -> str:
+    package = module.partition(".")[0]
+    if package in sys.stdlib_module_names:
+        return "standard library"
+    return "formation" if package == "formation" else "libraries"
