@@ -6,7 +6,8 @@ operation that is not final yet extends nothing.
 
 Rules:
 1. One operation renews all of the node's leases, at a fifth of the shortest time to live, so four renewals may be lost. A VM's
-time to live follows from its failover delay.
+time to live follows from its failover delay. Nodes renew when the wall clock is at a multiple of that interval, so that their
+renewals share heights and disk writes. A wrong clock never makes the interval longer.
 2. A lease that this process did not see granted (before a restart, or after a timeout) counts from the earliest claim that may
 have granted it, or else from when it is first seen, and is renewed at once.
 3. Callers check `may_run` before running a VM. A reconciliation is scheduled when a lease expires or is regained.
@@ -347,7 +348,8 @@ class Leases:
                 pause_s = RENEW_PAUSE_S_MIN * 2 ** min(failed_count - 1, 8)
                 await trio.sleep(min(pause_s, RENEW_PAUSE_S_MAX, interval_s))
                 continue
-            with trio.move_on_after(interval_s):
+            interval_ms = round(interval_s * 1000)
+            with trio.move_on_after((interval_ms - self._now().at_ms % interval_ms) / 1000):
                 await self._renew_wanted.wait()
 
     async def _renew(self, interval_s: float) -> bool:

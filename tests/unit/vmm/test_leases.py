@@ -244,6 +244,22 @@ async def test_one_operation_renews_all_leases(tmp_path: Path, autojump_clock: C
     assert rig.state.verbs().count("vm.ready") == len(ids)
 
 
+@pytest.mark.parametrize("start_s", [0, 37])
+async def test_nodes_renew_at_the_same_moments(start_s: int, tmp_path: Path, autojump_clock: Clock) -> None:
+    await trio.sleep(start_s)
+    rig = make_rig(tmp_path, fake_hypervisor())
+
+    async def renewals_within(duration_s: float) -> int:
+        first = len(rig.state.said)
+        await trio.sleep(duration_s)
+        return [verb for verb, _, _ in rig.state.said[first:]].count("claim.renewed")
+
+    async with watched(rig):
+        await trio.sleep(-FakeClock().now_ns() / 1e9 % RENEW_INTERVAL_S + 1)
+        assert await renewals_within(RENEW_INTERVAL_S - 2) == 0
+        assert await renewals_within(2) == 1
+
+
 async def test_a_node_without_vms_renews_nothing(tmp_path: Path, autojump_clock: Clock) -> None:
     rig = make_rig(tmp_path, fake_hypervisor())
     async with watched(rig):
@@ -289,7 +305,8 @@ async def test_slow_response_and_wrong_clock_do_not_extend_a_lease(
     renewal_count: int, tmp_path: Path, autojump_clock: Clock
 ) -> None:
     """A claim or renewal counts from when it was sent. The wall clock can only shorten it."""
-    rig = make_rig(tmp_path, fake_hypervisor(), clock=FakeClock(3600))
+    # This clock starts at a full minute, so the first renewal is a whole interval away.
+    rig = make_rig(tmp_path, fake_hypervisor(), clock=FakeClock(3640))
     rig.state.answer_delay_s = 25
     async with watched(rig) as checker:
         await trio.sleep(25 + renewal_count * RENEW_INTERVAL_S)
