@@ -3,7 +3,8 @@
     journal/0000000007.log      64 MiB, or larger if a single commit needs it
 
 A commit is one write and one fdatasync into allocated space, so syncs never change a file's size, and a full disk is detected
-before a commit starts. Segments are not zero-filled: that speeds up commits slightly, but writes every byte twice.
+before a commit starts. The first write to an allocated block also makes the sync wait for the file system's own journal, so
+small commits write zeros ahead of themselves. Zero-filling whole segments would write the bytes of large commits twice.
 
 A segment is allocated, given its header and synced under a temporary name. It is then renamed, and its directory synced, before
 any frame is written. A checkpoint writes the records that it keeps to the next *generation*. The database names the current
@@ -51,6 +52,10 @@ from formation.state.store.wal_index import LaneIndex
 SEGMENT_SIZE_BYTES = 64 * 1024 * 1024
 # A checkpoint's records are written in frames of about this size, to avoid a second full copy in memory.
 CHECKPOINT_FRAME_SIZE_BYTES = 1024 * 1024
+# ext4 writes 12 KiB to its journal for a commit that reaches a new block, which costs more than zeros for a frame of this size.
+SMALL_FRAME_SIZE_MAX_BYTES = 8 * 1024
+# An idle node uses this in 15 minutes, and a checkpoint abandons the rest.
+ZEROS_AHEAD_SIZE_BYTES = 64 * 1024
 FIRST_GENERATION = 1
 
 
@@ -62,6 +67,8 @@ class _Segment:
     mark: Mark
     end: int = SECTOR_SIZE_BYTES
     """Offset of the next frame."""
+    zeros_end: int = 0
+    """How far this process has written zeros ahead of the frames."""
 
     def read(self, offset: int, size: int) -> bytes:
         """Read `size` bytes, or fewer at the end of the file."""
@@ -73,6 +80,14 @@ class _Segment:
     def has_room(self, size_bytes: int) -> bool:
         """Whether a frame of this size fits."""
         return self.end + size_bytes <= self.header.size_bytes
+
+    def pad(self, frame: bytes) -> bytes:
+        """Return what to write for the next frame. Any zeros after it replace only zeros, so a torn write changes nothing."""
+        frame_end = self.end + len(frame)
+        if len(frame) > SMALL_FRAME_SIZE_MAX_BYTES or frame_end <= self.zeros_end:
+            return frame
+        self.zeros_end = min(frame_end + -frame_end % ZEROS_AHEAD_SIZE_BYTES, self.header.size_bytes)
+        return frame + bytes(self.zeros_end - frame_end)
 
 
 RecordLocation = tuple[bytes, int, int, int, int]
@@ -111,7 +126,7 @@ class Generation:
         segment = self._segment_for(frame_size_bytes(encoded))
         frame = encode_frame(encoded, lsn=self.lsn, mark=segment.mark)
         try:
-            self._files.write(segment.fd, frame, segment.end)
+            self._files.write(segment.fd, segment.pad(frame), segment.end)
         except OSError as exc:
             self._undo(segment, len(frame))
             raise host_error(segment.path, exc) from exc

@@ -410,6 +410,27 @@ def test_commits_that_vanish_after_opening_are_detected(folder: Path) -> None:
     store.close()
 
 
+def test_small_commits_rarely_reach_a_block_that_was_never_written(tmp_path: Path) -> None:
+    ends: list[int] = []
+
+    class Noting(Files):
+        def write(self, fd: int, data: bytes, offset: int) -> None:
+            ends.append(max([offset + len(data), *ends]))
+            super().write(fd, data, offset)
+
+    size_bytes = wal.ZEROS_AHEAD_SIZE_BYTES + SIZE_BYTES
+    records = [Record(9, bytes([number]) * 4000) for number in range(1, 18)]
+    log = SegmentLog(tmp_path, Noting(), segment_size_bytes=size_bytes)
+    journal = log.create(NETWORK)
+    for record in records:
+        journal.write([record])
+    log.close()
+    assert set(ends) == {SECTOR_SIZE_BYTES, wal.ZEROS_AHEAD_SIZE_BYTES, size_bytes}
+    assert log.open(NETWORK, 1, 0) == []
+    assert list(log.current.records()) == records
+    log.close()
+
+
 def test_stale_generations_are_removed(folder: Path) -> None:
     """Removing an unfinished checkpoint's files is reported. Removing an older generation is not."""
     files = Files()
