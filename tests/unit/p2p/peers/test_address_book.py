@@ -65,9 +65,10 @@ def test_seeing_a_peer_again_soon_does_not_change_the_book() -> None:
     book = PeerBook(OWN)
     book.note_seen(A, (at(1),), now_ms=NOW_MS)
     book.encode()
-    book.note_seen(A, (at(1),), now_ms=NOW_MS + SEEN_RESOLUTION_MS - 1)
+    next_period_ms = (NOW_MS // SEEN_RESOLUTION_MS + 1) * SEEN_RESOLUTION_MS
+    book.note_seen(A, (at(1),), now_ms=next_period_ms - 1)
     assert not book.is_changed
-    book.note_seen(A, (), now_ms=NOW_MS + SEEN_RESOLUTION_MS)
+    book.note_seen(A, (), now_ms=next_period_ms)
     assert bool(book.is_changed)
 
 
