@@ -13,7 +13,7 @@ import subprocess
 import sys
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from io import BufferedRWPair
 from pathlib import Path
@@ -49,6 +49,10 @@ class DirectoryProcess:
                 return data
         # This is slower, but skips bad sectors and explains other errors.
         return cast("bytes", self._call("read", path, offset, size_bytes))
+
+    def read_starts(self, files: Mapping[str, int]) -> Sequence[bytes]:
+        """See `Storage`."""
+        return cast("Sequence[bytes]", self._call("read_starts", files))
 
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
         """See `Storage`."""

@@ -5,13 +5,13 @@ from __future__ import annotations
 import sqlite3
 import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from formation.backup.objects import object_id
-from formation.backup.target.pack import ENTRY, Packed
+from formation.backup.target.pack import ENTRY, Pack, Packed
 from formation.backup.target.verification import StoredFile
 from formation.core.errors import HostError, NotFoundError
 
@@ -21,10 +21,12 @@ _ROW_COUNT_MAX = 128
 RECORD_COPY_COUNT_MAX = 1024
 # Forgetting a tree only costs a traversal. This covers the default retention of an app with twenty volumes.
 WHOLE_TREE_COUNT_MAX = 1024
+# The cache, in KiB, holds the ids of about 80 GiB.
 _SCHEMA = """
 PRAGMA locking_mode = EXCLUSIVE;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
+PRAGMA cache_size = -16384;
 PRAGMA foreign_keys = ON;
 CREATE TABLE IF NOT EXISTS packs (pack INTEGER PRIMARY KEY, name TEXT UNIQUE, stored INTEGER);
 CREATE TABLE IF NOT EXISTS objects (id BLOB, pack INTEGER REFERENCES packs ON DELETE CASCADE, start, size, page);
@@ -37,6 +39,7 @@ CREATE TABLE IF NOT EXISTS verified (name TEXT PRIMARY KEY, at_ms INTEGER, is_re
 CREATE TABLE IF NOT EXISTS rescued (id BLOB PRIMARY KEY, page BLOB);
 CREATE TABLE IF NOT EXISTS whole (root BLOB PRIMARY KEY);
 CREATE TEMP TABLE marks (id BLOB PRIMARY KEY) WITHOUT ROWID;
+CREATE TEMP TABLE arrived (id, pack, start, size, page);
 """
 
 
@@ -67,6 +70,11 @@ class PackIndex:
         """Make the changes so far survive a power cut."""
         self._query("PRAGMA wal_checkpoint")
 
+    def copy_to(self, path: Path) -> None:
+        """Write another index with the same content."""
+        with self._locked(), closing(sqlite3.connect(path)) as copy:
+            self._db.backup(copy)
+
     def find(self, ids: Collection[bytes]) -> dict[bytes, str]:
         """Return the name of a pack for each of the objects that is in one."""
         query = "SELECT id, name FROM (VALUES {}) CROSS JOIN objects ON id = column1 JOIN packs USING (pack)"
@@ -83,6 +91,12 @@ class PackIndex:
             raise HostError(f"the cache {self._path} was damaged", hint="check that disk with dmesg, and try again")
         raise NotFoundError(f"the target lacks the index page {wanted.hex()[:16]}")
 
+    def pages(self, ids: Collection[bytes]) -> dict[bytes, bytes]:
+        """Return those of the objects that are index pages and intact here, including rescued ones."""
+        query = "SELECT page FROM (VALUES {}) CROSS JOIN objects ON id = column1 WHERE page NOT NULL"
+        stored = [page for (page,) in self._query_rows(query, [(key,) for key in ids])]
+        return {key: page for page in (*stored, *self.rescued_pages(ids)) if (key := object_id(page)) in ids}
+
     def places(self, object_id: bytes) -> list[Place]:
         """Return all copies of an object."""
         query = "SELECT name, start, size, id FROM objects JOIN packs USING (pack) WHERE id = ?"
@@ -95,12 +109,24 @@ class PackIndex:
     def put_pack(self, name: str, stored_bytes: int, entries: Iterable[Packed], *, is_damaged: bool = False) -> None:
         """Add or replace a pack."""
         with self._locked(), self._db:
-            self._db.execute("DELETE FROM packs WHERE name = ?", (name,))
-            number = self._db.execute("INSERT INTO packs VALUES (NULL, ?, ?)", (name, stored_bytes)).lastrowid
+            number = self._replace_pack(name, stored_bytes)
             self._query_rows("INSERT INTO objects VALUES {}", [(key, number, *rest) for key, *rest in entries])
             if is_damaged:
                 self._db.execute("INSERT INTO damaged VALUES (?)", (number,))
                 self._db.execute("DELETE FROM whole")
+
+    def put_intact_packs(self, packs: Iterable[tuple[Pack, Iterable[Packed]]]) -> None:
+        """Add packs with one statement. Ids are random, so a statement for each pack would journal a page for each object."""
+        with self._locked(), self._db:
+            for pack, entries in packs:
+                number = self._replace_pack(pack.name, pack.size_bytes)
+                self._query_rows("INSERT INTO arrived VALUES {}", [(key, number, *rest) for key, *rest in entries])
+            self._db.execute("INSERT INTO objects SELECT * FROM arrived")
+            self._db.execute("DELETE FROM arrived")
+
+    def _replace_pack(self, name: str, stored_bytes: int) -> int | None:
+        self._db.execute("DELETE FROM packs WHERE name = ?", (name,))
+        return self._db.execute("INSERT INTO packs VALUES (NULL, ?, ?)", (name, stored_bytes)).lastrowid
 
     def damaged_packs(self) -> set[str]:
         """Return the packs that lack some of their objects."""

@@ -15,12 +15,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from formation.backup import objects, tree
-from formation.backup.parallel import map_in_threads
+from formation.backup.parallel import THREAD_COUNT_MAX, map_in_threads
 from formation.backup.target.pack import OBJECT_COUNT_MAX, PACK_SIZE_BYTES, Pack, decode_pack, encode_pack, parse_pack_name
 from formation.backup.target.pack_index import PackIndex, Place
-from formation.backup.target.storage import PARTIAL_SUFFIX, Storage, TargetFullError, read_or_nothing
+from formation.backup.target.storage import PARTIAL_SUFFIX, Storage, TargetFullError, read_marker, read_or_nothing
 from formation.core.errors import HostError, UnavailableError
-from formation.core.units import MIB
+from formation.core.units import KIB, MIB
 
 DAMAGED_SUFFIX = ".damaged"
 """Marks a pack whose table cannot be trusted, also for a reader without this node's index."""
@@ -33,6 +33,10 @@ LIVE_SHARE_MIN = 0.5
 TIGHT_LIVE_SHARE_MIN = 0.9
 # The trees of a typical backup. Each makes a traversal read more pages.
 WHOLE_COUNT_MAX = 16
+# A batch of heads takes at most 8 MiB, and usually 200 KiB.
+HEAD_BATCH_COUNT, BATCHED_HEAD_MAX_BYTES = 32, 256 * KIB
+# An interrupted refresh reads at most this many heads again.
+TRANSACTION_PACK_COUNT = 1024
 
 
 class Packs:
@@ -72,14 +76,38 @@ class Packs:
             self.index.rescue_pages(name)
             self.index.drop_pack(name)
 
-        def read(pack: Pack) -> None:
+        def needed_bytes(pack: Pack) -> int:
             # A server may have written the parts of an interrupted upload out of order.
             is_suspect = pack.name + DAMAGED_SUFFIX in listed or listed[pack.name] != pack.size_bytes
-            self._read_pack(pack, listed[pack.name], pack.size_bytes if is_suspect else pack.head_bytes)
+            return pack.size_bytes if is_suspect else pack.head_bytes
 
-        names = [name for name in sorted(listed) if known.get(name) != listed[name]]
-        with map_in_threads(read, filter(None, map(parse_pack_name, names))) as results:
+        new = [pack for name in sorted(listed) if known.get(name) != listed[name] and (pack := parse_pack_name(name))]
+        ordinary = [pack for pack in new if needed_bytes(pack) < min(pack.size_bytes, BATCHED_HEAD_MAX_BYTES)]
+        for start in range(0, len(ordinary), TRANSACTION_PACK_COUNT):
+            self._add_intact(ordinary[start : start + TRANSACTION_PACK_COUNT])
+        known = self.index.packs() if ordinary else known
+        rest = [pack for pack in new if known.get(pack.name) != listed[pack.name]]
+        with map_in_threads(lambda pack: self._read_pack(pack, listed[pack.name], needed_bytes(pack)), rest) as results:
             deque(results, maxlen=0)
+
+    def _add_intact(self, packs: Sequence[Pack]) -> None:
+        """Add those of the packs whose heads can be read in batches without any fault."""
+
+        def read(batch: Sequence[Pack]) -> Iterable[tuple[Pack, bytes]]:
+            self._check()
+            try:
+                heads = self._storage.read_starts({self._path(pack.name): pack.head_bytes for pack in batch})
+            except (HostError, UnavailableError):
+                read_marker(self._storage)
+                return ()
+            return zip(batch, heads, strict=True)
+
+        count = max(THREAD_COUNT_MAX, -(-len(packs) // HEAD_BATCH_COUNT))
+        batches = filter(None, (packs[first::count] for first in range(count)))
+        with map_in_threads(read, batches, ahead_count=THREAD_COUNT_MAX) as results:
+            heads = ((pack, head) for batch in results for pack, head in batch if len(head) == pack.head_bytes)
+            tables = ((pack, list(decode_pack(pack, head, pack.size_bytes))) for pack, head in heads)
+            self.index.put_intact_packs((pack, table) for pack, table in tables if len(table) == pack.object_count)
 
     def verify(self, name: str, stored_bytes: int) -> None:
         """Read a whole pack, and forget its damaged objects."""

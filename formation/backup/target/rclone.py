@@ -115,6 +115,10 @@ class Rclone:
         with self._turns:
             return self._request("GET", path, {"Range": f"bytes={offset}-{offset + size_bytes - 1}"}, size_bytes)
 
+    def read_starts(self, files: Mapping[str, int]) -> Sequence[bytes]:
+        """See `Storage`."""
+        return [self.read(path, 0, size_bytes) for path, size_bytes in files.items()]
+
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
         """See `Storage`."""
         # Only a file of unknown length is buffered and sent with Content-MD5, which a bucket with object lock demands.

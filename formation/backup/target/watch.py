@@ -7,7 +7,7 @@ responds to the probes is only slow.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from functools import partial
 from typing import Any, TypeVar
@@ -53,6 +53,10 @@ class Watched:
     def read(self, path: str, offset: int, size_bytes: int) -> bytes:
         """See `Storage`."""
         return self._call(partial(self._inner.read, path, offset, size_bytes), size_bytes)
+
+    def read_starts(self, files: Mapping[str, int]) -> Sequence[bytes]:
+        """See `Storage`."""
+        return self._call(partial(self._inner.read_starts, files), sum(files.values()))
 
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
         """See `Storage`."""
