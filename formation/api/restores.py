@@ -39,6 +39,26 @@ class FetchBackupLine(BackupTransferLine, total=False):
     damaged_image: str
     point: ImportedPoint
     """Comes with the `receipt` for it."""
+    is_incomplete: bool
+    """Comes with a `disk` whose data is still arriving."""
+
+
+class DataProgress(TypedDict):
+    """How much has arrived of the volumes that are already in use."""
+
+    done_bytes: int
+    total_bytes: int
+    problem: str
+    """Why data is not arriving, and the fix; empty if it is."""
+    is_damaged: bool
+    """The source responds, but lacks a part."""
+
+
+class ShownTransfer(TypedDict):
+    """What a fetch has left to the background."""
+
+    progress: DataProgress | None
+    """Null if this node has no incomplete disk of it."""
 
 
 class BackupObjectsLine(BackupProgress, total=False):
@@ -54,4 +74,5 @@ OPEN_APP_BACKUP = Operation("POST", "/v1/app-backups/open", BackupObjectsLine)
 READ_BACKUP_OBJECTS = Operation("POST", "/v1/app-backups/objects", BackupObjectsLine)
 READ_APP_BACKUP = Operation("POST", "/v1/app-backups/read", ReadBackupLine)
 FETCH_FOR_DRILL = Operation("POST", "/v1/app-backups/drill", BackupTransferLine)
+GET_BACKUP_TRANSFER = Operation("GET", "/v1/app-backups/transfers/{id}", ShownTransfer)
 FETCH_APP_BACKUP = Operation("POST", "/v1/app-backups/fetch", FetchBackupLine)

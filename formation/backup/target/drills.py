@@ -114,6 +114,8 @@ class Fetched(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     release: AppRelease
     succeeded: tuple[str, ...]
     volumes: tuple[RestoredVolume, ...]
+    transfer_id: str
+    """Names the transfer of the data that has yet to arrive."""
 
 
 class NotFetched(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -122,6 +124,11 @@ class NotFetched(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     drill: Drill
     details: str
     """The error, which may name a location."""
+
+
+def repair_hint(target: str, app: str) -> str:
+    """Return what to do about a damaged backup."""
+    return f"run formation backup target check {target}, and formation app backup {app}"
 
 
 def workflow_name(node_id: str, target: str) -> str:

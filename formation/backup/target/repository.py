@@ -67,6 +67,8 @@ class Repository:
         self.ledger = Ledger(storage, packs.index, app, key, listed)
         self.damaged_snapshots: Collection[str] = ()
         """The caller sets the ids of the damaged snapshots of host folders."""
+        self.being_restored: Mapping[bytes, BackupName] = {}
+        """The caller sets the trees that restores are reading, each with its backup. Pruning leaves both alone."""
 
     def backups(self) -> list[BackupName]:
         """Return the backups that the target should have, oldest first."""
@@ -157,14 +159,15 @@ class Repository:
         while not examined.issuperset(whole := kept([name for name in backups if name not in damaged], schedule)):
             damaged.update(self.damaged([name for name in whole if name not in examined]))
             examined.update(whole)
-        staying = sorted({*kept(backups, schedule), *whole})
+        staying = sorted({*kept(backups, schedule), *whole, *set(self.being_restored.values()).intersection(backups)})
         return staying, [name for name in staying if name in damaged]
 
     def expendable(self, schedule: Schedule) -> list[BackupName]:
         """Return the backups that a full target may give up, in that order."""
         summaries = {name: self.ledger.summary(name) for name in self.backups()}
         parts = {name: set() if summary is None else summary.parts for name, summary in summaries.items()}
-        return expendable(parts, self.damaged(self.backups()), schedule)
+        names = expendable(parts, self.damaged(self.backups()), schedule)
+        return [name for name in names if name not in self.being_restored.values()]
 
     def roots(self, backups: Collection[BackupName]) -> set[bytes]:
         """Return the trees that backups are known to need."""
@@ -185,6 +188,8 @@ class Repository:
         if not damaged:
             self.packs.index.clear_rescued()
         held, expired = self._held(damaged if holds else []), sorted(set(self.backups()).difference(staying))
+        if self.being_restored:
+            held.update(self.packs.live_bytes(self.being_restored))
         try:
             for name in expired:
                 self.ledger.remove(name)

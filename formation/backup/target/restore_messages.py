@@ -51,6 +51,8 @@ class FetchBackup(ReadTarget, frozen=True, kw_only=True):
     """The targets of this node at which to look for an object that is damaged."""
     salvages: bool = False
     """Whether a damaged image is reported and left out."""
+    transfer_id: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    """If given, a large volume may be used before its data has arrived, and this random id names that transfer."""
 
 
 class OpenBackup(msgspec.Struct, frozen=True, kw_only=True):

@@ -75,6 +75,9 @@ def restore_app(
         typer.Option("--volume", metavar="NAME", help="Restore only this volume, and keep the present release."),
     ] = None,
     salvage: Annotated[bool, typer.Option("--salvage", help="Restore what is intact, and name the damaged files.")] = False,
+    verify_first: Annotated[
+        bool, typer.Option("--verify-first", help="Fetch and verify all data before the app is changed.")
+    ] = False,
     folders: Annotated[
         str, typer.Option("--folders", metavar="MODE", help="For the files of host folders: missing, overwrite or keep.")
     ] = "missing",
@@ -90,6 +93,7 @@ def restore_app(
     """Restore an app from a backup.
 
     Brings back its definition, secrets, images and volumes, and needs no Compose file. The data that it replaces is retained.
+    The app starts at once, and the command ends when all data has arrived.
     """
     name, apps, timeout_s = find_app_name(app), apps_of(cli), parse_timeout_s(timeout)
     targets = [row["name"] for row in backups_of(cli).targets.list()]
@@ -108,6 +112,7 @@ def restore_app(
         volumes=volumes or (),
         salvage=salvage,
         folders=folders,
+        verify_first=verify_first,
     )
     describe_backup(cli, plan.found)
     for note in plan.folders.notes:
@@ -124,6 +129,8 @@ def restore_app(
         print_urls(cli, done)
     else:
         cli.out.record(asdict(done), (), name="name")
+    if plan.keeps_data:
+        cli.out.warn(f"{name} has kept what it wrote since the interrupted command; to replace that too, run this again")
     if done.damaged_files:
         cli.out.warn(
             "an earlier backup may have the damaged files: formation backup cp VOLUME:PATH . --from LOCATION --at TIME"

@@ -508,6 +508,7 @@ class Apps:
         volumes: Sequence[str] = (),
         salvage: bool = False,
         folders: str = "missing",
+        verify_first: bool = False,
     ) -> RestorePlan:
         """Choose a backup, and plan its restore. Nothing is changed.
 
@@ -520,6 +521,7 @@ class Apps:
           volumes: restore only these, and keep the present release.
           salvage: restore what is intact of a damaged backup. The result names the damaged files.
           folders: in host folders, put back the `missing` files, also `overwrite` changed ones, or `keep` all as they are.
+          verify_first: fetch and verify all data from the target before anything is changed.
 
         Raises:
           ConflictError: the last backup may be the wrong one, so `at` or `machine` must name a backup.
@@ -536,20 +538,26 @@ class Apps:
             machine=machine,
             volumes=volumes,
             salvages=salvage,
+            verifies_first=verify_first,
             folder_mode=folders,
         )
 
     def apply_restore(
         self, plan: RestorePlan, *, yes: bool = False, timeout_s: float | None = None, on_progress: OnProgress | None = None
     ) -> Restoration:
-        """Restore an app, and wait until its services are healthy. The arguments are as for `apply`."""
+        """Restore an app, and wait until its services are healthy and have all their data. The arguments are as for `apply`."""
         from formation.client.apps.backups.restore import Restore
 
         if plan.questions and not yes:
             raise UsageError(f"{'; '.join(plan.questions)}; nothing was changed", hint="confirm it with yes=True")
-        session = self._session(plan.name)
-        restore = Restore(session, plan, Reporter(on_progress), timeout_s)
-        done = self._deployment(session, restore.run(), has_changed=True)
+        session, report = self._session(plan.name), Reporter(on_progress)
+
+        def report_urls() -> None:
+            for each in self._deployment(session, 0, has_changed=True).urls:
+                report("note", each.service, each.url)
+
+        restore = Restore(session, plan, report, timeout_s)
+        done = self._deployment(session, restore.run(report_urls), has_changed=True)
         return Restoration(
             name=done.name,
             release=done.release,

@@ -8,15 +8,18 @@ import time
 from collections.abc import Generator, Iterator
 
 from formation.api.apps import GET_ROUTING
+from formation.api.restores import DataProgress
 from formation.client.apps.copied import unapplied_edits
 from formation.client.apps.planning.changes import definition_changes
-from formation.client.apps.planning.observed import ObservedVm, service_of, target_of
+from formation.client.apps.planning.data_progress import STALL_S_MAX, progress_text, reported_progress
+from formation.client.apps.planning.observed import Observed, ObservedVm, service_of, target_of
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.client.vms.ports import port_warnings
 from formation.client.vms.updates import reverted_log
 from formation.client.vms.waiting import last_lines, read_log_tail
 from formation.core.errors import FormationError
+from formation.core.model.copies import RESTORING
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching, reports_refused_mount
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.units import MIB, format_duration, format_size
@@ -36,7 +39,10 @@ PORT_WAIT_S = 60.0
 ROUTED_WAIT_S = 30.0
 # A trial's clock starts only when the VM boots.
 VERDICT_WAIT_S = 60.0
+# An app has nothing to go back to while the source of its data is away. A clone gives up sooner.
+SOURCE_WAIT_S_MAX = 30 * 86_400.0
 _LOG_TIMEOUT_S = 20.0
+_WITH_GUEST = (VmPhase.BOOTING, VmPhase.RUNNING, VmPhase.PAUSED)
 _POWER_DOWN = re.compile(r"\[ *[0-9.]+\] reboot: Power down")
 
 Wait = Iterator[str]
@@ -64,21 +70,38 @@ class Waiter:
         """When a VM was last seen on its way up. One that keeps ending may only be waiting for it."""
         self._fetched_s = -math.inf
         """When more of an image or a volume was last seen to have arrived. Other VMs may depend on the one that fetches it."""
+        self._data: DataProgress | None = None
+        """The progress of the incomplete disks on which the app's guests run."""
+        self._data_moved_s = self._lacked_data_s = -math.inf
+        """When that last changed, and when a guest may last have been waiting for a block that can still come."""
 
     def poll(self) -> None:
         """Read the VMs again."""
         before, self.vms = self._transfers(), self._session.vms()
         if self._transfers() - before:
             self._fetched_s = time.monotonic()
+        self._note_data()
+
+    def _note_data(self) -> None:
+        now_s, members = time.monotonic(), Observed(name=self._session.name, vms=self.vms).members()
+        before, self._data = self._data, reported_progress(vm for vm in members if vm.phase in _WITH_GUEST)
+        if self._data is None:
+            return
+        if before is None or before["done_bytes"] != self._data["done_bytes"]:
+            self._data_moved_s = now_s
+        patience_s = STALL_S_MAX if any(vm.spec.clone_of for vm in members) else SOURCE_WAIT_S_MAX
+        if not self._data["is_damaged"] and now_s - self._data_moved_s <= patience_s:
+            self._lacked_data_s = now_s
 
     def _transfers(self) -> set[object]:
         """Return the progress of the images and the data that VMs are waiting for."""
         statuses = [vm.record.status for vm in self.vms.values()]
         images = (each.reason for each in statuses if reports_fetching(each.reason))
-        return {*images, *(each.copy for each in statuses if each.copy.activity == "restoring")}
+        return {*images, *(each.copy for each in statuses if each.copy.activity == RESTORING)}
 
     def _waited_s(self, started_s: float) -> float:
-        """Return how much of a wait counts. A timeout that the user gave includes the fetching."""
+        """Return how much of a wait counts. A timeout that the user gave includes what is fetched before the boot."""
+        started_s = max(started_s, self._lacked_data_s)
         return time.monotonic() - (max(started_s, self._fetched_s) if self._timeout_s is None else started_s)
 
     def timeout_s(self, spec: VmSpec) -> float:
@@ -148,7 +171,8 @@ class Waiter:
                 return vm
             if not (is_broken or vm.is_serving or vm.is_waiting):
                 self._starting_s = now_s
-            if is_failing and not (is_patient or vm.is_on_trial) and now_s - max(well_s, self._starting_s) > FAILING_S_MAX:
+            excused_s = max(well_s, self._starting_s, self._lacked_data_s)
+            if is_failing and not (is_patient or vm.is_on_trial) and now_s - excused_s > FAILING_S_MAX:
                 raise self.failure(vm, f"does not stay up: {vm.reason}")
             # At first, the status may still be about the previous settings.
             accepted_s = accepted_s if reports_refused_mount(vm.reason) else now_s
@@ -159,7 +183,8 @@ class Waiter:
             if self._waited_s(started_s) > limit_s + verdict_wait_s:
                 what = "has not finished" if spec.job else "is not ready"
                 raise self.failure(vm, f"{what} after {format_duration(limit_s)}: {_state_of(vm)}", is_late=True)
-            yield f"{spec.name} ({_state_of(vm)})"
+            data = f"; its data: {progress_text(self._data)}" if self._data else ""
+            yield f"{spec.name} ({_state_of(vm)}{data})"
 
     def replicas(self, spec: VmSpec, *, is_patient: bool) -> Wait:
         """Wait until the minimum number of replicas run. A standby replica replaces one that fails."""

@@ -144,10 +144,12 @@ class Targets:
 
     def back_up(self, app: str, *, on_progress: OnProgress | None = None) -> tuple[SentBackup, ...]:
         """Back up an app to all targets, and return a row for each. `Apps.backup` also raises their failures."""
-        # The next restore means this backup, even if an earlier restore was left unfinished.
-        self._account.put(restore_key(app), None)
         lines = start_job(self._api, backups.BACK_UP_APP, app, permit=self._account.permit(APP_VERB, app))
-        return tuple(await_line(lines, "result", on_progress)["result"])
+        rows = tuple(await_line(lines, "result", on_progress)["result"])
+        if not all("failure" in row for row in rows):
+            # The next restore means this backup, even if an earlier restore was left unfinished.
+            self._account.put(restore_key(app), None)
+        return rows
 
     def read(self, source: str | Access, backup: str = "") -> bytes:
         """Return a record, or else the names of all records."""

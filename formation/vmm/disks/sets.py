@@ -222,6 +222,8 @@ class DiskSets:
         origin = Origin(name=name, owner=owner, reason=FROM_BACKUP, volume_id=volume.volume_id if volume else NEW_VOLUME_ID)
         path = await self.retention.open_set(disk_id, origin) / disk_file(name)
         try:
+            # No guest has used it, and this caller may need it complete, or have another source.
+            await self.live.discard(path)
             if not path.exists():
                 await write(path)
         except BaseException:

@@ -177,20 +177,26 @@ class LiveRestores:
     def progress(self, paths: Iterable[Path]) -> Progress | None:
         """Return the progress of those of the files that are incomplete; None if none is. Raises `HostError`."""
         with storage_errors("read a disk in", self._data_dir):
-            trailers = {path: trailer for path in paths if (trailer := trailer_of(path))}
+            return self._progress({trailer.restore_id: path.name for path in paths if (trailer := trailer_of(path))})
+
+    def progress_from(self, sources: Collection[Source]) -> Progress | None:
+        """Return the progress of the disks that still need these sources, wherever they are; None if none does."""
+        return self._progress({key: record.name for key, record in self._records.items() if record.source in sources})
+
+    def _progress(self, names: dict[bytes, str]) -> Progress | None:
         total_count = missing_count = 0
         problem, is_damaged = "", False
-        for path, trailer in trailers.items():
-            if (fill := self._fills.get(trailer.restore_id)) is None:
-                problem, is_damaged = f"the restore of {path.name} has lost its record; restore it again", True
+        for restore_id, name in names.items():
+            if (fill := self._fills.get(restore_id)) is None:
+                problem, is_damaged = f"the restore of {name} has lost its record; restore it again", True
                 continue
-            record = self._records[trailer.restore_id]
+            record = self._records[restore_id]
             total_count += record.block_count
             missing_count += fill.disk.missing_count
             if fill.error is not None and not is_damaged:
                 problem = f"the restore of disk {record.name} is waiting: {fill.error.message}; {fill.error.hint}"
                 is_damaged = fill.is_damaged
-        if not trailers:
+        if not names:
             return None
         return Progress(
             done_bytes=max(0, total_count - missing_count) * BLOCK_SIZE_BYTES,
@@ -208,6 +214,16 @@ class LiveRestores:
             elif trio.current_time() >= deadline_s:
                 raise IncompleteDiskError(progress.problem)
             await trio.sleep(POLL_S)
+
+    async def discard(self, path: Path) -> None:
+        """Delete a file if it is an incomplete disk, and wait until its space is free. Raises `HostError`."""
+        with storage_errors("delete", path):
+            if (trailer := trailer_of(path)) is None:
+                return
+            path.unlink()
+        with trio.move_on_after(PROBLEM_WAIT_S_MAX):
+            while trailer.restore_id in self._fills:  # noqa: ASYNC110 - its transfer polls for the deletion too
+                await trio.sleep(POLL_S)
 
     def _load(self) -> None:
         unused = set(self._folder.glob("*.json"))

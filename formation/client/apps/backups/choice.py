@@ -14,6 +14,7 @@ from formation.client.apps.backups.listing import ListedBackup, cluster_row, tar
 from formation.client.apps.backups.points import ClusterPoints
 from formation.client.apps.backups.readers import NodeReader
 from formation.client.apps.backups.selection import Choice, Selection, Wanted, point_questions
+from formation.client.apps.data.arrival import read_progress
 from formation.client.apps.session import Session
 from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.credentials import find_access
@@ -145,6 +146,21 @@ class Finder:
         return [each for each in records if each.name.app == self._session.name]
 
 
+class Replaced(msgspec.Struct, frozen=True, kw_only=True):
+    """A restore has replaced the volumes, so the app may have written to them."""
+
+    content: str
+    """As in `RestorePlan`."""
+    first_release: int
+    release: int
+    """The releases of the first and of the latest command. No service has started before the first is recorded."""
+    transfer_id: str
+    """Names the transfer from a target, if the fetch has left one."""
+    is_early: bool
+    """The app is known to have been started before its data had arrived."""
+    undo_command: str = ""
+
+
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     """An unfinished restore's choice. By the next attempt, the newest backup may have the mistake that it undoes."""
 
@@ -153,6 +169,7 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     until_ms: int
     started_ms: int
     writer: str = ""
+    replaced: Replaced | None = None
 
 
 def remember(session: Session, attempt: Attempt | None) -> None:
@@ -160,11 +177,22 @@ def remember(session: Session, attempt: Attempt | None) -> None:
     session.put(restore_key(session.name), None if attempt is None else msgspec.json.encode(attempt))
 
 
-def unfinished(session: Session, request: str) -> Attempt | None:
-    """Return an unfinished attempt with the same request."""
+def last_attempt(session: Session) -> Attempt | None:
+    """Return what `remember` has recorded."""
     with suppress(NotFoundError, msgspec.DecodeError):
         found = session.api.fetch(GET_VALUE, query={"account": session.owner, "key": restore_key(session.name)})
-        attempt = msgspec.json.decode(found["text"] or "", type=Attempt)
-        if attempt.request == request and abs(now_ms() - attempt.started_ms) < LIFETIME_MS:
-            return attempt
+        return msgspec.json.decode(found["text"] or "", type=Attempt)
     return None
+
+
+def unfinished(session: Session) -> Attempt | None:
+    """Return the attempt that the same command would resume. It has `replaced` only if the app is to keep its data."""
+    if (attempt := last_attempt(session)) is None:
+        return None
+    is_recent = abs(now_ms() - attempt.started_ms) < LIFETIME_MS
+    if (replaced := attempt.replaced) is not None and (observed := session.observe()).number >= replaced.first_release:
+        if read_progress(session, replaced.transfer_id) is not None:
+            return attempt
+        if replaced.is_early:
+            return attempt if is_recent and observed.number <= replaced.release and observed.members() else None
+    return msgspec.structs.replace(attempt, replaced=None) if is_recent else None

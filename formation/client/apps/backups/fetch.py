@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from base64 import b64decode
 from collections.abc import Iterator, Mapping
@@ -40,6 +41,8 @@ class Fetch:
         self._stored_as = stored_as or {}
         self.damaged_files: list[DamagedFile] = []
         self.damaged_images: set[str] = set()
+        self.transfer_id = ""
+        """Names the transfer of the data that has yet to arrive, if there is any."""
         self._session, self._plan, self._report = session, plan, report
         self._targets, self._started_s = Targets(session.api, lambda: session.signer), time.monotonic()
 
@@ -56,15 +59,19 @@ class Fetch:
             image_keyring=found.keyring.encode(),
             other_targets=tuple(name for name in plan.targets if name != found.source),
             salvages=plan.salvages,
+            transfer_id="" if plan.salvages or plan.verifies_first else secrets.token_hex(16),
         )
         lines = self._noting_damage(self._targets.start(FETCH_APP_BACKUP, body=request))
         for volume, wanted in zip(plan.volumes, request.volumes, strict=True):
-            with self._report.task("", f"fetched volume {volume.name}"):
-                if wanted.keyring:
-                    restored.append(plan.restored(volume, **await_line(lines, "disk", self._progress)["disk"]))
-                else:
-                    point = self._import(volume, await_line(lines, "receipt", self._progress))
-                    restored.append(plan.restored(volume, point=point))
+            started_s, done = time.monotonic(), f"fetched volume {volume.name}"
+            line = await_line(lines, "disk" if wanted.keyring else "receipt", self._progress)
+            if wanted.keyring:
+                restored.append(plan.restored(volume, **line["disk"]))
+            else:
+                restored.append(plan.restored(volume, point=self._import(volume, line)))
+            if line.get("is_incomplete"):
+                self.transfer_id, done = request.transfer_id, f"opened volume {volume.name}; its data follows in the background"
+            self._report("done", "", done, since_s=started_s)
         started_s = time.monotonic()
         await_line(lines, "result", self._progress)
         if request.images.keys() - self.damaged_images:

@@ -23,6 +23,7 @@ from formation.client.apps.engine.workflows import UPDATE_POLL_S, UPDATE_SILENCE
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.access import AccessPlan, needs_of_release, plan_access
 from formation.client.apps.planning.conflicts import shared_ports
+from formation.client.apps.planning.data_progress import reported_progress
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.planner import plan_release, plan_removal
 from formation.client.apps.planning.steps import Problem, Target
@@ -87,6 +88,7 @@ class RestorePlan:
     is_partial: bool = False
     """Whether only some volumes are restored, and the present release stays."""
     salvages: bool = False
+    verifies_first: bool = False
     folder_mode: str = "missing"
     folders: FolderRestorePlan = field(default_factory=FolderRestorePlan)
     access: AccessPlan = field(default_factory=AccessPlan, repr=False)
@@ -102,6 +104,17 @@ class RestorePlan:
     def volumes(self) -> list[SavedVolume]:
         """The volumes that are restored."""
         return [volume for volume in self.found.backup.volumes if volume.name in self.homes]
+
+    @property
+    def content(self) -> str:
+        """A digest of what is restored, however the backup was chosen."""
+        options = (self.is_partial and sorted(self.homes), self.folder_mode, self.salvages, self.conversion.architecture)
+        return digest_of(repr((self.attempt.until_ms, self.attempt.writer, *options)).encode())
+
+    @property
+    def keeps_data(self) -> bool:
+        """Whether an interrupted command has already started the app on this backup, so that only the rest is done."""
+        return self.attempt.replaced is not None
 
     def at_next_target(self, error: FormationError) -> tuple[RestorePlan, str]:
         """Return the plan with its first substitute in place of a backup that has failed, and a warning that says so."""
@@ -144,6 +157,7 @@ def plan_restore(
     machine: str = "",
     volumes: Sequence[str] = (),
     salvages: bool = False,
+    verifies_first: bool = False,
     folder_mode: str = "missing",
 ) -> RestorePlan:
     """Plan a restore, or raise the reason for which the app could not run afterwards."""
@@ -159,7 +173,7 @@ def plan_restore(
     wanted = Wanted(until_ms=parse_at(at, now_ms()), machine=machine, volumes=volumes, needs_folders=folder_mode == "overwrite")
     request = digest_of(repr((at, source_text(source), *filter(None, (machine, sorted(volumes))))).encode())
     running = running_change(session, KIND, RestoreRequest)
-    if resumed := unfinished(session, request):
+    if (resumed := unfinished(session)) is not None and resumed.request == request:
         wanted = dataclasses.replace(wanted, until_ms=resumed.until_ms, machine=resumed.writer)
     finder, here = Finder(session, source, key), Targets(session.api, lambda: session.signer).node_id
     choice = finder.find(wanted)
@@ -180,6 +194,7 @@ def plan_restore(
         observed=session.observe(),
         secrets={},
         salvages=salvages,
+        verifies_first=verifies_first,
         folder_mode=folder_mode,
         targets=tuple(finder.targets),
         substitutes=tuple(choice.substitutes),
@@ -189,7 +204,26 @@ def plan_restore(
     plan = _for_volumes(session, plan, here, volumes) if volumes else _for_app(session, plan, here, architecture)
     for volume in plan.volumes:
         unseal(volume.sealed_keys, key, what=f"volume {volume.name}")
-    return plan
+    if verifies_first and found.source is None:
+        raise UsageError("--verify-first needs a backup at a target, and this one is in the cluster", hint="add --from TARGET")
+    return _after_attempt(plan, resumed)
+
+
+def _after_attempt(plan: RestorePlan, last: Attempt | None) -> RestorePlan:
+    """Keep a repeated command from discarding what the app has written while its data was arriving."""
+    if last is not None and last.replaced is not None:
+        if last.replaced.content == plan.content:
+            note = f"an interrupted command has already started {plan.name} on this backup, so its data is not replaced again"
+            return dataclasses.replace(plan, attempt=last, questions=(), notes=(*plan.notes, note))
+        if last.request == plan.attempt.request and last.until_ms != plan.attempt.until_ms:
+            raise UnavailableError(
+                f"the unfinished restore of {plan.name} uses the backup of {time_text(last.until_ms)}, which is not there",
+                hint="connect its target, or choose another backup with --at TIME",
+            )
+    if reported_progress(plan.observed.members()) is None:
+        return plan
+    question = f"an earlier restore of {plan.name} is unfinished, so no backup has what was written since"
+    return dataclasses.replace(plan, questions=(*plan.questions, question))
 
 
 def _await_update(session: Session) -> None:

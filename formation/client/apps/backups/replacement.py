@@ -38,6 +38,8 @@ from formation.core.event.apps import AppReleased
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.model.copies import PointRef
 
+UNDO_ENTRY = "undo"
+"""Names the command that brings back the replaced data, in the journal."""
 _AGAIN = "run the command again"
 
 
@@ -129,7 +131,7 @@ class Replacement:
             self._await(lambda: self._absent_node(self._needed_nodes), may_go_back=False)
             self._while_stopped()
             self._journal.save("may_start", value=True)
-        return self._deploy()
+        return self.deploy()
 
     def _replace_or_go_back(self) -> None:
         if code := self._journal.load("given_up", str):
@@ -137,9 +139,11 @@ class Replacement:
         try:
             self._await(self._absent_data, may_go_back=True)
             if self._swap.free_volumes() and self._request.undo_command:
-                self._turn.report("note", "", f"to undo this: {self._request.undo_command} {time_text(now_ms())}")
+                command = f"{self._request.undo_command} {time_text(now_ms())}"
+                self._turn.report("note", "", f"to undo this: {command}")
                 # That time includes its whole second, in which the next release must not begin.
                 time.sleep(1 - now_ms() % 1000 / 1000)
+                self._journal.save(UNDO_ENTRY, command)
             self._await(self._absent_data, may_go_back=True)
             self._swap.submit()
         except SupersededError:
@@ -178,7 +182,8 @@ class Replacement:
         starts = tuple(StartVm(vm.spec.name) for vm in vms if vm.spec.job is None and self._absent_node([vm.node_id]))
         Deployer(self._session, self._turn.report, number=way_back.number, beat=self._turn.beat).apply(Plan(first=starts))
 
-    def _deploy(self) -> int:
+    def deploy(self) -> int:
+        """Carry out only the last step, on volumes that have been replaced."""
         release, target = self._request.release, self._request.release.target()
         if release.event is None and all(each.name in target.untouched for each in target.services):
             return release.number

@@ -1,14 +1,18 @@
-"""The client's part of a restore: it fetches the backup while the app still runs, signs the rest, and follows it."""
+"""The client's part of a restore: it opens the backup while the app still runs, signs the rest, and follows it."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
+
+from msgspec.structs import replace
 
 from formation.api.restores import DamagedFile
 from formation.backup.target.location import Access
-from formation.client.apps.backups.choice import remember
+from formation.client.apps.backups.choice import Replaced, last_attempt, remember
 from formation.client.apps.backups.fetch import Fetch, from_cluster
 from formation.client.apps.backups.folders import (
     NOT_RESTORED,
@@ -22,6 +26,7 @@ from formation.client.apps.backups.plan import TARGET_FAILURES, RestorePlan
 from formation.client.apps.backups.platform import converted, is_pulled, with_dependents
 from formation.client.apps.backups.replacement import replacement_request
 from formation.client.apps.backups.workflow import KIND, RestoreRequest, run_restore
+from formation.client.apps.data.arrival import DamagedDataError, StalledDataError, await_data, read_progress
 from formation.client.apps.engine.deployer import SupersededError
 from formation.client.apps.engine.scopes import change_scope
 from formation.client.apps.engine.turn import Turn
@@ -32,6 +37,7 @@ from formation.client.apps.planning.planner import plan_removal
 from formation.client.apps.planning.targets import event_of
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
+from formation.client.apps.waiting import ServiceError
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import get_set
 from formation.client.backup_sets.lookup import time_text
@@ -41,9 +47,11 @@ from formation.client.images.names import unique_name
 from formation.client.images.operations import pull_image
 from formation.client.images.session import ImageSession
 from formation.client.images.source import source_salt
+from formation.client.polling import poll
 from formation.client.vms.private import send_secrets
 from formation.compose.mapping.grouping.app_vm import APP_VM_BUILD, APP_VM_BUILD_WITH_MODULES
-from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError
+from formation.core.app import Outcome
+from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError, UnavailableError
 from formation.core.event.volumes import RestoredVolume
 from formation.core.ids import digest_of
 from formation.core.spec.layout import options_of
@@ -56,11 +64,27 @@ class Restore:
     def __init__(self, session: Session, plan: RestorePlan, report: Reporter, timeout_s: float | None) -> None:
         self._session, self.plan, self._report, self._timeout_s = session, plan, report, timeout_s
         self.damaged_files: list[DamagedFile] = []
+        self._transfer_id = ""
+        self._known = plan.attempt.replaced
+        """What this command knows of an early start, in case another command overwrites the workflow's note."""
 
-    def run(self) -> int:
-        """Return the number of the release that runs."""
+    def run(self, on_running: Callable[[], None]) -> int:
+        """Return the number of the release that runs, once all data has arrived. `on_running` is called before that wait."""
+        try:
+            number = self._start()
+        except FormationError as exc:
+            if exc.code == ServiceError.code and (replaced := self._replaced()) is not None:
+                self._examine_failure(exc, replaced)
+            raise
+        if (replaced := self._replaced() or self._known) is not None:
+            self._follow_data(replaced, on_running)
+        return number
+
+    def _start(self) -> int:
         if (joined := self._join()) is not None:
             return joined
+        if self.plan.keeps_data:
+            return self._resume()
         self._pull()
         remember(self._session, self.plan.attempt)
         try:
@@ -69,6 +93,63 @@ class Restore:
             # This backup is damaged or gone.
             remember(self._session, None)
             raise
+
+    def _resume(self) -> int:
+        """Start the services that the interrupted command has not, on the volumes as they are."""
+        observed = self._session.observe()
+        if not self.plan.is_partial and observed.releases and observed.releases[-1].outcome is Outcome.APPLIED:
+            return observed.number
+        self._pull()
+        self._send_keys(())
+        return self._carry_out(observed, ())
+
+    def _replaced(self) -> Replaced | None:
+        """Return what the workflow has noted, unless this restore is complete or another one has begun."""
+        attempt = next(poll(partial(last_attempt, self._session)))
+        return attempt.replaced if attempt and attempt.replaced and attempt.replaced.content == self.plan.content else None
+
+    def _examine_failure(self, error: FormationError, replaced: Replaced) -> None:
+        """Blame a damaged backup if that is the cause. With all of its data, a restore that has failed may start over."""
+        progress = read_progress(self._session, replaced.transfer_id)
+        if progress is not None and progress["is_damaged"]:
+            raise self._damage_error(progress["problem"], replaced) from error
+        if progress is None and replaced.is_early:
+            remember(self._session, replace(self.plan.attempt, replaced=None))
+
+    def _follow_data(self, replaced: Replaced, on_running: Callable[[], None]) -> None:
+        session, started_s, volume_ids = self._session, time.monotonic(), next(poll(self._volume_ids))
+        if next(poll(partial(read_progress, session, replaced.transfer_id))) is not None:
+            self._report("note", "", f"{session.name} runs, and you can use it while the rest of its data arrives")
+            next(poll(on_running))
+            self._report("note", "", "keep the backup connected until then; Ctrl-C does not stop the transfer")
+        try:
+            await_data(session, self._report, replaced.transfer_id)
+        except DamagedDataError as exc:
+            raise self._damage_error(exc.message, replaced) from exc
+        except (StalledDataError, UnavailableError) as exc:
+            message = f"the restore of {session.name} is unfinished: {exc.message}"
+            raise UnavailableError(message, hint="it goes on as soon as it can; run the command again to follow it") from exc
+        if next(poll(self._volume_ids)) != volume_ids:
+            raise SupersededError(f"a volume of {session.name} was removed during its restore", hint="formation volume list")
+        if self._replaced() is not None:
+            remember(session, None)
+        self._report("done", "", "all data has arrived and is verified", since_s=started_s)
+
+    def _volume_ids(self) -> set[str]:
+        return {row["volume_id"] for row in self._session.volumes() if row["name"] in self.plan.homes}
+
+    def _damage_error(self, problem: str, replaced: Replaced) -> DamagedDataError:
+        plan, hints = self.plan, []
+        if replaced.undo_command:
+            hints.append(f"go back to the former data: {replaced.undo_command}")
+        if plan.found.source is not None:
+            hints.append(f"start over with what is intact: {self._repeating_command()} --salvage")
+            hints.append("go on, by adding a target that has the same data")
+        outcome = f"{plan.name} pauses when it needs that part. Its new writes and any former data are kept."
+        return DamagedDataError(
+            f"{problem.partition(';')[0]}\n{outcome}",
+            hint="; or ".join(hints) or "restore another backup with --at TIME",
+        )
 
     def _pull(self) -> None:
         """Get the images for another architecture. If one is missing, nothing has changed yet."""
@@ -95,7 +176,11 @@ class Restore:
         self._send_keys(restored)
         include_folders(session, plan.folders)
         apply_access(session, plan.access, self._report)
-        request = self._request(observed, restored)
+        return self._carry_out(observed, restored)
+
+    def _carry_out(self, observed: Observed, restored: Sequence[RestoredVolume]) -> int:
+        session, plan, request = self._session, self.plan, self._request(observed, restored)
+        self._known = request.replaced if request.replaced.is_early else None
         number: int = carry_out(
             session,
             self._report,
@@ -122,12 +207,21 @@ class Restore:
             undo_command=self._command_before_time(),
         )
         here = Targets(session.api, lambda: session.signer).node_id
+        number, transfer_id = replacement.release.number, self._transfer_id
+        if plan.attempt.replaced is None:
+            replaced = Replaced(
+                content=plan.content, first_release=number, release=number, transfer_id=transfer_id, is_early=bool(transfer_id)
+            )
+        else:
+            replaced = replace(plan.attempt.replaced, release=number, is_early=True)
         return RestoreRequest(
             identity=self._identity(),
             replacement=replacement,
-            placings=defer_placing(session, plan.folders, here),
+            placings=() if plan.keeps_data else defer_placing(session, plan.folders, here),
             damaged_count=len(self.damaged_files),
             waiting=plan.conversion.waiting,
+            attempt=plan.attempt,
+            replaced=replaced,
         )
 
     def _run_here(self, turn: Turn) -> int:
@@ -151,6 +245,7 @@ class Restore:
             # That one waits for a lost machine, and this one can use another.
             return None
         self._report("note", "", "following this restore, which is in progress")
+        self._known = request.replaced if request.replaced.is_early else None
         number: int = attach(self._session, self._report, workflow)
         self.plan = dataclasses.replace(plan, conversion=dataclasses.replace(plan.conversion, waiting=request.waiting))
         if request.damaged_count:
@@ -201,6 +296,7 @@ class Restore:
                     raise self._with_alternatives(exc) from exc
                 self.plan, warning = self.plan.at_next_target(exc)
                 self._report("warning", "", warning)
+        self._transfer_id = fetch.transfer_id
         for file in fetch.damaged_files:
             self._name_damage(file)
         if fetch.damaged_images:

@@ -43,6 +43,7 @@ def try_clone(
     data: CloneData | None = None,
     nodes: Sequence[str] = (),
     timeout_s: float | None = None,
+    before_judging: Callable[[], None] = lambda: None,
 ) -> Verdict:
     """Replace the clone with this reserved name, and judge it. A later turn with the same arguments resumes that.
 
@@ -51,6 +52,7 @@ def try_clone(
       journal: a part of its own, which the caller clears before the next trial.
       data: None for the original's present data.
       nodes: the ids of further nodes that may have the app's data, in order of preference.
+      before_judging: called when the services have started.
 
     Raises:
       UnavailableError, QuorumError: another turn should try again.
@@ -63,6 +65,7 @@ def try_clone(
             plan = trial.plan(target, data)
             journal.save("plan", plan)
         create_clone(turn, clone, plan.request(target), journal=journal.part("rollout"))
+        before_judging()
         return judge(clone, beat=turn.beat)
     except FormationError as exc:
         if isinstance(exc, TRANSIENT_ERRORS) and turn.may_retry:

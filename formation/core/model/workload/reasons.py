@@ -141,6 +141,11 @@ def reports_fetching(text: str) -> bool:
     return FETCHING in text
 
 
+def reports_damaged_backup(text: str) -> bool:
+    """Whether the problem of a restore is that its source responds, but lacks a part."""
+    return "is missing or damaged" in text
+
+
 def reports_move_with_restart(text: str) -> bool:
     """Whether a status reason says that a drain moves the VM without its memory."""
     return WITH_RESTART in text

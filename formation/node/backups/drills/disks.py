@@ -30,6 +30,7 @@ from formation.core.spec import DISK_GIB_MAX
 from formation.core.units import KIB, MIB
 from formation.node.backups.drills.reader import Read, TreeReader, with_reader
 from formation.node.backups.peer_jobs import REQUEST_TIMEOUT_S
+from formation.node.backups.targets.transfers import OpenTransfer, Transfers
 from formation.node.queries.local import LocalNode
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, send_frame
@@ -93,15 +94,19 @@ def check_drill(local: LocalNode, *, owner: str, node_id: str, target: str) -> N
 class DrillDisks:
     """Both sides of the protocol."""
 
-    def __init__(self, local: LocalNode, copies: Copies, disk_sets: DiskSets) -> None:
-        self._local, self._copies, self._disk_sets = local, copies, disk_sets
+    def __init__(self, local: LocalNode, copies: Copies, disk_sets: DiskSets, transfers: Transfers) -> None:
+        self._local, self._copies, self._disk_sets, self._transfers = local, copies, disk_sets, transfers
         self._slots = Slots(count_max=STREAM_COUNT_MAX, per_peer_max=STREAM_PER_PEER_MAX)
         local.p2p.serve_stream(PROTOCOL, self._serve, is_bulk=True)
 
-    async def stage(self, node_id: NodeId, wanted: WantedDisk, read: Read) -> StagedDisk | NoDisk:
-        """Have any node write a disk. Raises `FormationError` if the target or the connection fails."""
+    async def stage(self, node_id: NodeId, wanted: WantedDisk, read: Read, opened: OpenTransfer) -> StagedDisk | NoDisk:
+        """Have any node write a disk. On this node, its data may arrive later.
+
+        Raises:
+          FormationError: the target or the connection fails.
+        """
         if node_id == self._local.node_id:
-            return await self._write(wanted, read)
+            return await self._write(wanted, read, opened)
         if not self._local.is_live_member(node_id):
             return NoDisk("node", f"node {self._local.node_name(node_id)} is unreachable")
         async with aclosing(await self._local.p2p.open_stream(node_id, PROTOCOL)) as stream:
@@ -131,7 +136,7 @@ class DrillDisks:
             return
         await _send(stream, encode(_Message(last)))
 
-    async def _write(self, wanted: WantedDisk, read: Read) -> StagedDisk | NoDisk:
+    async def _write(self, wanted: WantedDisk, read: Read, opened: OpenTransfer | None = None) -> StagedDisk | NoDisk:
         stores, keyring = self._copies.stores, await self._copies.keys.local(wanted.set_id) if self._is_own(wanted) else None
         if keyring is None:
             return NoDisk("keys", f"{self._local.settings.name} does not have the keys of volume {wanted.volume}")
@@ -142,7 +147,12 @@ class DrillDisks:
                 restore_disk(source, keyring, wanted.root, wanted.volume, path, lambda *_: stores.check_spare(HEADROOM_BYTES))
 
             stores.check_spare(wanted.data_bytes + HEADROOM_BYTES)
-            await with_reader(read, restore)
+            if opened is not None and await self._transfers.begin(
+                opened, path, keyring=keyring, root=wanted.root, name=wanted.volume, data_bytes=wanted.data_bytes
+            ):
+                stores.check_spare(HEADROOM_BYTES)
+            else:
+                await with_reader(read, restore)
 
         name = clone_volume_name(drill_name(wanted.app), wanted.volume)
         try:

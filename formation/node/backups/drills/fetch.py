@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Collection
 from contextlib import closing
 from dataclasses import dataclass
@@ -13,7 +14,8 @@ from msgspec import UNSET
 from formation.api.backups import BackupProgress, BackupTransferLine, DrillOutcome
 from formation.api.restores import FETCH_FOR_DRILL
 from formation.backup.reader import verify_point
-from formation.backup.target.drills import Drill, Fetched, FetchForDrill, NotFetched
+from formation.backup.target.drills import Drill, Fetched, FetchForDrill, NotFetched, repair_hint
+from formation.backup.target.history import BackupName
 from formation.backup.target.record import AppBackup, Envelope, SavedVolume
 from formation.backup.target.repository import list_backups, read_record
 from formation.backup.target.storage import AbsentTargetError, read_marker
@@ -27,6 +29,7 @@ from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.jobs import pieces, target_job
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.backups.targets.settings import AppResult, Target
+from formation.node.backups.targets.transfers import OpenTransfer, Transfer
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route, parse_body
 from formation.node.images.context_store import scratch_directory
 from formation.node.queries.local import LocalNode
@@ -104,7 +107,11 @@ class _Fetch:
         return NotFetched(drill=drill, details=error.details)
 
     async def _fetch(self, target: Target, connection: Connection) -> Fetched:
-        backup = await self._read_newest(target, connection)
+        name, backup = await self._read_newest(target, connection)
+        # Another target's copy would hide the damage that a drill is to find.
+        transfer = Transfer(
+            transfer_id=secrets.token_hex(16), owner=self.owner, access=target.access, backup=name, uses_other_targets=False
+        )
         specs = [service.spec for service in backup.release.services]
         if not all(backup.secrets.get(spec.secrets) for spec in specs if spec.secrets):
             raise self._damage("a service's secrets")
@@ -118,12 +125,19 @@ class _Fetch:
                 self.status["done_bytes"] = self.status.get("done_bytes", 0) + sum(map(len, found.values()))
                 return found
 
-            mounted = {name for spec in specs for name in spec.named_volumes}
-            volumes = [await self._stage(volume, read) for volume in backup.volumes if volume.name in mounted]
+            mounted = {each for spec in specs for each in spec.named_volumes}
+            opened = OpenTransfer(transfer, connection, packs)
+            volumes = [await self._stage(volume, read, opened) for volume in backup.volumes if volume.name in mounted]
             await self._verify_images(target, backup, read)
-        return Fetched(taken_ms=backup.taken_ms, release=backup.release, succeeded=backup.succeeded, volumes=tuple(volumes))
+        return Fetched(
+            taken_ms=backup.taken_ms,
+            release=backup.release,
+            succeeded=backup.succeeded,
+            volumes=tuple(volumes),
+            transfer_id=transfer.transfer_id,
+        )
 
-    async def _read_newest(self, target: Target, connection: Connection) -> AppBackup:
+    async def _read_newest(self, target: Target, connection: Connection) -> tuple[BackupName, AppBackup]:
         app, storage = self.request.app, connection.storage
         names = [
             each for each in await connection.run(list_backups, storage) if (each.app, each.writer) == (app, target.key.writer)
@@ -143,9 +157,9 @@ class _Fetch:
             raise self._damage("its record", exc.message) from exc
         if (backup.app, backup.taken_ms) != (app, newest.taken_ms):
             raise self._damage("its record", "the record has the name of another backup")
-        return backup
+        return newest, backup
 
-    async def _stage(self, volume: SavedVolume, read: Read) -> RestoredVolume:
+    async def _stage(self, volume: SavedVolume, read: Read, opened: OpenTransfer) -> RestoredVolume:
         wanted = WantedDisk(
             owner=self.owner,
             target=self.request.target,
@@ -156,7 +170,7 @@ class _Fetch:
             data_bytes=volume.size_bytes if volume.data_bytes is None else volume.data_bytes,
         )
         node_id = self._home_of(volume.name)
-        if isinstance(disk := await self.disks.stage(node_id, wanted, read), NoDisk):
+        if isinstance(disk := await self.disks.stage(node_id, wanted, read, opened), NoDisk):
             raise self._error_of(disk, volume=volume.name, node=self.local.node_name(node_id))
         return RestoredVolume(
             name=volume.name,
@@ -202,5 +216,5 @@ class _Fetch:
         return _DrillError("not run", cause, hint=hint, details=details)
 
     def _damage(self, part: str, details: str = "") -> _DrillError:
-        hint = f"run formation backup target check {self.request.target}, and formation app backup {self.request.app}"
+        hint = repair_hint(self.request.target, self.request.app)
         return _DrillError("failed", f"the backup is damaged in {part}", hint=hint, details=details)

@@ -33,6 +33,7 @@ from formation.core.ids import check_digest, check_label
 from formation.core.units import MIB
 from formation.node.backups.imports import PointImports
 from formation.node.backups.targets.connection import Connection
+from formation.node.backups.targets.transfers import OpenTransfer, Transfer, Transfers
 from formation.node.http.route import SendLine
 from formation.node.images.context_store import scratch_directory
 from formation.node.queries.local import LocalNode
@@ -55,6 +56,7 @@ class Download:
     disk_sets: DiskSets
     pack: PackService
     imports: PointImports
+    transfers: Transfers
     owner: str
     status: BackupProgress
     """Receives the progress."""
@@ -62,6 +64,9 @@ class Download:
 
     async def run(self, access: Access, others: Sequence[Access], name: BackupName, request: FetchBackup) -> None:
         """Fetch everything. A repeated request skips the volumes and images that are complete."""
+        transfer = Transfer(
+            transfer_id=request.transfer_id, owner=self.owner, access=access, backup=name, uses_other_targets=True
+        )
         with closing(Connection(access)) as connection:
             async with (
                 scratch_directory(self.local.settings.data_dir) as cache,
@@ -69,16 +74,20 @@ class Download:
             ):
                 spares = Spares(others, packs_folder(name.app, name.writer), cache)
                 try:
-                    await self._fetch(connection, PackReader(packs, spares), request)
+                    await self._fetch(OpenTransfer(transfer, connection, packs), PackReader(packs, spares), request)
                 finally:
                     with trio.CancelScope(shield=True):
                         await trio.to_thread.run_sync(spares.close)
 
-    async def _fetch(self, connection: Connection, reader: PackReader, request: FetchBackup) -> None:
+    async def _fetch(self, opened: OpenTransfer, reader: PackReader, request: FetchBackup) -> None:
+        connection = opened.connection
         for volume in request.volumes:
             self._report(f"fetching volume {check_label(volume.name, what='volume')}")
             try:
-                await (self._stage_disk if volume.keyring else self._import_point)(connection, reader, volume)
+                if volume.keyring:
+                    await self._stage_disk(opened, reader, volume)
+                else:
+                    await self._import_point(connection, reader, volume)
             except (NotFoundError, DecodeError) as exc:
                 hint = "restore the other volumes with --volume NAME" if request.salvages else exc.hint
                 raise NotFoundError(f"cannot restore volume {volume.name}: {exc.message}", hint=hint) from exc
@@ -96,12 +105,14 @@ class Download:
                 else:
                     await self.imports.add_image(digest, scratch / "image")
 
-    async def _stage_disk(self, connection: Connection, reader: PackReader, volume: WantedVolume) -> None:
-        disks, name, is_written = self.disk_sets, volume.stored_as or volume.name, False
+    async def _stage_disk(self, opened: OpenTransfer, reader: PackReader, volume: WantedVolume) -> None:
+        disks, name = self.disk_sets, volume.stored_as or volume.name
+        is_written = is_incomplete = False
 
         async def write(path: Path) -> None:
-            nonlocal is_written
-            await self._write_disk(connection, reader, volume, path)
+            nonlocal is_written, is_incomplete
+            if not (is_incomplete := await self._begin_disk(opened, volume, path)):
+                await self._write_disk(opened.connection, reader, volume, path)
             is_written = True
 
         # A salvaged disk must never pass for a whole one, and only writing it again tells what it has lost.
@@ -109,7 +120,16 @@ class Download:
         disk_id, used_bytes = await disks.stage_volume(self.owner, name, identity, write)
         if volume.salvage_keyring and not is_written:
             await write(disks.retention.folders.path(disk_id) / disk_file(name))
-        await self.send({"disk": {"disk_id": disk_id, "used_mib": -(-used_bytes // MIB)}})
+        await self.send({"disk": {"disk_id": disk_id, "used_mib": -(-used_bytes // MIB)}, "is_incomplete": is_incomplete})
+
+    async def _begin_disk(self, opened: OpenTransfer, volume: WantedVolume, path: Path) -> bool:
+        """Leave the data to the background if that is possible, and return whether it is."""
+        if volume.salvage_keyring or not opened.transfer.transfer_id:
+            return False
+        keyring = Keyring.decode(volume.keyring)
+        return await self.transfers.begin(
+            opened, path, keyring=keyring, root=volume.root, name=volume.name, data_bytes=_data_bytes(volume)
+        )
 
     async def _write_disk(self, connection: Connection, reader: PackReader, volume: WantedVolume, path: Path) -> None:
         stores, keyring = self.copies.stores, Keyring.decode(volume.keyring or volume.salvage_keyring)
@@ -120,7 +140,7 @@ class Download:
             stores.check_spare(0)
             self.status.update({"done_bytes": done_bytes, "total_bytes": total_bytes})
 
-        stores.check_spare(volume.size_bytes if volume.data_bytes is None else volume.data_bytes)
+        stores.check_spare(_data_bytes(volume))
         await connection.run(restore_disk, reader, keyring, volume.root, volume.name, path, progress, lost=lost)
         if lost:
             self._report(f"repairing volume {volume.name}")
@@ -162,6 +182,10 @@ class Download:
 
     def _report(self, activity: str) -> None:
         self.status.update({"activity": activity, "done_bytes": 0, "total_bytes": 0})
+
+
+def _data_bytes(volume: WantedVolume) -> int:
+    return volume.size_bytes if volume.data_bytes is None else volume.data_bytes
 
 
 def _repair(path: Path, lost: LostRanges) -> list[tuple[str, str]]:

@@ -9,7 +9,15 @@ import trio
 from formation.api.backups import (
     BackupProgress,
 )
-from formation.api.restores import FETCH_APP_BACKUP, READ_APP_BACKUP, FetchBackupLine, ReadBackupLine
+from formation.api.restores import (
+    FETCH_APP_BACKUP,
+    GET_BACKUP_TRANSFER,
+    READ_APP_BACKUP,
+    DataProgress,
+    FetchBackupLine,
+    ReadBackupLine,
+    ShownTransfer,
+)
 from formation.backup.target.location import Access
 from formation.backup.target.repository import broken_records, list_backups, read_record
 from formation.backup.target.restore_messages import FetchBackup, ReadTarget, backup_name
@@ -21,7 +29,7 @@ from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.download import Download
 from formation.node.backups.targets.jobs import permitted_account, pieces, target_job
 from formation.node.backups.targets.service import BackupTargets
-from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, check_admin, job_route, parse_body
+from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, check_admin, job_route, json_route, parse_body
 from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
 from formation.vmm.copies.service import Copies
@@ -34,7 +42,7 @@ RECORDS_SIZE_MAX_BYTES = 32 * MIB
 
 
 class RestoreApi:
-    """Handlers for these routes. Each requires a `backup.targets` permit for this node."""
+    """Handlers for these routes. Each job requires a `backup.targets` permit for this node."""
 
     def __init__(
         self,
@@ -59,6 +67,7 @@ class RestoreApi:
             *BrowseApi(self._local, self._targets).routes(),
             job_route(READ_APP_BACKUP, self.post_backup_read, body=ReadTarget),
             job_route(FETCH_APP_BACKUP, self.post_backup_fetch, body=FetchBackup, body_size_max_bytes=FETCH_SIZE_MAX_BYTES),
+            json_route(GET_BACKUP_TRANSFER, self.get_backup_transfer),
         )
 
     async def post_backup_read(self, request: RouteRequest) -> Job[ReadBackupLine]:
@@ -106,6 +115,7 @@ class RestoreApi:
                     disk_sets=self._disk_sets,
                     pack=self._pack,
                     imports=self._imports,
+                    transfers=self._targets.transfers,
                     owner=account,
                     status=status,
                     send=send,
@@ -114,6 +124,15 @@ class RestoreApi:
             return {"result": None}
 
         return target_job(fetch, lambda: status)
+
+    async def get_backup_transfer(self, request: RouteRequest) -> ShownTransfer:
+        """Get the progress of the volumes that a fetch with this `transfer_id` has left incomplete."""
+        if (found := self._targets.transfers.progress(request.path["id"])) is None:
+            return {"progress": None}
+        progress = DataProgress(
+            done_bytes=found.done_bytes, total_bytes=found.total_bytes, problem=found.problem, is_damaged=found.is_damaged
+        )
+        return {"progress": progress}
 
     def _access(self, request: RouteRequest, account: str, body: ReadTarget) -> Access:
         if isinstance(body.source, str):

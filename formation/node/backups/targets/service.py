@@ -25,12 +25,15 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.files.atomic_write import replace_durably, sync_directory
 from formation.core.files.formats import encode_file, read_file
 from formation.core.ids import NodeId
+from formation.core.model.copies import RESTORING, CopyStatus
 from formation.node.backups.access import check_permit, target_nodes
+from formation.node.backups.capture.coordinator import members_of
 from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.entry import Entry
 from formation.node.backups.targets.remote import AwayError, Sent, request_backup, serve_backups
 from formation.node.backups.targets.settings import Target, is_due, target_id
 from formation.node.backups.targets.sources import Sources
+from formation.node.backups.targets.transfers import Transfers
 from formation.node.backups.targets.upkeep.findings import ADD_AGAIN, backup_problems, target_notes, target_problems
 from formation.node.backups.targets.upkeep.inspection import check_target
 from formation.node.backups.targets.upkeep.repair import Repairs
@@ -53,6 +56,7 @@ TARGETS_FOLDER = "backup-targets"
 # Each may have an upload with its packs in memory.
 TARGET_COUNT_MAX = 16
 SWEEP_S = 10.0
+RESTORE_POLL_S = 1.0
 
 
 class BackupTargets:
@@ -73,6 +77,9 @@ class BackupTargets:
         self._orphans: list[Problem] = []
         self._repairs = Repairs(local, self._sources, self._entry)
         self._changing = trio.Lock()
+        self.transfers = Transfers(
+            local.settings.data_dir, copies, lambda account: [each.access for each in self._targets_of(account)]
+        )
         for path in sorted(self._folder.glob("*.json")):
             try:
                 if (target := read_file(path, Target, fix=ADD_AGAIN)) is not None:
@@ -88,6 +95,7 @@ class BackupTargets:
             async with trio.open_nursery() as nursery:
                 while True:
                     await trio.sleep(SWEEP_S)
+                    await self.transfers.remove_unused_caches()
                     self._orphans = list(self._find_orphans())
                     for entry in self._entries.values():
                         entry.disconnect_if_idle()
@@ -201,6 +209,8 @@ class BackupTargets:
         if node_id != local.node_id:
             return await request_backup(local, NodeId(node_id), name, permit)
         account = check_permit(local, permit, verb=APP_VERB, object_id=app_name).account_id
+        while any(not each.problem for each in self._restores(account, app_name)):  # noqa: ASYNC110 - it may take hours
+            await trio.sleep(RESTORE_POLL_S)
         async with self._visiting(self._entry(account, name)) as visit:
             try:
                 return await self._upload(visit, self.find_app(account, app_name), is_requested=True)
@@ -234,7 +244,15 @@ class BackupTargets:
     def _is_due(self, entry: Entry, app: str) -> bool:
         account = entry.target.account
         keys = self._local.state.view.account_keys(account)
-        return is_due(entry.target, self.find_app(account, app), keys, self._local.now_ms())
+        return is_due(entry.target, self.find_app(account, app), keys, self._local.now_ms()) and not self._restores(
+            account, app
+        )
+
+    def _restores(self, account: str, app: str) -> list[CopyStatus]:
+        """Return the restores that an app's backup must wait for. It does so without the turn, which other apps need."""
+        vms = members_of(self._local, account, app)
+        placed = (vm for vm in vms if vm.placement is not None and self._local.is_live_member(vm.placement.node_id))
+        return [vm.status.copy for vm in placed if vm.status.copy.activity == RESTORING]
 
     async def _upload(self, visit: Visit, app: AppRecord, *, is_requested: bool) -> Sent:
         return await Upload(
@@ -253,7 +271,7 @@ class BackupTargets:
         """Wait for a target's turn, and afterwards save what the job has found."""
         async with entry.turn():
             try:
-                yield Visit(self._local, self._copies, self._disk_sets, self._host_folders, entry)
+                yield Visit(self._local, self._copies, self._disk_sets, self._host_folders, self.transfers, entry)
             finally:
                 existing = {each.name for each in self.apps_of(entry.target.account)}
                 entry.update(apps={name: result for name, result in entry.target.apps.items() if name in existing})

@@ -17,12 +17,13 @@ from msgspec.structs import replace
 
 from formation.api.backups import DrillOutcome
 from formation.api.restores import FETCH_FOR_DRILL
-from formation.backup.target.drills import CAUSE_LENGTH_MAX, Drill, Fetched, FetchForDrill, NotFetched
+from formation.backup.target.drills import CAUSE_LENGTH_MAX, Drill, Fetched, FetchForDrill, NotFetched, repair_hint
 from formation.client.apps.clones.data import CloneData, present_release
 from formation.client.apps.clones.homes import BESIDE_ORIGINAL, NoRoomError, choose_homes
 from formation.client.apps.clones.trial import ROOM_WAIT_S, try_clone
 from formation.client.apps.clones.verdict import Result, Verdict, http_statuses, judge_error
 from formation.client.apps.clones.watch import watch_unchecked
+from formation.client.apps.data.arrival import DamagedDataError, StalledDataError, await_data, read_progress
 from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.turn import Turn
 from formation.client.apps.planning.steps import Target
@@ -48,6 +49,8 @@ def try_backup(turn: Turn, target: str, app: str, *, passed: Drill | None) -> Dr
     verdict = _start(
         turn, app, fetched, CloneData(taken_ms=fetched.taken_ms, volumes=fetched.volumes, succeeded=fetched.succeeded)
     )
+    if unverified := _check_data(turn, target, app, fetched, verdict):
+        return unverified
     outcome: DrillOutcome = "passed" if verdict.result is Result.HEALTHY else "not run"
     cause, hint = verdict.cause, verdict.hint
     if verdict.result is Result.FAILED:
@@ -86,16 +89,18 @@ def _fetch(turn: Turn, target: str, app: str) -> Fetched | NotFetched:
         turn.report("waiting", "", f"the backup of {app} ({format_size(line.get('done_bytes', 0))} read)", since_s=started_s)
     fetched: Fetched | NotFetched = msgspec.json.decode(data, type=Fetched | NotFetched)
     if isinstance(fetched, Fetched):
-        turn.report("done", app, f"read its backup of {time_text(fetched.taken_ms)} from {target}", since_s=started_s)
+        turn.report("done", app, f"opened its backup of {time_text(fetched.taken_ms)} from {target}", since_s=started_s)
     return fetched
 
 
 def _start(turn: Turn, app: str, fetched: Fetched, data: CloneData | None) -> Verdict:
     """Each service with ports must answer on one of them. Nothing is journaled, because no later turn resumes a drill."""
-    verdict = try_clone(turn, drill_name(app), Target(services=fetched.release.services), journal=Journal(), data=data)
+    clone, target = turn.session_for(drill_name(app)), Target(services=fetched.release.services)
+    # A service that waits for a block would seem not to answer, or to be at rest.
+    arrival = partial(await_data, clone, turn.report, fetched.transfer_id, turn.beat)
+    verdict = try_clone(turn, clone.name, target, journal=Journal(), data=data, before_judging=arrival)
     if verdict.result is not Result.HEALTHY:
         return verdict
-    clone = turn.session_for(drill_name(app))
     try:
         watch_unchecked(clone, turn.report)
     except ServiceError as exc:
@@ -108,6 +113,22 @@ def _start(turn: Turn, app: str, fetched: Fetched, data: CloneData | None) -> Ve
             cause = f"nothing answers on {port}" if status is None else f"{port} answers with HTTP status {status}"
             return replace(verdict, result=Result.FAILED, cause=cause)
     return verdict
+
+
+def _check_data(turn: Turn, target: str, app: str, fetched: Fetched, verdict: Verdict) -> Drill | None:
+    """Return the result of a drill whose data has not all arrived. The clone's failure then says nothing about the app."""
+    clone = turn.session_for(drill_name(app))
+    if verdict.result is Result.FAILED:
+        with suppress(DamagedDataError, StalledDataError):
+            await_data(clone, turn.report, fetched.transfer_id, turn.beat)
+    if (progress := read_progress(clone, fetched.transfer_id)) is None:
+        return None
+    result = partial(Drill, at_ms=now_ms(), taken_ms=fetched.taken_ms)
+    if progress["is_damaged"]:
+        return result(outcome="failed", cause="the backup is damaged in a volume", hint=repair_hint(target, app))
+    if progress["problem"] or verdict.result is not Result.NOT_RUN:
+        return result(outcome="not run", cause=f"the transfer from {target} failed", hint="formation node logs")
+    return None
 
 
 def _is_answer(status: int | None) -> bool:

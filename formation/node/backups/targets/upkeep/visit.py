@@ -19,6 +19,7 @@ from formation.core.errors import UnavailableError
 from formation.node.backups.targets.connection import Connection, index_path
 from formation.node.backups.targets.entry import Entry
 from formation.node.backups.targets.settings import Target
+from formation.node.backups.targets.transfers import Transfers
 from formation.node.queries.local import LocalNode
 from formation.vmm.copies.service import Copies
 from formation.vmm.devices.folders.offers import FolderOffers
@@ -39,6 +40,7 @@ class Visit:
     copies: Copies
     disk_sets: DiskSets
     host_folders: FolderOffers | None
+    transfers: Transfers
     entry: Entry
     connection: Connection = field(init=False)
     listed: list[BackupName] = field(default_factory=list)
@@ -94,6 +96,7 @@ class Visit:
             if repository.marker != self.target.disk:
                 raise UnavailableError(f"the disk at {self.storage.location} was changed meanwhile", hint="try again")
             repository.damaged_snapshots = self.damaged_snapshots
+            repository.being_restored = self.transfers.needed(self.target.account, app)
             self.apps = sorted({*self.apps, app})
             is_gone = self.local.state.view.app(self.target.account, app) is None
             if is_gone and not any((name.app, name.writer) == (app, self.target.key.writer) for name in self.listed):
