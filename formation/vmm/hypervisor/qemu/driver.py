@@ -190,6 +190,7 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
     async def _clone_or_boot(self, vm_id: str) -> QemuVm:
         has_disks = VmDirectory(self._root, vm_id).is_marked(DISK_FILE)
         template, why = await self._templates.find(self._pending[vm_id], is_returning=has_disks), ""
+        began_s = trio.current_time()
         if template is not None:
             request = self._pending[vm_id]
             values = _values_of(request) | {"initrd_paths": (), "config_cpio": b""}
@@ -199,9 +200,10 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
                 if exc.retryable:
                     raise
                 why = exc.message
+        after_s = trio.current_time() - began_s
         vm = await super().boot_vm(self._pending[vm_id])
         if template is not None:
-            await self._templates.reject(template, why)
+            await self._templates.reject(template, why, after_s=after_s)
         return vm
 
     async def _begin_clone(self, vm: QemuVm, request: CloneRequest) -> None:

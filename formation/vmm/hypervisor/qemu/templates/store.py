@@ -35,6 +35,7 @@ from formation.vmm.hypervisor.process.handle import boot_id
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
 from formation.vmm.hypervisor.qemu.memory.base import BASE_MEMORY, compile_library, library_source
 from formation.vmm.hypervisor.qemu.memory.stream import split_stream
+from formation.vmm.hypervisor.qemu.qmp_connection import COMMAND_DEADLINE_S
 from formation.vmm.hypervisor.qemu.snapshot import MEMORY_FILE
 from formation.vmm.hypervisor.qemu.templates.handoff import MARKER_FILE, TEMPLATE_CPIO
 
@@ -52,11 +53,14 @@ MEMORY_MIB_MAX = 8 * 1024
 FREE_SIZE_MIN_BYTES = 2 * GIB
 # Further VMs boot, so that many sizes or accounts at once do not evict each other's templates before their first use.
 MAKING_COUNT_MAX = 4
-# Measured: 4 s under emulation.
-MAKE_DEADLINE_S = 90.0
+# Making one takes 4 s under emulation. After this time VMs boot instead, but a busy host still finishes it for later ones.
+WAIT_S_MAX = 90.0
+MAKE_DEADLINE_S = 900.0
 # After a failure, the VMs of that template boot for this long.
 RETRY_S = 3600.0
 FAILURE_COUNT_MAX = 256
+# A busy host makes the clones of a good template time out. So a template is removed only after several timeouts.
+TIMEOUT_COUNT_MAX = 3
 
 _PARTIAL_SUFFIX = ".tmp"
 _WHOLE_STREAM = "stream"
@@ -103,9 +107,11 @@ class Templates:
 
     def __init__(self, root: Path, *, save: SaveGuest, describe: Callable[[BootRequest], object], is_enabled: bool) -> None:
         self._root, self._save, self._describe, self._is_enabled = root, save, describe, is_enabled
-        self._making: dict[str, trio.Event] = {}
+        self._making: dict[str, tuple[trio.Event, float]] = {}
+        """The end of each attempt, and the time until which VMs wait for it."""
         self._retry_at_s: dict[str, float] = {}
         self._postponed: deque[str] = deque(maxlen=TEMPLATE_COUNT_MAX)
+        self._timed_out: deque[str] = deque(maxlen=TEMPLATE_COUNT_MAX * TIMEOUT_COUNT_MAX)
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
@@ -141,14 +147,21 @@ class Templates:
             if is_returning and key not in self._postponed:
                 self._postponed.append(key)
                 return None
-            self._making[key] = trio.Event()
+            self._making[key] = trio.Event(), trio.current_time() + WAIT_S_MAX
             self._nursery.start_soon(contain, "VM templates", self._make, key, request)
         if key in self._making:
-            await self._making[key].wait()
+            ended, wait_until_s = self._making[key]
+            with trio.move_on_at(wait_until_s):
+                await ended.wait()
         return self._root / key if _touch(self._root / key) else None
 
-    async def reject(self, template: Path, why: str) -> None:
-        """Remove a template whose clone failed, although the same VM could boot."""
+    async def reject(self, template: Path, why: str, *, after_s: float) -> None:
+        """Remove a template whose clone failed after this time, although the same VM could boot."""
+        if after_s >= COMMAND_DEADLINE_S:  # the shortest deadline of a start
+            self._timed_out.append(template.name)
+            if self._timed_out.count(template.name) < TIMEOUT_COUNT_MAX:
+                log.warning("vm.template_failed", template=template.name, error=why, effect="one VM has booted instead")
+                return
         if template.exists():
             self._note_failure(template.name, why)
             with suppress(OSError):
@@ -177,7 +190,7 @@ class Templates:
         except (FormationError, OSError, trio.TooSlowError) as exc:
             self._note_failure(key, str(exc) or f"it was not ready within {MAKE_DEADLINE_S:.0f} s")
         finally:
-            self._making.pop(key).set()
+            self._making.pop(key)[0].set()
         await self._sweep()
 
     async def _sweep(self) -> None:

@@ -27,12 +27,13 @@ pytestmark = pytest.mark.skipif(not has_compiler(), reason="templates need a C c
 class Maker:
     """Records the guests that it is asked to save."""
 
-    def __init__(self, *, fails: bool = False) -> None:
+    def __init__(self, *, fails: bool = False, takes_s: float = 0) -> None:
         self.requests: list[BootRequest] = []
-        self._fails = fails
+        self._fails, self._takes_s = fails, takes_s
 
     async def save(self, request: BootRequest, path: Path) -> None:
         self.requests.append(request)
+        await trio.sleep(self._takes_s)
         if self._fails:
             raise HostError("no", hint="")
         await trio.Path(path).write_bytes(write_stream([[(b"pc.ram", 0, 0), (b"pc.ram", 1, 7)]]))
@@ -80,6 +81,20 @@ async def test_a_vm_boots_if_no_template_fits_and_a_failure_is_not_repeated(tmp_
             assert await templates.find(replace(wanted, **change)) is None
         assert not maker.requests
         assert [await templates.find(wanted) for _ in range(2)] == [None, None]
+    assert len(maker.requests) == 1
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_a_busy_host_keeps_its_template(tmp_path: Path, wanted: BootRequest) -> None:
+    async with running(tmp_path, maker := Maker(takes_s=300)) as templates:
+        assert [await templates.find(wanted) for _ in range(2)] == [None, None]
+        assert trio.current_time() == store.WAIT_S_MAX
+        await trio.sleep(300)
+        for _ in range(store.TIMEOUT_COUNT_MAX):
+            template = await templates.find(wanted)
+            assert template
+            await templates.reject(template, "too slow", after_s=60)
+        assert await templates.find(wanted) is None
     assert len(maker.requests) == 1
 
 
