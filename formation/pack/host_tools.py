@@ -6,6 +6,7 @@ import os
 import re
 import select
 import subprocess
+import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
@@ -17,6 +18,25 @@ _CAUSE_COUNT_MAX = 2
 # How often to check whether the work was cancelled.
 _CHECK_EVERY_S = 0.25
 _READ_SIZE_BYTES = 64 * 1024
+# A worker of which a node has one weighs as much as a guest. Those of which it has several weigh a third each.
+SINGLE_WORKER_NICE, PARALLEL_WORKER_NICE = 5, 10
+# The kernel accepts one change of an autogroup in this time from all unprivileged processes together.
+_AUTOGROUP_INTERVAL_S = 0.1
+_AUTOGROUP_ATTEMPT_COUNT_MAX = 10
+
+
+def yield_to_guests(nice: int) -> None:
+    """Lower the priority of this worker, which has its own session and no threads yet, and that of its later children."""
+    os.nice(nice)
+    for _ in range(_AUTOGROUP_ATTEMPT_COUNT_MAX if os.getsid(0) == os.getpid() else 0):
+        try:
+            # With autogroups, the kernel divides CPU time between sessions first.
+            Path("/proc/self/autogroup").write_text(str(nice))
+            return
+        except BlockingIOError:
+            time.sleep(_AUTOGROUP_INTERVAL_S)
+        except OSError:
+            return
 
 
 def run_tool(

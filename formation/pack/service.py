@@ -1,16 +1,18 @@
 """The image service: builds, stores, serves and pulls images.
 
-Builds run one at a time, and concurrent requests for an image share one pull. Disk I/O, hashing and package tools run in
-threads.
+Builds run one at a time, and imports beside them and each other. Concurrent requests for an image share one pull. Disk I/O,
+hashing and package tools run in threads.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import structlog
 import trio
 
@@ -22,7 +24,7 @@ from formation.core.ids import Digest, NodeId, check_digest, check_label
 from formation.core.linux.architecture import ARCHITECTURES, NATIVE, Architecture
 from formation.core.model.workload.container import CONTAINERS_VARIABLE
 from formation.core.model.workload.kernel_modules import MODULE_VARIABLES
-from formation.core.units import format_size
+from formation.core.units import GIB, format_size
 from formation.p2p.kad.wire import image_key
 from formation.p2p.service import P2pService
 from formation.pack.base.rootfs import BaseFiles, PrepareBase, base_caches, prepare_base
@@ -35,6 +37,7 @@ from formation.pack.builder.plan import (
     ContextFile,
     check_copy_size,
     has_ssh,
+    inherit_from_base,
     is_one_layer,
     plan_build,
     plan_digest,
@@ -53,12 +56,12 @@ from formation.pack.manifest import (
     parse_manifest,
 )
 from formation.pack.oci.convert import find_converted, oci_base
-from formation.pack.oci.converted import oci_caches
+from formation.pack.oci.converted import ConvertedImages, OciBase, oci_caches
 from formation.pack.oci.import_export import ImageExchange, ImportedImage, name_of
 from formation.pack.oci.layout import ImageBundle
 from formation.pack.oci.mirrors import Mirror
 from formation.pack.oci.platforms import platform_error
-from formation.pack.oci.registry_worker import RegistryWorker
+from formation.pack.oci.registry_worker import RegistryWorker, SharedProcess
 from formation.pack.oci.schema import Manifest
 from formation.pack.oci.source import ImageSource, find_manifest, open_source, read_architecture
 from formation.pack.provenance import Provenance
@@ -73,6 +76,9 @@ from formation.pack.store.index import ImageIndex, names_of
 from formation.supervision import TaskStatus, supervise
 
 FORMFILE_NAME = "Formfile"
+IMPORT_COUNT_MAX = 6
+# A host runs one import at a time for each such part of its memory. The largest public images need a third of it.
+IMPORT_MEMORY_BYTES = 1 * GIB
 
 log = structlog.get_logger(__name__)
 
@@ -153,6 +159,13 @@ class PackService:
             forget=self._forget,
         )
         self._file_digests: dict[Path, Digest] = {}
+        memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
+        self._imports = trio.CapacityLimiter(min(IMPORT_COUNT_MAX, max(1, memory_bytes // IMPORT_MEMORY_BYTES)))
+        self._import_bases: dict[Architecture, BaseFiles] = {}
+        """Imports that overlap share one verification of the guests' kernel."""
+        self._registry_process = SharedProcess()
+        self._storing = trio.Lock()
+        """Keeps imports from hashing a shared blob twice, and from counting on the same free space."""
         self._exchange = ImageExchange(data_dir, self._store, self._resolver.lock_digest)
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -265,7 +278,6 @@ class PackService:
         architecture: Architecture | None = None,
         find_image: FindImage | None = None,
         login: RegistryLogin | None = None,
-        registry: RegistryWorker | None = None,
         progress: Callable[[BuildProgress], None],
     ) -> BuiltImage:
         """Build an image from a Formfile and its context. The same inputs give the same image.
@@ -276,7 +288,6 @@ class PackService:
           architecture: defaults to the node's.
           find_image: resolves FROM image:NAME.
           login: the caller's, for the base's registry.
-          registry: the client that has already been asked for the base.
           progress: called in the caller's thread.
 
         Raises:
@@ -318,7 +329,7 @@ class PackService:
                     partial(self._builder.make_plain, plan, files, built_from, make_room=make_room)
                 )
             else:
-                registry = registry or RegistryWorker(plan.base, self._mirrors, login=login)
+                registry = RegistryWorker(plan.base, self._mirrors, login=login, shared=self._registry_process)
                 ground = await self._find_base(plan, context_dir, architecture, find_image, registry, progress)
                 inherited = ground or inherited
                 plan = expand_environment(plan, base_env=inherited.defaults.env, base_service_env=inherited.service_env)
@@ -369,21 +380,7 @@ class PackService:
         """Resolve the base image, or return None for scratch, busybox and Debian."""
         reference = plan.base
         if reference.kind in ("registry", "layout"):
-
-            def report(text: str) -> None:
-                progress(BuildProgress(step="base", text=text))
-
-            made = await oci_base(
-                reference,
-                context_dir=context_dir,
-                cache_dir=self._cache_dir,
-                report=report,
-                architecture=architecture,
-                registry=registry,
-            )
-            if made.run.has_more_ports:
-                text = f"only {len(made.run.expose)} of the ports that {reference} exposes are published by default"
-                progress(BuildProgress(step="warning", text=text))
+            made = await self._convert(reference, context_dir, architecture, registry, progress)
             return Base(layers=made.layers, defaults=made.run, source=made.source, offered=made.offered)
         if reference.kind != "image":
             return None
@@ -400,6 +397,27 @@ class PackService:
         if image.manifest.architecture is not architecture:
             raise platform_error(str(reference), (architecture,), [image.manifest.architecture.platform])
         return base_of_image(image.manifest.config, image.layer_paths)
+
+    async def _convert(
+        self,
+        reference: BaseReference,
+        context_dir: Path,
+        architecture: Architecture,
+        registry: RegistryWorker,
+        progress: Callable[[BuildProgress], None],
+    ) -> OciBase:
+        made = await oci_base(
+            reference,
+            context_dir=context_dir,
+            cache_dir=self._cache_dir,
+            report=lambda text: progress(BuildProgress(step="base", text=text)),
+            architecture=architecture,
+            registry=registry,
+        )
+        if made.run.has_more_ports:
+            text = f"only {len(made.run.expose)} of the ports that {reference} exposes are published by default"
+            progress(BuildProgress(step="warning", text=text))
+        return made
 
     async def _is_undamaged(self, digest: Digest) -> bool:
         """Whether a local image is intact. A corrupt one is dropped from the index, so that rebuilding repairs it."""
@@ -488,8 +506,11 @@ class PackService:
             progress(BuildProgress(step="read", text=text))
 
         wanted = [architecture] if architecture else sorted(ARCHITECTURES, key=lambda each: each is not self.architecture)
-        with self._store.temporary_directory() as work:
-            async with RegistryWorker(reference, self._mirrors, login=login, pinned=pinned) as registry:
+        registry = RegistryWorker(reference, self._mirrors, login=login, pinned=pinned, shared=self._registry_process)
+        if not self._imports.borrowed_tokens:
+            self._import_bases.clear()
+        async with self._imports, registry:
+            with self._store.temporary_directory() as work:
                 chosen = await find_converted(reference, wanted, cache_dir=self._cache_dir, registry=registry)
                 if chosen is None:
                     async with open_source(
@@ -501,19 +522,35 @@ class PackService:
                         chosen = found.architecture or await read_architecture(
                             source, found.manifest, wanted, what=str(reference)
                         )
-                formfile = work / FORMFILE_NAME
-                formfile.write_text(f"NAME {name or name_of(reference)}\nFROM {reference}\n")
-                built = await self.build_image(
-                    context_dir, formfile_path=formfile, architecture=chosen, registry=registry, progress=progress
-                )
+            plan = plan_build(parse_formfile(f"NAME {name or name_of(reference)}\nFROM {reference}\n", path=FORMFILE_NAME))
+            async with self._collector.adding():
+                made = await self._convert(reference, context_dir, chosen, registry, progress)
+                async with self._storing:
+                    digest, manifest = await self._store_converted(plan, made, chosen, progress)
         return ImportedImage(
-            digest=built.digest,
-            manifest=built.manifest,
-            provenance=(),
-            was_container=True,
-            source=built.source,
-            offered=built.offered,
+            digest=digest, manifest=manifest, provenance=(), was_container=True, source=made.source, offered=made.offered
         )
+
+    async def _store_converted(
+        self, plan: BuildPlan, made: OciBase, architecture: Architecture, progress: Callable[[BuildProgress], None]
+    ) -> tuple[Digest, ImageManifest]:
+        if architecture not in self._import_bases:
+            self._import_bases[architecture] = await self._prepare_base(architecture, progress)
+        base, config = self._import_bases[architecture], inherit_from_base(plan.config, made.run)
+        paths = (base.kernel_path, base.initramfs_path, *await _extra_archives(base, config))
+        digests = [await self._digest_of_file(path) for path in paths]
+        images = ConvertedImages(self._cache_dir, architecture)
+        records = await trio.to_thread.run_sync(images.records, made)
+        sizes = {name: path.stat().st_size for name, path in zip(digests, paths, strict=True)}
+        sizes |= {record.digest: record.size_bytes for record in records.values()}
+        await self._collector.make_room(sum(size for name, size in sizes.items() if not self._store.has_blob(name)))
+        layers = await trio.to_thread.run_sync(images.store_layers, records, self._store)
+        built_from = plan_digest(plan, (), base_digests=[*digests, *(layer.digest for layer in layers)])
+        parts = ImageParts(config=msgspec.structs.replace(config, built_from=built_from), layers=layers)
+        digest, manifest = await trio.to_thread.run_sync(self._store_image, architecture, parts, paths, digests)
+        self._hold(digest, manifest)
+        progress(BuildProgress(step="store", text=f"{digest[:19]}, {format_size(manifest.size_bytes)}"))
+        return digest, manifest
 
     async def _import_exported(
         self, source: ImageSource, manifest: Manifest, report: Callable[[str], None]

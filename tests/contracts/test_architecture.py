@@ -91,7 +91,7 @@ IMPORTERS = {
     "mnemonic": ("core/crypto/key_words",),
     "base58": ("core/ids",),
     "pyfastcdc": ("pack/store/chunker",),
-    "lz4": ("pack/base/vmlinux",),
+    "lz4": ("pack/base/vmlinux", "pack/fs/erofs_content"),
     "starlette": ("node/api/app",),
     "hypercorn": ("node/http/connection", "node/api/listeners"),
     "httpcore": (),

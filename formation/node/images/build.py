@@ -177,7 +177,7 @@ class ImageBuildApi:
 
         async def job(send: SendLine[BuildLine]) -> None:
             login = await self._login(request, reference)
-            async with self._context(request) as context, self._builds:
+            async with self._context(request) as context:
                 found = await self._with_steps(
                     send,
                     lambda on_progress: self._pack.import_image(

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from formation.core.errors import UsageError
 from formation.pack.fs.cpio import CpioEntry, directory, regular_file
+from formation.pack.fs.runtime_files import export_lines, profile_entries
 from formation.pack.manifest import ImageConfig, UserAccount
 
 ACCOUNT_TABLES = ("passwd", "group", "shadow")
@@ -40,19 +40,10 @@ def account_entries(config: ImageConfig, tables: Mapping[str, bytes], *, is_fini
         yield from _user_entries(config, tables, is_finished=is_finished)
     if not is_finished:
         return
-    system = [variable for variable in config.env if variable.scope == "system"]
-    if system:
-        yield regular_file("etc/profile.d/formation.sh", _exports((v.key, v.value) for v in system))
+    yield from profile_entries([(v.key, v.value) for v in config.env if v.scope == "system"])
     root = [v for v in config.env if v.scope == "user:root"]
     if root and not any(user.name == "root" for user in config.users):
-        yield regular_file("root/.profile", _exports((v.key, v.value) for v in root))
-
-
-def _exports(variables: Iterable[tuple[str, str]]) -> bytes:
-    """Return `export` lines for a login shell, skipping names such as `a.b` that a shell cannot export."""
-    return "".join(
-        f"export {key}={shlex.quote(value)}\n" for key, value in variables if key.isascii() and key.isidentifier()
-    ).encode()
+        yield regular_file("root/.profile", export_lines((v.key, v.value) for v in root))
 
 
 def _user_entries(config: ImageConfig, own: Mapping[str, bytes], *, is_finished: bool) -> Iterator[CpioEntry]:
@@ -102,7 +93,7 @@ def _add_user(user: UserAccount, uid: int, tables: dict[str, dict[str, list[str]
 def _own_files(config: ImageConfig, user: UserAccount, home: str, owner_id: int) -> Iterator[CpioEntry]:
     own = [(v.key, v.value) for v in config.env if v.scope == f"user:{user.name}"]
     if own:
-        yield regular_file(f"{home}/.profile", _exports(own), owner_id=owner_id)
+        yield regular_file(f"{home}/.profile", export_lines(own), owner_id=owner_id)
     if user.ssh_authorized_keys:
         keys = "".join(f"{key}\n" for key in user.ssh_authorized_keys).encode()
         yield directory(f"{home}/.ssh", 0o700, owner_id=owner_id)

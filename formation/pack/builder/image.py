@@ -180,7 +180,7 @@ class ImageBuilder:
         trio.from_thread.run(make_room, sum(new.values()))
         refs = tuple(self._add(self._cache.layer_path(step.layer), Digest(step.layer)) for step in made)
         if not plan.steps:
-            # An import unpacks its base only to add a few files, and the trees are twice as large as the image.
+            # Such a build unpacks its base only to add a few files, and the trees are twice as large as the image.
             self._cache.discard_trees(step.layer for step in made)
         return ImageParts(config=msgspec.structs.replace(config, built_from=built_from, history=history), layers=refs)
 

@@ -22,6 +22,7 @@ from formation.pack.formfile.lexer import Place
 from formation.pack.formfile.model import Copy, Formfile
 from formation.pack.fs.cpio import CpioEntry, directory, regular_file, symbolic_link, with_parents
 from formation.pack.fs.disk_file import Content
+from formation.pack.fs.runtime_files import MOUNT_POINTS, directory_entries
 from formation.pack.manifest import (
     BLOB_SIZE_MAX_BYTES,
     BUSYBOX,
@@ -41,9 +42,8 @@ PLAN_VERSION = 3
 COPY_SIZE_MAX_BYTES = BLOB_SIZE_MAX_BYTES - 96 * MIB
 # The size limit of an image's passwd, group or shadow file.
 _TABLE_SIZE_MAX_BYTES = 1 * MIB
-_MOUNT_POINTS = ("dev", "proc", "sys", "run", "etc", "tmp")
 BUSYBOX_DIRECTORIES = (
-    *_MOUNT_POINTS,
+    *MOUNT_POINTS,
     *("bin", "home", "mnt", "root", "sbin", "usr", "usr/bin", "usr/local", "usr/local/bin", "usr/sbin", "var", "var/log"),
 )
 BASES = (BUSYBOX, "scratch")
@@ -195,7 +195,7 @@ def build_layer(plan: BuildPlan, files: Sequence[ContextFile]) -> tuple[CpioEntr
       UsageError: a COPY's source is missing, or a file conflicts with a directory.
     """
     copied: dict[str, CpioEntry] = {}
-    base_directories = BUSYBOX_DIRECTORIES if plan.base.kind == BUSYBOX else _MOUNT_POINTS
+    base_directories = BUSYBOX_DIRECTORIES if plan.base.kind == BUSYBOX else MOUNT_POINTS
     for copy in plan.steps:
         assert isinstance(copy, Copy), "a plain plan has only COPY steps"
         target = copy.target.strip("/")
@@ -300,10 +300,7 @@ def generated_entries(config: ImageConfig, tables: Mapping[str, bytes], *, has_m
 
     `has_mount_points` means that the base already has the mount points. See `account_entries` for `tables`.
     """
-    for name in () if has_mount_points else _MOUNT_POINTS:
-        yield directory(name, 0o1777 if name == "tmp" else 0o755)
-    if workdir := config.workdir.strip("/"):
-        yield directory(workdir)
+    yield from directory_entries(config.workdir, has_mount_points=has_mount_points)
     yield from account_entries(config, tables)
 
 

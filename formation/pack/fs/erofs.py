@@ -45,7 +45,7 @@ def make_erofs(tree: Path, target: Path, *, metadata: Mapping[str, FileMetadata]
     """Write a tree as a new layer file. Blocks, and raises HostError if mkfs.erofs is missing or fails.
 
     Args:
-      metadata: owners, modes and times by relative path, to use instead of the tree's. Files without an entry belong to root.
+      metadata: owners and modes by relative path, to use instead of the tree's. Files without an entry belong to root.
       is_dated: see `date_files`. `extract_erofs` returns the tree as it was, with all times 0.
     """
     options = [] if metadata is None and os.geteuid() == 0 else ["--all-root"]

@@ -1,4 +1,4 @@
-"""Writes owners, modes, times and file capabilities into a finished layer.
+"""Writes owners, modes and times into a finished layer.
 
 mkfs.erofs copies them from a tree, but an unprivileged node cannot give a file away, and a privileged one should not create an
 untrusted setuid program. The fields have fixed sizes, so they are replaced in place.
@@ -17,15 +17,12 @@ from pathlib import Path
 
 from formation.pack.fs.erofs_reader import ErofsReader
 
-CAPABILITY_STAND_IN = "user.capability"
-"""The attribute of a tree's file that becomes `security.capability`, which only root can set."""
 _COMPACT_ID_MAX = 0xFFFF
 
 _MODE_OFFSET, _OWNER_OFFSET, _TIME_OFFSET = 4, 24, 32
-_SECURITY_PREFIX = 6
 # The checksum covers the superblock and the rest of the first block, which holds the first inodes.
 _SUPERBLOCK_OFFSET, _CHECKSUM_OFFSET, _FEATURES_OFFSET, _BLOCK_SIZE_BYTES = 1024, 1028, 1032, 4096
-_HAS_CHECKSUM = 1
+HAS_CHECKSUM = 1
 _CRC32C_POLYNOMIAL = 0x82F63B78
 # The year 2025. A time must be in the past, or PHP does not cache the file and make warns.
 _DATES_START_S, _DATES_LENGTH_S = 1_735_689_600, 365 * 24 * 3600
@@ -33,24 +30,22 @@ _DATES_START_S, _DATES_LENGTH_S = 1_735_689_600, 365 * 24 * 3600
 
 @dataclass(frozen=True, slots=True)
 class FileMetadata:
-    """The permission bits, owner and time that a file has in a guest."""
+    """The permission bits and owner that a file has in a guest."""
 
     mode: int
     user_id: int
     group_id: int
-    modified_s: int = 0
 
     @property
     def needs_extended_inode(self) -> bool:
-        """A compact inode has 16-bit ids and no time."""
-        return bool(self.modified_s) or max(self.user_id, self.group_id) > _COMPACT_ID_MAX
+        """A compact inode has 16-bit ids."""
+        return max(self.user_id, self.group_id) > _COMPACT_ID_MAX
 
 
 def write_metadata(layer: Path, metadata: Mapping[str, FileMetadata]) -> None:
     """Apply `metadata`, by path relative to the root, to a layer that this node has just made. Raises OSError on failure."""
     with layer.open("r+b") as file, mmap.mmap(file.fileno(), 0) as data:
-        stand_ins: set[int] = set()
-        reader = ErofsReader(data, on_attribute=lambda name, at: stand_ins.add(at) if name == CAPABILITY_STAND_IN else None)
+        reader = ErofsReader(data)
         for entry in reader.walk():
             if (wanted := metadata.get(entry.path)) is None:
                 continue
@@ -59,11 +54,7 @@ def write_metadata(layer: Path, metadata: Mapping[str, FileMetadata]) -> None:
                 struct.pack_into("<H", data, at + _MODE_OFFSET, stat.S_IFMT(entry.mode) | wanted.mode)
             is_extended = data[at] & 1
             struct.pack_into("<II" if is_extended else "<HH", data, at + _OWNER_OFFSET, wanted.user_id, wanted.group_id)
-            if is_extended:
-                struct.pack_into("<Q", data, at + _TIME_OFFSET, wanted.modified_s)
-        for at in stand_ins:
-            data[at + 1] = _SECURITY_PREFIX
-        _update_checksum(data)
+        update_checksum(data)
 
 
 def date_files(layer: Path) -> None:
@@ -79,16 +70,17 @@ def date_files(layer: Path) -> None:
             at = reader.inode_offset(entry.inode)
             if stat.S_ISREG(entry.mode) and not entry.path.endswith(".py") and data[at] & 1:
                 struct.pack_into("<Q", data, at + _TIME_OFFSET, time_s)
-        _update_checksum(data)
+        update_checksum(data)
 
 
-def _update_checksum(data: mmap.mmap) -> None:
-    if data[_FEATURES_OFFSET] & _HAS_CHECKSUM:
+def update_checksum(data: mmap.mmap | bytearray) -> None:
+    """Set the checksum of a layer, or of its first block."""
+    if data[_FEATURES_OFFSET] & HAS_CHECKSUM:
         struct.pack_into("<I", data, _CHECKSUM_OFFSET, 0)
         struct.pack_into("<I", data, _CHECKSUM_OFFSET, _crc32c(data[_SUPERBLOCK_OFFSET:_BLOCK_SIZE_BYTES]))
 
 
-def _crc32c(data: bytes) -> int:
+def _crc32c(data: bytes | bytearray) -> int:
     """CRC-32C without the final inversion, as EROFS stores it."""
     crc = 0xFFFFFFFF
     for byte in data:

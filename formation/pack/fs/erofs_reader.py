@@ -10,7 +10,7 @@ import mmap
 import os
 import stat
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,21 +25,21 @@ TEXT_SIZE_MAX_BYTES = 256 * MIB
 # PATH_MAX of Linux.
 PATH_SIZE_MAX_BYTES = 4096
 
-_SUPERBLOCK_OFFSET = 1024
+SUPERBLOCK_OFFSET = 1024
 # magic, checksum, compatible features, block size as a power of two, slots, root, …, metadata's and attributes' first blocks
-_SUPERBLOCK = struct.Struct("<III BB H Q QI I II")
-_MAGIC = 0xE0F5E1E2
-_BLOCK_BITS = 12
-_SLOT_SIZE = 32
+SUPERBLOCK = struct.Struct("<III BB H Q QI I II")
+MAGIC = 0xE0F5E1E2
+BLOCK_BITS = 12
+SLOT_SIZE = 32
 # format, attributes, mode, links, size, reserved, first block, number, user, group
 _COMPACT = struct.Struct("<HHHH II II HH 4x")
 # format, attributes, mode, reserved, size, first block, number, user, group, time, nanoseconds, links
-_EXTENDED = struct.Struct("<HHHH Q II II QI I 16x")
-_PLAIN, _INLINE = 0, 2
-_DIRENT = struct.Struct("<QHBB")
-_ATTRIBUTES_HEADER_SIZE = 12
-_ATTRIBUTE = struct.Struct("<BBH")
-_PREFIXES = {
+EXTENDED_INODE = struct.Struct("<HHHH Q II II QI I 16x")
+PLAIN, INLINE = 0, 2
+DIRENT = struct.Struct("<QHBB")
+ATTRIBUTES_HEADER_SIZE = 12
+ATTRIBUTE = struct.Struct("<BBH")
+ATTRIBUTE_PREFIXES = {
     1: "user.",
     2: "system.posix_acl_access",
     3: "system.posix_acl_default",
@@ -73,7 +73,7 @@ def read_erofs(image: Path) -> tuple[ErofsEntry, ...]:
       OSError: the file is unreadable.
     """
     with image.open("rb") as file:
-        if os.fstat(file.fileno()).st_size < _SUPERBLOCK_OFFSET + _SUPERBLOCK.size:
+        if os.fstat(file.fileno()).st_size < SUPERBLOCK_OFFSET + SUPERBLOCK.size:
             raise DecodeError("erofs: the file is too short to be an image")
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
             try:
@@ -83,16 +83,16 @@ def read_erofs(image: Path) -> tuple[ErofsEntry, ...]:
 
 
 class ErofsReader:
-    """Walks a mapped image; see `read_erofs`. `on_attribute` receives the name and offset of each extended attribute."""
+    """Walks a mapped image; see `read_erofs`."""
 
-    def __init__(self, data: mmap.mmap, *, on_attribute: Callable[[str, int], None] = lambda name, at: None) -> None:
-        self._data, self._on_attribute = data, on_attribute
-        fields = _SUPERBLOCK.unpack_from(data, _SUPERBLOCK_OFFSET)
-        if fields[0] != _MAGIC or fields[3] != _BLOCK_BITS:
+    def __init__(self, data: mmap.mmap) -> None:
+        self._data = data
+        fields = SUPERBLOCK.unpack_from(data, SUPERBLOCK_OFFSET)
+        if fields[0] != MAGIC or fields[3] != BLOCK_BITS:
             raise DecodeError("erofs: not an EROFS image with 4 KiB blocks")
         self._root: int = fields[5]
-        self._metadata: int = fields[10] << _BLOCK_BITS
-        self._shared: int = fields[11] << _BLOCK_BITS
+        self._metadata: int = fields[10] << BLOCK_BITS
+        self._shared: int = fields[11] << BLOCK_BITS
         self._text_bytes = 0
 
     def walk(self) -> Iterator[ErofsEntry]:
@@ -125,26 +125,26 @@ class ErofsReader:
 
     def inode_offset(self, inode: int) -> int:
         """Return an inode's position in the image."""
-        return self._metadata + inode * _SLOT_SIZE
+        return self._metadata + inode * SLOT_SIZE
 
     def _read_inode(self, path: str, inode: int) -> tuple[ErofsEntry, bytes]:
         """Return an inode's entry and, for a directory, its raw content."""
         at = self.inode_offset(inode)
         (kind,) = struct.unpack_from("<H", self._data, at)
         if kind & 1:
-            _, slots, mode, _, size, first, _, user, group, *_ = _EXTENDED.unpack_from(self._data, at)
-            at += _EXTENDED.size
+            _, slots, mode, _, size, first, _, user, group, *_ = EXTENDED_INODE.unpack_from(self._data, at)
+            at += EXTENDED_INODE.size
         else:
             _, slots, mode, _, size, _, first, _, user, group = _COMPACT.unpack_from(self._data, at)
             at += _COMPACT.size
-        body_size = _ATTRIBUTES_HEADER_SIZE + 4 * (slots - 1) if slots else 0
+        body_size = ATTRIBUTES_HEADER_SIZE + 4 * (slots - 1) if slots else 0
         content = b""
         if stat.S_ISDIR(mode):
             layout = kind >> 1 & 7
-            if layout not in (_PLAIN, _INLINE) or size > len(self._data):
+            if layout not in (PLAIN, INLINE) or size > len(self._data):
                 raise DecodeError(f"erofs: directory {path!r} has an unsupported layout")
-            tail = size % (1 << _BLOCK_BITS) if layout == _INLINE else 0
-            start = first << _BLOCK_BITS
+            tail = size % (1 << BLOCK_BITS) if layout == INLINE else 0
+            start = first << BLOCK_BITS
             content = (self._slice(start, size - tail) if size > tail else b"") + self._slice(at + body_size, tail)
         entry = ErofsEntry(
             path=path,
@@ -171,11 +171,11 @@ class ErofsReader:
     def _names(self, content: bytes) -> Iterator[tuple[str, int]]:
         """Yield (name, inode) for each entry of a directory."""
         before = b""
-        for start in range(0, len(content), 1 << _BLOCK_BITS):
-            block = content[start : start + (1 << _BLOCK_BITS)]
-            (_, first_offset, _, _) = _DIRENT.unpack_from(block)
-            count = first_offset // _DIRENT.size
-            rows = [_DIRENT.unpack_from(block, index * _DIRENT.size) for index in range(count)]
+        for start in range(0, len(content), 1 << BLOCK_BITS):
+            block = content[start : start + (1 << BLOCK_BITS)]
+            (_, first_offset, _, _) = DIRENT.unpack_from(block)
+            count = first_offset // DIRENT.size
+            rows = [DIRENT.unpack_from(block, index * DIRENT.size) for index in range(count)]
             ends = [*(row[1] for row in rows[1:]), len(block)]
             for (inode, offset, _, _), end in zip(rows, ends, strict=True):
                 name = block[offset:end].split(b"\0", 1)[0]
@@ -189,7 +189,7 @@ class ErofsReader:
     def _attributes(self, at: int, size: int) -> Iterator[tuple[str, bytes]]:
         end = at + size
         shared_count = self._data[at + 4]
-        at += _ATTRIBUTES_HEADER_SIZE
+        at += ATTRIBUTES_HEADER_SIZE
         for index in range(shared_count):
             (place,) = struct.unpack_from("<I", self._data, at + 4 * index)
             yield self._attribute(self._shared + 4 * place)[:2]
@@ -200,13 +200,12 @@ class ErofsReader:
             at += attribute_size
 
     def _attribute(self, at: int) -> tuple[str, bytes, int]:
-        name_size, prefix, value_size = _ATTRIBUTE.unpack_from(self._data, at)
-        if prefix not in _PREFIXES:
+        name_size, prefix, value_size = ATTRIBUTE.unpack_from(self._data, at)
+        if prefix not in ATTRIBUTE_PREFIXES:
             raise DecodeError("erofs: an extended attribute of an unknown kind")
         # Count the header too, so that empty attributes are also bounded.
-        self._count_text(_ATTRIBUTE.size)
-        text = self._slice(at + _ATTRIBUTE.size, name_size + value_size)
-        size = _ATTRIBUTE.size + name_size + value_size
-        name = _PREFIXES[prefix] + os.fsdecode(text[:name_size])
-        self._on_attribute(name, at)
+        self._count_text(ATTRIBUTE.size)
+        text = self._slice(at + ATTRIBUTE.size, name_size + value_size)
+        size = ATTRIBUTE.size + name_size + value_size
+        name = ATTRIBUTE_PREFIXES[prefix] + os.fsdecode(text[:name_size])
         return name, text[name_size:], (size + 3) & ~3

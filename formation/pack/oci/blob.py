@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, cast
+from typing import IO, TYPE_CHECKING, cast
 
 import zstandard
 
@@ -25,6 +25,9 @@ from formation.core.ids import Digest
 from formation.core.units import GIB, MIB, format_size
 from formation.pack.oci.tar import Readable
 from formation.pack.store.blobs import DISK_RESERVE_BYTES
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
 
 # `CONTENT_SIZE_MAX_BYTES` plus tar headers.
 TAR_SIZE_MAX_BYTES = 34 * GIB
@@ -47,6 +50,8 @@ class BlobFile:
     path: Path
     offset: int = 0
     size_bytes: int
+    is_verified: bool = False
+    """Whether a store has just compared it with its digest."""
 
 
 class SpaceMeter:
@@ -74,8 +79,7 @@ class SpaceMeter:
         free_bytes = shutil.disk_usage(self._directory).free - DISK_RESERVE_BYTES - _SPACE_STEP_BYTES
         if free_bytes < size_bytes:
             raise HostError(
-                f"not enough disk space for {self._what}: {self._directory.parent} has "
-                f"{format_size(max(0, free_bytes))} available",
+                f"not enough disk space for {self._what}: {self._directory} has {format_size(max(0, free_bytes))} available",
                 hint="free some space, or set node.cache_dir to a directory on another disk",
             )
         self._known_bytes = self._size_bytes + _SPACE_STEP_BYTES
@@ -99,8 +103,8 @@ class ByteProgress:
 class _Hashed(io.RawIOBase):
     """A reader that counts and hashes its bytes."""
 
-    def __init__(self, source: Readable, *, size_max_bytes: int) -> None:
-        self._source, self.left_bytes = source, size_max_bytes
+    def __init__(self, source: Readable, *, size_max_bytes: int, known_digest: str = "") -> None:
+        self._source, self.left_bytes, self._known_digest = source, size_max_bytes, known_digest
         self._hash = hashlib.sha256()
 
     def readable(self) -> bool:
@@ -108,14 +112,21 @@ class _Hashed(io.RawIOBase):
 
     def read(self, size: int = -1, /) -> bytes:
         data = self._source.read(min(size if size >= 0 else _READ_SIZE_BYTES, self.left_bytes))
-        self._hash.update(data)
+        if not self._known_digest:
+            self._hash.update(data)
         self.left_bytes -= len(data)
         return data
+
+    def readinto(self, buffer: WriteableBuffer, /) -> int:
+        view = memoryview(buffer)
+        data = self.read(len(view))
+        view[: len(data)] = data
+        return len(data)
 
     @property
     def digest(self) -> str:
         """The digest of the bytes read so far."""
-        return f"sha256:{self._hash.hexdigest()}"
+        return self._known_digest or f"sha256:{self._hash.hexdigest()}"
 
 
 @contextmanager
@@ -128,14 +139,14 @@ def open_layer(blob: BlobFile, *, digest: Digest, diff_id: str, what: str) -> It
     """
     with blob.path.open("rb") as file:
         file.seek(blob.offset)
-        raw = _Hashed(file, size_max_bytes=blob.size_bytes)
+        raw = _Hashed(file, size_max_bytes=blob.size_bytes, known_digest=digest if blob.is_verified else "")
         head = file.read(4)
         file.seek(blob.offset)
         tar = _Hashed(_decompressed(raw, head), size_max_bytes=TAR_SIZE_MAX_BYTES)
         try:
-            yield tar
+            yield (buffered := io.BufferedReader(tar, _READ_SIZE_BYTES))
             tail_bytes = 0
-            while piece := tar.read(_READ_SIZE_BYTES):
+            while piece := buffered.read(_READ_SIZE_BYTES):
                 tail_bytes += len(piece)
                 if tail_bytes > _TAIL_SIZE_MAX_BYTES:
                     raise UsageError(

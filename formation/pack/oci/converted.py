@@ -2,34 +2,40 @@
 
 | `oci/` | content |
 |---|---|
-| `images/HEX-VERSION/` | a converted image: `N.erofs`, lowest first, and `run.json` |
-| `images/HEX-VERSION/N.KEY` | empty; KEY identifies the source layers of `N.erofs`, which other images may reuse |
+| `images/HEX-VERSION/` | a converted image: `N.erofs`, lowest first, `runtime.erofs`, their records, and `run.json` |
 | `images/HEX-VERSION/source-HEX` | empty; keeps a downloaded layer of the image, which its next version is likely to share |
 | `images/HEX-VERSION/alias-HEX` | for each link to the image: the digest that it stood for, and that index's architectures |
 | `images/HEX-VERSION`, as a link | the converted image for an index's digest, or for a tag when it was last resolved |
 | `blobs/`, `partial/` | downloaded layers, for other images that share them |
-| `lock` | held while changing the directory |
+| `layers/` | see `layer_cache` |
+| `lock` | shared by conversions; eviction and older nodes take it exclusively |
+| `keys.lock` | the `key_lock` of each image, layer and download that is being made |
 """
 
 from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import NoReturn
 
 import msgspec
 
+from formation.core.errors import HostError
 from formation.core.files.atomic_write import publish_directory
 from formation.core.ids import Digest, digest_of
 from formation.core.linux.architecture import ARCHITECTURES, Architecture
-from formation.pack.oci.layers import VERSION
+from formation.pack.manifest import MEDIA_LAYER, BlobRef
+from formation.pack.oci.layer_cache import LayerRecord, read_record
+from formation.pack.oci.layers import RUNTIME_LAYER, VERSION
 from formation.pack.oci.runtime_config import RunDefaults
 from formation.pack.reference import BaseReference
-from formation.pack.store.caches import MONTH_S, TEMPORARY, WEEK_S, Cache, cache_of, mark_used
+from formation.pack.store.blobs import BlobStore
+from formation.pack.store.caches import GONE, MONTH_S, TEMPORARY, WEEK_S, Cache, cache_of, mark_used
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,6 +46,8 @@ class OciBase:
     """The digest of the image's manifest."""
     layers: tuple[Path, ...]
     """EROFS files in the cache, lowest first. Copy or link them to keep them."""
+    runtime_layers: tuple[Path, ...]
+    """What an import puts on top of `layers`."""
     run: RunDefaults
     """The image's run settings."""
     source: Digest = field(compare=False)
@@ -58,6 +66,7 @@ def oci_caches(cache_dir: Path) -> Iterator[Cache]:
         )
         yield cache(name="downloaded layers", pattern="partial/*", idle_max_s=WEEK_S)
         yield cache(name="converted images", pattern="images/*", idle_max_s=MONTH_S)
+        yield cache(name="converted images", pattern="layers/*", idle_max_s=MONTH_S)
         yield cache(name=TEMPORARY, pattern="work", idle_max_s=0.0)
 
 
@@ -88,7 +97,14 @@ class ConvertedImages:
         with suppress(OSError, msgspec.MsgspecError):
             text, names = msgspec.json.decode((made / _record_name(key)).read_bytes(), type=tuple[str, list[str]])
             source, offered = Digest(text), tuple(each for each in ARCHITECTURES if each.name in names)
-        return OciBase(digest=own, layers=tuple(sorted(made.glob("*.erofs"))), run=run, source=source, offered=offered)
+        return OciBase(
+            digest=own,
+            layers=tuple(sorted(made.glob("[0-9]*.erofs"))),
+            runtime_layers=tuple(made.glob(RUNTIME_LAYER)),
+            run=run,
+            source=source,
+            offered=offered,
+        )
 
     def find_last(self, reference: BaseReference) -> OciBase | None:
         """Find the image that a registry's tag named when it was last resolved."""
@@ -115,7 +131,7 @@ class ConvertedImages:
                     record.write_bytes(data)
 
     def publish(self, made: Path, run: RunDefaults, digest: Digest, layer_digests: Iterable[str]) -> OciBase:
-        """Move a converted image into the cache, and remove the aliases of evicted ones. The caller holds the lock."""
+        """Move a converted image into the cache, and remove the aliases of evicted ones. The caller locks its key."""
         (made / "run.json").write_bytes(msgspec.json.encode(run))
         for layer in layer_digests:
             (made / f"source-{layer.removeprefix('sha256:')}").touch()
@@ -130,6 +146,34 @@ class ConvertedImages:
         found = self.find(digest)
         assert found is not None
         return found
+
+    def records(self, image: OciBase) -> dict[Path, LayerRecord]:
+        """Return the layers of an import, lowest first. Raises HostError if a record is corrupt."""
+        return {path: read_record(path) or self._reject(path) for path in (*image.layers, *image.runtime_layers)}
+
+    def store_layers(self, records: Mapping[Path, LayerRecord], store: BlobStore) -> tuple[BlobRef, ...]:
+        """Add layers and their chunk lists to the image store. Raises HostError."""
+        layers: dict[Digest, BlobRef] = {}
+        for path, record in records.items():
+            # Evict a corrupt copy first, so that this one replaces it.
+            store.check_blob(record.digest, size_bytes=record.size_bytes)
+            if not store.add_file(path, digest=record.digest, hashed_ns=record.modified_ns):
+                self._reject(path)
+            # overlayfs rejects a repeated layer, of which only the highest has an effect.
+            layers.pop(record.digest, None)
+            chunks = store.add_bytes(record.chunks) if record.chunks else ""
+            layers[record.digest] = BlobRef(MEDIA_LAYER, record.digest, record.size_bytes, chunks)
+        return tuple(layers.values())
+
+    def _reject(self, layer: Path) -> NoReturn:
+        """Remove all entries that have this corrupt layer."""
+        with suppress(OSError):
+            status = layer.stat()
+            for path in (*self.directory.glob("images/*/*.erofs"), *self.directory.glob("layers/*/*.erofs")):
+                with suppress(OSError):
+                    if os.path.samestat(status, path.stat()) and not path.parent.is_symlink():
+                        shutil.rmtree(path.parent.rename(path.parent.with_suffix(GONE)))
+        raise HostError(f"cached layer {layer} was corrupt, and has been removed", hint="run the command again to recreate it")
 
     def _path(self, key: Digest) -> Path:
         return self.directory / "images" / f"{key.removeprefix('sha256:')}-{VERSION}"

@@ -1,134 +1,192 @@
-"""Writes a container image's files to disk: first their content, then the trees that link to it.
+"""A container image's files: their names in memory, and their content in a spool.
 
-1. Content is stored under sequential numbers in a private directory.
-2. Trees are new, come from the validated `MergedFiles`, and are written relative to directory descriptors, so no link is
-followed.
-3. Whiteouts are character devices 0,0, which any user may create.
-4. On disk, every file belongs to the node's user and is private. Owners, modes and capabilities are only written into the
-layer, so the result is the same whether or not the node is root.
-5. Times are kept, because Python's compiled files and a web server's ETags depend on them.
+1. A layer that was converted before is applied from its *listing*, which has its members without their content. It is read
+again only if a new guest layer needs that content, as for a hard link into it.
+2. Times are kept, because Python's compiled files and a web server's ETags depend on them.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import stat
-from collections.abc import Callable, Mapping
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import IO
 
 from formation.core.units import GIB
-from formation.pack.fs.erofs_metadata import CAPABILITY_STAND_IN, FileMetadata
+from formation.pack.fs.cpio import CpioEntry
+from formation.pack.fs.erofs_content import CLUSTER_SIZE_BYTES, Content, Spool
+from formation.pack.fs.erofs_writer import Inode, LayerWriter
 from formation.pack.oci.blob import SpaceMeter
-from formation.pack.oci.merge import Directory, File, MergedFiles, Name
+from formation.pack.oci.merge import Directory, File, MergedFiles
 from formation.pack.oci.tar import TarMember, TarReader
 
 # The total size of all unpacked layers. Machine learning images reach 15 GB.
 CONTENT_SIZE_MAX_BYTES = 32 * GIB
-# Keep file capabilities and user attributes. Others affect the host: `trusted.overlay.*` redirects overlayfs, and
-# `security.selinux` holds another host's labels.
-_CAPABILITY = "security.capability"
-_ATTRIBUTES_REFUSED = ("user.overlay.", CAPABILITY_STAND_IN)
-_WHITEOUT = os.makedev(0, 0)
+_FILE_TYPES = {"file": stat.S_IFREG, "link": stat.S_IFLNK, "pipe": stat.S_IFIFO}
+
+OpenLayer = Callable[[], AbstractContextManager[TarReader]]
 
 
 class ImageFiles:
-    """Unpacks the image named `what` into `folder`, which must be new, private, and on the same filesystem as the trees.
+    """The files of the image named `what`. All methods block, and raise like `add_layer`.
 
     Args:
-      on_bytes: called with the size of each piece of content that is written.
+      directory: where `spool` is.
+      on_bytes: called with the size of each piece of content that is read.
     """
 
-    def __init__(self, directory: Path, *, what: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
-        self._directory, self._on_bytes = directory, on_bytes
+    def __init__(self, spool: Spool, directory: Path, *, what: str, on_bytes: Callable[[int], None] = lambda _: None) -> None:
+        self._spool, self._directory, self._what, self._on_bytes = spool, directory, what, on_bytes
         self._files = MergedFiles()
         self._count = 0
-        self._meter = SpaceMeter(directory, size_max_bytes=CONTENT_SIZE_MAX_BYTES, what=what)
+        """The members of all layers are numbered in sequence."""
+        self._layers: list[tuple[int, OpenLayer]] = []
+        """Each with the number of its first member."""
+        self._contents: dict[int, Content] = {}
+        self._meter = self._new_meter()
 
-    def add_layer(self, reader: TarReader, *, what: str) -> None:
-        """Apply the next layer. Blocks.
+    def add_layer(self, open_layer: OpenLayer, listing: IO[str], *, what: str) -> None:
+        """Apply the next layer, and write its listing.
 
         Raises:
           UsageError: the layer is corrupt, unsafe or exceeds a limit.
           HostError: the disk would become full.
           OSError: a disk error.
         """
-        self._files.begin_layer(what)
-        for member in reader:
-            content = 0
-            if member.kind == "file":
-                self._meter.count(member.size_bytes)
-                content = self._keep(reader, member)
-            self._files.apply(member, content=content)
+        self._begin(open_layer, what)
+        with open_layer() as reader:
+            for member in reader:
+                self._keep(self._count, reader, member, self._meter)
+                self._apply(member)
+                listing.write(_line_of(member))
+
+    def add_listed(self, open_layer: OpenLayer, listing: Iterable[str], *, what: str) -> None:
+        """Apply the next layer from its listing."""
+        self._begin(open_layer, what)
+        for line in listing:
+            self._apply(_member_in(line))
+
+    def add_entries(self, entries: Iterable[CpioEntry]) -> None:
+        """Add root's files, and the directories that are missing, as the last layer."""
+        self._files.begin_layer(self._what)
+        for entry in entries:
+            mode, data = stat.S_IMODE(entry.mode), entry.data
+            if stat.S_ISDIR(entry.mode):
+                self._files.make_directory(entry.name, mode)
+                continue
+            clusters = (data[at : at + CLUSTER_SIZE_BYTES] for at in range(0, len(data), CLUSTER_SIZE_BYTES))
+            self._contents[self._count] = self._spool.add(clusters)
+            self._apply(TarMember(name=entry.name, kind="file", mode=mode, user_id=0, group_id=0, size_bytes=len(data)))
 
     def snapshot(self) -> Directory:
         """Return a snapshot of the merged files."""
         return self._files.snapshot()
 
     def size_of(self, file: File) -> int:
-        """Return the size of a file's content. Raises OSError on failure."""
-        return os.stat(self._content(file.content)).st_size if file.kind == "file" else 0
+        """Return the size of a file's content in a layer."""
+        return self._content(file).stored_bytes if file.kind == "file" else 0
 
-    def write_tree(self, part: Directory, tree: Path) -> dict[str, FileMetadata]:
-        """Write a `difference` to a new directory, and return the metadata for `make_erofs`. Blocks; may raise OSError."""
-        tree.mkdir(mode=0o700)
-        metadata: dict[str, FileMetadata] = {}
-        self._write_directory(part, _open_directory(str(tree), None), "", metadata)
-        return metadata
+    def write_layer(self, part: Directory, path: Path, *, size_max_bytes: int) -> bool:
+        """Write a `difference` as a new guest layer. Return False, and write nothing, if it is too large."""
+        writer = LayerWriter(self._inode(part, {}))
+        if writer.size_bytes > size_max_bytes:
+            return False
+        self._new_meter().count(writer.size_bytes)
+        writer.write(path, self._spool)
+        return True
 
-    # ---- content
+    def discard_content(self) -> None:
+        """Free the spool."""
+        self._contents.clear()
+        self._spool.clear()
 
-    def _keep(self, reader: TarReader, member: TarMember) -> int:
-        """Store a file's content and attributes, and return its number."""
+    def _begin(self, open_layer: OpenLayer, what: str) -> None:
+        self._files.begin_layer(what)
+        self._layers.append((self._count, open_layer))
+
+    def _apply(self, member: TarMember) -> None:
+        self._files.apply(member, content=self._count)
         self._count += 1
-        fd = os.open(self._content(self._count), os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        with open(fd, "wb") as file:
-            reader.copy(lambda piece: self._on_bytes(file.write(piece)))
-            _set_attributes(fd, member.attributes)
-        return self._count
 
-    def _content(self, number: int) -> str:
-        return f"{self._directory}/{number}"
+    def _new_meter(self) -> SpaceMeter:
+        return SpaceMeter(self._directory, size_max_bytes=CONTENT_SIZE_MAX_BYTES, what=self._what)
 
-    # ---- trees
+    def _keep(self, number: int, reader: TarReader, member: TarMember, meter: SpaceMeter) -> None:
+        if member.kind == "file":
+            meter.count(member.size_bytes)
+            self._contents[number] = self._spool.add(self._clusters(reader))
 
-    def _write_directory(self, directory: Directory, fd: int, path: str, metadata: dict[str, FileMetadata]) -> None:
-        """Fill a directory and close its descriptor."""
-        try:
-            for name, entry in sorted(directory.entries.items()):
-                below = f"{path}/{name}" if path else name
-                if entry is None:
-                    os.mknod(name, stat.S_IFCHR, _WHITEOUT, dir_fd=fd)
-                elif isinstance(entry, Name):
-                    self._write_file(entry.file, name, fd)
-                    metadata[below] = _metadata_of(entry.file)
-                else:
-                    os.mkdir(name, 0o700, dir_fd=fd)
-                    self._write_directory(entry, _open_directory(name, fd), below, metadata)
-            metadata[path] = _metadata_of(directory)
-            _set_attributes(fd, directory.attributes)
-        finally:
-            os.close(fd)
+    def _clusters(self, reader: TarReader) -> Iterator[bytes]:
+        for piece in reader.pieces(CLUSTER_SIZE_BYTES):
+            self._on_bytes(len(piece))
+            yield piece
 
-    def _write_file(self, file: File, name: str, fd: int) -> None:
-        if file.kind == "file":
-            os.link(self._content(file.content), name, dst_dir_fd=fd)
-        elif file.kind == "link":
-            os.symlink(file.target, name, dir_fd=fd)
-        else:
-            os.mkfifo(name, 0o600, dir_fd=fd)
+    def _content(self, file: File) -> Content:
+        if file.content not in self._contents:
+            first, open_layer = self._layers[bisect_right(self._layers, file.content, key=lambda layer: layer[0]) - 1]
+            meter = self._new_meter()
+            with open_layer() as reader:
+                for number, member in enumerate(reader, start=first):
+                    self._keep(number, reader, member, meter)
+        return self._contents[file.content]
 
+    def _inode(self, directory: Directory, files: dict[File, Inode]) -> Inode:
+        entries: dict[bytes, Inode] = {}
+        for name, entry in directory.entries.items():
+            if entry is None:
+                inode = Inode(mode=stat.S_IFCHR)
+            elif isinstance(entry, Directory):
+                inode = self._inode(entry, files)
+            else:
+                inode = files[entry.file] = files.get(entry.file) or self._file_inode(entry.file)
+            entries[os.fsencode(name)] = inode
+        return _inode_of(directory, stat.S_IFDIR | directory.mode, entries)
 
-def _metadata_of(entry: File | Directory) -> FileMetadata:
-    return FileMetadata(entry.mode, entry.user_id, entry.group_id, entry.modified_s)
+    def _file_inode(self, file: File) -> Inode:
+        mode = _FILE_TYPES[file.kind] | (0o777 if file.kind == "link" else file.mode)
+        return _inode_of(file, mode, self._content(file) if file.kind == "file" else os.fsencode(file.target))
 
 
-def _set_attributes(fd: int, attributes: Mapping[str, bytes]) -> None:
-    for name, value in attributes.items():
-        if name == _CAPABILITY:
-            os.setxattr(fd, CAPABILITY_STAND_IN, value)
-        elif name.startswith("user.") and not name.startswith(_ATTRIBUTES_REFUSED):
-            os.setxattr(fd, name, value)
+def _inode_of(entry: File | Directory, mode: int, data: Content | bytes | dict[bytes, Inode]) -> Inode:
+    has_attributes = entry.attributes and (stat.S_ISREG(mode) or stat.S_ISDIR(mode))
+    return Inode(
+        mode=mode,
+        user_id=entry.user_id,
+        group_id=entry.group_id,
+        modified_s=entry.modified_s,
+        attributes=tuple(_kept_attributes(entry.attributes)) if has_attributes else (),
+        data=data,
+    )
 
 
-def _open_directory(name: str, fd: int | None) -> int:
-    return os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=fd)
+def _kept_attributes(attributes: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]]:
+    """Others affect a host that builds on the layer: overlayfs's redirect it, and SELinux's are another host's labels."""
+    for name, value in sorted(attributes.items()):
+        if name == "security.capability" or (name.startswith("user.") and not name.startswith("user.overlay.")):
+            yield name, value
+
+
+def _line_of(member: TarMember) -> str:
+    """Unlike msgspec, the standard library encodes names that are not UTF-8."""
+    attributes = {name: value.hex() for name, value in member.attributes.items()}
+    numbers = (member.mode, member.user_id, member.group_id, member.size_bytes, member.modified_s)
+    return json.dumps((member.name, member.kind, *numbers, member.target, attributes)) + "\n"
+
+
+def _member_in(line: str) -> TarMember:
+    name, kind, mode, user_id, group_id, size_bytes, modified_s, target, attributes = json.loads(line)
+    return TarMember(
+        name=name,
+        kind=kind,
+        mode=mode,
+        user_id=user_id,
+        group_id=group_id,
+        size_bytes=size_bytes,
+        modified_s=modified_s,
+        target=target,
+        attributes={key: bytes.fromhex(value) for key, value in attributes.items()},
+    )

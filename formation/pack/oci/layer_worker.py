@@ -3,16 +3,16 @@
 A conversion holds every file name of an image in memory, and Python cannot return most of that memory afterwards. It also
 keeps a core busy, which in a thread would slow the node.
 
-The worker runs this file as a script. It reads a `Conversion` from standard input, and writes one `_Message` per line.
+The worker runs this file as a script. It reads a `Conversion` from standard input, and writes one `_Message` per line. If that
+asks for a layer, it reads a `_Blob` once the layer is there.
 """
 
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,33 +24,47 @@ import msgspec
 
 from formation.core.errors import FormationError, HostError, error_from_code
 from formation.core.linux.syscalls import die_with_parent
-from formation.pack.host_tools import read_output
-from formation.pack.oci.layers import VERSION, Conversion, make_layers
+from formation.pack.host_tools import PARALLEL_WORKER_NICE, read_output, yield_to_guests
+from formation.pack.oci.blob import BlobFile
+from formation.pack.oci.layers import VERSION, Conversion, FetchLayer, make_layers
 
 
 class _Message(msgspec.Struct, frozen=True):
-    """A progress line, or the error that ended the conversion."""
+    """A progress line, a request for a layer, or the error that ended the conversion."""
 
     text: str
     code: str = ""
     hint: str = ""
     errno: int | None = None
+    layer_index: int | None = None
 
 
-def make_layers_in_worker(job: Conversion, report: Callable[[str], None], *, keep_going: Callable[[], None]) -> None:
+class _Blob(msgspec.Struct, frozen=True):
+    path: bytes
+    offset: int
+    size_bytes: int
+    is_verified: bool
+
+
+def make_layers_in_worker(
+    job: Conversion, report: Callable[[str], None], fetch: FetchLayer, *, keep_going: Callable[[], None]
+) -> None:
     """Like `make_layers`. `keep_going` is called several times a second, and ends the worker by raising."""
     command = (sys.executable, "-I", "-X", "utf8", __file__)
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0, process_group=0) as worker:
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0, start_new_session=True) as worker:
         assert worker.stdin is not None
         assert worker.stdout is not None
         try:
-            with suppress(BrokenPipeError), open(worker.stdin.fileno(), "wb", closefd=False) as job_file:
-                job_file.write(msgspec.json.encode(job))
-            worker.stdin.close()
-            _follow(worker.stdout.fileno(), report, keep_going)
+            _write_line(worker.stdin.fileno(), job)
+            for message in _messages(worker.stdout.fileno(), keep_going):
+                if message.layer_index is None:
+                    report(message.text)
+                else:
+                    blob = fetch(message.layer_index)
+                    found = _Blob(os.fsencode(blob.path), blob.offset, blob.size_bytes, blob.is_verified)
+                    _write_line(worker.stdin.fileno(), found)
         except BaseException:
-            # The group includes mkfs.erofs.
-            os.killpg(worker.pid, signal.SIGKILL)
+            worker.kill()
             raise
     if worker.returncode:
         raise HostError(
@@ -59,7 +73,12 @@ def make_layers_in_worker(job: Conversion, report: Callable[[str], None], *, kee
         )
 
 
-def _follow(fd: int, report: Callable[[str], None], keep_going: Callable[[], None]) -> None:
+def _write_line(fd: int, value: msgspec.Struct) -> None:
+    with suppress(BrokenPipeError), open(fd, "wb", closefd=False) as file:
+        file.write(msgspec.json.encode(value) + b"\n")
+
+
+def _messages(fd: int, keep_going: Callable[[], None]) -> Iterator[_Message]:
     rest = b""
     for piece in read_output(fd, keep_going):
         *lines, rest = (rest + piece).split(b"\n")
@@ -68,24 +87,31 @@ def _follow(fd: int, report: Callable[[str], None], keep_going: Callable[[], Non
                 raise OSError(message.errno, message.text)
             if message.code:
                 raise error_from_code(message.code, message.text, message.hint)
-            report(message.text)
+            yield message
 
 
 def _send(text: str, *, code: str = "", hint: str = "", errno: int | None = None) -> None:
     # An error may quote a file name that is not UTF-8.
-    message = _Message(text.encode(errors="backslashreplace").decode(), code, hint, errno)
-    sys.stdout.buffer.write(msgspec.json.encode(message) + b"\n")
-    sys.stdout.buffer.flush()
+    _write_line(sys.stdout.fileno(), _Message(text.encode(errors="backslashreplace").decode(), code, hint, errno))
+
+
+def _fetch(index: int) -> BlobFile:
+    _write_line(sys.stdout.fileno(), _Message("", layer_index=index))
+    blob = msgspec.json.decode(sys.stdin.buffer.readline(), type=_Blob)
+    return BlobFile(
+        path=Path(os.fsdecode(blob.path)), offset=blob.offset, size_bytes=blob.size_bytes, is_verified=blob.is_verified
+    )
 
 
 def main() -> None:
     """Run the conversion on standard input."""
     die_with_parent()
-    job = msgspec.json.decode(sys.stdin.buffer.read(), type=Conversion)
+    yield_to_guests(PARALLEL_WORKER_NICE)
+    line = sys.stdin.buffer.readline()
     try:
-        if job.version != VERSION:
+        if msgspec.json.decode(line)["version"] != VERSION:
             raise HostError("Formation was upgraded while this node was running", hint="restart the node")
-        make_layers(job, _send)
+        make_layers(msgspec.json.decode(line, type=Conversion), _send, _fetch)
     except FormationError as exc:
         _send(exc.message, code=exc.code, hint=exc.hint)
     except OSError as exc:

@@ -2,7 +2,7 @@
 
 Layers are applied as a container runtime applies them: paths are resolved through the links that exist so far, and cannot leave
 the view. Output trees are the *difference* between two snapshots. Several layers can therefore become one tree, hostile names
-and links are validated before anything is named on disk, and whiteouts appear only where a lower tree has a file.
+and links are validated before anything is written, and whiteouts appear only where a lower tree has a file.
 
 Snapshots are copy-on-write: a directory is copied when it is first changed after `snapshot`.
 
@@ -31,6 +31,8 @@ ENTRY_COUNT_MAX = 1_000_000
 TEXT_SIZE_MAX_BYTES = 256 * MIB
 # NAME_MAX of Linux.
 PART_SIZE_MAX_BYTES = 255
+# What EROFS can store, which is one byte less than XATTR_SIZE_MAX of Linux.
+ATTRIBUTE_SIZE_MAX_BYTES = 0xFFFF
 # Bounds the recursion. JavaScript projects nest about 40 deep.
 DEPTH_MAX = 200
 # The largest valid uid or gid. To `chown`, 2**32 - 1 means "unchanged".
@@ -126,6 +128,9 @@ class MergedFiles:
         self._count_text(member)
         if max(member.user_id, member.group_id) > OWNER_ID_MAX:
             raise self._refusal(member.name, "its owner id is out of range")
+        for key, value in member.attributes.items():
+            if _is_too_long(key) or "\0" in key or len(value) > ATTRIBUTE_SIZE_MAX_BYTES:
+                raise self._refusal(member.name, "one of its extended attributes is invalid or too large")
         if not parts:
             if member.kind == "folder":
                 self._describe(self._own_root(), member)
@@ -155,13 +160,19 @@ class MergedFiles:
             )
             directory.entries[name] = Name(file, self._layer)
 
+    def make_directory(self, path: str, mode: int) -> None:
+        """Create a directory with at least this mode, unless a lower layer has it. Raises like `apply`."""
+        directory = self._enter(self._parts(path), path)
+        if directory.layer == self._layer:
+            directory.mode |= mode
+
     # ---- names
 
     def _parts(self, path: str) -> list[str]:
         parts = [part for part in path.split("/") if part not in ("", ".")]
         if ".." in parts:
             raise self._refusal(path, "its path contains .. and may leave the image")
-        if len(parts) > DEPTH_MAX or any(len(part.encode("utf-8", "surrogateescape")) > PART_SIZE_MAX_BYTES for part in parts):
+        if len(parts) > DEPTH_MAX or any(map(_is_too_long, parts)):
             raise self._refusal(path, "its path is too long or too deep")
         return parts
 
@@ -192,6 +203,8 @@ class MergedFiles:
                     del way[1:]
                 todo += [part for part in entry.file.target.split("/") if part not in ("", ".")][::-1]
                 continue
+            if entry is None and (_is_too_long(name) or "\0" in name):
+                raise self._refusal(path, "it leads to a name that is invalid or too long")
             way.append(self._own_directory(way[-1], name))
             if len(way) > DEPTH_MAX or step_count > STEP_COUNT_MAX:
                 raise self._refusal(path, "resolving its path takes too many steps")
@@ -270,6 +283,10 @@ class MergedFiles:
     def _refusal(self, path: str, why: str) -> UsageError:
         hint = "the image is malicious or was built by a faulty tool"
         return UsageError(f"{self._what}: {path[:200]!r} is not allowed: {why}", hint=hint)
+
+
+def _is_too_long(name: str) -> bool:
+    return len(name.encode("utf-8", "surrogateescape")) > PART_SIZE_MAX_BYTES
 
 
 def difference(below: Directory | Name | None, above: Directory) -> Directory | None:

@@ -14,6 +14,8 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import TypeVar
 
+import trio
+
 from formation.core.crypto.registry_login import ANONYMOUS, Credentials
 from formation.core.errors import DeniedError, NotFoundError, UnavailableError, UsageError
 from formation.core.ids import Digest
@@ -98,6 +100,7 @@ class MirroredRegistry:
                 break
             self._servers.append(server)
         self._clients: dict[Mirror, Registry] = {}
+        self._connecting = trio.Lock()
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> MirroredRegistry:
@@ -145,32 +148,37 @@ class MirroredRegistry:
             raise UsageError(
                 f"cannot pull {self._name}: node.registry_mirrors disables its registry", hint="list a mirror before =none"
             )
-        # A mirror that has failed is not asked for the image's other blobs.
+        # A mirror that has failed is not asked for the image's other blobs. Concurrent requests may see the same failure.
         while len(self._servers) > 1:
+            server = self._servers[0]
             try:
-                return await request(await self._client(self._servers[0]))
+                return await request(await self._client(server))
             except (DeniedError, NotFoundError, UnavailableError, UsageError) as exc:
-                failed = self._servers.pop(0)
-                self._report(f"warning: mirror {failed.host} failed: {exc.message}; trying {self._servers[0].host}")
+                if self._servers[0] is server and len(self._servers) > 1:
+                    del self._servers[0]
+                    self._report(f"warning: mirror {server.host} failed: {exc.message}; trying {self._servers[0].host}")
+        has_login = self._credentials != ANONYMOUS
         try:
             return await request(await self._client(self._servers[0]))
         except DeniedError:
-            if self._servers[0] != self._origin or self._credentials == ANONYMOUS:
+            if self._servers[0] != self._origin or not has_login:
                 raise
         # An expired login must not stand in the way of a public image.
-        self._credentials = ANONYMOUS
-        del self._clients[self._origin]
-        self._report(f"warning: {self._origin.host} does not accept your login for {self._repository}; trying without it")
+        if self._credentials != ANONYMOUS:
+            self._credentials = ANONYMOUS
+            del self._clients[self._origin]
+            self._report(f"warning: {self._origin.host} does not accept your login for {self._repository}; trying without it")
         return await request(await self._client(self._origin))
 
     async def _client(self, server: Mirror) -> Registry:
-        if server not in self._clients:
-            repository = server.prefix + self._repository
-            credentials = self._credentials
-            if server != self._origin or credentials == ANONYMOUS:
-                credentials = await find_credentials(server.host, repository, report=self._report)
-            client = Registry(
-                server.host, repository, credentials=credentials, scheme=server.scheme, may_retry=len(self._servers) == 1
-            )
-            self._clients[server] = await self._stack.enter_async_context(client)
-        return self._clients[server]
+        async with self._connecting:
+            if server not in self._clients:
+                self._clients[server] = await self._stack.enter_async_context(await self._new_client(server))
+            return self._clients[server]
+
+    async def _new_client(self, server: Mirror) -> Registry:
+        repository, credentials = server.prefix + self._repository, self._credentials
+        if server != self._origin or credentials == ANONYMOUS:
+            credentials = await find_credentials(server.host, repository, report=self._report)
+        may_retry = self._servers == [server]
+        return Registry(server.host, repository, credentials=credentials, scheme=server.scheme, may_retry=may_retry)

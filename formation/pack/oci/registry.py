@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -308,8 +309,8 @@ class Registry:
         """Return a client for the host's proxy and certificate store. httpx's own support fails on common settings."""
         proxy = proxy_for(place.scheme, place.host, place.port)
         if (place.scheme, proxy) not in self._clients:
-            # Plain HTTP needs no certificates.
-            store = trust_store() if place.scheme == "https" else None
+            # Plain HTTP needs no certificates, but httpx would load its own.
+            store = trust_store() if place.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             self._clients[place.scheme, proxy] = httpx.AsyncClient(
                 timeout=httpx.Timeout(_TIMEOUT_S, connect=_CONNECT_TIMEOUT_S),
                 trust_env=False,

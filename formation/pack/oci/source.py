@@ -111,7 +111,7 @@ class RegistrySource:
         if not await trio.to_thread.run_sync(lambda: self._store.check_blob(digest, size_bytes=size_bytes)):
             await self._registry.fetch_blob(digest, self._store, size_bytes=size_bytes)
         mark_used(self._store.path_of(digest))
-        return BlobFile(path=self._store.path_of(digest), size_bytes=size_bytes)
+        return BlobFile(path=self._store.path_of(digest), size_bytes=size_bytes, is_verified=True)
 
 
 class LocalSource:

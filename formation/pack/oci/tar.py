@@ -103,12 +103,16 @@ class TarReader:
 
     def copy(self, write: Callable[[bytes], object]) -> None:
         """Pass the current member's content to `write` in pieces. Raises UsageError if the archive is truncated."""
-        while self._left_bytes:
-            piece = self._source.read(min(self._left_bytes, _COPY_SIZE_BYTES))
-            if not piece:
-                raise self._bad("", "the archive is truncated inside a file")
-            self._left_bytes -= len(piece)
+        for piece in self.pieces(_COPY_SIZE_BYTES):
             write(piece)
+
+    def pieces(self, size_bytes: int) -> Iterator[bytes]:
+        """Yield the current member's content. Each piece but the last has `size_bytes`. Raises like `copy`."""
+        while wanted_bytes := min(self._left_bytes, size_bytes):
+            if len(piece := self._read(wanted_bytes)) < wanted_bytes:
+                raise self._bad("", "the archive is truncated inside a file")
+            self._left_bytes -= wanted_bytes
+            yield piece
 
     def seek_past(self, file: IO[bytes], *, file_size_bytes: int) -> None:
         """Skip the current member's content without reading it. `file` is this reader's source."""

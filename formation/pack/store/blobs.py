@@ -7,7 +7,7 @@ chunked one (`ChunkedBlob`), like a corrupt blob, fetches only the missing chunk
 4. Blobs are stored unmodified, because hypervisors open them as disks and guests share their pages. Build outputs on the same
 filesystem are hard-linked.
 
-All methods block; call them in a thread. Only one process and its workers may use a store, and only one task a blob.
+All methods block; call them in a thread. Only one task at a time may download a blob.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import os
 import shutil
 import tempfile
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -75,16 +76,22 @@ class BlobStore:
     def __init__(self, root: Path) -> None:
         self.root = root
         self._checked: dict[Digest, tuple[int, int, int]] = {}
+        self._trusted_since_ns = time.time_ns()
         self._naming = threading.Lock()
         """Serialises removing a blob against adding it again."""
 
     def prepare(self) -> None:
         """Create the directories and remove temporary files left by a crash. Raises HostError on a disk error."""
+        self.make_directories()
+        with disk_errors(self.root):
+            shutil.rmtree(self.root / "new", ignore_errors=True)
+            make_directory(self.root / "new")
+
+    def make_directories(self) -> None:
+        """Create what downloads need. Raises HostError on a disk error."""
         with disk_errors(self.root):
             for name in ("blobs", "partial"):
                 (self.root / name).mkdir(parents=True, exist_ok=True)
-            shutil.rmtree(self.root / "new", ignore_errors=True)
-            make_directory(self.root / "new")
 
     def path_of(self, digest: Digest) -> Path:
         """Return a blob's path, whether or not the blob exists."""
@@ -106,6 +113,13 @@ class BlobStore:
         except OSError:
             return 0
 
+    def received_bytes(self, digest: Digest) -> int:
+        """Return how much of a blob a sequential download has stored."""
+        try:
+            return self.partial_path_of(digest.removeprefix("sha256:")).stat().st_size
+        except OSError:
+            return self.size_of(digest)
+
     def read_small(self, digest: Digest) -> bytes | None:
         """Read a small blob, or return None if it is missing or corrupt."""
         try:
@@ -124,9 +138,12 @@ class BlobStore:
                 self._keep(file, path, digest)
         return digest
 
-    def add_file(self, source: Path, *, digest: Digest) -> bool:
+    def add_file(self, source: Path, *, digest: Digest, hashed_ns: int = 0) -> bool:
         """Store a file, by hard link if possible. Return False if it does not match `digest`; raise HostError on a
         disk error.
+
+        Args:
+          hashed_ns: the file's mtime when a worker wrote it and computed `digest`. During this process, that verifies it.
         """
         if self._touch(digest):
             return True
@@ -138,7 +155,8 @@ class BlobStore:
             except OSError:  # different filesystem or owner
                 self._require_space(source.stat().st_size)
                 shutil.copyfile(source, path)
-            if digest_of_file(path) != digest:
+            is_verified = path.stat().st_mtime_ns == hashed_ns > self._trusted_since_ns
+            if not is_verified and digest_of_file(path) != digest:
                 return False
             with path.open("rb") as kept:
                 self._keep(kept, path, digest)
@@ -147,6 +165,7 @@ class BlobStore:
     def distrust(self) -> None:
         """Make the next check of every blob read it again. Disk corruption does not change a file's metadata."""
         self._checked.clear()
+        self._trusted_since_ns = time.time_ns()
 
     def check_blob(self, digest: Digest, *, size_bytes: int) -> bool:
         """Whether the blob is present and intact. Raises HostError on a disk error.

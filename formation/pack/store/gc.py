@@ -6,8 +6,8 @@ the cache entries that are hard links to them.
 1. There is no await between deciding to remove files and renaming them aside, so no task can start to use them. Only the slow
 deletion runs in a thread.
 2. Image markers are removed before blobs, so a crash leaves loose blobs and never an incomplete image.
-3. A pull protects its blobs with `working_on`. A build does not know its blobs in advance, so `building` protects everything
-added since the build started.
+3. A pull protects its blobs with `working_on`. A build does not know its blobs in advance, so `adding` protects everything
+added since the build or import started.
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ class ImageCollector:
         """Returns the node's reasons to keep images, such as VMs and names."""
         self._in_work: Counter[Digest] = Counter()
         self._building = trio.Lock()
-        self._build_began_ns: int | None = None
+        self._began_ns: list[int] = []
+        """When each running build or import began."""
 
     async def run(self) -> None:
         """Apply the limits of the caches regularly, until cancelled."""
@@ -110,14 +111,19 @@ class ImageCollector:
 
     @asynccontextmanager
     async def building(self) -> AsyncIterator[None]:
-        """Serialise builds, and protect the caches and every blob added during one."""
-        async with self._building:
-            self._build_began_ns = time.time_ns() - CLOCK_SLACK_NS
-            try:
-                async with self._caches.using():
-                    yield
-            finally:
-                self._build_began_ns = None
+        """Like `adding`, for one build at a time."""
+        async with self._building, self.adding():
+            yield
+
+    @asynccontextmanager
+    async def adding(self) -> AsyncIterator[None]:
+        """Protect the caches, and every blob that is added within the block."""
+        self._began_ns.append(began_ns := time.time_ns() - CLOCK_SLACK_NS)
+        try:
+            async with self._caches.using():
+                yield
+        finally:
+            self._began_ns.remove(began_ns)
 
     @contextmanager
     def working_on(self, names: Collection[Digest]) -> Iterator[None]:
@@ -164,7 +170,7 @@ class ImageCollector:
     def _own_needs(self, digest: Digest) -> Iterable[ImageNeed]:
         mark = self._images.marks[digest]
         # An image used since the current build started may be its base.
-        is_base = self._build_began_ns is not None and mark.used_ms * NS_PER_MS >= self._build_began_ns
+        is_base = any(mark.used_ms * NS_PER_MS >= began_ns for began_ns in self._began_ns)
         if self._in_work[digest] or is_base:
             yield ImageNeed(Protection.USED, "a pull or build in progress")
         if mark.is_pinned:
@@ -252,7 +258,7 @@ class ImageCollector:
 
     def _before_ns(self) -> int:
         """Return the time after which added blobs are protected."""
-        return time.time_ns() + CLOCK_SLACK_NS if self._build_began_ns is None else self._build_began_ns
+        return min(self._began_ns, default=time.time_ns() + CLOCK_SLACK_NS)
 
     async def _remove(
         self, images: tuple[ImageUse, ...], found: StoreScan, scope: Scope, *, is_dry: bool = False

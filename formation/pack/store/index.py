@@ -137,7 +137,7 @@ class ImageIndex:
             manifest,
             kernel=self.list_chunks(manifest.kernel),
             initramfs=tuple(map(self.list_chunks, manifest.initramfs)),
-            layers=tuple(map(self.list_chunks, manifest.layers)),
+            layers=tuple(layer if layer.chunks else self.list_chunks(layer) for layer in manifest.layers),
         )
 
     def list_chunks(self, blob: BlobRef) -> BlobRef:

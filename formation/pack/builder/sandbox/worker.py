@@ -37,6 +37,7 @@ from formation.pack.builder.sandbox.job import (
     WriteFiles,
 )
 from formation.pack.fs.erofs import extract_erofs, make_erofs
+from formation.pack.host_tools import SINGLE_WORKER_NICE, yield_to_guests
 
 # Man pages, documentation and translations are two thirds of a small Debian's files, and no service reads them.
 _DPKG_EXCLUDES = (
@@ -53,6 +54,7 @@ def main() -> None:
         job = msgspec.json.decode(file.read(), type=Job)
     try:
         die_with_parent()
+        yield_to_guests(SINGLE_WORKER_NICE)
         namespaces.enter_worker_sandbox(has_network=isinstance(job.action, RunCommand) and job.action.network)
         outcome = _do(job)
     except UsageError as exc:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from formation.pack.service import PackService
 from tests.cache import CACHE
 from tests.unit.pack.base.test_boot import CONFIG, booted, free_port, pytestmark
 from tests.unit.pack.container_images import NEEDS_REGISTRY, Layout, folder, link, make_tar, member, write_bundle
+from tests.unit.pack.fs.test_erofs_writer import boundary_files
 from tests.unit.pack.images import NoPeers
 
 __all__ = ["pytestmark"]
@@ -42,7 +44,10 @@ async def take(tmp_path: Path, node: str, text: str) -> tuple[PackService, Local
 async def test_a_container_image_boots_after_export_and_import(tmp_path: Path) -> None:
     """Layers, whiteouts, variables, working directory and user behave as in a container."""
     entries = {entry.name: entry.data for entry in read_cpio(prepare_base(CACHE, report=print).initramfs_path.read_bytes())}
+    files = {f"files/{name}": data for name, data in boundary_files().items()}
     lower = make_tar(
+        *(member(name, data) for name, data in files.items()),
+        member("sums", "".join(f"{hashlib.sha256(data).hexdigest()}  /{name}\n" for name, data in files.items())),
         folder("usr"),
         folder("usr/bin"),
         link("bin", "usr/bin"),
@@ -56,7 +61,8 @@ async def test_a_container_image_boots_after_export_and_import(tmp_path: Path) -
         member("srv/.wh.old"),
         member(
             "bin/serve",
-            '#!/bin/sh\necho "$(id -u) $(pwd) $(ls /srv) $(busybox stat -c %u:%a .) $A"; exec busybox sleep 1000\n',
+            "#!/bin/sh\nbusybox sha256sum -c -s /sums &&\n"
+            'echo "$(id -u) $(pwd) $(ls /srv) $(busybox stat -c %u:%a .) $A"; exec busybox sleep 1000\n',
             mode=0o755,
         ),
         folder("srv/www", uid=700),

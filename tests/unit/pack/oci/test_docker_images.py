@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import msgspec
 import pytest
 
 from formation.client.vm_request import request_of
+from formation.core.errors import HostError
 from formation.core.ids import digest_of
 from formation.core.linux.architecture import AMD64
 from formation.pack.manifest import EXPOSE_COUNT_MAX, manifest_bytes, parse_manifest
@@ -18,7 +20,7 @@ from formation.pack.oci.platforms import pick_platform
 from formation.pack.oci.runtime_config import RunDefaults, run_defaults
 from formation.pack.oci.schema import Descriptor, Platform, RunConfig
 from formation.pack.reference import parse_base
-from tests.unit.pack.container_images import link, make_tar, member
+from tests.unit.pack.container_images import Layout, link, make_tar, member
 from tests.unit.pack.images import make_node, network, running
 
 
@@ -76,3 +78,18 @@ async def test_an_unusual_archive_of_docker_save_is_imported(tmp_path: Path) -> 
     manifest = parse_manifest(manifest_bytes(image.manifest))
     assert sum(variable.scope == "system" for variable in manifest.config.env) == 1000
     assert (len(manifest.config.entrypoint), len(manifest.layers)) == (300, 2)
+
+
+@pytest.mark.slow
+async def test_an_import_repairs_a_corrupt_layer(tmp_path: Path) -> None:
+    """The cache and the image store share the layer's file."""
+    Layout(tmp_path / "image").add_image(make_tar(member("app", "1")))
+    node = make_node(network(), tmp_path, 1)
+    take = partial(node.pack.import_image, parse_base("oci:./image"), context_dir=tmp_path, progress=lambda _: None)
+    async with running([node]):
+        image = await take()
+        node.pack._store.path_of(image.manifest.layers[0].digest).write_bytes(bytes(4096))
+        with pytest.raises(HostError, match="was corrupt"):
+            await take()
+        assert (await take()).digest == image.digest
+        assert (await node.pack.verify_image(image.digest)).is_whole

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from formation.core.errors import HostError, UsageError
+from formation.pack.oci.blob import BlobFile
 from formation.pack.oci.convert import oci_base
 from formation.pack.oci.converted import OciBase
 from formation.pack.oci.layer_worker import make_layers_in_worker
@@ -24,9 +26,10 @@ async def in_worker(directory: Path, said: list[str]) -> OciBase:
     return await oci_base(parse_base("oci:./image"), context_dir=directory, cache_dir=directory / "own", report=said.append)
 
 
-def job_for(work: Path, path: Path, *, version: int = VERSION) -> Conversion:
-    layer = SourceLayer(digest=f"sha256:{'0' * 64}", diff_id="", path=str(path), offset=0, size_bytes=1)
-    return Conversion(work=str(work), what="it", layers=(layer,), layer_size_max_bytes=1, version=version)
+def convert(work: Path, path: Path, *, version: int = VERSION, keep_going: Callable[[], None] = lambda: None) -> None:
+    layers = (SourceLayer(digest=f"sha256:{'0' * 64}", diff_id=""),)
+    job = Conversion(cache=str(work), work=str(work), what="it", layers=layers, layer_size_max_bytes=1, version=version)
+    make_layers_in_worker(job, print, lambda _: BlobFile(path=path, size_bytes=1), keep_going=keep_going)
 
 
 async def test_a_worker_writes_the_same_layers_and_reports_progress(tmp_path: Path) -> None:
@@ -42,9 +45,9 @@ async def test_errors_keep_their_kind(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"\.\./caf"):
         await in_worker(tmp_path, [])
     with pytest.raises(OSError, match=os.strerror(errno.ENOENT)):
-        make_layers_in_worker(job_for(tmp_path, tmp_path / "missing"), print, keep_going=lambda: None)
+        convert(tmp_path, tmp_path / "missing")
     with pytest.raises(HostError, match="was upgraded"):
-        make_layers_in_worker(job_for(tmp_path, tmp_path, version=0), print, keep_going=lambda: None)
+        convert(tmp_path, tmp_path, version=0)
 
 
 @pytest.mark.timeout(60)
@@ -53,8 +56,8 @@ def test_cancelling_ends_a_worker_that_is_stuck(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
 
     def stop_when_it_runs() -> None:
-        if (tmp_path / "files").exists():
+        if (tmp_path / "made").exists():
             raise InterruptedError
 
     with pytest.raises(InterruptedError):
-        make_layers_in_worker(job_for(tmp_path, tmp_path / "pipe"), print, keep_going=stop_when_it_runs)
+        convert(tmp_path, tmp_path / "pipe", keep_going=stop_when_it_runs)

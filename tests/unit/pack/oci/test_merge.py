@@ -6,12 +6,17 @@ import io
 import os
 import stat
 import tarfile
+import tempfile
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from formation.core.errors import UsageError
+from formation.pack.fs.erofs import extract_erofs
+from formation.pack.fs.erofs_content import Spool
 from formation.pack.oci import merge as oci_files
 from formation.pack.oci.extract import ImageFiles
 from formation.pack.oci.merge import MergedFiles, difference
@@ -24,19 +29,21 @@ WHITEOUT = "gone"
 def unpack(place: Path, *layers: bytes, merged: bool = False) -> list[dict[str, str]]:
     """Unpack layers into one tree each, or one in total. Each tree maps paths to content, link target or kind."""
     place.mkdir(exist_ok=True)
-    (place / "files").mkdir(mode=0o700)
-    files = ImageFiles(place / "files", what="image")
     below, trees = None, []
-    for number, data in enumerate(layers):
-        files.add_layer(TarReader(io.BytesIO(data), what=f"layer {number}"), what=f"layer {number}")
-        if merged and number < len(layers) - 1:
-            continue
-        now = files.snapshot()
-        part = difference(below, now)
-        below = now
-        if part is not None:
-            files.write_tree(part, place / f"tree{number}")
-        trees.append(look(place / f"tree{number}") if part is not None else {})
+    with tempfile.TemporaryFile(dir=place) as spool:
+        files = ImageFiles(Spool(spool), place, what="image")
+        for number, data in enumerate(layers):
+            what = f"layer {number}"
+            files.add_layer(partial(nullcontext, TarReader(io.BytesIO(data), what=what)), io.StringIO(), what=what)
+            if merged and number < len(layers) - 1:
+                continue
+            now = files.snapshot()
+            part = difference(below, now)
+            below = now
+            if part is not None:
+                assert files.write_layer(part, place / f"{number}.erofs", size_max_bytes=2**30)
+                extract_erofs(place / f"{number}.erofs", place / f"tree{number}")
+            trees.append(look(place / f"tree{number}") if part is not None else {})
     return trees
 
 
@@ -148,6 +155,9 @@ HOSTILE = {
     "a whiteout of the folder above": [member("a/.wh...")],
     "a whiteout without a name": [member("a/.wh.")],
     "a name of 300 letters": [member("a" * 300)],
+    "a link to a name of 300 letters": [link("a", "b" * 300), member("a/c")],
+    "an attribute of 64 KiB": [member("a", pax_headers={"SCHILY.xattr.user.a": "x" * 65536})],
+    "an attribute's name of 300 letters": [member("a", pax_headers={f"SCHILY.xattr.user.{'a' * 300}": "x"})],
     "a thousand folders": [member("a/" * 1000 + "b")],
     "an owner that chown takes for nobody": [member("a", uid=2**32 - 1)],
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from pathlib import Path
@@ -17,6 +18,7 @@ from formation.pack.oci import registry_worker
 from formation.pack.oci.registry_worker import RegistryWorker
 from formation.pack.reference import parse_base
 from formation.pack.store.blobs import BlobStore
+from formation.vmm import guard
 from tests.unit.pack.oci.test_registry import misbehaving
 
 pytestmark = pytest.mark.slow
@@ -61,7 +63,7 @@ async def test_errors_keep_their_kind_and_retries_are_logged(monkeypatch: pytest
 
 
 @pytest.mark.parametrize("end", ["cancel", "kill", "orphan"])
-async def test_a_stalled_download_ends_with_its_worker_and_resumes(tmp_path: Path, end: str) -> None:
+async def test_a_stalled_download_ends_and_resumes(tmp_path: Path, end: str) -> None:
     (store := BlobStore(tmp_path)).prepare()
     digest, ranges, has_ended = digest_of(BLOB), [], threading.Event()
     partial = store.partial_path_of(digest.removeprefix("sha256:"))
@@ -87,14 +89,15 @@ async def test_a_stalled_download_ends_with_its_worker_and_resumes(tmp_path: Pat
                 nursery.start_soon(fetch)
                 while not partial.exists() or not partial.stat().st_size:  # noqa: ASYNC110 - another process writes it
                     await trio.sleep(0.02)
-                process = registry._process
+                process = registry._process.process
+                assert os.getpriority(os.PRIO_PROCESS, process.pid) >= guard.NICE
                 if end == "orphan":
                     await process.stdin.aclose()
                 elif end == "kill":
                     process.kill()
                 else:
                     nursery.cancel_scope.cancel()
-            assert process.returncode == (0 if end == "orphan" else -9)
+            assert process.returncode == {"orphan": 0, "kill": -9, "cancel": None}[end]
             has_ended.set()
             kept_bytes = partial.stat().st_size
             await registry.fetch_blob(digest, store, size_bytes=len(BLOB))

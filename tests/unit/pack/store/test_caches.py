@@ -167,7 +167,7 @@ async def test_a_shared_cache_keeps_what_another_node_uses(tmp_path: Path) -> No
     assert await import_image(other, "oci:./layout", tmp_path) == digest
     assert (await one.remove_image(digest)).freed_bytes < SLACK_BYTES
     assert (await one.prune_images()).busy_caches == ()
-    assert (download.exists(), len(list(root.glob("cache/oci/images/*/*.erofs")))) == (False, 2)
+    assert (download.exists(), len(list(root.glob("cache/oci/images/*/*.erofs")))) == (False, 3)
     assert (await other.remove_image(digest)).freed_bytes > 2 * MB
     assert not list(root.rglob("*.erofs"))
 

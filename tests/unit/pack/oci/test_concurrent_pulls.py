@@ -1,0 +1,147 @@
+"""What imports from a registry do at once, and what they do only once."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+import trio
+
+from formation.core.errors import HostError, NotFoundError
+from formation.pack.fs.erofs_reader import read_erofs
+from formation.pack.oci.convert import oci_base
+from formation.pack.oci.converted import OciBase
+from formation.pack.oci.layers import make_layers
+from formation.pack.oci.registry_worker import RegistryWorker, SharedProcess
+from formation.pack.reference import parse_base
+from tests.unit.pack.container_images import Layout, folder, link, make_tar, member
+from tests.unit.pack.oci.test_convert import FILES, LOWER, UPPER, files_of, make
+from tests.unit.pack.oci.test_registry import misbehaving
+
+pytestmark = pytest.mark.slow
+PATIENCE_S = 100
+
+
+class Hub:
+    """A registry that records the requests for layers, and may hold them back."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.layout, self.host = directory, Layout(directory / "hub"), ""
+        self.tags: dict[str, str] = {}
+        self.before: dict[str, Callable[[], object]] = {}
+        self.served: list[str] = []
+        self._shared = SharedProcess()
+
+    def add(self, tag: str, *tars: bytes) -> list[str]:
+        self.tags[tag] = self.layout.add_image(*tars, tag=tag, compress=bytes)
+        layers = [layer["digest"] for layer in json.loads(self.layout.path(self.tags[tag]).read_bytes())["layers"]]
+        self.before |= dict.fromkeys(layers, lambda: None)
+        return layers
+
+    def respond(self, request) -> None:
+        name = request.path.rpartition("/")[2]
+        if name in self.before:
+            self.served.append(name)
+            self.before[name]()
+        path = self.layout.path(self.tags.get(name, name))
+        request.respond(*((200, path.read_bytes()) if path.exists() else (404,)))
+
+    async def pull(self, tag: str, report: Callable[[str], None] = lambda _: None) -> OciBase:
+        reference, places = (
+            parse_base(f"oci:{self.host}/a/b:{tag}"),
+            {"context_dir": self.directory, "cache_dir": self.directory},
+        )
+        registry = RegistryWorker(reference, shared=self._shared)
+        with trio.fail_after(PATIENCE_S):
+            return await oci_base(reference, **places, report=report, registry=registry, make_layers=make_layers)
+
+
+@pytest.fixture
+def hub(tmp_path: Path) -> Iterator[Hub]:
+    hub = Hub(tmp_path)
+    with misbehaving(hub.respond) as hub.host:
+        yield hub
+
+
+async def test_images_download_and_convert_at_once_and_share_their_base(hub: Hub, tmp_path: Path) -> None:
+    """The four upper layers are served only when all have been requested and the base has been converted."""
+    layers = [hub.add(tag, LOWER, make_tar(member(tag)), make_tar(member(tag * 2))) for tag in "ab"]
+    all_requested, has_base, lines = threading.Barrier(4, timeout=PATIENCE_S), threading.Event(), list[str]()
+    for digest in (*layers[0][1:], *layers[1][1:]):
+        hub.before[digest] = lambda: (all_requested.wait(), has_base.wait(PATIENCE_S))
+
+    def report(line: str) -> None:
+        lines.append(line)
+        if line == "compressing, part 2 of 3":
+            has_base.set()
+
+    async with trio.open_nursery() as nursery:
+        for tag in "ab":
+            nursery.start_soon(hub.pull, tag, report)
+    assert sorted(hub.served) == sorted({*layers[0], *layers[1]})
+    assert lines.count("compressing, part 1 of 3") == 1
+
+    # An update needs no download of a converted layer, unless it has a hard link into that.
+    shutil.rmtree(next(tmp_path.rglob("oci/blobs")))
+    hub.served.clear()
+    (_, new), (lower, linking) = hub.add("new", LOWER, make_tar(member("lib/new"))), hub.add("linking", LOWER, UPPER)
+    assert "usr/new" in files_of(await hub.pull("new"), tmp_path)
+    assert files_of(await hub.pull("linking"), tmp_path) == FILES
+    assert hub.served == [new, linking, lower]
+
+
+async def test_a_failed_download_ends_its_image_at_once_and_no_other(hub: Hub, tmp_path: Path) -> None:
+    (lower, missing), _ = hub.add("bad", LOWER, make_tar(member("missing"))), hub.add("good", LOWER, UPPER)
+    hub.layout.path(missing).unlink()
+    has_failed = threading.Event()
+    hub.before[lower] = lambda: has_failed.wait(PATIENCE_S)
+
+    async def pull_good() -> None:
+        assert files_of(await hub.pull("good"), tmp_path) == FILES
+
+    def start_good(line: str) -> None:
+        if line == "compressing, part 1 of 2":
+            nursery.start_soon(pull_good)
+            is_converting.set()
+
+    is_converting = threading.Event()
+    hub.before[missing] = lambda: is_converting.wait(PATIENCE_S)
+    async with trio.open_nursery() as nursery:
+        with pytest.raises(NotFoundError):
+            await hub.pull("bad", start_good)
+        has_failed.set()
+
+
+async def test_the_space_is_checked_before_any_download(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hub.add("1", LOWER, UPPER)
+    usage = shutil.disk_usage(tmp_path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=64 * 2**20 + len(LOWER + UPPER)))
+    with pytest.raises(HostError, match=r"not enough disk space for .*a/b:1: it needs at least"):
+        await hub.pull("1")
+    assert not hub.served
+
+
+async def test_a_corrupt_listing_is_made_again(tmp_path: Path) -> None:
+    layout = Layout(tmp_path / "image")
+    layout.add_image(LOWER, tag="old", compress=bytes)
+    layout.add_image(LOWER, UPPER, tag="new", compress=bytes)
+    await make(tmp_path, "oci:./image:old")
+    (listing,) = tmp_path.rglob("*.listing")
+    listing.write_text(listing.read_text().replace('"lib"', '"lob"'))
+    assert files_of(await make(tmp_path, "oci:./image:new"), tmp_path) == FILES
+
+
+async def test_the_runtime_layer_has_only_what_the_image_lacks(tmp_path: Path) -> None:
+    tar = make_tar(folder("etc", mode=0o750), folder("dev"), folder("var/run"), link("run", "var/run"), link("app", "/opt"))
+    Layout(tmp_path / "image").add_image(tar, run={"Env": ["A=1"], "WorkingDir": "/app"})
+    (layer,) = (await make(tmp_path, "oci:./image")).runtime_layers
+    assert {entry.path: entry.mode & 0o7777 for entry in read_erofs(layer)} == {
+        **dict.fromkeys(("", "proc", "sys", "opt", "etc/profile.d"), 0o755),
+        "tmp": 0o1777,
+        "etc": 0o750,
+        "etc/profile.d/formation.sh": 0o644,
+    }
