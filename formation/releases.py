@@ -50,6 +50,7 @@ class Capability(Enum):
     APP_ACCESS = "0.4.0", "A node lets single apps use its host and LAN."
     APP_VMS = "0.4.0", "An app's services can run as containers in one VM."
     COMMON_CAPTURE = "0.4.0", "Nodes capture all of an app's volumes at one moment."
+    CONCURRENT_IMPORTS = "0.4.0", "A node runs several imports at once, and keeps the clients of waiting ones from timing out."
     FOLDER_BACKUPS = "0.4.0", "A node backs up host folders to its targets."
     LASTING_RECOVERY = "0.4.0", "A volume keeps the point chosen for its VM, if it leaves before that VM is placed."
     LOCAL_ORIGINS = "0.4.0", "A node records the digests that an uploaded image has in registries."

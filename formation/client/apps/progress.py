@@ -40,8 +40,12 @@ class Reporter:
 
     def __call__(self, kind: Kind, service: str, text: str, *, since_s: float | None = None) -> None:
         """Report something that began at the monotonic time `since_s`."""
+        self.forward(AppProgress(kind, service, text, 0.0 if since_s is None else time.monotonic() - since_s))
+
+    def forward(self, progress: AppProgress) -> None:
+        """Pass on another reporter's report."""
         if self._on_progress is not None:
-            self._on_progress(AppProgress(kind, service, text, 0.0 if since_s is None else time.monotonic() - since_s))
+            self._on_progress(progress)
 
     @contextmanager
     def task(self, service: str, done: str, *, awaited: str = "", shows_commands: bool = False) -> Iterator[OnLine]:

@@ -9,8 +9,9 @@ from __future__ import annotations
 import dataclasses
 import hmac
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Literal, cast
 
@@ -24,8 +25,9 @@ from formation.client.apps.planning.architectures import needs_of_app_vm, needs_
 from formation.client.apps.planning.observed import Observed, has_failed
 from formation.client.apps.planning.obstacles import OWN_INIT, find_obstacles
 from formation.client.apps.planning.release import UNKNOWN_IMAGE, Resolved, is_grouped, release_service
-from formation.client.apps.progress import Reporter
+from formation.client.apps.progress import OnProgress, Reporter
 from formation.client.apps.session import Session
+from formation.client.images.background import BackgroundPulls
 from formation.client.images.dockerfile import build_image
 from formation.client.images.names import unique_name
 from formation.client.images.operations import describe_image, other_architectures, pull_image
@@ -203,14 +205,24 @@ class Sources:
         return image is not None and has_modules(image)
 
     def fetch(self, reporter: Reporter) -> None:
-        """Pull and build what is missing, and add the layers of copied files."""
-        for name, source in self.by_service.items():
-            try:
-                source.bases = source.bases or self.make(source, reporter)
-                source.bases = source.bases[:1] if source.keeps_data() else source.bases
-                self._add_layers(source, reporter)
-            except FormationError as exc:
-                raise error_from_code(exc.code, f"service {name}: {exc.message}", exc.hint) from exc
+        """Pull and build what is missing, and add the layers of copied files. The pulls run beside all the rest."""
+
+        def pull(source: Source, on_progress: OnProgress) -> list[FoundImage]:
+            with _naming(source):
+                return self.make(source, Reporter(on_progress))
+
+        # Further services with the same image find it made.
+        first: dict[str, Source] = {}
+        for source in (each for each in self.by_service.values() if each.work == "pull"):
+            first.setdefault(source.digest, source)
+        with BackgroundPulls({each.service.name: partial(pull, each) for each in first.values()}, self._nodes) as pulls:
+            for name, source in self.by_service.items():
+                if name in pulls:
+                    source.bases = pulls.result(name, reporter.forward, needs_all=True)
+                with _naming(source):
+                    source.bases = source.bases or self.make(source, reporter)
+                    source.bases = source.bases[:1] if source.keeps_data() else source.bases
+                    self._add_layers(source, reporter)
 
     def make(self, source: Source, reporter: Reporter) -> list[FoundImage]:
         """Pull or build a service's images, and return the best one first. Services with the same source share them."""
@@ -462,6 +474,14 @@ class Sources:
                     hint="start a node that stores it, or take new images: formation up --pull always --build",
                 ) from exc
         return self._described[digest]
+
+
+@contextmanager
+def _naming(source: Source) -> Iterator[None]:
+    try:
+        yield
+    except FormationError as exc:
+        raise error_from_code(exc.code, f"service {source.service.name}: {exc.message}", exc.hint) from exc
 
 
 def _alike(images: list[FoundImage]) -> list[FoundImage]:

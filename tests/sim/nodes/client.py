@@ -15,6 +15,7 @@ from formation.client.apps.checks import http
 from formation.client.apps.data import guest_trees, renaming
 from formation.client.cloud import Cloud
 from formation.client.facts import Finished
+from formation.client.images import background
 from formation.client.keystore import Signer
 from formation.client.trees.guest import Merge
 from formation.client.vms import ports
@@ -85,6 +86,7 @@ class Terminal:
         patch.setattr(sources, "describe_image", lambda _, digest: _describe(digest))
         patch.setattr(renaming, "origin_of", lambda _: "0" * 32)
         patch.setattr(logs, "threading", SimpleNamespace(Thread=_inline_thread))
+        patch.setattr(background, "PULL_COUNT_MAX", 0)
         patch.setattr(copied, "run_program", self._run_program)
         patch.setattr(guest_trees, "run_program", self._run_program)
         patch.setattr(http, "run_program", self._ask_guest)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
+from formation.api.images import FoundImage
 from formation.client.apps.data.history import as_deployed
-from formation.client.apps.progress import Reporter
+from formation.client.apps.progress import OnProgress, Reporter
 from formation.client.apps.session import Session
 from formation.client.apps.sources import Source, Sources
+from formation.client.images.background import BackgroundPulls
 from formation.client.images.session import ImageSession
 from formation.client.images.staged import StagedImages
 from formation.compose.definition import AppDefinition
@@ -29,25 +32,27 @@ class Upgrade:
     def pull(self, *, only_missing: bool, ignore_buildable: bool, ignore_failures: bool) -> dict[str, str]:
         """Pull the images. One failure does not stop the others."""
         sources = self._sources(is_forced=not only_missing)
+        groups = {
+            group[0].service.name: group
+            for group in self._distinct(sources)
+            if self._is_pulled(sources, group[0], ignore_buildable=ignore_buildable)
+        }
         pulled, failures = dict[str, str](), list[FormationError]()
-        for group in self._distinct(sources):
-            source = group[0]
-            service = source.service
-            is_excluded = service.pull in ("never", "build") or (source.build is not None and ignore_buildable)
-            if not service.image or is_excluded or source.base is not None:
-                continue
-            if sources.own_image(service.image):
-                self.report("note", service.name, f"{service.image} is your own image, so it is not pulled")
-                continue
-            try:
-                pulled |= self._make(sources, [replace(each, build=None) for each in group])
-            except FormationError as exc:
-                if source.build is not None:
-                    self.report("warning", service.name, f"its image must be built, because it cannot be pulled: {exc.message}")
-                elif ignore_failures:
-                    self.report("warning", service.name, exc.message)
-                else:
-                    failures.append(error_from_code(exc.code, f"service {service.name}: {exc.message}", exc.hint))
+
+        def pull(group: Sequence[Source], on_progress: OnProgress) -> dict[str, list[FoundImage]]:
+            return {each.service.name: sources.make(replace(each, build=None), Reporter(on_progress)) for each in group}
+
+        with BackgroundPulls({name: partial(pull, group) for name, group in groups.items()}, self.session.nodes()) as pulls:
+            for name, (source, *_) in groups.items():
+                try:
+                    pulled |= self._stage(source, pulls.result(name, self.report.forward, needs_all=False))
+                except FormationError as exc:
+                    if source.build is not None:
+                        self.report("warning", name, f"its image must be built, because it cannot be pulled: {exc.message}")
+                    elif ignore_failures:
+                        self.report("warning", name, exc.message)
+                    else:
+                        failures.append(error_from_code(exc.code, f"service {name}: {exc.message}", exc.hint))
         if failures:
             raise error_from_code(failures[0].code, "\n".join(each.message for each in failures), failures[0].hint)
         return pulled
@@ -60,7 +65,8 @@ class Upgrade:
                 continue
             build = replace(build, args={**build.args, **args}, no_cache=build.no_cache or no_cache, pull=build.pull or pull)
             try:
-                built |= self._make(sources, [replace(each, build=build) for each in group])
+                made = {each.service.name: sources.make(replace(each, build=build), self.report) for each in group}
+                built |= self._stage(group[0], made)
             except FormationError as exc:
                 raise error_from_code(exc.code, f"service {group[0].service.name}: {exc.message}", exc.hint) from exc
         return built
@@ -80,9 +86,17 @@ class Upgrade:
         for digest in dict.fromkeys(source.digest for source in chosen):
             yield [source for source in chosen if source.digest == digest]
 
-    def _make(self, sources: Sources, group: Sequence[Source]) -> dict[str, str]:
-        made = {source.service.name: sources.make(source, self.report) for source in group}
+    def _is_pulled(self, sources: Sources, source: Source, *, ignore_buildable: bool) -> bool:
+        service = source.service
+        is_excluded = service.pull in ("never", "build") or (source.build is not None and ignore_buildable)
+        if not service.image or is_excluded or source.base is not None:
+            return False
+        if is_own := sources.own_image(service.image) is not None:
+            self.report("note", service.name, f"{service.image} is your own image, so it is not pulled")
+        return not is_own
+
+    def _stage(self, source: Source, made: Mapping[str, Sequence[FoundImage]]) -> dict[str, str]:
         digests = dict.fromkeys(image["digest"] for images in made.values() for image in images)
         staged = StagedImages(self.session.api, self.session.signer, self.session.name)
-        staged.add(group[0].digest, list(digests), after=self.session.observe().number)
+        staged.add(source.digest, list(digests), after=self.session.observe().number)
         return {name: images[0]["digest"] for name, images in made.items()}

@@ -12,6 +12,7 @@ import trio
 import formation.client
 from formation.client import node
 from formation.client.cloud import Cloud
+from formation.client.images import background
 from formation.client.keystore import Signer
 from formation.core.errors import UnavailableError
 from tests.unit.client.apps.interruption import Interruption
@@ -50,6 +51,7 @@ class Bridge:
     def __init__(self, nodes, monkeypatch):
         monkeypatch.setattr(node, "NodeTransport", lambda _, **__: self)
         monkeypatch.setattr(node.Client, "duplex", refuse_session)
+        monkeypatch.setattr(background, "PULL_COUNT_MAX", 0)
         self.cloud = Cloud(node.Client("/unused"), lambda: Signer(USER.account_id, USER))
         self.interruption = Interruption(monkeypatch)
         self._client = nodes.client(0)
