@@ -73,7 +73,9 @@ def read_trailer(fd: int) -> Trailer | None:
     footer = os.pread(fd, _FOOTER.size, file_size_bytes - _FOOTER.size)
     if len(footer) != _FOOTER.size or not footer.startswith(_MAGIC):
         return None
-    return Trailer(*_FOOTER.unpack(footer)[1:])
+    _, restore_id, size_bytes = _FOOTER.unpack(footer)
+    # The hypervisor can write to the file. A disk with a wrong size still counts as incomplete.
+    return Trailer(restore_id, min(size_bytes, file_size_bytes))
 
 
 def trailer_of(path: Path) -> Trailer | None:

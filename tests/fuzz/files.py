@@ -44,6 +44,7 @@ from formation.vmm.hypervisor.qemu.nbd.client import NbdDisk
 from formation.vmm.hypervisor.qemu.nbd.server import serve_disk
 from formation.vmm.hypervisor.qemu.topology import parse_shape
 from tests.fuzz.documents import DOCUMENTS, LAYER, Take, json_of, refusing
+from tests.fuzz.incomplete_disks import INCOMPLETE_DISKS
 from tests.fuzz.wires import KEY
 from tests.unit.backup.archives import OWNER, archive_of, read_archive
 from tests.unit.pack.container_images import folder, hard_link, link, make_tar, member
@@ -274,6 +275,7 @@ FILES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "seed's digests": (refusing(_take_digests, HostError, UnavailableError), (struct.pack(">II32xI", 1, 3, 0),)),
     "NBD replies": (refusing(_take_nbd_replies, HostError), (_NBD_REPLIES,)),
     "NBD requests": (refusing(_take_nbd_requests, HostError), (_NBD_REQUESTS,)),
+    **INCOMPLETE_DISKS,
     "network's manifest": (refusing(_from_file(read_manifest), UsageError, DeniedError), (MANIFEST.to_toml().encode(),)),
 }
 """Name → (decoder, valid inputs)."""

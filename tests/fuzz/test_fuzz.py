@@ -5,6 +5,7 @@ These runs are short and derandomised. `nox -s fuzz` runs longer, coverage-guide
 
 from __future__ import annotations
 
+import os
 import ssl
 import subprocess
 from pathlib import Path
@@ -16,7 +17,7 @@ from hypothesis import strategies as st
 
 from formation.core.errors import DecodeError, UsageError
 from formation.p2p.wire.multiaddrs import decode_multiaddr
-from tests.fuzz import agent, decoders
+from tests.fuzz import agent, decoders, incomplete_disks
 from tests.fuzz.decoders import CORPUS, DECODERS, SEEDS, WITH_SEEDS, judge_plain, refuses, seeds_of
 from tests.fuzz.documents import json_of
 from tests.fuzz.folds import live
@@ -81,6 +82,11 @@ def test_decoder_accepts_its_seeds(name: str) -> None:
 
 def test_formfile_that_starts_with_a_backslash_is_rejected() -> None:
     assert refuses("formfile", b"\\\nNAME a\n")
+
+
+def test_an_incomplete_disk_is_served_only_to_its_own_hypervisor() -> None:
+    with pytest.raises(DecodeError, match="nothing was read"):
+        incomplete_disks.take_requests(incomplete_disks.REQUESTS, pid=os.getpid() + 1)
 
 
 def test_cpio_with_a_negative_name_length_is_rejected() -> None:

@@ -51,7 +51,7 @@ _PROGRAM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def check_peer(sock: trio.socket.SocketType, name: str, *, pid: int) -> None:
-    """Close a connected unix socket and raise `HostError` unless process `pid` listens on it.
+    """Close a connected unix socket and raise `HostError` unless process `pid` is at its other end.
 
     A compromised hypervisor could replace its socket with a link to any other socket on the host.
     """

@@ -405,7 +405,7 @@ class QemuVm(MutableVm):
     async def _connect(self, readers: trio.Nursery, helpers: trio.Nursery, folder_fd: int) -> None:
         if self._folder.is_marked(RESTORE_SOCKET):
             self._served.listen()
-        helpers.start_soon(self._served.serve)
+        helpers.start_soon(self._served.serve, self._process.identity.pid)
         qmp = self._qmp = QmpConnection(await self._open(folder_fd, QMP_SOCKET), self._on_event)
         serial = self._serial = await self._open(folder_fd, SERIAL_SOCKET)
         agent = self._agent = await self._open(folder_fd, AGENT_SOCKET)

@@ -23,7 +23,8 @@ from formation.core.files.extents import punch_hole
 from formation.core.units import MIB
 from formation.supervision import first_error
 from formation.vmm.hypervisor.hardware import ROOT_DISK, NeedData
-from formation.vmm.hypervisor.process.layout import disk_file
+from formation.vmm.hypervisor.process.handle import check_peer
+from formation.vmm.hypervisor.process.layout import RESTORE_SOCKET, disk_file
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu import nbd
 from formation.vmm.hypervisor.qemu.nbd import Command
@@ -72,8 +73,8 @@ class DiskServer:
         self._threads = trio.CapacityLimiter(THREAD_COUNT_MAX)
         self._requests = trio.Semaphore(TOTAL_REQUEST_COUNT_MAX)
 
-    async def serve(self, listener: socket.socket) -> None:
-        """Serve until cancelled, and then close the listener."""
+    async def serve(self, listener: socket.socket, pid: int) -> None:
+        """Serve the process `pid` until cancelled, and then close the listener."""
         slots = trio.Semaphore(CONNECTION_COUNT_MAX)
         with trio.socket.from_stdlib_socket(listener) as sock:
             async with trio.open_nursery() as nursery:
@@ -85,14 +86,14 @@ class DiskServer:
                         slots.release()
                         await trio.sleep(ACCEPT_RETRY_S)
                     else:
-                        nursery.start_soon(self._serve_connection, trio.SocketStream(connection), slots)
+                        nursery.start_soon(self._serve_connection, trio.SocketStream(connection), pid, slots)
 
     async def wait_for_late_data(self) -> None:
         """Wait until the last request that lacked data is worth repeating."""
         if self._late is not None:
             await self._need(*self._late, False)
 
-    async def _serve_connection(self, stream: trio.SocketStream, slots: trio.Semaphore) -> None:
+    async def _serve_connection(self, stream: trio.SocketStream, pid: int, slots: trio.Semaphore) -> None:
         exports: list[_Export] = []
 
         def open_export(name: bytes) -> int:
@@ -101,6 +102,8 @@ class DiskServer:
 
         try:
             with stream.socket, ExitStack() as stack:
+                # Without root, the hypervisors of other VMs have the same user.
+                check_peer(stream.socket, RESTORE_SOCKET, pid=pid)
                 await handshake(stream, open_export, data_size_max_bytes=DATA_SIZE_MAX_BYTES)
                 await self._serve_requests(stream, exports[0])
         except* (ClosedError, trio.BrokenResourceError):

@@ -54,13 +54,13 @@ class ServedDisks:
         if self._listener is not None:
             self._listener.close()
 
-    async def serve(self) -> None:
+    async def serve(self, pid: int) -> None:
         """Answer QEMU's requests until cancelled. It does not greet on its monitor before it has opened its disks."""
         await self._listening.wait()
         listener = self._listener
         assert listener is not None
         with listener:
-            await supervise("incomplete disks", lambda: self._server.serve(listener.dup()))
+            await supervise("incomplete disks", lambda: self._server.serve(listener.dup(), pid))
 
     def explains_pause(self) -> bool:
         """Take note that an I/O error has paused the guest, and return whether missing data was the cause."""
