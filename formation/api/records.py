@@ -439,6 +439,7 @@ class BackupSetJson(TypedDict):
     deleted_ms: NotRequired[int]
     former_volumes: NotRequired[dict[str, int]]
     containers: NotRequired[list[SavedContainerJson]]
+    needed: NotRequired[dict[str, list[int]]]
 
 
 class BlobRefJson(TypedDict):

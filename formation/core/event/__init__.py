@@ -48,6 +48,7 @@ from formation.core.event.copies import (
     PointRemoved,
     PointsHeld,
     PointsLost,
+    PointsNeeded,
     SnapshotSaved,
 )
 from formation.core.event.invitation import InvitationIssued, InvitationRedeemed, InvitationRevoked
@@ -229,6 +230,7 @@ EVENT_TYPES: tuple[type[Event], ...] = (
     PointRemoved,
     PointsHeld,
     PointsLost,
+    PointsNeeded,
     SnapshotSaved,
     DiskReturned,
     VmRedefined,

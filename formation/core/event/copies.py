@@ -22,6 +22,8 @@ HOLDER_COUNT_MAX = COPY_COUNT_MAX + 2
 NUMBER_COUNT_MAX = 512
 # Several unrelated keyrings for each of two recipients.
 SEALED_COUNT_MAX = 16
+# The points of one set that all nodes together may keep for their restores.
+NEEDED_COUNT_MAX = 16
 # Receipts are bound to a set, not to a cluster, so that they stay valid in a recovered one.
 _ANY_CLUSTER = NetworkId(bytes(32))
 
@@ -172,6 +174,14 @@ class PointsLost(BackupEvent, frozen=True, kw_only=True):
     verb, writer = "points.lost", Writer.NODE
 
     numbers: _Numbers
+
+
+class PointsNeeded(BackupEvent, frozen=True, kw_only=True):
+    """A node names all of a set's points from which it is still restoring disks. They are kept, and it may read them."""
+
+    verb, writer, since = "points.needed", Writer.NODE, "0.4.0"
+
+    numbers: Annotated[tuple[_Number, ...], msgspec.Meta(max_length=NEEDED_COUNT_MAX)]
 
 
 class HoldersChosen(BackupEvent, frozen=True, kw_only=True):

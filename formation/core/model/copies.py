@@ -152,6 +152,8 @@ class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The id of each named volume that has left the VM, and `last_number` at that time. From feature level 0.4.0."""
     containers: tuple[SavedContainer, ...] | msgspec.UnsetType = msgspec.UNSET
     """The services in the points of an app VM, oldest first."""
+    needed: dict[str, tuple[int, ...]] | msgspec.UnsetType = msgspec.UNSET
+    """For each NodeId, the numbers of the points from which it is still restoring disks. From feature level 0.4.0."""
 
     @property
     def expires_ms(self) -> int:
@@ -161,6 +163,10 @@ class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     def point(self, number: int) -> Point | None:
         """Return the point with this number, if it is kept."""
         return next((point for point in self.points if point.number == number), None)
+
+    def needed_by(self, node_id: str) -> tuple[int, ...]:
+        """Return the numbers of the points from which a node is still restoring disks."""
+        return (self.needed or {}).get(node_id, ())
 
     def images_of(self, point: Point) -> tuple[str, ...]:
         """Return the digests of all images that a point needs."""
@@ -182,6 +188,11 @@ class CopyStatus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """`reading`, `sending` or `restoring`, during a long transfer."""
     done_bytes: int = 0
     total_bytes: int = 0
+
+    @property
+    def is_restore_stuck(self) -> bool:
+        """Whether the rest of the VM's data is not arriving."""
+        return self.activity == RESTORING and bool(self.problem)
 
 
 class CopyState(StrEnum):

@@ -67,6 +67,9 @@ class BackupRecords:
             if backups.head not in (None, PointRef(backups.set_id, backups.last_number)) and not backups.deleted_ms:
                 assert backups.head is not None
                 used[backups.head].append(f"start of {backups.name}")
+            for node_id in filter(view.may_write, backups.needed or ()):
+                for number in backups.needed_by(node_id):
+                    used[PointRef(backups.set_id, number)].append(f"restore on {self._local.node_name(node_id)}")
         for spec in (vm.spec for vm in view.vms()):
             for snapshot in (each for each in spec.snapshots if each.saved):
                 used[snapshot_point(spec, snapshot.name)].append(f"snapshot {snapshot.name} of {spec.name}")
@@ -88,7 +91,7 @@ class BackupRecords:
             }
 
         is_imported = bool(backups.points) and not backups.points[0].runner
-        record: ShownBackups = msgspec.to_builtins(msgspec.structs.replace(backups, points=()))
+        record: ShownBackups = msgspec.to_builtins(msgspec.structs.replace(backups, points=(), needed=msgspec.UNSET))
         points = [shown(point) for point in backups.points]
         return {
             **record,

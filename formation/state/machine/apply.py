@@ -284,6 +284,7 @@ class State:
         self.copy_rules.on_repeat = self.volume_rules.follow_repeat
         self.copy_rules.on_return = self.volume_rules.follow_return
         self.backups.pins += [self.volume_rules.pinned, self.copy_rules.snapshot_numbers, self.copy_rules.returning_numbers]
+        self.backups.pins.append(self.copy_rules.needed_numbers)
         self.copy_rules.on_point, self._vms.void_volumes = self.volume_rules.follow_point, self.volume_rules.void_holder
         self._vms.return_volumes = self.volume_rules.return_to_point
         # Queries that callers make directly on the state.

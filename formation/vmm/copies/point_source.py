@@ -1,7 +1,6 @@
 """Reads a point's objects for a live restore: from this node's store, and what that lacks from the copy holders.
 
-The state keeps the point meanwhile. It is the VM's head or a volume's point until a later one exists, and none is taken before
-the disks are complete.
+`needs` makes the state keep the point meanwhile.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ class PointSource:
         yield partial(self.read, *_parse(parameters))
 
     async def read(self, set_id: str, root: bytes, ids: Collection[bytes]) -> dict[bytes, bytes]:
-        """Implement `Read`. Raises `UnavailableError` if it finds none, and a holder of the point could not be asked."""
+        """Implement `Read`. Raises `UnavailableError` if one is missing, and a holder of the point could not be asked."""
         found = await trio.to_thread.run_sync(_read_stored, self._stores.open(set_id), ids) if self._stores.has(set_id) else {}
         backups = self._context.state.view.backup_set(set_id)
         points = () if backups is None else backups.points
@@ -67,7 +66,7 @@ class PointSource:
             except FormationError as exc:
                 if holder in own:
                     failures.append(f"copy holder {node_name(self._context.state.view, holder)}: {exc.message}")
-        if failures and not found:
+        if failures and not all(one in found for one in ids):
             raise UnavailableError(failures[0], hint="bring that node back")
         return found
 

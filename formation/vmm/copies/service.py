@@ -8,6 +8,7 @@ from formation.supervision import supervise
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.holder import Holder
 from formation.vmm.copies.keys import Keys
+from formation.vmm.copies.needs import report_needs
 from formation.vmm.copies.restorer import Restorer
 from formation.vmm.copies.runner.copier import Copier
 from formation.vmm.copies.standby import Standby
@@ -37,6 +38,7 @@ class Copies:
             nursery.start_soon(supervise, "keys of copies", self.keys.run)
             nursery.start_soon(supervise, "restore clean-up", self.restorer.run)
             nursery.start_soon(self.live.run)
+            nursery.start_soon(supervise, "points in use", report_needs, self.context)
             nursery.start_soon(supervise, "standby disks", self.standby.follow)
             nursery.start_soon(supervise, "removal of standby disks", self.standby.trim)
             nursery.start_soon(self.upkeep.run)

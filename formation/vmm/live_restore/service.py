@@ -98,6 +98,10 @@ class LiveRestores:
         self._fills: dict[bytes, Fill] = {}
         self._batches = trio.CapacityLimiter(BATCH_CONCURRENCY_MAX)
         self._nursery: trio.Nursery | None = None
+        self._has_unknown_disks = False
+        """An incomplete disk was found without a usable record."""
+        self.changed = trio.Event()
+        """Set, and replaced, when a transfer begins or ends."""
         # Now, because nothing renames a disk or collects a point yet.
         self._load()
 
@@ -171,7 +175,7 @@ class LiveRestores:
         """Return the progress of a VM's disks. This reads no file on a node without a transfer."""
         # Whatever reads the disks reports their errors.
         with suppress(HostError):
-            return self.progress(self.disks_of(vm_id)) if self._fills else None
+            return self.progress(self.disks_of(vm_id)) if self._fills or self._has_unknown_disks else None
         return None
 
     def progress(self, paths: Iterable[Path]) -> Progress | None:
@@ -227,7 +231,7 @@ class LiveRestores:
 
     def _load(self) -> None:
         unused = set(self._folder.glob("*.json"))
-        paths = [path for pattern in _DISK_PATTERNS for path in self._data_dir.glob(pattern)] if unused else []
+        paths = [path for pattern in _DISK_PATTERNS for path in self._data_dir.glob(pattern)]
         is_certain = True
         for path in paths:
             try:
@@ -236,9 +240,10 @@ class LiveRestores:
                     record = read_file(record_path, _Record, fix="restore the disk again")
                     if record is not None and record.size_bytes == trailer.size_bytes:
                         self._add(record, IncompleteDisk(path, trailer))
+                self._has_unknown_disks |= trailer is not None and trailer.restore_id not in self._fills
             except (HostError, OSError) as exc:
                 log.warning("restore.not_resumed", path=str(path), error=str(exc))
-                is_certain = False
+                is_certain, self._has_unknown_disks = False, True
         for record_path in unused if is_certain else ():
             with suppress(OSError):
                 record_path.unlink()
@@ -249,6 +254,11 @@ class LiveRestores:
         self._fills[restore_id] = Fill(record.name, disk, partial(self._open_blocks, record), self._batches)
         if self._nursery is not None:
             self._nursery.start_soon(self._complete, restore_id)
+        self._announce()
+
+    def _announce(self) -> None:
+        self.changed.set()
+        self.changed = trio.Event()
 
     @asynccontextmanager
     async def _open_blocks(self, record: _Record) -> AsyncIterator[Blocks]:
@@ -263,6 +273,7 @@ class LiveRestores:
             await fill.aclose()
         del self._fills[restore_id]
         log.info("restore.ended", disk=self._records.pop(restore_id).name, is_complete=not fill.disk.missing_count)
+        self._announce()
         # The next start deletes it otherwise.
         with suppress(OSError):
             self._record_path(restore_id).unlink()

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.core.codec import Verify
@@ -28,9 +29,10 @@ from formation.core.event import (
     PointRemoved,
     PointsHeld,
     PointsLost,
+    PointsNeeded,
     SnapshotSaved,
 )
-from formation.core.event.copies import BackupEvent, Receipt, box_id, import_set_id, is_receipt_valid
+from formation.core.event.copies import NEEDED_COUNT_MAX, BackupEvent, Receipt, box_id, import_set_id, is_receipt_valid
 from formation.core.model.copies import IMPORTED_POINT_NAME, NO_COPIES, BackupSet, Point, PointRef, SealedKeys
 from formation.core.model.restriction import permits
 from formation.core.spec import VmSpec
@@ -113,6 +115,8 @@ class CopyRules:
                 return self._hold(backups, event.numbers, op.node_id)
             case PointsLost():
                 return self._lose(backups, event.numbers, op.node_id)
+            case PointsNeeded():
+                return self._need(backups, event.numbers, op.node_id)
             case HoldersChosen():
                 return self._choose(backups, event.holders, op.node_id)
             case KeysSealed():
@@ -373,6 +377,24 @@ class CopyRules:
             self.sets.force(replace(backups, points=points))
         return ""
 
+    def _need(self, backups: BackupSet, numbers: tuple[int, ...], node_id: str) -> str:
+        users = self.sets.users(backups.set_id)
+        if not (backups.needed_by(node_id) or node_id in users or any(self._is_runner(each, node_id) for each in users)):
+            return "the node has no disk from this backup set"
+        needs = self._needs(backups) | {node_id: tuple(filter(backups.point, numbers))}
+        if sum(map(len, needs.values())) > NEEDED_COUNT_MAX:
+            return f"at most {NEEDED_COUNT_MAX} points of a set are kept for restores"
+        self.sets.force(replace(backups, needed={key: each for key, each in sorted(needs.items()) if each} or UNSET))
+        return ""
+
+    def _needs(self, backups: BackupSet) -> dict[str, tuple[int, ...]]:
+        return {node_id: backups.needed_by(node_id) for node_id in self._members(sorted(backups.needed or ()))}
+
+    def needed_numbers(self, set_id: str) -> list[int]:
+        """Return the numbers of a set's points from which members are still restoring disks."""
+        backups = self.sets.get(set_id)
+        return [] if backups is None else [number for numbers in self._needs(backups).values() for number in numbers]
+
     def _choose(self, backups: BackupSet, holders: Sequence[str], node_id: str) -> str:
         if self._lease(backups.set_id) is not None:
             return "the vm's runner chooses the holders"
@@ -450,7 +472,10 @@ class CopyRules:
         if backups is None or backups.deleted_ms or backups.policy.count or len(backups.points) != 1:
             return
         if (point := backups.point(ref.number)) is not None and not (point.name or point.copy_holders):
-            self._remove(backups, {ref.number})
+            # The clone's node reports the end of its transfer separately, and perhaps later.
+            self.sets.force(released := replace(backups, needed=UNSET))
+            if self._remove(released, {ref.number}):
+                self.sets.force(backups)
 
     def _remove_point(self, backups: BackupSet, number: int) -> str:
         if backups.point(number) is None:
@@ -463,6 +488,8 @@ class CopyRules:
         """Remove points. The set of a VM that still exists stays, so that its keys and point numbers remain valid."""
         if needed := numbers.intersection(self.snapshot_numbers(backups.set_id)):
             return f"point {min(needed)} is a service's snapshot; remove that first"
+        if needed := numbers.intersection(self.needed_numbers(backups.set_id)):
+            return f"a node is still restoring a disk from point {min(needed)}; wait for that, or remove the disk or the node"
         if needed := numbers & self.sets.borrowed(backups):
             return f"another vm or a volume would start from point {min(needed)}; delete that first"
         points = tuple(point for point in backups.points if point.number not in numbers)

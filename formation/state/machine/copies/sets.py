@@ -69,6 +69,11 @@ class BackupSets:
         numbers = {other.head.number for other in others if other.head is not None and other.owner == backups.owner}
         return numbers.union(*(pin(backups.set_id) for pin in self.pins))
 
+    def users(self, set_id: str) -> set[str]:
+        """Return the VMs that would start from a set's points, and the nodes of the detached volumes that would."""
+        volumes = (volume.vm_id or volume.node_id for volume in self._volumes.of_set(set_id))
+        return {set_id, *self._borrowers.get(set_id, ()), *volumes}
+
     def void_source(self, point: PointRef, *, owner: str, only_on: tuple[str, ...]) -> str:
         """Return why a VM of this owner and with this restriction may not start from a point, or ""."""
         source = self.get(point.set_id)
@@ -212,6 +217,7 @@ def charge_of(backups: BackupSet | None) -> int:
     if backups is None:
         return 0
     node_count = len(backups.only_on) + len(backups.holders) + sum(len(point.holders) for point in backups.points)
+    node_count += sum(map(len, (backups.needed or {}).values()))
     return (
         _SET_CHARGE_BYTES
         + _POINT_CHARGE_BYTES * len(backups.points)

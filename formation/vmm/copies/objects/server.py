@@ -24,6 +24,7 @@ from formation.vmm.copies.keeping import is_holder
 from formation.vmm.copies.objects.pacing import PATIENCE_S, RATE_MIN_BYTES_PER_S, RateLimit
 from formation.vmm.copies.objects.wire import IDS_SIZE_MAX_BYTES, REQUEST_SIZE_MAX_BYTES, Open, split_ids
 from formation.vmm.copies.stores import Stores
+from formation.vmm.dependencies import StateView
 
 # Each stream buffers up to three batches.
 STREAM_COUNT_MAX = 24
@@ -109,14 +110,8 @@ class ObjectServer:
         return (node_id, set_id, False) in self._invited or is_holder(self._context.state.view.backup_set(set_id), node_id)
 
     def _is_user(self, node_id: NodeId, request: Open) -> bool:
-        set_id, runner_of = request.set_id, self._stores.runner_of
-        if (node_id, set_id, True) in self._invited or runner_of(set_id) == node_id:
-            return True
-        heads = ((one.set_id, one.head) for one in self._context.state.view.backup_sets())
-        if any(head is not None and head.set_id == set_id and runner_of(vm_id) == node_id for vm_id, head in heads):
-            return True
-        volumes = (one for one in self._context.state.view.volumes() if one.point is not None and one.point.set_id == set_id)
-        if any((runner_of(one.vm_id) if one.vm_id else one.node_id) == node_id for one in volumes):
+        set_id = request.set_id
+        if (node_id, set_id, True) in self._invited or uses_set(self._context.state.view, node_id, set_id):
             return True
         return any(check(node_id, set_id, request.proof) for check in self.checks)
 
@@ -182,3 +177,18 @@ def _read(store: ObjectStore, ids: list[bytes]) -> list[bytes]:
         if size_bytes >= BATCH_SIZE_BYTES:
             break
     return objects
+
+
+def uses_set(view: StateView, node_id: str, set_id: str) -> bool:
+    """Whether a node has a VM, a volume or an incomplete disk whose data is in a set."""
+
+    def runs(vm_id: str) -> bool:
+        record = view.vm(vm_id)
+        return record is not None and record.placement is not None and record.placement.node_id == node_id
+
+    if runs(set_id) or ((backups := view.backup_set(set_id)) is not None and backups.needed_by(node_id)):
+        return True
+    if any(one.head is not None and one.head.set_id == set_id and runs(one.set_id) for one in view.backup_sets()):
+        return True
+    volumes = (one for one in view.volumes() if one.point is not None and one.point.set_id == set_id)
+    return any(runs(one.vm_id) if one.vm_id else one.node_id == node_id for one in volumes)

@@ -24,6 +24,7 @@ from formation.core.event import (
     PointRemoved,
     PointsHeld,
     PointsLost,
+    PointsNeeded,
     RecordKind,
     VmCopiesSet,
     VmDeleted,
@@ -299,6 +300,24 @@ def test_set_outlives_its_vm_for_the_stated_time_and_named_points_for_longer(vm:
     assert (vm.numbers, vm.backups.head, vm.state.backups.is_removed(vm.vm_id)) == ([1], None, False)
     assert not vm.submit(PointRemoved(number=1))
     assert (vm.state.backups.is_removed(vm.vm_id), vm.state.quotas.used(ADA)) == (True, (0, 0))
+
+
+def test_a_point_outlasts_its_retention_and_its_vm_while_a_node_restores_from_it() -> None:
+    vm = CopiedVm(copies=CopyPolicy(keep_deleted_s=0))
+    vm.state.features.record("0.4.0")
+    assert not any(vm.record() for _ in range(2))
+    assert "has no disk" in vm.write(PointsNeeded(numbers=(2,)), author=OTHER)
+    assert not vm.write(PointsNeeded(numbers=(2, 3)))
+    assert not any(vm.record() for _ in range(5))
+    assert vm.numbers == [1, 2, 5, 6, 7]
+    assert "still restoring" in vm.submit(PointRemoved(number=2))
+    assert not vm.submit(VmDeleted())
+    vm.wait(1)
+    assert vm.numbers == [2]
+    assert not vm.write(PointsNeeded(numbers=()))
+    assert b"needed" not in encode(vm.backups)
+    vm.wait(1)
+    assert vm.state.backups.is_removed(vm.vm_id)
 
 
 def test_only_the_newest_removals_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
