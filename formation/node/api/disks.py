@@ -165,6 +165,7 @@ class DiskApi:
                 return StreamedResponse(TAR, partial(_relay_archive, await self._pass_on(node_id, request.permit)))
             located = self._authorize(request.permit)
         self._disk_sets.check_idle(located)
+        await self._disk_sets.await_complete(located)
         return StreamedResponse(TAR, partial(self._disk_sets.export, located))
 
     async def post_remove(self, request: RouteRequest) -> RemovedDisks:
@@ -278,6 +279,9 @@ class DiskApi:
                 waiting.deadline = trio.current_time() + STALL_S_MAX
                 if permit.intent.verb == REMOVE_VERB:
                     await self._remove(located, by=permit.account_id)
+                else:
+                    await self._disk_sets.await_complete(located)
+                    waiting.deadline = trio.current_time() + STALL_S_MAX
             except FormationError as exc:
                 await stream.send_all(encode_error(exc))
                 return

@@ -57,19 +57,28 @@ class DiskIntegrity:
 
     async def await_usable(self, record: VmRecord, names: Collection[str], *, starts_early: bool) -> None:
         """Wait for those of the disks that are still being restored, and that a guest cannot use like that."""
-        spec = record.spec
+        await self.live.wait(self.needed_whole(record, names))
+        for name in sorted(names):
+            paths = (self._file(record, name),)
+            if self.live.progress(paths) is None:
+                continue
+            if not starts_early or await self.hypervisor.find_damage(record.vm_id, name, replays=False):
+                await self.live.wait(paths)
+
+    def needed_whole(self, record: VmRecord, names: Collection[str]) -> list[Path]:
+        """Return those of the incomplete disks that must grow, or whose journals a guest cannot replay."""
+        spec, needed = record.spec, []
         read_only = {volume.name for volume in spec.volumes if volume.is_read_only}
         for name in sorted(names):
-            path = self.retention.ledger.folder / record.vm_id / disk_file(name)
-            with disk_errors(path):
+            with disk_errors(path := self._file(record, name)):
                 trailer = trailer_of(path)
-            if trailer is None:
-                continue
             size_gib = max(spec.disk_sizes_gib[name], GROWING_DISK_GIB if name in spec.growing_disks else 0)
-            # Only the node can replay the journal of a read-only volume, grow a file, or repair it.
-            needs_node = name in read_only or trailer.size_bytes < size_gib * GIB
-            if needs_node or not starts_early or await self.hypervisor.find_damage(record.vm_id, name, replays=False):
-                await self.live.wait((path,))
+            if trailer is not None and (name in read_only or trailer.size_bytes < size_gib * GIB):
+                needed.append(path)
+        return needed
+
+    def _file(self, record: VmRecord, name: str) -> Path:
+        return self.retention.ledger.folder / record.vm_id / disk_file(name)
 
     async def check(self, record: VmRecord, names: Collection[str]) -> None:
         """Check disks that a guest may be using. A disposable root does not keep the volumes from being copied."""

@@ -17,6 +17,7 @@ from tempfile import TemporaryDirectory
 import msgspec
 import trio
 
+from formation.backup.incomplete_disk import IncompleteDiskError
 from formation.core.errors import ConflictError, HostError, NotFoundError
 from formation.core.files.os_errors import host_errors
 from formation.core.linux.packages import install_hint
@@ -37,6 +38,8 @@ from formation.vmm.hypervisor.process.snapshots import SNAPSHOTS_FOLDER
 from formation.vmm.hypervisor.process.vm_directory import vm_ids_in, volume_names_in
 from formation.vmm.live_restore.service import LiveRestores
 
+# Clients and relays give up on a silent export after 600 s.
+RESTORE_WAIT_S_MAX = 540.0
 EVICTED = "the node's operator evicted the VM"
 NAMED_VOLUME = "a detached named volume"
 EXPORTING_FOLDER = "exporting"
@@ -159,6 +162,13 @@ class DiskSets:
             )
             raise ConflictError(f"{name} is running and may be writing to these disks", hint=hint)
 
+    async def await_complete(self, located: LocatedDiskSet) -> None:
+        """Wait until none of the disks is still being restored. Raises `HostError` if that is stuck, or takes too long."""
+        with trio.move_on_after(RESTORE_WAIT_S_MAX):
+            await self.live.wait(await trio.to_thread.run_sync(located.members))
+            return
+        raise IncompleteDiskError("the disks are still being restored")
+
     async def export(self, located: LocatedDiskSet, send: Callable[[bytes], Awaitable[None]]) -> None:
         """Send the disks as a sparse tar archive, with their journals replayed.
 
@@ -167,7 +177,7 @@ class DiskSets:
           HostError: the files cannot be read, or changed meanwhile.
         """
         self.check_idle(located)
-        await self.live.wait(await trio.to_thread.run_sync(located.members))
+        await self.await_complete(located)
         if located.container is None:
             await self._export_files(located, send)
             return

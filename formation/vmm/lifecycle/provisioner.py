@@ -211,7 +211,6 @@ class Provisioner:
             applied_revision = self._observer.fitted_revision(record.vm_id)
             since = max(applied_revision, entry.began_at_revision)
             reserve = partial(self._admission.grant_snapshot, record)
-            await self._await_data_for_snapshots(record)
             await apply_snapshots(
                 self._hypervisor, record.vm_id, spec, fitted_revision=since, removed=entry.snapshots.removed, reserve=reserve
             )
@@ -292,7 +291,6 @@ class Provisioner:
         used_mib, provisions = await _used_memory_mib(runtime.vm, spec), runtime.provisions
         # A guest that has just arrived or was adopted must not lose the memory that it has grown to.
         provisions.peak_memory_mib, provisions.must_refit = max(provisions.peak_memory_mib, used_mib), False
-        await self._await_data_for_snapshots(record)
         unkept = await apply_snapshots(
             self._hypervisor,
             record.vm_id,
@@ -337,15 +335,6 @@ class Provisioner:
         runtime.provisions.fitted_revision = spec.revision
         runtime.snapshot_mib = -(-sum(snapshot.size_bytes for snapshot in snapshots) // MIB)
         self._admission.release_surplus(record, fitted.has)
-
-    async def _await_data_for_snapshots(self, record: VmRecord) -> None:
-        """Let a restore finish before a new snapshot. If it is stuck, taking the snapshot reports that."""
-        since = max(
-            self._observer.fitted_revision(record.vm_id), self._observer.retention.catalog.get(record.vm_id).began_at_revision
-        )
-        if any(snapshot.revision > since for snapshot in record.spec.snapshots):
-            with suppress(HostError):
-                await self._integrity.await_complete(record)
 
     async def _take_volumes(self, record: VmRecord) -> tuple[VmSpec, str]:
         """Take a VM's named volumes. Returns its spec without the volumes that are not usable, and why they are not."""

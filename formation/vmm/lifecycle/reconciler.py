@@ -12,6 +12,7 @@ import msgspec
 import structlog
 import trio
 
+from formation.backup.incomplete_disk import IncompleteDiskError
 from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.files.formats import UnreadableFileError
 from formation.core.files.reserve import is_out_of_space
@@ -91,7 +92,12 @@ class Reconciler:
             if goal not in (Goal.MOVING, Goal.UNDECIDED):
                 self._migration.refuse(vm_id, ConflictError("the VM is not running on its node", hint="formation vm show"))
             step = next_step(goal, self._observer.observe(vm_id))
-            if step is None or step is Step.WAIT or runtime.backoff.delays(step, goal):
+            if (
+                step is None
+                or step is Step.WAIT
+                or runtime.backoff.delays(step, goal)
+                or self._steps.data_gate.delays(vm_id, step)
+            ):
                 await self._steps.provisioner.return_devices(vm_id)
                 await self._follow_fence(vm_id, goal)
                 self._steps.sleeper.follow(vm_id)
@@ -170,7 +176,7 @@ class Reconciler:
             return
         if step is Step.BOOT and (run := record.status.job.open_run) and not (runtime.job.permitted_run or runtime.vm):
             self._steps.jobs.note_end(vm_id, run.number, RunOutcome.FAILED, reason)
-        is_waiting = isinstance(exc, ReportError | LowMemoryError)
+        is_waiting = isinstance(exc, ReportError | LowMemoryError | IncompleteDiskError)
         if Trait.FATAL in step.traits and not is_waiting and (count > RETRY_COUNT_MAX or not exc.retryable):
             cause = Cause.INVALID_REQUEST if isinstance(exc, InvalidRequestError) else Cause.BOOT_FAILED
             await self._steps.restarts.give_up_step(record, End(cause, reason))

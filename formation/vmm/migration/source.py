@@ -237,6 +237,7 @@ class Migration:
         attempts = self._attempts.setdefault(vm_id, Attempts(self.pick))
         self._sending.add(vm_id)
         try:
+            await self.copies.live.wait(self.copies.live.disks_of(vm_id))
             async with self._limiter:
                 if vm is None:
                     to = attempts.pick(record, "") if request is None else self.pick(record, request.to)
@@ -381,7 +382,6 @@ class Migration:
 
         async def send() -> int:
             await give_keys(self.copies, vm.vm_id, to)
-            await self.copies.live.wait(self.copies.live.disks_of(vm.vm_id))
             is_seeded = vm.vm_id not in self._unseeded and await request_seed(self.copies, vm.vm_id, to, open_channel)
             self._unseeded.discard(vm.vm_id)
             try:

@@ -25,6 +25,7 @@ from formation.vmm.lifecycle.provisioner import Provisioner
 from formation.vmm.lifecycle.reporter import status_fields
 from formation.vmm.lifecycle.sleeper import Sleeper
 from formation.vmm.lifecycle.steps.container import ContainerSteps
+from formation.vmm.lifecycle.steps.data_gate import DataGate
 from formation.vmm.lifecycle.steps.dependency_gate import DependencyGate, is_gated
 from formation.vmm.lifecycle.steps.handover import Handover
 from formation.vmm.lifecycle.steps.restarts import Restarts
@@ -68,6 +69,7 @@ class StepRunner:
         self.stopper, self.restarts = Stopper(context, jobs), Restarts(context, jobs)
         self._containers = ContainerSteps(context, supervisor, copies)
         self._disk_restore = DiskRestore(context, copies.restorer)
+        self.data_gate = DataGate(context, integrity)
         self._dependencies = DependencyGate(context, self._containers)
         self._fetching, self._booting = trio.CapacityLimiter(FETCH_CONCURRENCY_MAX), trio.CapacityLimiter(BOOT_CONCURRENCY_MAX)
 
