@@ -30,6 +30,8 @@ def copy_cell(summary: CopySummaryJson | None) -> str:
         return ""
     state, holders = summary["state"], summary["holders"]
     progress = f"{summary['activity']} {_percent(summary)}".strip() if summary["activity"] else ""
+    if (state, summary["activity"]) == ("missing", "restoring"):
+        return f"{progress}, stuck"
     if state in ("off", "empty") or not holders:
         return progress or {"off": "", "empty": "", "starting": "starting"}.get(state, "none")
     lateness = "late " if state == "late" else ""

@@ -21,7 +21,7 @@ from formation.client.vms.updates import spec_of
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import VmRecovered, VmRecoveredFromPoint
-from formation.core.model.copies import PointRef
+from formation.core.model.copies import RESTORING, PointRef
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_unusable_disk
 from formation.core.spec import ROOT_DISK
 from formation.core.spec.service_backups import private_volumes, restored_volumes
@@ -77,7 +77,9 @@ def prepare_empty_start(api: Client, vm: ShownVm, key: KeyPair, *, to: str) -> V
 
 
 def _needs_recovery(api: Client, vm: ShownVm) -> bool:
-    problem = vm["status"].get("copy", {}).get("problem", "")
+    copy = vm["status"].get("copy", {})
+    if (problem := copy.get("problem", "")) and copy.get("activity") == RESTORING:
+        return True
     if reports_unusable_disk(problem) or reports_unusable_disk(vm["status"]["reason"]):
         return True
     return not is_reachable(api, vm) or parse_reason(problem) is Reason.CANNOT_RESTORE

@@ -68,7 +68,12 @@ def summarise_copies(
         cause = f"its node {name_of(runner)} cannot be reached"
         fix = f"bring {name_of(runner)} back" + (f", or run formation vm recover {name}" if held else "")
 
-    if not (vm.spec.volumes and not vm.spec.clone_of if policy is None else policy.count):
+    if status.is_restore_stuck and not is_runner_away:
+        state, cause = CopyState.MISSING, status.problem
+        fix = f"if that cannot be fixed, give up the new writes: formation backup restore {name} POINT"
+        if vm.spec.clone_of:
+            fix = "if that cannot be fixed, remove the clone"
+    elif not (vm.spec.volumes and not vm.spec.clone_of if policy is None else policy.count):
         state, cause, fix = CopyState.OFF, "", ""
     elif not has_other_node:
         state, cause = CopyState.ALONE, "the cluster has no other node"
@@ -80,8 +85,7 @@ def summarise_copies(
         fix = f"formation vm update {name} --copies 1, or accept it with --copies 0"
     elif status.activity == RESTORING and not is_runner_away:
         # The guest may already be writing, and no point can be taken of an incomplete disk.
-        state, fix = CopyState.MISSING if status.problem else CopyState.STARTING, ""
-        cause = status.problem or "new writes are copied once its disks have been restored"
+        state, cause, fix = CopyState.STARTING, "new writes are copied once its disks have been restored", ""
     elif good is None:
         if not head and (not runner or (vm.status.has is None and not status.activity)):
             state, cause, fix = CopyState.EMPTY, "the VM has no disks yet", ""

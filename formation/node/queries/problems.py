@@ -118,6 +118,8 @@ def _copies(vm: VmRecord, copies: CopySummary) -> Problem | None:
         return Problem(kind="copy", text=f"{name} has {state}: {copies.cause}", hint=copies.fix or f"formation vm show {name}")
 
     match copies.state:
+        case CopyState.MISSING if vm.status.copy.is_restore_stuck:
+            return problem("only a part of its data")
         case CopyState.LATE | CopyState.MISSING:
             return problem("no current copy")
         case CopyState.DEGRADED:
