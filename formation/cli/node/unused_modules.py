@@ -45,8 +45,6 @@ UNUSED_MODULES: dict[str, tuple[str, ...]] = {
     "netaddr": ("ip:IPAddress",),
     # Run for a host name that is not ASCII.
     "idna": (),
-    # libp2p's memory limits and health checks, and its own list of interfaces.
-    "psutil": (),
     # Starlette's debugging page.
     "html": (),
     # Run when a peer has such a key. Nodes have Ed25519 keys.

@@ -22,7 +22,7 @@ NEVER_IMPORTED = {
     "aioquic", "zeroconf", "requests", "miniupnpc", "trio_websocket", "wsproto", "hpack", "greenlet",
     "asyncio.events", "cryptography.x509.base", "netaddr.eui", "coincurve", "fastecdsa", "pycparser",
     "pygments", "rich.style", "httpx._client", "pyroute2.ndb", "dns.resolver", "dns.rdata", "prometheus_client.core",
-    "libp2p.kad_dht", "libp2p.bitswap", "acme", "idna.core", "psutil._common", "formation.cli.node.service_plan",
+    "libp2p.kad_dht", "libp2p.bitswap", "acme", "idna.core", "formation.cli.node.service_plan",
 }  # fmt: skip
 # Each module adds about 0.5 ms to a node's start. The test fails when a budget is exceeded by a tenth.
 MODULE_BUDGETS = {"formation": 1267, "libraries": 665, "standard library": 232}
