@@ -107,7 +107,12 @@ def check_intent(verify: Verify, request: SignedIntent, *, network_id: NetworkId
 
     The API calls this to report at once what would otherwise make the intent void.
     """
-    if not is_intent_signature_valid(verify, request, network_id=network_id):
+    check_verified_intent(request, is_genuine=is_intent_signature_valid(verify, request, network_id=network_id), now_ms=now_ms)
+
+
+def check_verified_intent(request: SignedIntent, *, is_genuine: bool, now_ms: int) -> None:
+    """Like `check_intent`, for a caller that has the result of the signature check."""
+    if not is_genuine:
         raise DeniedError(
             "the intent's signature is not valid for this cluster",
             hint="check with formation status that your context points to the right cluster",

@@ -19,7 +19,7 @@ import trio
 from msgspec import UNSET
 
 from formation.core.app import refuse_clone
-from formation.core.codec import decode, encode, verify_ed25519
+from formation.core.codec import decode, encode
 from formation.core.errors import ConflictError, DecodeError, NotFoundError, QuorumError, UnavailableError, UsageError
 from formation.core.event import (
     Event,
@@ -40,7 +40,7 @@ from formation.core.event import (
 )
 from formation.core.event.apps import AppEvent, AppReleased, check_content
 from formation.core.ids import NodeId, TraceId, trace_id_of, vm_id_of
-from formation.core.intent import SignedIntent, check_intent, parse_intent
+from formation.core.intent import SignedIntent, check_verified_intent, parse_intent
 from formation.core.model.vm_networks import DEFAULT_NETWORK, network_key
 from formation.core.model.workload.job import check_job
 from formation.core.spec import Desired, Placement, VmPhase, VmRecord, VmSpec, check_vm_spec
@@ -138,7 +138,7 @@ class IntentSubmitter:
         except DecodeError as exc:
             raise UsageError(f"invalid intent: {exc.message}", hint="schemas/core.cddl defines the intent format") from exc
         now_ms = self._local.now_ms()
-        check_intent(verify_ed25519, signed, network_id=self._local.manifest.network_id, now_ms=now_ms)
+        check_verified_intent(signed, is_genuine=self._state.replica.intent_holds(signed), now_ms=now_ms)
         if self._is_repeated_step(signed) or (is_skipped is not None and is_skipped(signed)):
             return Accepted(object_id=object_id_of(signed), trace_id=trace_id_of(signed.digest), lane="", seq=0)
 

@@ -7,7 +7,7 @@ Incoming frames, requests and messages reach higher layers through the handlers 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -251,18 +251,17 @@ class P2pService:
 
     # --- links -------------------------------------------------------------------------------------------------------
 
-    def send_frame(self, node_id: NodeId, frame: bytes, *, is_lazy: bool = False, series: Hashable = None) -> bool:
+    def send_frame(self, node_id: NodeId, frame: bytes, *, is_lazy: bool = False) -> bool:
         """Queue a frame of 1 to FRAME_SIZE_MAX_BYTES bytes for a voter without blocking.
 
         Args:
           is_lazy: the frame is not urgent, and may be delayed by up to 10 ms for batching.
-          series: if not None, a lazy frame replaces the last queued lazy frame if that has the same series.
 
         Returns:
           False if the frame was dropped because the link is down or its queue is full; the caller must resynchronise.
           True does not guarantee delivery, because a broken link loses its queue.
         """
-        return self._links.send_frame(node_id, frame, is_lazy=is_lazy, series=series)
+        return self._links.send_frame(node_id, frame, is_lazy=is_lazy)
 
     def set_linked(self, linked: frozenset[NodeId]) -> None:
         """Replace the set of linked peers after a committee change."""

@@ -1,8 +1,8 @@
 """The service for the replicated state: drives the replica with the store, the peer links and the clock.
 
 Every input is one call of `Replica.handle` in the trio thread, and its effects are carried out in order. One task owns the
-store. Blocks, acks, votes and writes accumulate while a commit runs, and the next commit takes them all (group commit: no
-timer, one fsync). Client writes accumulate likewise, in arrival order, into blocks of one kind. Sending never blocks: frames
+store. Blocks, acks, votes and writes accumulate while a commit runs, and the next commit takes them all (group commit, with
+one fsync). Client writes accumulate likewise, in arrival order, into blocks of one kind. Sending never blocks: frames
 that do not fit are dropped, and sync repairs the loss.
 """
 
@@ -39,12 +39,14 @@ from formation.state.change_feed import EVERYTHING, Change, ChangeFilter, Cursor
 from formation.state.driver.broadcast import Broadcaster
 from formation.state.driver.checks import WriteChecks
 from formation.state.driver.clocks import ClockWatch
+from formation.state.driver.held_ack import HeldAck
 from formation.state.driver.report import status_of
 from formation.state.driver.store_writer import StoreWriter
 from formation.state.driver.waiting import FeedWaiters, LevelWaiters, Timers, lane_of
 from formation.state.lineage import Lineage
 from formation.state.log.block import Entry, LaneId
 from formation.state.log.committee import Committee
+from formation.state.log.frames import FRAME_ACK, FRAME_BLOCK
 from formation.state.log.op import PlainOp, event_op, intent_op
 from formation.state.machine.claims import stop_after_ms
 from formation.state.replica import gossip, sync_wire
@@ -89,6 +91,10 @@ from formation.supervision import TaskStatus, supervise
 # separately, and messages are the main cost. The first commit after an idle period starts at once. A commit of lazy
 # records alone sends nothing, and so does not delay the next one.
 COMMIT_INTERVAL_S = 0.002
+# While several nodes write streams, a commit waits this long for each operation in their newest blocks, so that one ack covers
+# more lanes (like PostgreSQL's `commit_delay`). That is less than the CPU time which the node needs for those operations.
+GATHER_PER_OP_S = 0.00005
+GATHER_S_MAX = 0.004
 # Changes returned to a reader per batch. Other tasks run between batches.
 CHANGE_COUNT_MAX = 256
 # The clock difference to any correct voter that lease deadlines allow for. NTP stays far below it.
@@ -152,6 +158,7 @@ class StateService:
         )
         self._waiters = LevelWaiters(lambda: self.replica)
         self._broadcaster = Broadcaster(key, p2p, lambda: self.replica, self._take_frame)
+        self._held_ack = HeldAck(p2p.send_frame)
         self.sync_protocol = sync_wire.PROTOCOL + manifest.protocol_suffix
         self.lineage = Lineage(manifest=manifest, p2p=p2p, view=lambda: self.view, status=self.status)
         self._syncer = Syncer(
@@ -228,6 +235,7 @@ class StateService:
                     # Other nodes can join a successor only from a checkpoint, because it has no log from height 0.
                     self.append_event_nowait(CheckpointWanted(), "checkpoint")
                 nursery.start_soon(self._barrier.run)
+                nursery.start_soon(supervise, "held acks", self._held_ack.run)
                 nursery.start_soon(supervise, "state gossip", self._broadcaster.gossip_loop)
                 nursery.start_soon(supervise, "gossip subscriptions", self._broadcaster.relay_loop)
                 self._commit_wanted.set()
@@ -243,9 +251,7 @@ class StateService:
                 task_status.started(None)
         finally:
             self._is_ready = False
-            # Closing takes the same limiter, so a running commit finishes first.
-            with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(self._store.close, limiter=self._disk.limiter)
+            await self._disk.close()
 
     # ── writes ──────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -628,16 +634,13 @@ class StateService:
     def _handle(self, event: Input) -> None:
         for effect in self.replica.handle(event, self._clock.now_ns()):
             self._carry_out(effect)
-        if self.replica.needs_commit:
+        if not self._commit_wanted.is_set() and self.replica.needs_commit:
             self._commit_wanted.set()
 
     def _carry_out(self, effect: Effect) -> None:
         match effect:
-            case Send(frame, kind, awaited_by, series):
-                for node_id in self._broadcaster.recipients(kind, self._others):
-                    is_lazy = awaited_by is not None and node_id not in awaited_by
-                    self._p2p.send_frame(node_id, frame, is_lazy=is_lazy, series=series)
-                self._broadcaster.publish(kind, frame)
+            case Send():
+                self._send(effect)
             case SendTo(node_id, frames):
                 for frame in frames:
                     self._p2p.send_frame(node_id, frame)
@@ -659,6 +662,7 @@ class StateService:
                 else:
                     self._timers.add(at_ns)
             case SyncWanted(block):
+                self._held_ack.release()
                 if block is None:
                     self._syncer.want_nowait()
                 else:
@@ -676,6 +680,17 @@ class StateService:
                 # Log only the 1st, 2nd, 4th, 8th … fault, so that a hostile peer cannot fill the disk.
                 if self._fault_count & (self._fault_count - 1) == 0:
                     _logger.warning("state.peer_fault", peer=node_id, reason=reason, count=self._fault_count)
+
+    def _send(self, send: Send) -> None:
+        recipients, awaited_by = self._broadcaster.recipients(send.kind, self._others), send.awaited_by
+        if send.series is not None and awaited_by is not None:
+            self._held_ack.hold(send.frame, send.series, [node_id for node_id in recipients if node_id not in awaited_by])
+            recipients = tuple(node_id for node_id in recipients if node_id in awaited_by)
+        elif not send.frame.startswith(FRAME_BLOCK):
+            self._held_ack.release()
+        for node_id in recipients:
+            self._p2p.send_frame(node_id, send.frame, is_lazy=awaited_by is not None and node_id not in awaited_by)
+        self._broadcaster.publish(send.kind, send.frame)
 
     def _note_certified(self, lanes: tuple[LaneId, ...]) -> None:
         own = self.replica.own_lane
@@ -712,15 +727,17 @@ class StateService:
             elif trio.current_time() < self._disk.upkeep_at_s:
                 with trio.move_on_at(self._disk.upkeep_at_s):
                     await self._commit_wanted.wait()
-            early_s = began_at + COMMIT_INTERVAL_S - trio.current_time()
+            early_s = max(began_at + COMMIT_INTERVAL_S - trio.current_time(), self._gather_s())
             if early_s > 0:
                 await trio.sleep(early_s)
+            if self._is_ready and self._failure is None:
+                self._submit_writes()
+            # This commit takes the new blocks, so they need no further turn of the loop.
             self._commit_wanted = trio.Event()
             if self._failure is not None:
                 raise self._failure
             if not self._is_ready:
                 continue
-            self._submit_writes()
             if self.replica.needs_commit:
                 if self.replica.journal.is_urgent or self.replica.lanes.has_acks_to_sign:
                     began_at = trio.current_time()
@@ -739,6 +756,12 @@ class StateService:
                     self._handle(Staged(height))
             elif not is_tidy:
                 is_tidy = await self._disk.tidy_some()
+
+    def _gather_s(self) -> float:
+        streams = self.replica.lanes.table.streams()
+        if len(streams) < 2:
+            return 0.0
+        return min(GATHER_PER_OP_S * sum(len(lane.newest.block.ops) for lane in streams), GATHER_S_MAX)
 
     def _submit_writes(self) -> None:
         """Turn queued writes into blocks, in order, while the window has space."""
@@ -761,6 +784,9 @@ class StateService:
             return
         now_ns = self._clock.now_ns()
         if self._limits.admits(node_id, size_bytes=len(frame), now_ns=now_ns):
+            if not frame.startswith((FRAME_BLOCK, FRAME_ACK)):
+                # The voters need the certificates of a proposal's cut.
+                self._held_ack.release()
             self._handle(FrameReceived(node_id, frame))
             return
         self._syncer.end_rest_nowait()
@@ -780,6 +806,8 @@ class StateService:
     async def _serve_sync(self, node_id: NodeId, data: bytes) -> bytes:
         if not self._is_ready:
             raise UnavailableError("the node is not ready yet", hint="try again in a moment")
+        # The peer may be in a read barrier.
+        self._held_ack.release()
         try:
             return await self._syncer.serve(node_id, data)
         except DecodeError:

@@ -38,8 +38,10 @@ STATE_IO = (
     "state/sync/service",
     "state/driver/broadcast",
     "state/driver/clocks",
+    "state/driver/held_ack",
     "state/driver/store_writer",
     "state/driver/waiting",
+    "state/driver/worker",
 )
 STATE_PURE = [name for name in MODULES if name.startswith("state/") and not name.startswith(STATE_IO)]
 FORMFILE_PURE = [name for name in MODULES if name.startswith("pack/formfile/") and not name.endswith("passwords")]

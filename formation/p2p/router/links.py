@@ -5,9 +5,8 @@ outbound stream detects when it closes.
 
 Frames are sent in order, except that *lazy* (non-urgent) frames go after the others. A frame that closely follows another waits
 up to COALESCE_DELAY_S to be batched, because CPU cost is per write (measured: 11 MB/s with 1 KiB writes, 448 MB/s with 64 KiB).
-Lazy frames wait up to LAZY_DELAY_S, and one that is still waiting is replaced by the next if both belong to one *series*.
-Frames are dropped when the queue is full or the link is down; the state layer resynchronises when a link opens, and
-periodically.
+Lazy frames wait up to LAZY_DELAY_S. Frames are dropped when the queue is full or the link is down; the state layer
+resynchronises when a link opens, and periodically.
 
 After SILENCE_MAX_S without data or keep-alives, all connections to the peer are closed and reopened. One task per link polls
 these deadlines, because a timer per frame would cost as much as sending it.
@@ -18,7 +17,7 @@ from __future__ import annotations
 import math
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 import structlog
@@ -69,8 +68,6 @@ class _Outbox:
     frames: deque[bytes] = field(default_factory=deque)
     lazy_frames: deque[bytes] = field(default_factory=deque)
     """Non-urgent frames, which are sent after the others."""
-    lazy_series: Hashable = None
-    """The series of the last lazy frame."""
     size_bytes: int = 0
     is_open: bool = False
     filled: trio.Event = field(default_factory=trio.Event)
@@ -80,14 +77,10 @@ class _Outbox:
     """When the last batch started sending."""
     is_sending: bool = False
 
-    def put_nowait(self, frame: bytes, *, is_lazy: bool, series: Hashable = None) -> bool:
+    def put_nowait(self, frame: bytes, *, is_lazy: bool) -> bool:
         count = len(self.frames) + len(self.lazy_frames)
         if not self.is_open or count >= QUEUE_COUNT_MAX or self.size_bytes + len(frame) > QUEUE_SIZE_MAX_BYTES:
             return False
-        if is_lazy:
-            if series is not None and series == self.lazy_series and self.lazy_frames:
-                self.size_bytes -= len(self.lazy_frames.pop())
-            self.lazy_series = series
         (self.lazy_frames if is_lazy else self.frames).append(frame)
         self.size_bytes += len(frame)
         self.filled.set()
@@ -187,11 +180,11 @@ class Links:
         """Return the number of open links."""
         return sum(outbox.is_open for outbox in self._outboxes.values())
 
-    def send_frame(self, node_id: NodeId, frame: bytes, *, is_lazy: bool = False, series: Hashable = None) -> bool:
+    def send_frame(self, node_id: NodeId, frame: bytes, *, is_lazy: bool = False) -> bool:
         """Queue a frame. Return False if it was dropped because the link is down or its queue is full."""
         assert 0 < len(frame) <= FRAME_SIZE_MAX_BYTES
         outbox = self._outboxes.get(node_id)
-        if outbox is None or not outbox.put_nowait(frame, is_lazy=is_lazy, series=series):
+        if outbox is None or not outbox.put_nowait(frame, is_lazy=is_lazy):
             self.counters.dropped_count += 1
             return False
         return True

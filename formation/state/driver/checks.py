@@ -7,7 +7,6 @@ from collections.abc import Callable
 import msgspec
 
 from formation.core.clock import NS_PER_MS, STEP_MS_MIN, Clock, hlc_ms
-from formation.core.codec import verify_ed25519
 from formation.core.errors import (
     ConflictError,
     DecodeError,
@@ -20,7 +19,7 @@ from formation.core.event import Event, Topic, ValuePut, VmDeleted, VmDesired, V
 from formation.core.event.copies import BackupEvent
 from formation.core.event.workflows import WorkflowEvent
 from formation.core.ids import NodeId
-from formation.core.intent import SignedIntent, check_intent, is_timely, parse_intent
+from formation.core.intent import SignedIntent, check_verified_intent, is_timely, parse_intent
 from formation.core.spec import VmSpec, check_vm_spec
 from formation.core.units import format_duration
 from formation.state.change_feed import Level
@@ -44,7 +43,7 @@ class WriteChecks:
     def check_intent(self, replica: Replica, signed: SignedIntent) -> tuple[Event, str]:
         """Run the checks that every node will repeat; return the event and its object id. Raises as `append_intent` does."""
         now_ms = self._clock.now_ns() // NS_PER_MS
-        check_intent(verify_ed25519, signed, network_id=replica.network_id, now_ms=now_ms)
+        check_verified_intent(signed, is_genuine=replica.intent_holds(signed), now_ms=now_ms)
         try:
             event = validate_intent(signed, at_ms=now_ms, intent_holds=lambda _: True)
             object_id = object_id_of(signed)

@@ -16,6 +16,7 @@ from typing import TypeVar
 import structlog
 import trio
 
+from formation.state.driver.worker import Worker
 from formation.state.replica.effects import (
     Commit,
 )
@@ -45,6 +46,7 @@ class StoreWriter:
     def __init__(self, store: Store) -> None:
         self._store = store
         self.limiter = trio.CapacityLimiter(1)
+        self._worker = Worker("state store")
         self.is_full = False
         self.upkeep_at_s = -math.inf
         """Staging and tidying wait until this time, because the disk was full."""
@@ -85,18 +87,27 @@ class StoreWriter:
 
     async def write(self, write: Callable[[], T]) -> T:
         """Run a write in the store's thread. On a full disk, the write keeps its turn and is retried until it succeeds."""
-
-        def retry() -> T:
+        try:
+            # `acquire` alone would always yield to the scheduler.
+            self.limiter.acquire_nowait()
+        except trio.WouldBlock:
+            await self.limiter.acquire()
+        try:
             while True:
                 try:
-                    return write()
+                    return await self._worker.run(write)
                 except DiskFullError as exc:
-                    trio.from_thread.run(self._wait_for_space, exc)
-
-        try:
-            return await trio.to_thread.run_sync(retry, limiter=self.limiter)
+                    await self._wait_for_space(exc)
         finally:
             self.is_full = False
+            self.limiter.release()
+
+    async def close(self) -> None:
+        """Close the store once the running write has finished, even if cancelled."""
+        with trio.CancelScope(shield=True):
+            async with self.limiter:
+                self._worker.close()
+                await trio.to_thread.run_sync(self._store.close)
 
     async def _wait_for_space(self, error: DiskFullError) -> None:
         if not self.is_full:

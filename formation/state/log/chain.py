@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from formation.core.codec import Hash
+from formation.core.event import Topic
 from formation.core.ids import NodeId, node_id_of
 from formation.state.log.ack import Tally
 from formation.state.log.block import NO_HASH, Entry, Evidence, Head, LaneId, lane_key
@@ -27,6 +28,8 @@ CATCH_UP_COUNT_MAX = 1024
 CATCH_UP_SIZE_MAX_BYTES = 8 * WINDOW_SIZE_MAX_BYTES
 # Blocks of other branches, kept until we know which one the quorum chose: one window for each of two forks.
 SIDE_COUNT_MAX = 2 * WINDOW_COUNT_MAX
+# An author that is this many blocks ahead of the final order is not waiting for each to be final.
+STREAM_BLOCK_COUNT_MIN = 4
 
 
 class Lane:
@@ -62,6 +65,16 @@ class Lane:
     def is_full(self) -> bool:
         """Whether the window is full."""
         return len(self.chain) >= WINDOW_COUNT_MAX or self.chain_size_bytes >= WINDOW_SIZE_MAX_BYTES
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether the author writes a stream of values, so that another block will probably follow at once."""
+        return self.head_seq - self.final_seq >= STREAM_BLOCK_COUNT_MIN and self.newest.block.kind == Topic.VALUE
+
+    @property
+    def newest(self) -> Entry:
+        """The block at the head, which must not be final."""
+        return self.chain.get(self.head_seq) or self.tail[self.head_seq]
 
     @property
     def head(self) -> Head:

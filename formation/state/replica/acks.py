@@ -14,7 +14,7 @@ from formation.state.log.block import (
     lane_incarnation,
     lane_key,
 )
-from formation.state.log.chain import Lane
+from formation.state.log.chain import WINDOW_COUNT_MAX, WINDOW_SIZE_MAX_BYTES, Lane
 from formation.state.log.orphan_acks import OrphanAcks
 from formation.state.replica.effects import Effect, SyncWanted
 from formation.state.replica.forks import Forks
@@ -209,11 +209,26 @@ class Acks:
         authors: set[NodeId] = set()
         for head in entry.ack.heads:
             lane = self._lanes.get(LaneId(head.lane))
-            block = None if lane is None else lane.chain.get(head.seq)
+            block = None if lane is None else lane.find(head.seq, head.hash)
             if lane is None or block is None or block.block.kind in ORDERED_KINDS:
                 return None
             authors.add(lane.node_id)
         return frozenset(authors)
+
+    def stream_of(self, entry: AckEntry) -> LaneId | None:
+        """Return the ack's lane if that is the only busy one, so that the next ack will probably replace this one.
+
+        With several busy lanes, every voter needs the acks at once, because their blocks depend on each other's certificates.
+        """
+        head, *others = entry.ack.heads
+        lane = self._lanes.get(LaneId(head.lane))
+        if others or lane is None or not lane.is_streaming:
+            return None
+        # The other voters need certificates before their windows are full.
+        if len(lane.chain) > WINDOW_COUNT_MAX // 2 or lane.chain_size_bytes > WINDOW_SIZE_MAX_BYTES // 4:
+            return None
+        block = lane.find(head.seq, head.hash)
+        return None if block is None or block.block.deps else lane.id
 
     def vote_for_close(self, lane_id_: LaneId, seq: int) -> None:
         """Never acknowledge the lane above `seq`, whatever the outcome of the vote to close it.

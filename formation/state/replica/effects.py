@@ -88,7 +88,7 @@ class Send:
     awaited_by: frozenset[NodeId] | None = None
     """Nodes that need the frame at once; None means all. Sends to other nodes may be delayed and batched."""
     series: Hashable = None
-    """If not None, this frame makes earlier frames of the same series redundant, so a delayed one need not be sent."""
+    """If not None, the next frame of this series is expected soon and replaces this one, except for the nodes that await it."""
 
 
 @dataclass(frozen=True, slots=True)

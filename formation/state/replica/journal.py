@@ -2,7 +2,7 @@
 
 Records are queued in the order in which they occur. Messages that must be durable before they are sent (acks, votes, proposals,
 freezes, feed rows) are held back until `stored` returns them. Each commit takes everything queued. Records that nothing waits
-for trigger a commit only after COMMIT_LAZY_MS.
+for trigger a commit only after a delay.
 
 A checkpoint is *captured* at the height where it is due: its buckets, its root and the records that a new journal must start
 with, plus all later ones. Once a quorum agrees on the root and it is our turn, the buckets are *staged* a few at a time between
@@ -28,6 +28,8 @@ from formation.state.store.interface import Record
 # Certification can be recomputed from acks, so its record waits for the next urgent commit or this delay. With a single writer,
 # that halves the number of commits.
 COMMIT_LAZY_MS = 5
+# The same when a vote or the next block of a stream will bring a commit, which may take over 5 ms on a small machine.
+COMMIT_EXPECTED_MS = 50
 # Voters store a checkpoint in turn, by index, so that the others stay responsive while one writes (0.7 s for 60 MB). All have
 # started within 3 s, before the next checkpoint can be due.
 STORE_STAGGER_MS = 400
@@ -161,13 +163,14 @@ class Journal:
         self._gathered.is_urgent = True
         self._put(record)
 
-    def record_lazily(self, record: Record, now_ns: int) -> Effect | None:
+    def record_lazily(self, record: Record, now_ns: int, *, is_commit_expected: bool) -> Effect | None:
         """Queue a record that nothing waits for. Return a wake-up effect if a new deadline is needed."""
         gathered = self._gathered
         self._put(record)
-        if gathered.due_ns is not None:
+        due_ns = now_ns + (COMMIT_EXPECTED_MS if is_commit_expected else COMMIT_LAZY_MS) * NS_PER_MS
+        if gathered.due_ns is not None and gathered.due_ns <= due_ns:
             return None
-        gathered.due_ns = now_ns + COMMIT_LAZY_MS * NS_PER_MS
+        gathered.due_ns = due_ns
         return WakeAt(gathered.due_ns, is_for_commit=True)
 
     def _put(self, record: Record) -> None:
@@ -207,7 +210,7 @@ class Journal:
             capture.store_at_ns = min(capture.store_at_ns, now_ns + stagger_ns)
             wakes.append(WakeAt(capture.store_at_ns))
         if gathered.due_ns is not None and not gathered.is_urgent and gathered.due_ns > now_ns:
-            gathered.due_ns = min(gathered.due_ns, now_ns + COMMIT_LAZY_MS * NS_PER_MS)
+            gathered.due_ns = min(gathered.due_ns, now_ns + COMMIT_EXPECTED_MS * NS_PER_MS)
             wakes.append(WakeAt(gathered.due_ns, is_for_commit=True))
         return wakes
 

@@ -152,6 +152,10 @@ class LaneTable:
         known = self.by_id.get(lane)
         return () if known is None else known.tally.proof(seq)
 
+    def streams(self) -> list[Lane]:
+        """Return the lanes in which a stream of values is being certified."""
+        return [lane for lane in map(self.by_id.__getitem__, self.uncovered) if lane.is_streaming]
+
     def uncertified_count(self) -> int:
         """Return the number of blocks that await a quorum in lanes that are not superseded."""
         lanes = map(self.by_id.__getitem__, self.uncertified)

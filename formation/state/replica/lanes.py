@@ -482,9 +482,7 @@ class Lanes:
         """Send and count an own ack, now that it is durable."""
         if entry.ack.epoch != self.committee.epoch:
             return
-        # An ack covers all ancestors, so it says everything that an earlier ack of the same lanes did.
-        series = frozenset(head.lane for head in entry.ack.heads)
-        self.out.append(Send(FRAME_ACK + entry.raw, "ack", self.acks.awaited_by(entry), series))
+        self.out.append(Send(FRAME_ACK + entry.raw, "ack", self.acks.awaited_by(entry), self.acks.stream_of(entry)))
         for lane, _ in self.acks.count(entry):
             if lane.id in self._lanes:
                 self._settle(lane, now_ns)

@@ -10,6 +10,7 @@ from formation.core.event import Effect as EventEffect
 from formation.core.event import RecordKind, Topic
 from formation.state.change_feed import Change, Level, Row
 from formation.state.log.block import Entry, LaneId, ValidatedOp
+from formation.state.log.chain import Lane
 from formation.state.log.validate import IntentVerifier, validate_block
 from formation.state.machine.apply import State
 from formation.state.machine.object_table import CELL_KINDS
@@ -45,7 +46,7 @@ class Levels:
             self._observed_index = None
         for level, entry in log:
             block = entry.block
-            if self._lanes.get(LaneId(block.lane)) is None:
+            if (lane := self._lanes.get(LaneId(block.lane))) is None:
                 # Closing one lane can release a block of another that the same height then closes. A replay would skip that
                 # block, so reporting it would shift the feed's positions after a restart.
                 continue
@@ -54,20 +55,21 @@ class Levels:
                 self._journal.record(Record(JournalKind.BLOCK, entry.raw, block.lane, block.seq))
                 self.counts[0] += count
             else:
-                wake = self._journal.record_lazily(Record(JournalKind.RISEN, encode_risen(block.lane, block.seq)), now_ns)
-                if wake is not None:
-                    self._lanes.out.append(wake)
                 self.counts[1] += count
-                self._note_certified(entry, now_ns)
+                self._note_certified(lane, entry, now_ns)
             self._journal.report(Row(position=self._journal.next_position, count=count, level=level, entry=entry))
 
-    def _note_certified(self, entry: Entry, now_ns: int) -> None:
+    def _note_certified(self, lane: Lane, entry: Entry, now_ns: int) -> None:
         # Validate now, while the spine is not waiting: verifying intent signatures is the slowest step.
         judged = self.judged(entry)
         self._state.certify(entry.hash, judged)
-        ordered_count = sum(op.is_ordered for op in judged) if entry.block.kind in ORDERED_KINDS else 0
-        ordered_count = ordered_count or _is_awaited(entry, judged)
-        self._oracle.note_certified(entry.hash, op_count=len(judged), ordered_count=ordered_count, now_ns=now_ns)
+        is_ordered = entry.block.kind in ORDERED_KINDS and any(op.is_ordered for op in judged)
+        risen = Record(JournalKind.RISEN, encode_risen(lane.id, entry.block.seq))
+        wake = self._journal.record_lazily(risen, now_ns, is_commit_expected=is_ordered or lane.is_streaming)
+        if wake is not None:
+            self._lanes.out.append(wake)
+        is_awaited = is_ordered or _is_awaited(entry, judged)
+        self._oracle.note_certified(entry, is_awaited=is_awaited, now_ns=now_ns)
 
     def judged(self, entry: Entry) -> tuple[ValidatedOp, ...]:
         """Return a block's operations after stateless validation."""

@@ -7,11 +7,12 @@ from typing import Protocol
 
 from formation.core.clock import NS_PER_MS
 from formation.core.codec import Hash
+from formation.core.event import Topic
 from formation.state.consensus.effects import Extras, Verdict
 from formation.state.consensus.equivocation import Equivocations
 from formation.state.consensus.messages import CUT_LANE_COUNT_MAX, CheckpointRef, Proposal
 from formation.state.consensus.simplex import Spine
-from formation.state.log.block import Head, LaneId
+from formation.state.log.block import Entry, Head, LaneId
 from formation.state.machine.apply import State
 from formation.state.machine.claims import SPINE_BEHIND_MS_MAX
 from formation.state.replica.effects import Fault, WakeAt
@@ -24,6 +25,11 @@ COVER_MS = 1_000
 # A height is also made once this many operations wait, because applying one blocks all requests. At 256 clients, half this
 # number would lower p99 from 150 to 110 ms and cost a tenth of the throughput.
 COVER_OP_COUNT = 4_000
+# Signed values get a height at once, because their sender may wait for it. A bulk client does not, and would cause a height per
+# write. So the next ones wait this long for each value beyond the first that a height has covered or left waiting.
+VALUE_PAUSE_MS = 25
+# Half of the shortest view timer, which voters before 0.4.0 start at once.
+VALUE_PAUSE_MS_MAX = 150
 # How long the leader must see an abandoned lane quiet before closing it, so that acks in flight can arrive.
 CLOSE_QUIET_MS = 2_000
 # Lanes closed per proposal: enough for half of a committee of 31 restarting at once. Later proposals close the rest.
@@ -53,8 +59,13 @@ class CutOracle:
 
     def __init__(self, replica: ReplicaParts) -> None:
         self._replica = replica
-        self._ordered: dict[Hash, int] = {}
+        self._awaited: set[Hash] = set()
         """Certified blocks above the final cut that hold ordered operations, or others whose verdict a client awaits."""
+        self._awaited_values: set[Hash] = set()
+        """The same for blocks of values, which wait for `_value_pause_ms`."""
+        self._value_pause_ms = 0
+        self._final_value_count = 0
+        """Operations of those blocks that have become final since the last `note_height`."""
         self._uncovered_since_ns: int | None = None
         self._uncovered_op_count = 0
         """Operations that are certified but not final."""
@@ -62,22 +73,29 @@ class CutOracle:
 
     # ── notifications from the replica ──────────────────────────────────────────────────────────────────────────
 
-    def note_certified(self, block_hash: Hash, *, op_count: int, ordered_count: int, now_ns: int) -> None:
-        """Record that a certified block awaits the spine."""
-        if ordered_count:
-            self._ordered[block_hash] = ordered_count
-        self._uncovered_op_count += op_count
+    def note_certified(self, entry: Entry, *, is_awaited: bool, now_ns: int) -> None:
+        """Record that a certified block awaits the spine. `is_awaited` means that a client may be waiting for that."""
+        due_ns = self._due_ns()
+        if is_awaited:
+            (self._awaited_values if entry.block.kind == Topic.VALUE else self._awaited).add(entry.hash)
+        self._uncovered_op_count += len(entry.block.ops)
         if self._uncovered_since_ns is None:
             self._uncovered_since_ns = now_ns
+        if self._due_ns() != due_ns:
             self.wake_to_cover(now_ns)
 
     def note_final(self, block_hash: Hash, *, op_count: int) -> None:
         """Record that a block became final."""
         self._uncovered_op_count -= op_count
-        self._ordered.pop(block_hash, None)
+        if block_hash in self._awaited_values:
+            self._final_value_count += op_count
+        self.forget_block(block_hash)
 
     def note_height(self, now_ns: int) -> None:
         """Restart the COVER_MS interval after a height was applied."""
+        further_count = max(0, self._final_value_count - 1) + len(self._awaited_values)
+        self._value_pause_ms = min(VALUE_PAUSE_MS * further_count, VALUE_PAUSE_MS_MAX)
+        self._final_value_count = 0
         is_all = not self._replica.lanes.table.uncovered
         self._uncovered_since_ns = None if is_all else now_ns
         if is_all or self._uncovered_op_count < 0:
@@ -85,24 +103,28 @@ class CutOracle:
         self.wake_to_cover(now_ns)
 
     def forget_block(self, block_hash: Hash) -> None:
-        """Forget a block whose lane was closed below it."""
-        self._ordered.pop(block_hash, None)
+        """Forget a block that is final, or whose lane was closed below it."""
+        self._awaited.discard(block_hash)
+        self._awaited_values.discard(block_hash)
 
     def forget_lane(self, lane: LaneId) -> None:
         """Forget a closed lane."""
         self._quiet_since_ns.pop(lane, None)
 
     def wake_to_cover(self, now_ns: int) -> None:
-        """Request a tick for the end of the COVER_MS interval. Every tick repeats this, as the I/O driver may keep one
-        deadline.
-        """
-        if self._uncovered_since_ns is None or self._ordered:
+        """Request a tick for when a height is due. Every tick repeats this, as the I/O driver may keep one deadline."""
+        if self._uncovered_since_ns is None or self._awaited:
             return
         # The clock may have been set back.
         self._uncovered_since_ns = min(self._uncovered_since_ns, now_ns)
-        due_ns = self._uncovered_since_ns + COVER_MS * NS_PER_MS
-        if due_ns > now_ns:
+        if (due_ns := self._due_ns()) is not None and due_ns > now_ns:
             self._replica.lanes.out.append(WakeAt(due_ns))
+
+    def _due_ns(self) -> int | None:
+        """Return when the certified blocks will have waited long enough; None if there are none."""
+        if self._uncovered_since_ns is None:
+            return None
+        return self._uncovered_since_ns + (self._value_pause_ms if self._awaited_values else COVER_MS) * NS_PER_MS
 
     # ── queries from the spine ──────────────────────────────────────────────────────────────────────────────────
 
@@ -111,11 +133,11 @@ class CutOracle:
         if self._replica.has_unapplied:
             # Apply the final heights before requesting more.
             return False
-        if self._ordered:
+        if self._awaited:
             return True
-        since_ns = self._uncovered_since_ns
-        if since_ns is not None and self._replica.lanes.table.uncovered:
-            is_old = self._replica.now_ns >= since_ns + COVER_MS * NS_PER_MS
+        due_ns = self._due_ns()
+        if due_ns is not None and self._replica.lanes.table.uncovered:
+            is_old = self._replica.now_ns >= due_ns
             if is_old or self._uncovered_op_count >= COVER_OP_COUNT:
                 return True
         if self._is_capture_open or self._replica.state.committee.decision is not None:

@@ -136,7 +136,8 @@ class Replica:
         """The time of the current input."""
         self._is_recovering = True
         parts = self.state, self.lanes, self.journal, self.oracle
-        self._levels = levels = Levels(*parts, IntentVerifier(verify, network_id=config.network_id))
+        self.intent_holds = IntentVerifier(verify, network_id=config.network_id)
+        self._levels = levels = Levels(*parts, self.intent_holds)
         self._applier = applier = Applier(*parts, levels, self._order)
         self._epochs = epochs = Epochs(self.state, config.founders)
         self._checkpoints = Checkpoints(

@@ -101,7 +101,13 @@ def sync_round(replica: Replica, peer: NodeId, *, with_closed: bool) -> Round:
 
 def progress_of(replica: Replica) -> tuple[int, ...]:
     """Return a value that changes when the replica gains a block, a certificate, a height or a view."""
-    return (*replica.counts, replica.state.height, replica.spine.final_height, replica.spine.view)
+    return (*replica.counts, *history_of(replica))
+
+
+def history_of(replica: Replica) -> tuple[int, ...]:
+    """Return a value that changes when the replica gains a block, a height or a view."""
+    observed_count, _ = replica.counts
+    return (observed_count, replica.state.height, replica.spine.final_height, replica.spine.view)
 
 
 def _pull_spine(replica: Replica, peer: NodeId, hello: sync_wire.Buckets) -> Generator[Step, sync_wire.Answer | None, bool]:

@@ -38,7 +38,7 @@ from formation.state.sync.catchup import (
     Outcome,
     Push,
     gather,
-    progress_of,
+    history_of,
     respond_from_memory,
     respond_from_store,
     sync_round,
@@ -49,6 +49,9 @@ from formation.state.sync.peer_selection import SyncPeers, candidates
 INTERVAL_S = 1.0
 # The same bound at rest, where only a faulty voter can cause such a loss.
 REST_S_MAX = 120.0
+# The same bound while a stream of writes is being certified. Later acks and heights then reveal a loss, and a round would only
+# exchange frames that are in flight.
+BUSY_INTERVAL_S = 4.0
 # Delay before a requested round. Missing data is usually in flight, and pulling at once would fetch it twice.
 PAUSE_S = 0.05
 REQUEST_TIMEOUT_S = 20.0
@@ -177,10 +180,15 @@ class Syncer:
         lane = self.owner.replica.lanes.get(lane_id)
         return lane is None or lane.head_seq < seq
 
+    def _interval_s(self) -> float:
+        replica = self.owner.replica
+        is_busy = self.is_level and replica.voter is not None and replica.lanes.table.streams()
+        return BUSY_INTERVAL_S if is_busy and not replica.spine.is_waiting else INTERVAL_S
+
     async def run(self) -> None:
         """Run sync rounds until cancelled."""
         while True:
-            with trio.move_on_after(INTERVAL_S * self.rng.uniform(0.7, 1.3)):
+            with trio.move_on_after(self._interval_s() * self.rng.uniform(0.7, 1.3)):
                 await self._wait_until_wanted()
                 self.end_rest_nowait()
             if self._is_wanted or self._awaited:
@@ -322,14 +330,15 @@ class Syncer:
                 outcome: Outcome = end.value
                 if outcome is Outcome.KEPT_UP:
                     # A busy replica moves during every round, so only what the peer sent is a reason for another.
+                    # Certificates are not, because a busy author always has newer ones than the other nodes.
                     return Outcome.MOVED if has_fetched else Outcome.LEVEL
                 return outcome
             answer = None
             match step:
                 case RangeReceived() | SpineReceived():
-                    before = progress_of(self.owner.replica)
+                    before = history_of(self.owner.replica)
                     self.owner.take(step)
-                    has_fetched = has_fetched or progress_of(self.owner.replica) != before
+                    has_fetched = has_fetched or history_of(self.owner.replica) != before
                 case Push(frames):
                     for frame in frames:
                         if not self.p2p.send_frame(peer, frame):

@@ -126,20 +126,6 @@ async def test_a_lazy_frame_is_sent_with_an_urgent_one_or_after_a_delay(
         assert sends[1][0] == pytest.approx(began)
 
 
-async def test_queued_lazy_frame_is_replaced_by_the_next_of_its_series(autojump_clock: MockClock) -> None:
-    """Urgent frames, frames of another series or of none, and frames that have left are not replaced."""
-    async with linked_pair() as (_, a, b):
-        for frame, series in ((b"a1", "a"), (b"a2", "a"), (b"b1", "b"), (b"x", None), (b"y", None), (b"b2", "b")):
-            a.links.send_frame(B, frame, is_lazy=True, series=series)
-        a.links.send_frame(B, b"u1", series="b")
-        a.links.send_frame(B, b"u2", series="b")
-        await until(lambda: len(b.frames) == 7)
-        a.links.send_frame(B, b"b3", is_lazy=True, series="b")
-        await until(lambda: len(b.frames) == 8)
-        assert b.frames == [(A, frame) for frame in (b"u1", b"u2", b"a2", b"b1", b"x", b"y", b"b2", b"b3")]
-        assert a.links._outboxes[B].size_bytes == 0
-
-
 async def test_links_follow_changes_of_the_committee(autojump_clock: MockClock) -> None:
     async with linked_pair() as (_, a, b):
         a.links.set_linked(frozenset((A, C)))

@@ -97,5 +97,5 @@ async def test_busy_replica_is_level_unless_the_round_fetched_something(monkeypa
     owner, taken = FakeOwner(), []
     owner.take = taken.append
     monkeypatch.setattr("formation.state.sync.service.sync_round", busy_round)
-    monkeypatch.setattr("formation.state.sync.service.progress_of", lambda _: (has_fetched * len(taken),))
+    monkeypatch.setattr("formation.state.sync.service.history_of", lambda _: (has_fetched * len(taken),))
     assert await make_syncer(owner)._round(NodeId("peer")) is outcome
