@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -113,13 +113,22 @@ def read_page(store: Pages, cipher: Cipher, position: Position, page: Entry | No
     """Return a page's entries by slot, in ascending order; none for an absent page. Raises `NotFoundError` or `DecodeError`."""
     if page is None:
         return {}
+    children, rows = _open_page(store, cipher, position, page)
+    return {slot: Entry(child, *fields) for (slot, child), fields in zip(children.items(), rows, strict=True)}
+
+
+def read_slots(store: Pages, cipher: Cipher, position: Position, page: Entry) -> list[int]:
+    """Check a page as `read_page` does, in half the time, and return only its slots."""
+    return list(_open_page(store, cipher, position, page)[0])
+
+
+def _open_page(store: Pages, cipher: Cipher, position: Position, page: Entry) -> tuple[dict[int, bytes], list[tuple[Any, ...]]]:
     data = store.get(page.object_id)
     children, payload = cipher.decrypt(data, position)
     form = _BLOCK_ENTRY if position.level == LEAF_LEVEL else _PAGE_ENTRY
     if len(payload) != form.size * len(children):
         raise DecodeError("backup index: the entries do not match the children")
-    pairs = zip(children.items(), form.iter_unpack(payload), strict=True)
-    entries = {slot: Entry(child, *fields) for (slot, child), fields in pairs}
-    if page.size_bytes != len(data) + sum(entry.size_bytes for entry in entries.values()):
+    rows = list(form.iter_unpack(payload))
+    if page.size_bytes != len(data) + sum(row[0] for row in rows):
         raise DecodeError("backup index: a page's size differs from the size that its parent states")
-    return entries
+    return children, rows

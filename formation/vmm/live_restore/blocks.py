@@ -9,7 +9,7 @@ import trio
 
 from formation.backup.cipher import Cipher
 from formation.backup.incomplete_disk import IncompleteDisk, blocks_of
-from formation.backup.index import Disk, Entry, read_page
+from formation.backup.index import Disk, Entry, read_page, read_slots
 from formation.backup.keyring import Keyring
 from formation.backup.objects import LEAF_LEVEL, SLOT_COUNT, TOP, Position
 from formation.backup.reader import decrypt_block, find_disk
@@ -59,15 +59,16 @@ class Blocks:
         async def descend(pages: Mapping[Position, Entry]) -> None:
             found = _Found(await self._read([entry.object_id for entry in pages.values()]))
             opened = await trio.to_thread.run_sync(
-                lambda: {position: read_page(found, self._cipher, position, entry) for position, entry in pages.items()}
+                lambda: {position: read_slots(found, self._cipher, position, entry) for position, entry in pages.items()}
             )
-            for position, entries in opened.items():
-                last_child = position.number * SLOT_COUNT + max(entries, default=0)
+            for position, slots in opened.items():
+                last_child = position.number * SLOT_COUNT + max(slots, default=0)
                 if last_child * SLOT_COUNT ** (position.level - LEAF_LEVEL) >= block_count:
                     raise self._beyond_end()
                 if position.level == LEAF_LEVEL:
-                    masks[position.number] = sum(1 << slot for slot in entries)
+                    masks[position.number] = sum(1 << slot for slot in slots)
                 else:
+                    entries = read_page(found, self._cipher, position, pages[position])
                     await descend({position.child(slot): entry for slot, entry in entries.items()})
 
         if disk.top is not None:

@@ -31,6 +31,8 @@ WORKER_COUNT = 2
 WANTED_COUNT_MAX = 256
 # A crash costs the work of this time.
 COMMIT_EVERY_S = 1.0
+# At full speed a transfer takes two cores. While a guest starts, each batch first waits this long, but only in the beginning.
+START_PAUSE_S, START_S_MAX = 1.0, 30.0
 RETRY_S_MIN, RETRY_S_MAX = 1.0, 15.0
 # Between attempts to read a damaged part that no guest waits for. Each may list and download files from a paid service.
 DAMAGE_RETRY_S_MAX = 600.0
@@ -39,15 +41,23 @@ OpenBlocks = Callable[[], AbstractAsyncContextManager[Blocks]]
 
 
 class Fill:
-    """The transfer of one disk. `batches` limits the background work of all disks together."""
+    """The transfer of one disk. `batches` limits the background work of all disks together, and `is_starting` slows it."""
 
-    def __init__(self, name: str, disk: IncompleteDisk, open_blocks: OpenBlocks, batches: trio.CapacityLimiter) -> None:
+    def __init__(
+        self,
+        name: str,
+        disk: IncompleteDisk,
+        open_blocks: OpenBlocks,
+        batches: trio.CapacityLimiter,
+        is_starting: Callable[[], bool],
+    ) -> None:
         self.disk = disk
         self.error: FormationError | None = None
         """Why blocks are not arriving."""
         self.is_damaged = False
         """The source responds, but lacks a part."""
         self._name, self._open_blocks, self._batches = name, open_blocks, batches
+        self._is_starting, self._yields_until_s = is_starting, 0.0
         self._wanted: dict[int, None] = {}
         self._asked, self._arrived = trio.Event(), trio.Event()
         self._committing = trio.Lock()
@@ -73,6 +83,7 @@ class Fill:
 
     async def run(self) -> None:
         """Return when the disk is complete, or has been deleted."""
+        self._yields_until_s = trio.current_time() + START_S_MAX
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._commit_until_deleted, nursery.cancel_scope)
             while not await self._attempt():  # noqa: ASYNC110 - no event announces that a source is back
@@ -138,6 +149,8 @@ class Fill:
     async def _copy_leaves(self, blocks: Blocks, leaves: Iterator[int]) -> None:
         for leaf in leaves:
             for first in range(leaf * SLOT_COUNT, (leaf + 1) * SLOT_COUNT, BATCH_COUNT_MAX):
+                if trio.current_time() < self._yields_until_s and self._is_starting():
+                    await trio.sleep(START_PAUSE_S)
                 if self._wanted and not self._has_met_damage:
                     # The guest's blocks have the link and the processor first.
                     await self._arrived.wait()

@@ -90,9 +90,9 @@ class Progress:
 class LiveRestores:
     """Creates incomplete disks below the VM manager's data directory, and fills them."""
 
-    def __init__(self, data_dir: Path, *, can_start_early: bool) -> None:
+    def __init__(self, data_dir: Path, *, can_start_early: bool, is_starting: Callable[[], bool] = lambda: False) -> None:
         self._data_dir, self._folder = data_dir, data_dir / RECORDS_FOLDER
-        self._can_start_early = can_start_early
+        self._can_start_early, self._is_starting = can_start_early, is_starting
         self._openers: dict[str, OpenSource] = {}
         self._records: dict[bytes, _Record] = {}
         self._fills: dict[bytes, Fill] = {}
@@ -251,7 +251,7 @@ class LiveRestores:
     def _add(self, record: _Record, disk: IncompleteDisk) -> None:
         restore_id = disk.trailer.restore_id
         self._records[restore_id] = record
-        self._fills[restore_id] = Fill(record.name, disk, partial(self._open_blocks, record), self._batches)
+        self._fills[restore_id] = Fill(record.name, disk, partial(self._open_blocks, record), self._batches, self._is_starting)
         if self._nursery is not None:
             self._nursery.start_soon(self._complete, restore_id)
         self._announce()

@@ -8,12 +8,15 @@ from dataclasses import dataclass
 from formation.core.event import VmFitted
 from formation.core.ids import NodeId
 from formation.core.model.sharing import GROWTH_REJECTED
+from formation.core.spec import VmPhase
 from formation.vmm.allocator.scoring import NOTHING
 from formation.vmm.dependencies import State
 from formation.vmm.lifecycle.reporter import status_fields
 from formation.vmm.machine.steps import Trait
 from formation.vmm.migration.moves import Moves
 from formation.vmm.runtime_state import RuntimeState
+
+_STARTING = (VmPhase.PENDING, VmPhase.PLACING, VmPhase.FETCHING, VmPhase.ATTACHING, VmPhase.BOOTING)
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -36,6 +39,11 @@ class DiskUsers:
         runtime = self.runtimes.get(vm_id)
         is_busy = runtime is not None and (runtime.must_adopt or runtime.doing is not None)
         return is_busy or self.uses_disks(vm_id) or self.moves.has_come(vm_id)
+
+    def is_any_starting(self) -> bool:
+        """Whether a VM or container on this node is on its way to being ready."""
+        records = filter(None, map(self.state.view.vm, self.runtimes))
+        return any(vm.placement and vm.placement.node_id == self.node_id and vm.status.phase in _STARTING for vm in records)
 
     async def report_discarded(self, vm_id: str) -> None:
         """Release the disk space of an evicted VM whose disks were deleted."""

@@ -34,9 +34,11 @@ class Storage:
     def __init__(self, basis: Basis) -> None:
         node_id, state, hypervisor, ledger, moves = basis.node_id, basis.state, basis.hypervisor, basis.ledger, basis.moves
         self._basis = basis
-        self.live = LiveRestores(basis.data_dir, can_start_early=hypervisor.capabilities.starts_early)
-        hypervisor.follow_restores(self.live.need)
         self.users = DiskUsers(node_id=node_id, state=state, runtimes=basis.runtimes, moves=moves)
+        self.live = LiveRestores(
+            basis.data_dir, can_start_early=hypervisor.capabilities.starts_early, is_starting=self.users.is_any_starting
+        )
+        hypervisor.follow_restores(self.live.need)
         self.retention = Retention(
             node_id=node_id,
             state=state,
@@ -151,7 +153,7 @@ class Storage:
 
     async def _restore_volume(self, record: VmRecord, point: PointRef, folder: Path, name: str) -> None:
         # The state keeps a named volume's point until the next one, but releases that of another volume at once.
-        may_start_early = name in record.spec.named_volumes
+        may_start_early = name not in (record.spec.returning or ())
         await self.copies.restorer.restore(
             record,
             point,

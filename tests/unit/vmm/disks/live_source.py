@@ -27,7 +27,7 @@ class Backup:
         await live.begin(path, Source("test", b"parameters"), self.read, keyring=KEYRING, root=self.root, name=name)
 
     @asynccontextmanager
-    async def node(self, data_dir):
+    async def node(self, data_dir, **options):
         """One life of a node. It ends without a commit, like a kill."""
 
         @asynccontextmanager
@@ -35,7 +35,7 @@ class Backup:
             assert parameters == b"parameters"
             yield self.read
 
-        live = LiveRestores(data_dir, can_start_early=True)
+        live = LiveRestores(data_dir, can_start_early=True, **options)
         live.add_source("test", open_source)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(live.run)

@@ -61,6 +61,18 @@ def last_block_id(backup):
     return found
 
 
+async def test_the_transfer_yields_to_a_starting_guest_but_serves_it_at_once(tmp_path, backup, path):
+    backup.delay_s = 0
+    async with backup.node(tmp_path, is_starting=lambda: True) as live:
+        await backup.begin(live, path, "data")
+        with trio.fail_after(0.1):
+            await need(live, path, BLOCK_COUNT - 1)
+        await trio.sleep(2)
+        assert block_in(path, 380) == ZEROS
+        await live.wait([path])
+    assert is_whole(path)
+
+
 class Cache:
     """The host's cache of the disk's file. A power cut keeps any subset of the writes since the last sync."""
 
