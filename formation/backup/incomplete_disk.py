@@ -132,6 +132,8 @@ class IncompleteDisk:
             raise
         self._listed = {leaf: mask for leaf, (mask,) in enumerate(_MASK.iter_unpack(table)) if mask}
         """The masks in the file, by leaf."""
+        self._changed: set[int] = set()
+        """The leaves with blocks that are not committed."""
         self._lock = threading.Lock()
         self._forget_uncommitted()
 
@@ -191,7 +193,7 @@ class IncompleteDisk:
     def _forget_uncommitted(self) -> None:
         with self._lock:
             self._missing: dict[int, int] = dict(self._listed)
-            self._changed: set[int] = set()
+            self._changed.clear()
             self.missing_count: int = sum(mask.bit_count() for mask in self._listed.values())
 
 
