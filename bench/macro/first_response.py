@@ -98,7 +98,8 @@ class _App:
         killed_s = time.monotonic()
         with ThreadPoolExecutor() as pool:
             # The standby needs the space of the lost machine's disk.
-            return self._await_response("shop-db", witness, pool.submit(shutil.rmtree, self.home.folder / "vms")) - killed_s
+            removal = pool.submit(shutil.rmtree, self.home.folder / "vms", ignore_errors=True)
+            return self._await_response("shop-db", witness, removal) - killed_s
 
     def restore(self, target: Path) -> float:
         _evict(target)

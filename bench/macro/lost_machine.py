@@ -18,7 +18,7 @@ from bench.results import LIMIT
 from bench.sheet import CannotMeasureError, Sheet, require
 from formation.cli.demo.local_network import LocalCluster, LocalNode
 from formation.client import connect
-from formation.core.errors import FormationError
+from formation.core.errors import FormationError, NotFoundError
 from tests.e2e.conftest import Commands, hypervisors_of
 
 TIMEOUT_S = 300.0
@@ -107,9 +107,10 @@ def await_copy(network: LocalCluster, name: str, *, after_ms: int, timeout_s: fl
     """Wait until another node has a point of a VM from after this time."""
     cloud = connect(str(network.nodes[0].socket), account_key=network.folder / "account.key")
     deadline_s = time.monotonic() + timeout_s
-    while not any(
-        one["taken_ms"] > after_ms and set(one["holders"]) - {one["runner"]} for one in cloud.backups.get(name)["points"]
-    ):
-        if time.monotonic() > deadline_s:
-            raise CannotMeasureError("the VM got no copy")
+    while time.monotonic() < deadline_s:
+        with suppress(NotFoundError):
+            points = cloud.backups.get(name)["points"]
+            if any(one["taken_ms"] > after_ms and set(one["holders"]) - {one["runner"]} for one in points):
+                return
         time.sleep(1)
+    raise CannotMeasureError("the VM got no copy")
