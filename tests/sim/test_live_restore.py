@@ -1,0 +1,258 @@
+"""Apps that run before their data has arrived, with the real client on whole nodes in virtual time."""
+
+import pytest
+import trio
+
+from formation.core.errors import ConflictError
+from formation.core.event import SnapshotWished, VolumeGrown
+from formation.core.spec import GROWING_DISK_GIB
+from formation.vmm.live_restore.service import LiveRestores
+from tests.sim.nodes.app_backups import restore, rows_of
+from tests.sim.nodes.early_start import BLOCK_COUNT, BLOCK_S, incomplete_files, start_early
+from tests.sim.nodes.plan import APP, Plan
+from tests.sim.nodes.run import run
+from tests.sim.test_app_backups import DB, more_rows
+from tests.unit.node import asgi
+
+pytestmark = pytest.mark.slow
+deep = pytest.mark.deep("backups")
+WAIT_S_MAX = BLOCK_COUNT * BLOCK_S + 60
+
+
+async def until(condition):
+    with trio.fail_after(WAIT_S_MAX):
+        while not condition():  # noqa: ASYNC110 - it may be any condition
+            await trio.sleep(1)
+
+
+class Scene:
+    """An app whose database has a copy. Its first machine is `home`."""
+
+    def __init__(self, world, user):
+        self.world, self.user = world, user
+        process = world.processes("db")[0]
+        self.vm_id, self.home, self.saved = process.vm.vm_id, process.index, rows_of(world)
+
+    @property
+    def node(self):
+        return self.world[min(self.world.running)]
+
+    @property
+    def backups(self):
+        return self.node.state.view.backup_set(self.vm_id)
+
+    @property
+    def holder(self):
+        return self.world.node_ids.index(self.backups.points[-1].holders[0])
+
+    @property
+    def third(self):
+        return min({0, 1, 2} - {self.home, self.holder})
+
+    def copies(self, vm_id=""):
+        return self.node.vm_views.copies(self.node.state.view.vm(vm_id or self.vm_id))
+
+    def problems(self):
+        return " ".join(each.text for each in self.node.diagnostics.problems.shown())
+
+    async def do(self, command):
+        return await self.user._terminal.run(command, min(self.world.running))
+
+    async def started_early(self, index, service="db"):
+        await until(lambda: any(each.index == index and each.model.is_healthy for each in self.world.processes(service)))
+        if not incomplete_files(self.world):
+            self.world.checks.fail("returns", f"{service} has waited for all of its data")
+
+    async def recover(self, index):
+        """Start the VM from its newest point on this machine."""
+        self.world.checks.allow_restore("db", self.vm_id, self.backups.points[-1].root)
+        before = self.world.processes("db")
+        await self.do(lambda cloud: cloud.vms.get(self.vm_id).recover(to=f"n{index}"))
+        await until(lambda: not set(before) & set(self.world.processes("db")))
+        await self.started_early(index)
+
+    async def restart(self, index):
+        await self.world.kill(index)
+        await self.world.boot_machines(index)
+        await until(lambda: index in self.world.running)
+
+    async def completed(self):
+        await until(lambda: not incomplete_files(self.world))
+
+
+def play(story, *, node_count=3, mutation=lambda _: None, **settings):
+    async def whole(world, user):
+        await world.found()
+        assert await user.up()
+        await more_rows(world)
+        scene = Scene(world, user)
+        await scene.do(lambda cloud: cloud.backups.take_point(scene.vm_id))
+        # As during a fault, writes do not reach a copy within the usual window.
+        world.checks.fault_count += 1
+        await story(scene)
+        world.checks.ended.set()
+
+    def prepare(patch):
+        start_early(patch)
+        patch.setattr(asgi, "ANSWER_TIMEOUT_S", WAIT_S_MAX)
+        mutation(patch)
+
+    services = {"db": DB | {"x-formation": {"vm": "shared", "failover": "off"} | settings}}
+    fields = {"stateful": ("db",), "quiet": (), "episodes": (), "sync_slowdown": 5}
+    result = run(Plan(seed=1, node_count=node_count, voter_count=node_count, services=services, **fields), prepare, play=whole)
+    assert not result.check, result.describe()
+
+
+async def fail_over(scene):
+    world, standby, number = scene.world, scene.holder, scene.backups.last_number
+    await world.cut_power(scene.home)
+    await scene.started_early(standby)
+    await world.boot_machines(scene.home)
+    written, progress = await more_rows(world), set()
+    await until(lambda: scene.copies().done_bytes > scene.copies().total_bytes / 4)
+    await scene.restart(standby)
+
+    def is_complete():
+        if not incomplete_files(world):
+            return True
+        assert (scene.backups.last_number, scene.copies().state == "current") == (number, False)
+        progress.add(scene.copies().done_bytes)
+        return False
+
+    await until(is_complete)
+    assert len(progress) > 2
+    await until(lambda: scene.copies().state == "current")
+    assert (scene.copies().point > number, scene.copies().activity) == (True, "")
+    assert scene.saved | written <= rows_of(world)
+
+
+@pytest.mark.parametrize("vm", ["shared", pytest.param("own", marks=deep)])
+def test_a_failover_serves_at_once_and_is_copied_only_when_it_is_complete(vm):
+    play(fail_over, vm=vm, failover="30s")
+
+
+@deep
+def test_the_checks_find_a_point_of_an_incomplete_disk():
+    with pytest.raises(AssertionError, match=r"an incomplete disk .* was captured"):
+        play(fail_over, failover="30s", mutation=lambda patch: patch.setattr(LiveRestores, "progress", lambda *_: None))
+
+
+def test_a_clone_keeps_its_point_through_kills_and_reports_an_unreachable_holder():
+    async def story(scene):
+        def point():
+            return next(each.point for each in scene.node.state.view.volumes() if each.vm_id == clone_id)
+
+        world, holder = scene.world, scene.holder
+        await scene.do(lambda cloud: cloud.apps.clone(APP, "copy", timeout_s=40))
+        await scene.started_early(scene.home, "copy/db")
+        assert scene.saved <= rows_of(world, "copy/db")
+        clone_id = world.processes("copy/db")[0].vm.vm_id
+        await scene.do(lambda cloud: cloud.apps.down(APP, volumes=True))
+        await scene.restart(scene.home)
+        await world.kill(holder)
+        await until(lambda: f"copy holder n{holder}: it is unreachable" in scene.copies(clone_id).cause)
+        assert scene.copies(clone_id).activity == "restoring"
+        assert point()
+        with pytest.raises(ConflictError):
+            await scene.do(lambda cloud: cloud.backups.remove(scene.vm_id))
+        await world.boot_machines(holder)
+        await until(lambda: not point())
+        assert not incomplete_files(world)
+        await until(lambda: not scene.copies(clone_id).activity)
+        await trio.sleep(3)
+        await scene.do(lambda cloud: cloud.backups.remove(scene.vm_id))
+
+    play(story)
+
+
+@deep
+def test_a_point_cannot_be_removed_while_another_node_reads_it():
+    async def story(scene):
+        await scene.recover(scene.third)
+        with pytest.raises(ConflictError, match="still restoring"):
+            await scene.do(lambda cloud: cloud.backups.remove(scene.vm_id))
+        await scene.completed()
+        await trio.sleep(5)
+        await scene.do(lambda cloud: cloud.backups.remove(scene.vm_id))
+
+    play(story)
+
+
+@deep
+def test_disks_that_a_second_recovery_leaves_behind_are_completed_with_their_writes():
+    async def story(scene):
+        await scene.recover(third := scene.third)
+        written = await more_rows(scene.world)
+        await scene.recover(scene.holder)
+        await scene.restart(third)
+        await scene.completed()
+        assert written <= scene.world.retained_rows()
+
+    play(story)
+
+
+@deep
+def test_on_one_machine_the_backups_can_be_removed_and_the_app_redeployed_at_once():
+    async def story(scene):
+        await scene.recover(0)
+        await scene.do(lambda cloud: cloud.backups.remove(scene.vm_id))
+        await scene.restart(0)
+        await scene.do(lambda cloud: cloud.apps.down(APP, timeout_s=40))
+        assert await scene.user.up()
+        await scene.completed()
+        assert scene.saved <= rows_of(scene.world)
+
+    play(story, node_count=1)
+
+
+@deep
+@pytest.mark.parametrize("command", ["migrate", "snapshot", "grow", "backup", "update"])
+def test_a_command_that_needs_whole_disks_waits_while_the_app_serves(command):
+    async def story(scene):
+        world, vm_id = scene.world, scene.vm_id
+        (volume,) = world.records[vm_id].spec.named_volumes
+        commands = {
+            "migrate": lambda cloud: cloud.api.post_json(f"/v1/vms/{vm_id}/migrate", {}, timeout_s=WAIT_S_MAX),
+            "snapshot": lambda cloud: cloud.submit(SnapshotWished(name="now"), vm_id),
+            "grow": lambda cloud: cloud.submit(VolumeGrown(name=volume, size_gib=GROWING_DISK_GIB + 1), vm_id),
+            "backup": lambda cloud: cloud.apps.backup(APP),
+        }
+        await scene.recover(0)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(*((scene.user.update, "db") if command == "update" else (scene.do, commands[command])))
+            await trio.sleep(2 * BLOCK_S)
+            assert incomplete_files(world)
+            assert world.checks.served_s["db"] > trio.current_time() - BLOCK_S
+        await until(lambda: (vm := world.records[vm_id]).status.revision == vm.spec.revision)
+        status = world.records[vm_id].status
+        assert (incomplete_files(world), scene.user.last_error, status.rest) == ([], "", "")
+        assert len(status.snapshots) == (command == "snapshot")
+        await until(lambda: command != "grow" or world.worlds[0].disks[vm_id][volume] > GROWING_DISK_GIB)
+
+    play(story, vm="own", node_count=2 if command == "migrate" else 1)
+
+
+@deep
+@pytest.mark.parametrize("way_out", ["recover", "restore", "down"])
+def test_a_stuck_restore_on_one_machine_is_reported_and_can_be_given_up(way_out):
+    async def story(scene):
+        world = scene.world
+        await scene.do(lambda cloud: cloud.apps.backup(APP))
+        await scene.recover(0)
+        await world.kill(0)
+        for path in world.folder.glob("n0/vms/live-restores/*"):
+            path.unlink()
+        await scene.restart(0)
+        await until(lambda: "lost its record" in scene.problems())
+        world.checks.allow_restore("db", scene.vm_id, scene.backups.points[-1].root)
+        commands = {
+            "recover": lambda cloud: cloud.vms.get(f"{APP}-db").recover(),
+            "restore": lambda cloud: restore(world, cloud),
+            "down": lambda cloud: cloud.apps.down(APP, timeout_s=40),
+        }
+        await scene.do(commands[way_out])
+        await until(lambda: all("retained" in path.parts for path in incomplete_files(world)))
+        await until(lambda: "restore" not in scene.problems())
+        assert way_out == "down" or scene.saved <= rows_of(world)
+
+    play(story, node_count=1)
