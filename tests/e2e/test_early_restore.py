@@ -2,6 +2,7 @@
 
 import re
 import signal
+import time
 from contextlib import contextmanager
 
 import pytest
@@ -40,9 +41,9 @@ class Notes:
         return self("vm", "exec", "notes-db", "--", "sh", "-ec", script).strip()
 
     @contextmanager
-    def restoring(self):
+    def restoring(self, *options):
         """Yield a function that waits for a line of the command, and then press Ctrl-C."""
-        with self.commands.start(*RESTORE) as command:
+        with self.commands.start(*RESTORE, *options) as command:
 
             def expect(text):
                 for line in command.stderr:
@@ -84,6 +85,19 @@ def notes(tmp_path_factory):
         yield notes
 
 
+def test_a_drill_needs_every_block(notes):
+    with notes.damaged():
+        assert "damaged in a volume" in notes("app", "drill", "-o", "json", status=1)
+    assert "passed" in notes("app", "drill")
+
+
+def test_a_clone_does_not_wait_for_its_data(notes):
+    with notes.damaged():
+        notes("app", "clone", "notes", "trial", "--from", "usb")
+        assert notes("vm", "exec", "trial-db", "--", "cat", "/data/note").strip() == "saved"
+        notes("down", "-p", "trial")
+
+
 def test_new_writes_survive_interruptions_and_an_unplugged_disk(notes):
     with notes.damaged():
         with notes.restoring() as expect:
@@ -112,7 +126,12 @@ def test_late_damage_has_a_way_back(notes):
     assert notes.run("cat /data/note") == "former"
 
 
-def test_a_drill_needs_every_block(notes):
-    with notes.damaged():
-        assert "damaged in a volume" in notes("app", "drill", "-o", "json", status=1)
-    assert "passed" in notes("app", "drill")
+def test_the_wait_for_a_single_volumes_data_does_not_time_out(notes):
+    with notes.restoring("--volume", "data", "--wait-timeout", "40s") as expect:
+        expect("opened volume")
+        away = notes.usb.rename(notes.usb.with_name("away"))
+        expect("its data:")
+        time.sleep(50)
+        away.rename(notes.usb)
+        expect("all data has arrived")
+    assert notes.run("cat /data/note") == "saved"

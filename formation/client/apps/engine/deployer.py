@@ -35,6 +35,7 @@ from formation.core.errors import ConflictError, FormationError, NotFoundError, 
 from formation.core.event import ClaimMade, ClaimReleased, VmDeleted, VmDesired
 from formation.core.event.jobs import JobSkipped
 from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeKept
+from formation.core.model.copies import RESTORING
 from formation.core.model.ingress import publication_note
 from formation.core.model.vm_networks import Aliases, Association, Network, network_key
 from formation.core.model.workload.member import AppMember
@@ -317,6 +318,10 @@ class Deployer:
         if vm is None or (step.is_kept and step.name in self.effects.points):
             return
         is_required = step.is_required and self.needs_backups
+        if not is_required and vm.record.status.copy.activity == RESTORING:
+            # The point would wait for the whole transfer, and its services may be down meanwhile.
+            self.report("warning", service_of(vm.spec), f"{step.name} is not backed up, because its data is still arriving")
+            return
         for attempts_left in reversed(range(POINT_ATTEMPT_COUNT if is_required else 1)):
             try:
                 if name := self._backups.take_point(vm, is_kept=step.is_kept):
