@@ -90,6 +90,10 @@ class Fill:
                 await trio.sleep(min(self._next_retry_s(), RETRY_S_MAX))
             nursery.cancel_scope.cancel()
 
+    def retry_soon(self) -> None:
+        """Shorten the pause after a pass that has met damage."""
+        self._rest.deadline = min(self._rest.deadline, trio.current_time() + RETRY_S_MIN)
+
     async def aclose(self) -> None:
         """Close the disk, once no thread uses it."""
         with trio.CancelScope(shield=True):

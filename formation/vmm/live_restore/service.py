@@ -127,15 +127,25 @@ class LiveRestores:
         finally:
             self._nursery = None
 
-    async def begin(self, path: Path, source: Source, read: Read, *, keyring: Keyring, root: bytes, name: str) -> None:
-        """Make `path` an incomplete disk with the content of a point's disk.
+    async def begin(
+        self,
+        path: Path,
+        source: Source,
+        read: Read,
+        *,
+        keyring: Keyring,
+        root: bytes,
+        name: str,
+        masks: dict[int, int] | None = None,
+    ) -> None:
+        """Make `path` an incomplete disk with the content of a point's disk. `masks` saves a call of `Blocks.masks`.
 
         Raises:
           NotFoundError, DecodeError: the index or the start of the disk is damaged.
           FormationError: the source fails, or the data does not fit.
         """
         blocks = Blocks(read, keyring, root, name)
-        masks = await blocks.masks()
+        masks = masks or await blocks.masks()
         trailer = Trailer(secrets.token_bytes(ID_SIZE_BYTES), (await blocks.disk()).size_bytes)
         count = sum(mask.bit_count() for mask in masks.values())
         record = _Record(
@@ -184,8 +194,14 @@ class LiveRestores:
             return self._progress({trailer.restore_id: path.name for path in paths if (trailer := trailer_of(path))})
 
     def progress_from(self, sources: Collection[Source]) -> Progress | None:
-        """Return the progress of the disks that still need these sources, wherever they are; None if none does."""
-        return self._progress({key: record.name for key, record in self._records.items() if record.source in sources})
+        """Return the progress of the disks that still need these sources, wherever they are; None if none does.
+
+        Damage is then examined again soon, because whoever asks may have repaired it.
+        """
+        names = {key: record.name for key, record in self._records.items() if record.source in sources}
+        for restore_id in names:
+            self._fills[restore_id].retry_soon()
+        return self._progress(names)
 
     def _progress(self, names: dict[bytes, str]) -> Progress | None:
         total_count = missing_count = 0

@@ -17,7 +17,7 @@ from formation.core.units import format_duration
 
 POLL_S = 1.0
 # The node tries again meanwhile, because a loose cable looks like damage.
-DAMAGE_S_MAX = 20.0
+DAMAGE_S_MAX = 30.0
 
 
 class DamagedDataError(FormationError):

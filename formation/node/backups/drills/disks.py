@@ -147,11 +147,9 @@ class DrillDisks:
                 restore_disk(source, keyring, wanted.root, wanted.volume, path, lambda *_: stores.check_spare(HEADROOM_BYTES))
 
             stores.check_spare(wanted.data_bytes + HEADROOM_BYTES)
-            if opened is not None and await self._transfers.begin(
-                opened, path, keyring=keyring, root=wanted.root, name=wanted.volume, data_bytes=wanted.data_bytes
+            if opened is None or not await self._transfers.begin(
+                opened, path, keyring=keyring, root=wanted.root, name=wanted.volume, headroom_bytes=HEADROOM_BYTES
             ):
-                stores.check_spare(HEADROOM_BYTES)
-            else:
                 await with_reader(read, restore)
 
         name = clone_volume_name(drill_name(wanted.app), wanted.volume)

@@ -127,9 +127,7 @@ class Download:
         if volume.salvage_keyring or not opened.transfer.transfer_id:
             return False
         keyring = Keyring.decode(volume.keyring)
-        return await self.transfers.begin(
-            opened, path, keyring=keyring, root=volume.root, name=volume.name, data_bytes=_data_bytes(volume)
-        )
+        return await self.transfers.begin(opened, path, keyring=keyring, root=volume.root, name=volume.name)
 
     async def _write_disk(self, connection: Connection, reader: PackReader, volume: WantedVolume, path: Path) -> None:
         stores, keyring = self.copies.stores, Keyring.decode(volume.keyring or volume.salvage_keyring)
@@ -140,7 +138,7 @@ class Download:
             stores.check_spare(0)
             self.status.update({"done_bytes": done_bytes, "total_bytes": total_bytes})
 
-        stores.check_spare(_data_bytes(volume))
+        stores.check_spare(volume.size_bytes if volume.data_bytes is None else volume.data_bytes)
         await connection.run(restore_disk, reader, keyring, volume.root, volume.name, path, progress, lost=lost)
         if lost:
             self._report(f"repairing volume {volume.name}")
@@ -182,10 +180,6 @@ class Download:
 
     def _report(self, activity: str) -> None:
         self.status.update({"activity": activity, "done_bytes": 0, "total_bytes": 0})
-
-
-def _data_bytes(volume: WantedVolume) -> int:
-    return volume.size_bytes if volume.data_bytes is None else volume.data_bytes
 
 
 def _repair(path: Path, lost: LostRanges) -> list[tuple[str, str]]:

@@ -19,6 +19,7 @@ import structlog
 import trio
 
 from formation.backup.keyring import Keyring
+from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.store import storage_errors
 from formation.backup.target.history import BackupName
 from formation.backup.target.location import Access
@@ -29,7 +30,7 @@ from formation.backup.target.transfer_reader import INDEX_FILE, TransferReader
 from formation.core.errors import FormationError, NotFoundError, UnavailableError
 from formation.node.backups.targets.connection import Connection
 from formation.vmm.copies.service import Copies
-from formation.vmm.live_restore.blocks import Read
+from formation.vmm.live_restore.blocks import Blocks, Read
 from formation.vmm.live_restore.service import Progress, Source
 
 log = structlog.get_logger(__name__)
@@ -83,26 +84,26 @@ class Transfers:
         copies.live.add_source(KIND, self._open)
 
     async def begin(
-        self, opened: OpenTransfer, path: Path, *, keyring: Keyring, root: bytes, name: str, data_bytes: int
+        self, opened: OpenTransfer, path: Path, *, keyring: Keyring, root: bytes, name: str, headroom_bytes: int = 0
     ) -> bool:
         """Make `path` an incomplete disk. Return False if the caller must fetch it, because it is small or may be damaged."""
-        connection, packs = opened.connection, opened.packs
-        if not (self._live.is_worthwhile(data_bytes) and await connection.run(packs.is_whole, root)):
-            return False
-        self._stores.check_spare(data_bytes)
-        marker = await connection.run(read_marker, connection.storage)
-        disk = _Disk(transfer=opened.transfer, marker=marker, root=root, cache_name=secrets.token_hex(8))
+        connection, packs, cache_name = opened.connection, opened.packs, secrets.token_hex(8)
         try:
+            # The record has only the compressed size.
+            masks = await Blocks(opened.read, keyring, root, name).masks()
+            data_bytes = BLOCK_SIZE_BYTES * sum(mask.bit_count() for mask in masks.values())
+            if not (self._live.is_worthwhile(data_bytes) and await connection.run(packs.is_whole, root)):
+                return False
+            self._stores.check_spare(data_bytes + headroom_bytes)
+            marker = await connection.run(read_marker, connection.storage)
+            disk = _Disk(transfer=opened.transfer, marker=marker, root=root, cache_name=cache_name)
             await connection.run(lambda: packs.index.copy_to(self._make_cache(disk) / INDEX_FILE))
-            await self._live.begin(
-                path, Source(KIND, msgspec.json.encode(disk)), opened.read, keyring=keyring, root=root, name=name
-            )
+            source = Source(KIND, msgspec.json.encode(disk))
+            await self._live.begin(path, source, opened.read, keyring=keyring, root=root, name=name, masks=masks)
         except NotFoundError:
             return False
         finally:
-            self._cache_names.add(disk.cache_name)
-        # Compression has hidden how much space the file takes.
-        self._stores.check_spare(0)
+            self._cache_names.add(cache_name)
         return True
 
     def progress(self, transfer_id: str) -> Progress | None:

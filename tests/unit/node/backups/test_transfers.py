@@ -28,11 +28,12 @@ class Node:
         (self.pack,) = self.site.files()
         self.target, self.disk = folder / "target", folder / "vm/data.raw"
         self.disk.parent.mkdir()
+        self.needed_bytes = []
         self.restart()
 
     def restart(self):
         self.live = service.LiveRestores(self.folder, can_start_early=True)
-        copies = SimpleNamespace(live=self.live, stores=SimpleNamespace(check_spare=lambda _: None))
+        copies = SimpleNamespace(live=self.live, stores=SimpleNamespace(check_spare=self.needed_bytes.append))
         self.transfers = Transfers(self.folder, copies, lambda _: self.others)
 
     async def begin(self, *, uses_other_targets=True):
@@ -40,7 +41,7 @@ class Node:
         transfer = Transfer(transfer_id="t", owner="me", access=access, backup=self.name, uses_other_targets=uses_other_targets)
         with closing(Connection(access)) as connection:
             async with connection.packs("shop", KEY.writer, self.folder / "scratch") as packs:
-                wanted = {"keyring": KEY.keyring, "root": self.root, "name": FILE_DISK, "data_bytes": 1 << 30}
+                wanted = {"keyring": KEY.keyring, "root": self.root, "name": FILE_DISK}
                 return await self.transfers.begin(OpenTransfer(transfer, connection, packs), self.disk, **wanted)
 
     @asynccontextmanager
@@ -59,6 +60,7 @@ class Node:
 def node(tmp_path, monkeypatch, autojump_clock):
     monkeypatch.setattr(rclone, "DirectoryProcess", Directory)
     monkeypatch.setattr(service, "FIRST_BLOCK_COUNT", 1)
+    monkeypatch.setattr(service, "WORTHWHILE_MIN_BYTES", len(content(1)))
     return Node(tmp_path)
 
 
@@ -81,6 +83,13 @@ async def test_a_disk_that_is_away_is_no_damage_and_resumes(node, is_exchanged):
     assert not list((node.folder / INDEXES_FOLDER).iterdir())
 
 
+async def test_the_size_before_compression_counts(node, monkeypatch):
+    assert node.pack.stat().st_size < len(content(1)) / 10
+    assert (await node.begin(), node.needed_bytes) == (True, [len(content(1))])
+    monkeypatch.setattr(service, "WORTHWHILE_MIN_BYTES", len(content(1)) + 1)
+    assert not await node.begin()
+
+
 async def test_a_truncated_pack_is_found_before_anything_begins(node):
     node.pack.write_bytes(node.pack.read_bytes()[:-1])
     assert (await node.begin(), node.disk.exists()) == (False, False)
@@ -93,8 +102,10 @@ async def test_a_target_that_is_added_later_replaces_damage_except_in_a_drill(no
     assert await node.begin(uses_other_targets=uses_other_targets)
     async with node.running():
         assert node.transfers.progress("t").is_damaged
+        await trio.sleep(700)
         node.others.append(Access(location=str(copy)))
-        await trio.sleep(30)
+        assert node.transfers.progress("t").is_damaged
+        await trio.sleep(20)
     assert node.is_complete() == uses_other_targets
 
 
