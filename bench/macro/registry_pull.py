@@ -15,7 +15,7 @@ import tarfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -48,6 +48,8 @@ _LAYER_BY_WORD = {"dist-packages": "packages", "python": "python", "nginx": "ngi
 _FIRST_IMAGE = "empty:1"
 
 Pull = Callable[[Sequence[str]], object]
+Puller = Callable[[Path], AbstractContextManager[tuple[Pull, list[Path]]]]
+"""Starts a system without images in a directory, and yields its pull command and the directories that it fills."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,7 +65,11 @@ def record(plan: Plan, sheet: Sheet) -> None:
     require_namespaces()
     require("mmdebstrap", "docker-registry", "skopeo")
     names = list(IMAGES)[: plan.image_count]
-    pullers = {OURS: _formation, PODMAN: partial(_podman, at_once=len(names)), IN_TURN: partial(_podman, at_once=1)}
+    pullers: dict[str, Puller] = {
+        OURS: _formation,
+        PODMAN: partial(_podman, at_once=len(names)),
+        IN_TURN: partial(_podman, at_once=1),
+    }
     with data_folder() as outer, running_registry(outer / "registry") as registry:
         sheet.notes.append(f"The registry has {push_images(registry, names) / 1e6:.0f} MB of layers")
         for system in sheet.turns(plan.rounds, tuple(pullers)):

@@ -88,7 +88,8 @@ class BackgroundPulls(Generic[Report, Result]):
 
     def _work(self) -> None:
         with suppress(IndexError):
-            while pull := self._waiting.popleft():
+            while True:
+                pull = self._waiting.popleft()
                 CURRENT_TRACKER.set(pull.tracker)
                 try:
                     pull.result = pull.work(pull.reports.append)

@@ -1,7 +1,7 @@
 """Writes a layer from inodes in memory and content in a `Spool`.
 
-mkfs.erofs 1.5 needs the files on disk, and unpacking and packing them takes several times as long. Here no name of an image
-reaches the host's file system, and the result depends neither on the host's programs nor on the node's user.
+mkfs.erofs 1.5 needs the files on disk, and compresses them ten times as slowly for a layer of the same size. Here no name of an
+image reaches the host's file system, and the result depends neither on the host's programs nor on the node's user.
 
 The superblock is followed by all inodes, and those by all data blocks, both in the order of the paths. An inode is followed by
 its attributes, and then by a compressed file's index, or by data that fits into the same block.
