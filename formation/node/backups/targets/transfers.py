@@ -144,7 +144,7 @@ class Transfers:
 
         async def read(ids: Collection[bytes]) -> dict[bytes, bytes]:
             try:
-                return await trio.to_thread.run_sync(reader.read, ids, abandon_on_cancel=True)
+                return await trio.to_thread.run_sync(reader.read, ids, abandon_on_cancel=True)  # type: ignore[call-arg]
             except FormationError as exc:
                 raise _public_error(exc) from exc
 
