@@ -133,7 +133,7 @@ def test_voter_that_missed_a_handover_needs_no_snapshot(forgets: bool, monkeypat
 
     if forgets:
         monkeypatch.setattr(Replica, "_base_records", without_former)
-    counts = [run("missed-handover", seed).counts.by_name for seed in range(4)]
+    counts = [run("missed-handover", seed).counts.by_name for seed in range(4, 8)]
     assert sum(each.get("restarted after a handover", 0) for each in counts) > 0
     assert (sum(each.get("installs", 0) for each in counts) > 0) is forgets
 
