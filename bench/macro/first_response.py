@@ -86,9 +86,8 @@ class _App:
         return took_s
 
     def back_up(self, target: Path) -> None:
-        self._run("backup", "target", "add", "bench", str(target), "--create")
+        self._run("backup", "target", "add", "bench", str(target), "--create", "--drill-every=none")
         self._run("app", "backup", "shop")
-        # A drill would run during the failover.
         self._run("backup", "target", "remove", "bench")
 
     def fail_over(self) -> float:
@@ -159,7 +158,13 @@ def _deploy(cluster: LocalCluster, folder: Path, page_count: int) -> _App:
     # Until then, a clone would find the blocks on its own node, which it cannot count on in real life.
     store = home.folder / "vms/copies" / _volume_in(home, "vm-*").parent.name
     wait_until(lambda: _size_bytes(store) < MIB + page_count * PAGE_BYTES / 100, "the removal of sent blocks", pause_s=2)
+    # The standby makes its template once, which would slow the clone. A host that cannot make any has none.
+    wait_until(lambda: sum(map(_has_template, cluster.nodes)) != 1, "the standby's template", pause_s=1)
     return _App(cluster, home, checksum)
+
+
+def _has_template(node: LocalNode) -> bool:
+    return any(not path.parent.suffix for path in node.folder.glob("vms/templates/*/memory"))
 
 
 def _volume_in(node: LocalNode, pattern: str) -> Path:
