@@ -26,6 +26,7 @@ from tests.unit.vmm.real_guest.test_changes import ask, running, until
 
 ROOT = Path(__file__).parents[5]
 CONTRACT = [f"tests/unit/vmm/hypervisor/test_{name}.py" for name in ("interface", "operations", "migrate", "capture")]
+CONTRACT.append("tests/unit/vmm/hypervisor/qemu/test_live_restore.py")
 
 pytestmark = [
     pytest.mark.deep("qemu"),
