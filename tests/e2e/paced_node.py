@@ -10,7 +10,7 @@ import sys
 import trio
 
 from formation.cli.main import run_command_line
-from formation.vmm.live_restore.fill import Fill
+from formation.vmm.disks.live_restore.fill import Fill
 
 copy = Fill._copy
 

@@ -6,7 +6,7 @@ import trio
 from formation.core.errors import ConflictError
 from formation.core.event import SnapshotWished, VolumeGrown
 from formation.core.spec import GROWING_DISK_GIB
-from formation.vmm.live_restore.service import LiveRestores
+from formation.vmm.disks.live_restore.service import LiveRestores
 from tests.sim.nodes.app_backups import restore, rows_of
 from tests.sim.nodes.early_start import BLOCK_COUNT, BLOCK_S, incomplete_files, start_early
 from tests.sim.nodes.plan import APP, Plan

@@ -12,9 +12,9 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId
 from formation.core.spec import Cordon, Resources, VmRecord
 from formation.vmm.dependencies import State, Streams
+from formation.vmm.disks.live_restore.service import LiveRestores
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.ledger import Ledger
-from formation.vmm.live_restore.service import LiveRestores
 from formation.vmm.runtime_state import RuntimeState
 from formation.vmm.secrets import SecretStore
 

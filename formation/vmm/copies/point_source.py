@@ -20,8 +20,8 @@ from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
 from formation.vmm.dependencies import node_name
-from formation.vmm.live_restore.blocks import Read
-from formation.vmm.live_restore.service import LiveRestores, Source
+from formation.vmm.disks.live_restore.blocks import Read
+from formation.vmm.disks.live_restore.service import LiveRestores, Source
 
 KIND = "point"
 

@@ -23,10 +23,10 @@ from formation.core.spec import GROWING_DISK_GIB, ROOT_DISK, VmRecord
 from formation.core.spec.kept_data import has_disposable_root
 from formation.core.units import GIB
 from formation.vmm.dependencies import State, node_name
+from formation.vmm.disks.live_restore.service import LiveRestores
 from formation.vmm.disks.retention import Retention
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.hypervisor.process.layout import disk_file
-from formation.vmm.live_restore.service import LiveRestores
 
 log = structlog.get_logger(__name__)
 

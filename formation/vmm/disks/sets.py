@@ -27,6 +27,7 @@ from formation.core.spec import VmRecord
 from formation.core.spec.containers import enclosing_vm_id
 from formation.core.units import MIB
 from formation.vmm.dependencies import State
+from formation.vmm.disks.live_restore.service import LiveRestores
 from formation.vmm.disks.retained import UNKNOWN_VM, DiskSet, Origin, describe, disk_id_of, members_of
 from formation.vmm.disks.retention import NOT_IN_SPEC, Retention
 from formation.vmm.disks.service_export import OpenCapture, copy_service_disks
@@ -36,7 +37,6 @@ from formation.vmm.hypervisor.process.disk_check import replayed_copies
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.snapshots import SNAPSHOTS_FOLDER
 from formation.vmm.hypervisor.process.vm_directory import vm_ids_in, volume_names_in
-from formation.vmm.live_restore.service import LiveRestores
 
 # Clients and relays give up on a silent export after 600 s.
 RESTORE_WAIT_S_MAX = 540.0

@@ -32,12 +32,12 @@ from formation.core.units import MIB
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import State
 from formation.vmm.devices.hotplug import unmount_volume
+from formation.vmm.disks.live_restore.service import LiveRestores
 from formation.vmm.disks.retained import UNKNOWN_VM, Origin, describe, disk_id_of
 from formation.vmm.disks.retention import NOT_IN_SPEC, Retention
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
-from formation.vmm.live_restore.service import LiveRestores
 
 log = structlog.get_logger(__name__)
 

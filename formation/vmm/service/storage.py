@@ -17,12 +17,12 @@ from formation.vmm.copies.standby import standby_roots
 from formation.vmm.copies.stores import Stores
 from formation.vmm.disks.catalog import disks_of
 from formation.vmm.disks.integrity import DiskIntegrity
+from formation.vmm.disks.live_restore.service import LiveRestores
 from formation.vmm.disks.retention import Retention
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.lifecycle.admission import Admission
-from formation.vmm.live_restore.service import LiveRestores
 from formation.vmm.service.basis import Basis
 from formation.vmm.service.capacity import Capacity
 from formation.vmm.service.disk_users import DiskUsers

@@ -14,10 +14,10 @@ from formation.backup.incomplete_disk import still_restoring, trailer_of
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.units import GIB
 from formation.vmm.disks import integrity
+from formation.vmm.disks.live_restore import fill, service
+from formation.vmm.disks.live_restore.blocks import Blocks
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from formation.vmm.hypervisor.process.layout import disk_file
-from formation.vmm.live_restore import fill, service
-from formation.vmm.live_restore.blocks import Blocks
 from tests.sim.nodes import world
 from tests.sim.nodes.hypervisor import Host, Hypervisor, Process
 

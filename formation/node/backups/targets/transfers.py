@@ -30,8 +30,8 @@ from formation.backup.target.transfer_reader import INDEX_FILE, TransferReader
 from formation.core.errors import FormationError, NotFoundError, UnavailableError
 from formation.node.backups.targets.connection import Connection
 from formation.vmm.copies.service import Copies
-from formation.vmm.live_restore.blocks import Blocks, Read
-from formation.vmm.live_restore.service import Progress, Source
+from formation.vmm.disks.live_restore.blocks import Blocks, Read
+from formation.vmm.disks.live_restore.service import Progress, Source
 
 log = structlog.get_logger(__name__)
 

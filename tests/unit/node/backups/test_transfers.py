@@ -14,7 +14,7 @@ from formation.backup.target.repository import FILE_DISK, Repository
 from formation.backup.target.storage import Directory, read_marker
 from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.transfers import INDEXES_FOLDER, OpenTransfer, Transfer, Transfers
-from formation.vmm.live_restore import service
+from formation.vmm.disks.live_restore import service
 from tests.unit.backup.test_targets import KEY, Site, content
 
 

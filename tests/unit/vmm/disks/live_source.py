@@ -6,7 +6,7 @@ import trio
 
 from formation.backup.store import ObjectStore
 from formation.core.errors import UnavailableError
-from formation.vmm.live_restore.service import LiveRestores, Source
+from formation.vmm.disks.live_restore.service import LiveRestores, Source
 from tests.unit.backup.points import KEYRING, write
 
 

@@ -13,11 +13,11 @@ from formation.backup.incomplete_disk import IncompleteDisk, IncompleteDiskError
 from formation.backup.objects import children_of
 from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
 from formation.core.errors import NotFoundError
+from formation.vmm.disks.live_restore.service import RECORDS_FOLDER
 from formation.vmm.hypervisor.process.disk_copy import copy_disks
 from formation.vmm.hypervisor.process.disk_files import DiskFile
 from formation.vmm.hypervisor.process.disk_meter import measure_disks
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
-from formation.vmm.live_restore.service import RECORDS_FOLDER
 from tests.unit.backup.points import ZEROS, MemoryDisk, blocks_at
 from tests.unit.vmm.disks.live_source import Backup
 from tests.unit.vmm.machines import VM

@@ -10,12 +10,12 @@ import trio
 
 from formation.backup.incomplete_disk import IncompleteDiskError
 from formation.core.units import MIB
+from formation.vmm.disks.live_restore.fill import Fill
 from formation.vmm.hypervisor.detect import choose_hypervisor
 from formation.vmm.hypervisor.hardware import Volume
 from formation.vmm.hypervisor.interface import DATA_LATE_REASON
 from formation.vmm.hypervisor.process.disk_files import DiskFile
 from formation.vmm.hypervisor.process.layout import disk_file
-from formation.vmm.live_restore.fill import Fill
 from tests.unit.vmm.disks.live_source import Backup
 from tests.unit.vmm.machines import VM
 from tests.unit.vmm.real_guest import test_changes

@@ -34,8 +34,8 @@ from formation.core.files.atomic_write import replace_durably, sync_directory
 from formation.core.files.formats import encode_file, read_file
 from formation.core.units import MIB
 from formation.supervision import supervise
-from formation.vmm.live_restore.blocks import Blocks, Read
-from formation.vmm.live_restore.fill import Fill
+from formation.vmm.disks.live_restore.blocks import Blocks, Read
+from formation.vmm.disks.live_restore.fill import Fill
 
 log = structlog.get_logger(__name__)
 

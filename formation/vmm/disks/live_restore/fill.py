@@ -19,7 +19,7 @@ from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.store import start_writeback
 from formation.core.errors import DecodeError, FormationError, HostError, NotFoundError
 from formation.supervision import first_error
-from formation.vmm.live_restore.blocks import Blocks
+from formation.vmm.disks.live_restore.blocks import Blocks
 
 log = structlog.get_logger(__name__)
 
