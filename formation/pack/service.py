@@ -278,6 +278,7 @@ class PackService:
         architecture: Architecture | None = None,
         find_image: FindImage | None = None,
         login: RegistryLogin | None = None,
+        ground: Base | None = None,
         progress: Callable[[BuildProgress], None],
     ) -> BuiltImage:
         """Build an image from a Formfile and its context. The same inputs give the same image.
@@ -288,6 +289,7 @@ class PackService:
           architecture: defaults to the node's.
           find_image: resolves FROM image:NAME.
           login: the caller's, for the base's registry.
+          ground: what FROM names, if the caller has resolved that.
           progress: called in the caller's thread.
 
         Raises:
@@ -330,7 +332,7 @@ class PackService:
                 )
             else:
                 registry = RegistryWorker(plan.base, self._mirrors, login=login, shared=self._registry_process)
-                ground = await self._find_base(plan, context_dir, architecture, find_image, registry, progress)
+                ground = ground or await self._find_base(plan, context_dir, architecture, find_image, registry, progress)
                 inherited = ground or inherited
                 plan = expand_environment(plan, base_env=inherited.defaults.env, base_service_env=inherited.service_env)
                 build = partial(
@@ -522,14 +524,27 @@ class PackService:
                         chosen = found.architecture or await read_architecture(
                             source, found.manifest, wanted, what=str(reference)
                         )
-            plan = plan_build(parse_formfile(f"NAME {name or name_of(reference)}\nFROM {reference}\n", path=FORMFILE_NAME))
+            formfile = f"NAME {name or name_of(reference)}\nFROM {reference}\n"
+            plan = plan_build(parse_formfile(formfile, path=FORMFILE_NAME))
             async with self._collector.adding():
                 made = await self._convert(reference, context_dir, chosen, registry, progress)
-                async with self._storing:
-                    digest, manifest = await self._store_converted(plan, made, chosen, progress)
+                if made.needs_build:
+                    digest, manifest = await self._build_converted(formfile, made, chosen, progress)
+                else:
+                    async with self._storing:
+                        digest, manifest = await self._store_converted(plan, made, chosen, progress)
         return ImportedImage(
             digest=digest, manifest=manifest, provenance=(), was_container=True, source=made.source, offered=made.offered
         )
+
+    async def _build_converted(
+        self, formfile: str, made: OciBase, architecture: Architecture, progress: Callable[[BuildProgress], None]
+    ) -> tuple[Digest, ImageManifest]:
+        with self._store.temporary_directory() as work:
+            (work / FORMFILE_NAME).write_text(formfile)
+            ground = Base(layers=made.layers, defaults=made.run)
+            built = await self.build_image(work, architecture=architecture, ground=ground, progress=progress)
+        return built.digest, built.manifest
 
     async def _store_converted(
         self, plan: BuildPlan, made: OciBase, architecture: Architecture, progress: Callable[[BuildProgress], None]

@@ -37,6 +37,9 @@ from formation.pack.reference import BaseReference
 from formation.pack.store.blobs import BlobStore
 from formation.pack.store.caches import GONE, MONTH_S, TEMPORARY, WEEK_S, Cache, cache_of, mark_used
 
+# That of 0.3.0. Its images are still used, so an unchanged tag keeps its layers and needs no registry.
+_OLDER_VERSION = 5
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OciBase:
@@ -48,6 +51,8 @@ class OciBase:
     """EROFS files in the cache, lowest first. Copy or link them to keep them."""
     runtime_layers: tuple[Path, ...]
     """What an import puts on top of `layers`."""
+    needs_build: bool
+    """Whether 0.3.0 converted it, which left the runtime files and the hashing of layers to a build."""
     run: RunDefaults
     """The image's run settings."""
     source: Digest = field(compare=False)
@@ -85,7 +90,7 @@ class ConvertedImages:
 
     def find(self, key: Digest) -> OciBase | None:
         """Find an image by its manifest's digest or by an alias."""
-        made = self._path(key).resolve()
+        made = self._existing_path(key).resolve()
         try:
             run = msgspec.json.decode((made / "run.json").read_bytes(), type=RunDefaults)
         except (OSError, msgspec.MsgspecError):
@@ -101,6 +106,7 @@ class ConvertedImages:
             digest=own,
             layers=tuple(sorted(made.glob("[0-9]*.erofs"))),
             runtime_layers=tuple(made.glob(RUNTIME_LAYER)),
+            needs_build=made.name == self._path(own, _OLDER_VERSION).name,
             run=run,
             source=source,
             offered=offered,
@@ -113,20 +119,20 @@ class ConvertedImages:
 
     def aliases(self, digest: Digest) -> list[Digest]:
         """Return the aliases of an image, newest first."""
-        target = self._path(digest)
+        target = self._existing_path(digest)
         links = (path for path in target.parent.iterdir() if path.is_symlink() and path.readlink().name == target.name)
         return [_digest_in(path) for path in sorted(links, key=lambda path: -path.lstat().st_mtime)]
 
     def link(self, aliases: Iterable[Digest], image: OciBase) -> None:
         """Make each alias name an image. A failure only costs a later request, so it is ignored."""
-        target = self._path(image.digest)
+        target = self._existing_path(image.digest)
         data = msgspec.json.encode((image.source, [each.name for each in image.offered]))
         for alias in set(aliases) - {image.digest}:
             with suppress(OSError):
-                link, record = self._path(alias), target / _record_name(alias)
+                link, record = self._existing_path(alias), target / _record_name(alias)
                 if link.resolve() != target.resolve():
                     link.unlink(missing_ok=True)
-                    link.symlink_to(target.name)
+                    self._path(alias).symlink_to(target.name)
                 if not record.exists() or record.read_bytes() != data:
                     record.write_bytes(data)
 
@@ -175,8 +181,12 @@ class ConvertedImages:
                         shutil.rmtree(path.parent.rename(path.parent.with_suffix(GONE)))
         raise HostError(f"cached layer {layer} was corrupt, and has been removed", hint="run the command again to recreate it")
 
-    def _path(self, key: Digest) -> Path:
-        return self.directory / "images" / f"{key.removeprefix('sha256:')}-{VERSION}"
+    def _path(self, key: Digest, version: int = VERSION) -> Path:
+        return self.directory / "images" / f"{key.removeprefix('sha256:')}-{version}"
+
+    def _existing_path(self, key: Digest) -> Path:
+        """Return this version's entry or link if there is one, and otherwise the path of the older version's."""
+        return path if os.path.lexists(path := self._path(key)) else self._path(key, _OLDER_VERSION)
 
 
 def _is_source(directory: Path, blob: Path) -> bool:

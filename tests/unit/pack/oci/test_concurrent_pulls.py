@@ -6,6 +6,7 @@ import json
 import shutil
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,12 +14,13 @@ import trio
 
 from formation.core.errors import HostError, NotFoundError
 from formation.pack.fs.erofs_reader import read_erofs
-from formation.pack.oci.convert import oci_base
+from formation.pack.oci.convert import oci_base, registry_digests
 from formation.pack.oci.converted import OciBase
-from formation.pack.oci.layers import make_layers
+from formation.pack.oci.layers import VERSION, make_layers
 from formation.pack.oci.registry_worker import RegistryWorker, SharedProcess
 from formation.pack.reference import parse_base
 from tests.unit.pack.container_images import Layout, folder, link, make_tar, member
+from tests.unit.pack.images import make_node, network, running
 from tests.unit.pack.oci.test_convert import FILES, LOWER, UPPER, files_of, make
 from tests.unit.pack.oci.test_registry import misbehaving
 
@@ -34,6 +36,7 @@ class Hub:
         self.tags: dict[str, str] = {}
         self.before: dict[str, Callable[[], object]] = {}
         self.served: list[str] = []
+        self.is_down = False
         self._shared = SharedProcess()
 
     def add(self, tag: str, *tars: bytes) -> list[str]:
@@ -43,6 +46,9 @@ class Hub:
         return layers
 
     def respond(self, request) -> None:
+        if self.is_down:
+            request.respond(503)
+            return
         name = request.path.rpartition("/")[2]
         if name in self.before:
             self.served.append(name)
@@ -123,6 +129,43 @@ async def test_the_space_is_checked_before_any_download(hub: Hub, tmp_path: Path
     with pytest.raises(HostError, match=r"not enough disk space for .*a/b:1: it needs at least"):
         await hub.pull("1")
     assert not hub.served
+
+
+def rewrite_as_version_5(directory: Path) -> None:
+    """Leave what the cache of 0.3.0 has once its downloads have expired."""
+    for name in ("blobs", "layers"):
+        shutil.rmtree(directory / name)
+    for path in (*directory.glob("images/*/runtime.*"), *directory.glob("images/*/0*.json")):
+        path.unlink(missing_ok=True)
+    for path in list((directory / "images").iterdir()):
+        older = path.rename(path.with_name(path.name.replace(f"-{VERSION}", "-5")))
+        if older.is_symlink():
+            target = older.readlink().name.replace(f"-{VERSION}", "-5")
+            older.unlink()
+            older.symlink_to(target)
+
+
+async def test_an_image_that_0_3_0_cached_is_used_until_its_tag_moves(hub: Hub, tmp_path: Path) -> None:
+    hub.add("1", LOWER)
+    node, reference = make_node(network(), tmp_path, 1), parse_base(f"oci:{hub.host}/a/b:1")
+    take = partial(node.pack.import_image, reference, context_dir=tmp_path, progress=lambda _: None)
+    hub.directory = node.pack._cache_dir
+    rewrite_as_version_5((await hub.pull("1")).layers[0].parents[2])
+    hub.served.clear()
+    async with running([node]):
+        hub.is_down = True
+        old = await take()
+        runtime_layer = node.pack._store.path_of(old.manifest.layers[-1].digest)
+        assert "proc" in {entry.path for entry in read_erofs(runtime_layer)}
+        hub.is_down = False
+        assert ((await take()).digest, hub.served) == (old.digest, [])
+        assert hub.tags["1"] in await registry_digests(reference, cache_dir=hub.directory)
+
+    hub.add("1", LOWER, UPPER)
+    new = await hub.pull("1")
+    assert (new.digest, new.needs_build) == (hub.tags["1"], False)
+    hub.is_down = True
+    assert await hub.pull("1") == new
 
 
 async def test_a_corrupt_listing_is_made_again(tmp_path: Path) -> None:
