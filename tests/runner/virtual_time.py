@@ -38,6 +38,8 @@ def virtual_time(seed):
         # The source of `secrets` and `random.SystemRandom`.
         patch.setattr(random, "_urandom", entropy.randbytes)
         patch.setattr(trio.to_thread, "run_sync", _run_in_greenlet)
+        # `trio.Path` has imported the function by name.
+        patch.setattr("trio._path.run_sync", _run_in_greenlet)
         patch.setattr("formation.state.driver.worker.Worker.run", lambda _, call: _run_in_greenlet(call))
         patch.setattr(trio.from_thread, "run", _await_in_task)
         patch.setattr(trio.from_thread, "run_sync", lambda call, *args, **_: call(*args))
