@@ -107,6 +107,9 @@ def main() -> None:
     """Run the conversion on standard input."""
     die_with_parent()
     yield_to_guests(PARALLEL_WORKER_NICE)
+    with suppress(OSError):
+        # Each file of an image takes over 1 KiB. If memory runs out, the kernel should end the import and not a guest.
+        Path("/proc/self/oom_score_adj").write_text("1000")
     line = sys.stdin.buffer.readline()
     try:
         if msgspec.json.decode(line)["version"] != VERSION:

@@ -6,10 +6,12 @@ import os
 import random
 import shutil
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
 
+from formation.core.ids import digest_of
 from formation.pack.fs.erofs import extract_erofs
 from formation.pack.fs.erofs_content import CLUSTER_SIZE_BYTES, Spool
 from formation.pack.fs.erofs_reader import read_erofs
@@ -47,3 +49,20 @@ def test_files_of_every_layout_read_back(tmp_path: Path, attributes: tuple[tuple
     assert [name for name, data in files.items() if (tree / name).read_bytes() != data] == []
     assert os.readlink(tree / "link") == "x" * 4095
     assert all(entry.attributes == dict(attributes) for entry in read_erofs(layer) if entry.path != "link")
+
+
+def test_a_layer_with_extreme_metadata_is_valid_and_the_same_everywhere(tmp_path: Path) -> None:
+    """Nodes share layers by digest. If the writer or LZ4 changes this one, `oci.layers.VERSION` must change too."""
+    data, owner_id = boundary_files()[f"halves-{CLUSTER_SIZE_BYTES}"], 2**32 - 2
+    attributes = (("security.capability", bytes(20)), ("user.large", b"x" * 0xFFFF))
+    with (tmp_path / "spool").open("w+b") as file:
+        spool = Spool(file)
+        large = Inode(mode=stat.S_IFREG | 0o4755, user_id=owner_id, attributes=attributes, data=spool.add([data]))
+        entries = dict.fromkeys((b"%d" % number for number in range(3000)), Inode(mode=stat.S_IFIFO))
+        entries |= {b"large": large, b"-whiteout": Inode(mode=stat.S_IFCHR)}
+        LayerWriter(Inode(mode=stat.S_IFDIR | 0o755, data=entries)).write(layer := tmp_path / "layer", spool)
+    subprocess.run(["fsck.erofs", "--extract", layer], check=True)
+    found = {entry.path: entry for entry in read_erofs(layer)}
+    assert (len(found), len({entry.inode for entry in found.values()})) == (3003, 4)
+    assert (found["large"].user_id, found["large"].attributes) == (owner_id, dict(attributes))
+    assert digest_of(layer.read_bytes()) == "sha256:143c24095834f0e544187d96542e25bd9ba99813882950a0983e4786fc648760"

@@ -51,12 +51,14 @@ async def test_errors_keep_their_kind(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(60)
-def test_cancelling_ends_a_worker_that_is_stuck(tmp_path: Path) -> None:
+def test_a_stuck_worker_can_be_cancelled_and_ends_first_if_memory_runs_out(tmp_path: Path) -> None:
     """The call returns only when the worker has exited, and opening this pipe would never end."""
     os.mkfifo(tmp_path / "pipe")
 
     def stop_when_it_runs() -> None:
         if (tmp_path / "made").exists():
+            children = Path("/proc/thread-self/children").read_text().split()
+            assert Path(f"/proc/{children[-1]}/oom_score_adj").read_text() == "1000\n"
             raise InterruptedError
 
     with pytest.raises(InterruptedError):
