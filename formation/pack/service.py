@@ -73,11 +73,12 @@ from formation.pack.store.caches import Caches
 from formation.pack.store.gc import ImageCollector, RemovalResult, StoreUsage
 from formation.pack.store.gc_policy import FindNeeds
 from formation.pack.store.index import ImageIndex, names_of
+from formation.pack.store.reservations import SpaceReservations
 from formation.supervision import TaskStatus, supervise
 
 FORMFILE_NAME = "Formfile"
 IMPORT_COUNT_MAX = 6
-# A host runs one import at a time for each such part of its memory. The largest public images need a third of it.
+# A host runs one import at a time for each such part of its memory. The largest public images need almost half of it.
 IMPORT_MEMORY_BYTES = 1 * GIB
 
 log = structlog.get_logger(__name__)
@@ -163,6 +164,7 @@ class PackService:
         self._imports = trio.CapacityLimiter(min(IMPORT_COUNT_MAX, max(1, memory_bytes // IMPORT_MEMORY_BYTES)))
         self._import_bases: dict[Architecture, BaseFiles] = {}
         """Imports that overlap share one verification of the guests' kernel."""
+        self._import_space = SpaceReservations()
         self._registry_process = SharedProcess()
         self._storing = trio.Lock()
         """Keeps imports from hashing a shared blob twice, and from counting on the same free space."""
@@ -415,6 +417,7 @@ class PackService:
             report=lambda text: progress(BuildProgress(step="base", text=text)),
             architecture=architecture,
             registry=registry,
+            space=self._import_space,
         )
         if made.run.has_more_ports:
             text = f"only {len(made.run.expose)} of the ports that {reference} exposes are published by default"

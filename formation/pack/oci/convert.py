@@ -18,7 +18,7 @@ from pathlib import Path
 
 import trio
 
-from formation.core.errors import FormationError, HostError, UnavailableError
+from formation.core.errors import FormationError, UnavailableError
 from formation.core.files.os_errors import host_errors
 from formation.core.ids import Digest, check_digest
 from formation.core.linux.architecture import NATIVE, Architecture
@@ -40,8 +40,9 @@ from formation.pack.oci.schema import (
 )
 from formation.pack.oci.source import ImageSource, Report, find_manifest, from_thread, open_source
 from formation.pack.reference import BaseReference
-from formation.pack.store.blobs import DISK_RESERVE_BYTES, BlobStore
+from formation.pack.store.blobs import BlobStore
 from formation.pack.store.key_locks import key_lock
+from formation.pack.store.reservations import SpaceReservations
 
 # For each image; Docker's default.
 DOWNLOAD_COUNT_MAX = 3
@@ -60,6 +61,7 @@ async def oci_base(
     architecture: Architecture = NATIVE,
     mirrors: Sequence[Mirror] = (),
     registry: RegistryWorker | None = None,
+    space: SpaceReservations | None = None,
     make_layers: MakeLayers = _IN_WORKER,
 ) -> OciBase:
     """Convert a container image from a registry or a layout in `context_dir`, or find it in the cache.
@@ -69,6 +71,7 @@ async def oci_base(
 
     Args:
       registry: the client to use, instead of a new one with `mirrors`. It is closed on return.
+      space: shared by the conversions that may run at once.
 
     Raises:
       PlatformError: the image is not for `architecture`.
@@ -76,11 +79,13 @@ async def oci_base(
       NotFoundError, DeniedError, UnavailableError: the registry request failed.
       HostError: the disk is too full.
     """
-    images = ConvertedImages(cache_dir, architecture)
+    images, space = ConvertedImages(cache_dir, architecture), space or SpaceReservations()
     try:
         async with registry or RegistryWorker(reference, mirrors) as client:
             cached = await _find_cached(reference, images, client, report)
-            return cached or await _convert(reference, context_dir, images, client, report, make_layers)
+            return cached or await _convert(
+                reference, context_dir, images, client, report, space=space, make_layers=make_layers
+            )
     except UnavailableError as exc:
         if client.pinned or (last := await trio.to_thread.run_sync(images.find_last, reference)) is None:
             raise
@@ -94,6 +99,8 @@ async def _convert(
     images: ConvertedImages,
     registry: RegistryWorker,
     report: Report,
+    *,
+    space: SpaceReservations,
     make_layers: MakeLayers,
 ) -> OciBase:
     what, directory, wanted = str(reference), images.directory, (images.architecture,)
@@ -110,8 +117,9 @@ async def _convert(
                 else:
                     job, run = await _plan(source, found.manifest, images, work, what=what)
                     blobs = _LayerBlobs(source, found.manifest.layers, store, report)
-                    await trio.to_thread.run_sync(partial(blobs.check_space, job, is_remote=reference.kind == "registry"))
-                    await blobs.convert(job, make_layers)
+                    needs = partial(blobs.needs, job, is_remote=reference.kind == "registry")
+                    async with space.reserved(needs, directory, what=what):
+                        await blobs.convert(job, make_layers)
                     digests = [layer.digest for layer in job.layers]
                     image = await trio.to_thread.run_sync(images.publish, work / "made", run, found.digest, digests)
                     report(f"{what} is {found.digest[:19]}, {format_size(sum(path.stat().st_size for path in image.layers))}")
@@ -148,22 +156,16 @@ class _LayerBlobs:
         self._locks = [trio.Lock() for _ in layers]
         self._fetched: dict[int, BlobFile] = {}
 
-    def check_space(self, job: Conversion, *, is_remote: bool) -> None:
-        """Raise HostError if the image cannot fit. Blocks.
+    def needs(self, job: Conversion, *, is_remote: bool) -> dict[str, int]:
+        """Return the least space that each layer still needs. Blocks.
 
         A manifest has no unpacked sizes, but a guest layer is rarely smaller than its compressed source.
         """
-        layers = {self._layers[index].digest: self._layers[index] for index in _unconverted(job)}.values()
-        size_bytes = sum(layer.size for layer in layers if layer.media_type.endswith(("gzip", "zstd")))
-        if is_remote:
-            size_bytes += sum(layer.size - self._store.received_bytes(Digest(layer.digest)) for layer in layers)
-        free_bytes = max(0, shutil.disk_usage(job.cache).free - DISK_RESERVE_BYTES)
-        if size_bytes > free_bytes:
-            raise HostError(
-                f"not enough disk space for {job.what}: it needs at least {format_size(size_bytes)}, and {job.cache} has "
-                f"{format_size(free_bytes)} available",
-                hint="free some space, as with formation image prune, or set node.cache_dir to a directory on another disk",
-            )
+        sizes = {}
+        for layer in (self._layers[index] for index in _unconverted(job)):
+            download_bytes = layer.size - self._store.received_bytes(Digest(layer.digest)) if is_remote else 0
+            sizes[layer.digest] = download_bytes + (layer.size if layer.media_type.endswith(("gzip", "zstd")) else 0)
+        return sizes
 
     async def convert(self, job: Conversion, make_layers: MakeLayers) -> None:
         """Run the conversion, and download ahead of it. The first failure ends both."""

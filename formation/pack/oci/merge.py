@@ -125,7 +125,7 @@ class MergedFiles:
         `content` is the number under which a regular file's content is stored.
         """
         parts = self._parts(member.name)
-        self._count_text(member)
+        self._count_entry(len(member.name) + len(member.target) + sum(len(k) + len(v) for k, v in member.attributes.items()))
         if max(member.user_id, member.group_id) > OWNER_ID_MAX:
             raise self._refusal(member.name, "its owner id is out of range")
         for key, value in member.attributes.items():
@@ -205,6 +205,9 @@ class MergedFiles:
                 continue
             if entry is None and (_is_too_long(name) or "\0" in name):
                 raise self._refusal(path, "it leads to a name that is invalid or too long")
+            if entry is None:
+                # One member can imply `DEPTH_MAX` directories.
+                self._count_entry(len(name))
             way.append(self._own_directory(way[-1], name))
             if len(way) > DEPTH_MAX or step_count > STEP_COUNT_MAX:
                 raise self._refusal(path, "resolving its path takes too many steps")
@@ -271,9 +274,9 @@ class MergedFiles:
 
     # ---- limits
 
-    def _count_text(self, member: TarMember) -> None:
+    def _count_entry(self, text_bytes: int) -> None:
         self._count += 1
-        self._text_bytes += len(member.name) + len(member.target) + sum(len(k) + len(v) for k, v in member.attributes.items())
+        self._text_bytes += text_bytes
         if self._count > ENTRY_COUNT_MAX or self._text_bytes > TEXT_SIZE_MAX_BYTES:
             raise UsageError(
                 f"{self._what}: more than {ENTRY_COUNT_MAX} files, or {format_size(TEXT_SIZE_MAX_BYTES)} of names",

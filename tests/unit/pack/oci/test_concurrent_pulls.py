@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -19,6 +22,8 @@ from formation.pack.oci.converted import OciBase
 from formation.pack.oci.layers import VERSION, make_layers
 from formation.pack.oci.registry_worker import RegistryWorker, SharedProcess
 from formation.pack.reference import parse_base
+from formation.pack.store import reservations
+from formation.pack.store.blobs import DISK_RESERVE_BYTES
 from tests.unit.pack.container_images import Layout, folder, link, make_tar, member
 from tests.unit.pack.images import make_node, network, running
 from tests.unit.pack.oci.test_convert import FILES, LOWER, UPPER, files_of, make
@@ -129,6 +134,60 @@ async def test_the_space_is_checked_before_any_download(hub: Hub, tmp_path: Path
     with pytest.raises(HostError, match=r"not enough disk space for .*a/b:1: it needs at least"):
         await hub.pull("1")
     assert not hub.served
+
+
+async def test_concurrent_imports_must_fit_together(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """There is room for the shared layer and one more. A cancelled import frees its part."""
+    _, (_, second) = (hub.add(tag, LOWER, make_tar(member(tag))) for tag in "ab")
+    node, usage = make_node(network(), tmp_path, 1), shutil.disk_usage(tmp_path)
+    free_bytes = DISK_RESERVE_BYTES + 2 * len(LOWER) + len(make_tar(member("a"))) * 3
+    monkeypatch.setattr(reservations, "shutil", SimpleNamespace(disk_usage=lambda _: usage._replace(free=free_bytes)))
+    is_requested, may_serve = threading.Event(), threading.Event()
+    hub.before = dict.fromkeys(hub.before, lambda: (is_requested.set(), may_serve.wait(PATIENCE_S)))
+
+    async def take(tag: str) -> None:
+        await node.pack.import_image(parse_base(f"oci:{hub.host}/a/b:{tag}"), context_dir=tmp_path, progress=lambda _: None)
+
+    async with running([node]):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(take, "a")
+            assert await trio.to_thread.run_sync(is_requested.wait, PATIENCE_S)
+            with pytest.raises(HostError, match=r"space for .*a/b:b: .* other pulls need 20"):
+                await take("b")
+            assert second not in hub.served
+            nursery.cancel_scope.cancel()
+        may_serve.set()
+        assert not list(tmp_path.rglob("oci/work/*"))
+        await take("b")
+
+
+PULL = """
+import sys, trio
+from pathlib import Path
+from formation.pack.oci.convert import oci_base
+from formation.pack.reference import parse_base
+trio.run(lambda: oci_base(parse_base(sys.argv[1]), context_dir=Path(), cache_dir=Path(sys.argv[2]), report=print))
+"""
+
+
+async def test_a_killed_import_resumes_after_its_last_whole_layer(hub: Hub, tmp_path: Path) -> None:
+    (lower, upper), is_killed = hub.add("1", LOWER, UPPER), threading.Event()
+    hub.before[upper] = lambda: is_killed.wait(PATIENCE_S)
+
+    def kill_halfway() -> None:
+        command = [sys.executable, "-uc", PULL, f"oci:{hub.host}/a/b:1", tmp_path]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+            assert "compressing, part 2 of 2\n" in process.stdout
+            process.kill()
+        is_killed.set()
+
+    await trio.to_thread.run_sync(kill_halfway)
+    assert list(tmp_path.rglob("oci/work/*"))
+    assert not list(tmp_path.rglob("oci/images/*"))
+    lines: list[str] = []
+    assert files_of(await hub.pull("1", lines.append), tmp_path) == FILES
+    assert (hub.served.count(lower), lines.count("compressing, part 1 of 2")) == (1, 0)
+    assert not list(tmp_path.rglob("oci/work/*"))
 
 
 def rewrite_as_version_5(directory: Path) -> None:

@@ -199,6 +199,8 @@ def test_counts_and_names_have_limits(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(oci_files, "ENTRY_COUNT_MAX", 2)
     with pytest.raises(UsageError, match="more than 2 files"):
         unpack(tmp_path / "a", make_tar(*(member(str(n)) for n in range(3))))
+    with pytest.raises(UsageError, match="more than 2 files"):
+        unpack(tmp_path / "implied", make_tar(member("a/b/c")))
     monkeypatch.setattr(oci_files, "TEXT_SIZE_MAX_BYTES", 100)
     with pytest.raises(UsageError, match="100B of names"):
         unpack(tmp_path / "b", make_tar(link("a", "b" * 200)))
