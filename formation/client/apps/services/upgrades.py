@@ -11,6 +11,7 @@ from formation.client.apps.data.history import as_deployed
 from formation.client.apps.progress import OnProgress, Reporter
 from formation.client.apps.session import Session
 from formation.client.apps.sources import Source, Sources
+from formation.client.apps.updates.outdated import keep_if_unchanged
 from formation.client.images.background import BackgroundPulls
 from formation.client.images.session import ImageSession
 from formation.client.images.staged import StagedImages
@@ -40,7 +41,7 @@ class Upgrade:
         pulled, failures = dict[str, str](), list[FormationError]()
 
         def pull(group: Sequence[Source], on_progress: OnProgress) -> dict[str, list[FoundImage]]:
-            return {each.service.name: sources.make(replace(each, build=None), Reporter(on_progress)) for each in group}
+            return {each.service.name: self._pull(sources, each, Reporter(on_progress)) for each in group}
 
         with BackgroundPulls({name: partial(pull, group) for name, group in groups.items()}, self.session.nodes()) as pulls:
             for name, (source, *_) in groups.items():
@@ -94,6 +95,10 @@ class Upgrade:
         if is_own := sources.own_image(service.image) is not None:
             self.report("note", service.name, f"{service.image} is your own image, so it is not pulled")
         return not is_own
+
+    def _pull(self, sources: Sources, source: Source, report: Reporter) -> list[FoundImage]:
+        pulled = sources.make(replace(source, build=None), report)
+        return [keep_if_unchanged(self.images, source.service.image, running=source.previous, pulled=each) for each in pulled]
 
     def _stage(self, source: Source, made: Mapping[str, Sequence[FoundImage]]) -> dict[str, str]:
         digests = dict.fromkeys(image["digest"] for images in made.values() for image in images)

@@ -6,9 +6,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from formation.api.images import LIST_IMAGES
+from formation.api.images import LIST_IMAGES, FoundImage
+from formation.client.apps.updates.new_image import has_same_content
 from formation.client.images.login import login_body
 from formation.client.images.names import DockerReference, docker_reference
+from formation.client.images.operations import describe_image
+from formation.client.images.platforms import architecture_in
 from formation.client.images.session import ImageSession, ignore_line
 from formation.client.node import Client
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, release_in_use
@@ -58,6 +61,24 @@ def tag_statuses(images: ImageSession, app: AppRecord) -> tuple[TagStatus, ...]:
         status, reason = answers[key] = answers.get(key) or _ask(images, *key)
         rows.append(TagStatus(app=app.name, service=service.name, image=service.spec.image_name, status=status, reason=reason))
     return tuple(rows)
+
+
+def keep_if_unchanged(images: ImageSession, tag: str, *, running: FoundImage | None, pulled: FoundImage) -> FoundImage:
+    """Return the running image if a pull differs from it only because its node has been upgraded, and otherwise the pull.
+
+    Another digest would restart the service for nothing: a VM gets the node's newer kernel and runtime at its next start.
+    """
+    if running is None or "initramfs" not in running or running["digest"] == pulled["digest"]:
+        return pulled
+    if len({(each.get("name"), each.get("built_by"), architecture_in(each)) for each in (running, pulled)}) > 1:
+        return pulled
+    new = describe_image(images, pulled["digest"])
+    if running["initramfs"] == new.get("initramfs"):
+        return pulled
+    # A newer release may convert the same image into other layers, so the registry's answer comes first.
+    status, _ = _ask(images, f"oci:{docker_reference(tag)}", running["digest"])
+    is_same = has_same_content(running, new) if status == "unknown" else status == "current"
+    return running if is_same else pulled
 
 
 def _ask(images: ImageSession, reference: str, digest: str) -> tuple[Status, str]:

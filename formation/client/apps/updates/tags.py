@@ -3,7 +3,8 @@
 1. A check is one HEAD request for each tag, one after another. A registry that is busy gets no further request in that run,
 nor before its Retry-After has passed.
 2. The days of waiting start again whenever the tag moves, because a quickly replaced image is often a faulty one.
-3. A pull takes the digest that was checked, wherever the tag points by then.
+3. A pull takes the digest that was checked, wherever the tag points by then. Pulls also run one after another, because
+nobody waits for them, and the app keeps running beside them.
 4. A registry's failure never fails the workflow. It is recorded, and becomes a problem if it lasts.
 """
 

@@ -1,15 +1,22 @@
 """The image operations of unattended updates, against a registry on loopback."""
 
+import shutil
+from dataclasses import replace
+
 import msgspec
 import pytest
+import trio
 
 from formation.core.crypto.ownership import sign_ownership
 from formation.core.linux.architecture import NATIVE
 from formation.core.model.workload.copied_layer import layer_formfile
 from formation.node.owner.logins import stored_login
+from tests.sim.machines import cluster
+from tests.unit.client.apps.bridge import Bridge
 from tests.unit.node.images.test_operations import here
 from tests.unit.node.nodes import OTHER, USER, running
 from tests.unit.pack.container_images import folder, make_tar, member
+from tests.unit.pack.images import small_base
 from tests.unit.pack.oci.test_mirrors import serve  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.slow
@@ -47,6 +54,33 @@ async def test_a_pinned_pull_and_a_rebase_make_the_images_that_the_owner_would(t
 
         assert await made("rebase", f"image={await with_files(old)}&base={new}") == await with_files(new)
         assert (await here(nodes, "rebase", f"image={old}&base={new}"))["error"]["code"] == "usage"
+
+
+@pytest.mark.deep("apps")
+async def test_after_an_upgrade_a_pull_changes_an_image_only_if_its_tag_has_moved(tmp_path, serve, monkeypatch):  # noqa: F811
+    server, project, runtime = serve(), tmp_path / "shop", tmp_path / "newer.cpio"
+    project.mkdir()
+    (project / "compose.yaml").write_text(f"x-formation: {{vm: own}}\nservices: {{web: {{image: '{server.host}/team/app:1'}}}}")
+    runtime.write_bytes(b"a newer runtime")
+    # The registry needs real time, in which the client reads the clock from a real thread.
+    monkeypatch.setattr(trio, "current_time", trio.lowlevel.current_clock().current_time)
+    async with cluster(tmp_path, voters=1) as nodes:
+        me, pack = Bridge(nodes, monkeypatch), nodes[0].pack
+        apps = me.cloud.apps
+        app = await me.call(apps.load, project)
+        old = await me.call(apps.pull, app)
+        await me.call(apps.up, app, stopped=["web"])
+
+        pack._prepare = lambda *args, **options: replace(small_base(*args, **options), initramfs_path=runtime)
+        server.fault = "limit"
+        assert await me.call(apps.pull, app) == old
+        server.fault = ""
+        shutil.rmtree(next(tmp_path.rglob("oci/images")))
+        assert await me.call(apps.pull, app) == old
+
+        server.layout.add_image(make_tar(member("b", "b")))
+        server.layout.entries.reverse()
+        assert await me.call(apps.pull, app) != old
 
 
 async def test_a_login_is_kept_for_one_app_of_an_owner_until_its_image_goes(tmp_path, autojump_clock):

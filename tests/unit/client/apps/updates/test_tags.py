@@ -134,6 +134,12 @@ def test_a_busy_registry_is_left_alone_and_is_a_problem_in_the_end(node, verb):
     assert node.problems() == []
 
 
+def test_a_pull_begins_only_when_the_one_before_it_has_succeeded(node):
+    node.versions, node.busy_for = {"web": "2", "db": "2"}, ["import"]
+    assert node.run() == []
+    assert node.requests == ["compare web", "compare db", "import web"]
+
+
 def test_a_node_that_has_not_pulled_an_image_compares_its_content_once(node):
     node.knows_origins, node.versions["web"] = False, "2"
     for _ in range(2):
