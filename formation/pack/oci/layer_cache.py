@@ -86,8 +86,8 @@ def publish_entry(made: Path, entry: Path) -> None:
     if (layer := made / LAYER_NAME).exists():
         digest = write_record(layer).digest
         # Other source layers may have given the same layer, of which the image store links only one copy.
-        if twin := next((each.parent for each in entry.parent.glob(f"*/{digest}") if is_intact(each.parent)), None):
-            link_layer(twin / LAYER_NAME, layer)
+        if same := next((each.parent for each in entry.parent.glob(f"*/{digest}") if is_intact(each.parent)), None):
+            link_layer(same / LAYER_NAME, layer)
         (made / digest).touch()
     (made / _FILES).write_bytes(msgspec.json.encode(_digests(made)))
     publish_directory(made, entry)
