@@ -390,6 +390,7 @@ class AppReleaseJson(TypedDict):
     networks: NotRequired[list[str]]
     external_volumes: NotRequired[list[str]]
     is_unattended: NotRequired[bool]
+    pending_services: NotRequired[list[str]]
 
 
 class AppRecordJson(TypedDict):

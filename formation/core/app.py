@@ -149,6 +149,8 @@ class AppRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """The named volumes that it uses, but never deletes."""
     is_unattended: bool | msgspec.UnsetType = msgspec.UNSET
     """True if an unattended update recorded it."""
+    pending_services: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The services that a first release lacks until all images have arrived. Unset if it is complete."""
 
 
 class AppRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -207,6 +209,11 @@ def to_older_service(service: ServiceRelease) -> ServiceRelease:
     return msgspec.structs.replace(
         service, spec=to_older_form(spec), may_start_first=may_start_first, required_vm=msgspec.UNSET
     )
+
+
+def without_newer_fields(release: AppRelease) -> AppRelease:
+    """Return a release without those of its own fields that clients before version 0.4.0 reject."""
+    return msgspec.structs.replace(release, is_unattended=msgspec.UNSET, pending_services=msgspec.UNSET)
 
 
 def from_older_service(service: ServiceRelease) -> ServiceRelease:

@@ -30,7 +30,7 @@ FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "c34dcdf9
 """Digest of the events that each version introduced. Never change the entry of a released version."""
 LATER_FIELDS = (
     *("sizing", "Sizing", "is_growing", "is_root_growing", "bound", "BoundMount", "ulimits", "maintenance_generation"),
-    *("dial", "architecture", "other_images", "retains_disks", "keeps_volumes", "sets_layout"),
+    *("dial", "architecture", "other_images", "retains_disks", "keeps_volumes", "sets_layout", "amends"),
     *("is_app_vm", "runs_in", "runs_in_id", "container", "ContainerOptions", "further_disks", "only_volumes", "root_of"),
     *("clone_of", "is_sealed", "is_offline", "source_name", "discards_point"),
     *("LanOptions", "LanLink", "LoopbackPort", "RelayedPorts", "NasMount", "NasVolume", "SerialDevice"),

@@ -16,7 +16,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from formation.backup.keyring import Keyring, seal_keyring
-from formation.core.app import AppRelease, to_older_service
+from formation.core.app import AppRelease, to_older_service, without_newer_fields
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError
@@ -201,7 +201,8 @@ class _Additions(msgspec.Struct, frozen=True):
 
 
 def _encode_backup(backup: AppBackup) -> bytes:
-    older = msgspec.structs.replace(backup.release, services=tuple(map(to_older_service, backup.release.services)))
+    services = tuple(map(to_older_service, backup.release.services))
+    older = msgspec.structs.replace(without_newer_fields(backup.release), services=services)
     if older == backup.release:
         return msgspec.json.encode(backup)
     return msgspec.json.encode(msgspec.structs.asdict(backup) | {"release": older, "exact_release": backup.release})

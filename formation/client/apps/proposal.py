@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from formation.client.apps.placement.access import AccessPlan
     from formation.client.apps.placement.folders import FolderPlan
     from formation.client.apps.placement.networks import NetworkPlan
-    from formation.client.apps.sources import Source, Sources
+    from formation.client.apps.sources import Source, Sources, WhilePulling
     from formation.client.apps.updates.control import PolicyPlan
     from formation.compose.definition import AppDefinition
 
@@ -80,7 +80,9 @@ class AppPlan:
     """Plans again without optional permissions, and with volumes in place of the empty directories that it would offer."""
     plan_again: Callable[[], AppPlan] | None = field(default=None, repr=False, compare=False)
     """Plans the same files for the app as it is now."""
-    make_images: Callable[[Reporter], AppPlan | None] | None = field(default=None, repr=False, compare=False)
+    make_images: Callable[[Reporter, WhilePulling | None], AppPlan | None] | None = field(
+        default=None, repr=False, compare=False
+    )
     """Pulls and builds what is missing. If the images call for another plan, it returns that."""
     move: Callable[..., tuple[int, bool]] | None = field(default=None, repr=False, compare=False)
     """Applies this plan as a move from Docker."""

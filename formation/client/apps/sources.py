@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 import hmac
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Literal, cast
+from typing import Literal, Protocol, cast
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -49,6 +49,18 @@ from formation.core.spec.kept_data import keeps_data
 Pull = Literal["missing", "always", "never"]
 # A VM has these once, whichever of its images runs.
 _SHARED_KEYS = ("volumes", "expose", "health", "resources")
+# Images that arrive closer together than this start together, because a further wave takes a few seconds too.
+STRAGGLER_S = 5.0
+
+
+class WhilePulling(Protocol):
+    """What goes on while `Sources.fetch` waits for a pull."""
+
+    def beat(self) -> None:
+        """Called often."""
+
+    def advance(self, sources: Sources, lacking: Collection[str]) -> None:
+        """Called while the pulls of these services lag behind. All other images are complete."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -204,7 +216,7 @@ class Sources:
         image = self._describe(digest)
         return image is not None and has_modules(image)
 
-    def fetch(self, reporter: Reporter) -> None:
+    def fetch(self, reporter: Reporter, waves: WhilePulling | None = None) -> None:
         """Pull and build what is missing, and add the layers of copied files. The pulls run beside all the rest."""
 
         def pull(source: Source, on_progress: OnProgress) -> list[FoundImage]:
@@ -215,14 +227,35 @@ class Sources:
         first: dict[str, Source] = {}
         for source in (each for each in self.by_service.values() if each.work == "pull"):
             first.setdefault(source.digest, source)
-        with BackgroundPulls({each.service.name: partial(pull, each) for each in first.values()}, self._nodes) as pulls:
-            for name, source in self.by_service.items():
-                if name in pulls:
-                    source.bases = pulls.result(name, reporter.forward, needs_all=True)
-                with _naming(source):
-                    source.bases = source.bases or self.make(source, reporter)
-                    source.bases = source.bases[:1] if source.keeps_data() else source.bases
-                    self._add_layers(source, reporter)
+        pulls = BackgroundPulls({each.service.name: partial(pull, each) for each in first.values()}, self._nodes)
+        lacking = dict(self.by_service)
+
+        def complete(name: str) -> None:
+            source = lacking[name]
+            if name in pulls:
+                source.bases = pulls.result(name, reporter.forward, needs_all=True, meanwhile=partial(overtake, name))
+            with _naming(source):
+                source.bases = source.bases or self.make(source, reporter)
+                source.bases = source.bases[:1] if source.keeps_data() else source.bases
+                self._add_layers(source, reporter)
+            del lacking[name]
+
+        def overtake(awaited: str) -> None:
+            if waves is None:
+                return
+            waves.beat()
+            if pulls.quiet_s < STRAGGLER_S:
+                return
+            for name, source in list(lacking.items()):
+                if name != awaited and (source.work != "pull" or pulls.is_done(first[source.digest].service.name)):
+                    complete(name)
+            # A build may have outlasted the pulls.
+            if pulls.quiet_s >= STRAGGLER_S and not pulls.is_done(awaited):
+                waves.advance(self, frozenset(lacking))
+
+        with pulls:
+            while lacking:
+                complete(next(iter(lacking)))
 
     def make(self, source: Source, reporter: Reporter) -> list[FoundImage]:
         """Pull or build a service's images, and return the best one first. Services with the same source share them."""

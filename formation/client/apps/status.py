@@ -176,6 +176,7 @@ def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "", cl
     history, current = app_history(record, resume=resume), _current_release(record)
     released = () if current is None or current.outcome is Outcome.REMOVED else current.services
     wanted = [service.name for service in released if not service.spec.is_app_vm]
+    wanted += (current.pending_services or ()) if current and released else ()
     names = dict.fromkeys((*wanted, *(service_of(vm) for vm in vms if not is_app_vm(vm))))
     services = [_service(name, [vm for vm in vms if service_of(vm) == name]) for name in names]
     ready_count = sum(service["state"] in _READY for service in services)

@@ -6,6 +6,7 @@ The caller gets a pull's reports in its own thread, while it waits for that pull
 from __future__ import annotations
 
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -53,6 +54,7 @@ class BackgroundPulls(Generic[Report, Result]):
         )
         self._pulls = {name: _Pull(work) for name, work in pulls.items()}
         self._waiting = deque(self._pulls.values())
+        self._arrived_s = time.monotonic()
 
     def __enter__(self) -> BackgroundPulls[Report, Result]:
         for _ in range(self._thread_count):
@@ -68,8 +70,24 @@ class BackgroundPulls(Generic[Report, Result]):
     def __contains__(self, name: str) -> bool:
         return name in self._pulls
 
-    def result(self, name: str, on_report: Callable[[Report], None], *, needs_all: bool) -> Result:
-        """Wait for a pull, and return its result or raise its error. With `needs_all`, another's error ends the wait."""
+    @property
+    def quiet_s(self) -> float:
+        """The time since a pull last ended, or since the first began."""
+        return time.monotonic() - self._arrived_s
+
+    def is_done(self, name: str) -> bool:
+        """Whether a pull has its result or its error."""
+        return self._pulls[name].done.is_set()
+
+    def result(
+        self, name: str, on_report: Callable[[Report], None], *, needs_all: bool, meanwhile: Callable[[], None] = lambda: None
+    ) -> Result:
+        """Wait for a pull, and return its result or raise its error.
+
+        Args:
+          needs_all: another's error ends the wait.
+          meanwhile: called often during the wait.
+        """
         pull = self._pulls[name]
         if not self._thread_count:
             return pull.work(on_report)
@@ -85,6 +103,8 @@ class BackgroundPulls(Generic[Report, Result]):
                 raise UnavailableError("the pull was cancelled", hint="run it again; its downloads resume")
             if needs_all:
                 pull = next((each for each in self._pulls.values() if each.error is not None), pull)
+            if pull.error is None:
+                meanwhile()
 
     def _work(self) -> None:
         with suppress(IndexError):
@@ -95,4 +115,5 @@ class BackgroundPulls(Generic[Report, Result]):
                     pull.result = pull.work(pull.reports.append)
                 except BaseException as exc:  # noqa: BLE001 - `result` raises it in the caller's thread.
                     pull.error = exc
+                self._arrived_s = time.monotonic()
                 pull.done.set()

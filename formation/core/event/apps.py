@@ -50,6 +50,7 @@ class ReleaseContent(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     origin: str = ""
     networks: tuple[str, ...] = ()
     external_volumes: tuple[str, ...] = ()
+    pending_services: Annotated[tuple[str, ...], msgspec.Meta(max_length=SERVICE_COUNT_MAX)] | msgspec.UnsetType = msgspec.UNSET
 
 
 class _VolumeUser(msgspec.Struct, frozen=True):
@@ -99,11 +100,18 @@ class AppReleased(AppEvent, frozen=True, kw_only=True):
     rollback_of: Number = 0
     sets_layout: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether the content says which services are containers. Otherwise those that are in an app VM stay there."""
+    amends: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether it replaces the content of the app's first release, which is still being applied, and adds none."""
+
+    @property
+    def number(self) -> int:
+        """The number of the release."""
+        return self.after if self.amends else self.after + 1
 
     @property
     def container_fields(self) -> tuple[object, ...]:
         """See `Event`."""
-        return (self.sets_layout,)
+        return (self.sets_layout, self.amends)
 
     @property
     def content(self) -> ReleaseContent:
@@ -151,6 +159,7 @@ def release_event(
     origin: str = "",
     networks: Sequence[str] = (),
     external_volumes: Sequence[str] = (),
+    pending_services: Sequence[str] = (),
 ) -> AppReleased:
     """Build the event that records a release.
 
@@ -159,7 +168,11 @@ def release_event(
     """
     check_label(name, what="app")
     content = ReleaseContent(
-        services=tuple(services), origin=origin, networks=tuple(networks), external_volumes=tuple(external_volumes)
+        services=tuple(services),
+        origin=origin,
+        networks=tuple(networks),
+        external_volumes=tuple(external_volumes),
+        pending_services=tuple(pending_services) or msgspec.UNSET,
     )
     check_content(content)
     check_volume_names(volumes)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from formation.api.apps import GET_APP, LIST_APPS, ShownApp
 from formation.api.records import AppRecordJson
-from formation.core.app import AppRecord, AppRelease, is_file_server, to_older_service
+from formation.core.app import AppRecord, AppRelease, is_file_server, to_older_service, without_newer_fields
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.spec import VOLUME_COUNT_MAX
 from formation.node.apps.separate_view import separate_view, separated_release
@@ -54,7 +54,7 @@ class AppRecords:
         if request.needs_older_form:
             view = separate_view(self._local, app)
             app = replace(app, releases=view.releases if view else tuple(_repeatable(app.name, each) for each in app.releases))
-            app = replace(app, releases=tuple(replace(each, is_unattended=msgspec.UNSET) for each in app.releases))
+            app = replace(app, releases=tuple(map(without_newer_fields, app.releases)))
         record: AppRecordJson = msgspec.to_builtins(app)
         return {**record, "app_id": f"{app.owner}/{app.name}"}
 

@@ -6,6 +6,7 @@
 3. A release is concluded once. Only `removed` may follow another outcome.
 4. The newest `RELEASE_COUNT_MAX` releases are kept. If the last one that was applied is older, it replaces the oldest of them.
 5. A release of a client before version 0.4.0 is stored with the app's layout, and is read as it runs in that.
+6. Only an app's first release can be amended, and only until it is concluded. So what a revert goes back to never changes.
 
 `check` raises errors with hints, for the node that accepts an intent. The same checks give the void reasons.
 """
@@ -154,6 +155,8 @@ class Apps:
         self.check_newest(owner, name, known)
         if isinstance(event, AppReleased):
             check_volume_names(event.volumes)
+            if event.amends and (app is None or known != 1 or app.releases[-1].outcome is not Outcome.APPLYING):
+                raise ConflictError(f"app {name} has no unfinished first release", hint=f"formation app history {name}")
             if event.rollback_of > known:
                 raise NotFoundError(f"app {name} has no release {event.rollback_of}", hint=f"formation app history {name}")
             if len(self._volumes_after(app, event, owner)) > APP_VOLUME_COUNT_MAX:
@@ -240,7 +243,9 @@ def _check_outcome(name: str, release: StoredRelease, outcome: Outcome) -> None:
 def _with_release(
     releases: tuple[StoredRelease, ...], event: AppReleased, now_ms: int, layout: Layout | None
 ) -> tuple[StoredRelease, ...]:
-    number = event.after + 1
+    if event.amends:
+        return (replace(releases[0], packed=event.packed, size_bytes=event.size_bytes, layout=layout or UNSET),)
+    number = event.number
     kept = [
         replace(each, outcome=Outcome.FAILED, reason=f"interrupted, and superseded by release {number}")
         if each.outcome is Outcome.APPLYING

@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager, suppress
 from itertools import count
 from random import Random
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -19,7 +20,7 @@ from formation.backup.target.history import BackupName, Schedule, kept
 from formation.backup.target.location import Access, Location, parse_location
 from formation.backup.target.pack_reader import PackReader
 from formation.backup.target.packs import Packs
-from formation.backup.target.record import AppBackup, Envelope, WriterKey, encode_record
+from formation.backup.target.record import AppBackup, Envelope, WriterKey, _decode_backup, _encode_backup, encode_record
 from formation.backup.target.repository import FILE_DISK, Repository, list_backups, packs_folder, read_record
 from formation.backup.target.storage import Directory, read_marker
 from formation.client.backups.credentials import find_access
@@ -320,3 +321,10 @@ def test_no_record_is_written_if_the_target_loses_a_pack_during_the_backup(site,
         with pytest.raises(UnavailableError, match="has not kept all"):
             repository.commit(replace(EMPTY, images={"image": files}), [OWNER.public_key])
         assert len(repository.backups()) == 1
+
+
+def test_a_record_keeps_the_newer_fields_of_its_release_where_older_clients_do_not_look():
+    release = AppRelease(number=1, created_ms=1, services=(), is_unattended=True, pending_services=("web",))
+    data = _encode_backup(AppBackup(app="shop", taken_ms=0, release=release, volumes=()))
+    assert not {"is_unattended", "pending_services"} & msgspec.json.decode(data)["release"].keys()
+    assert _decode_backup(data).release == release

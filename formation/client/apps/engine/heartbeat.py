@@ -36,9 +36,14 @@ class Heartbeat:
         self._activity = Activity(command=command, stopped=tuple(sorted(stopped)))
         self._renewed_ms = 0
 
+    @property
+    def is_due(self) -> bool:
+        """Whether the next beat renews the activity."""
+        return abs(now_ms() - self._renewed_ms) >= RENEWAL_MS
+
     def beat(self) -> None:
         """Renew the activity if that is due. A rejection, as by a full quota, must not fail the release."""
-        if abs(now_ms() - self._renewed_ms) >= RENEWAL_MS:
+        if self.is_due:
             with suppress(ConflictError, DeniedError, QuorumError):
                 self._write(now_ms() + LIFETIME_MS)
             self._renewed_ms = now_ms()

@@ -32,6 +32,7 @@ class _Options(msgspec.Struct, frozen=True, kw_only=True):
     kept_roots: frozenset[str] = frozenset()
     restarts_with: dict[str, tuple[str, ...]]
     stopped: frozenset[str]
+    started: frozenset[str] = frozenset()
 
 
 class ReleaseRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,7 +106,7 @@ def release_request(
     restarted = {step.name for step in steps if isinstance(step, StartVm) and step.is_restart}
     working = working_release(observed)
     return ReleaseRequest(
-        number=event.after + 1 if event else observed.number,
+        number=event.number if event else observed.number,
         event=event,
         services=() if event else tuple(_by_name(target.services).values()),
         options=_Options(**{name: getattr(target, name) for name in _Options.__struct_fields__}),
@@ -116,7 +117,7 @@ def release_request(
         reverts=reverts,
         working=working.number if working else 0,
         stays_stopped=target.stopped - {service_of(vm.spec) for vm in members if not vm.needs_start},
-        takes_over=bool(observed.releases) and observed.releases[-1].outcome is Outcome.APPLYING,
+        takes_over=bool(observed.releases) and observed.releases[-1].outcome is Outcome.APPLYING and not target.started,
         transfers=tuple(dict.fromkeys(step.mount for step in steps if isinstance(step, SendData | FetchData))),
         roots={vm.record.vm_id: vm.spec.root_revision for vm in members if service_of(vm.spec) in target.recreated},
         restarts={vm.record.vm_id: vm.spec.generation for vm in members if vm.spec.name in restarted},

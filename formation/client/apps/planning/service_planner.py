@@ -115,6 +115,9 @@ class ServicePlanner:
         if self._service.name in self._target.stopped and not any(_runs(vm) for vm in self._vms.values()):
             self._main = [each for step in self._main for each in _without_start(step)]
             self._actions -= {Action.START, Action.WAIT}
+        if self._target.started and Action.CREATE in self._actions:
+            # A first release has no earlier data to save.
+            self._main = [step for step in self._main if not isinstance(step, TakePoint)]
         return ServicePlan(
             name=self._service.name,
             action=next(action for action in _PRECEDENCE if action in self._actions),
@@ -335,6 +338,9 @@ class ServicePlanner:
         elif not is_idle and (vm.is_on_trial or vm.phase is not VmPhase.RUNNING or spec.job or vm.is_failing):
             self._actions.add(Action.WAIT)
             self._why = "its update is on trial" if vm.is_on_trial else vm.reason or f"it is {vm.phase}"
+            self._main.append(AwaitVm(spec))
+        elif self._service.name in self._target.started and not (is_idle or spec.is_app_vm):
+            self._actions.add(Action.WAIT)
             self._main.append(AwaitVm(spec))
 
     def _was_applied(self) -> bool:

@@ -246,6 +246,10 @@ class Target:
     """For each service, those after whose update it restarts."""
     stopped: frozenset[str] = frozenset()
     """Services that are created or updated, but not started."""
+    started: frozenset[str] = frozenset()
+    """Services that earlier waves of this first release have created, but not awaited."""
+    pending: tuple[str, ...] = ()
+    """Services that a wave leaves for later, and `services` therefore lacks."""
     sends: tuple[SendData, ...] = ()
     fetches: tuple[FetchData, ...] = ()
     notes: tuple[str, ...] = ()

@@ -115,7 +115,7 @@ def target_of_release(release: AppRelease, observed: Observed, *, untouched: Col
 def working_release(observed: Observed) -> AppRelease | None:
     """Return the release to which a failed one goes back. A first one that came up after its command had ended counts too."""
     newest = next((each for each in reversed(observed.releases) if each.outcome is not Outcome.REVERTED), None)
-    if observed.applied is not None or newest is None or newest.outcome is Outcome.REMOVED:
+    if observed.applied is not None or newest is None or newest.outcome is Outcome.REMOVED or newest.pending_services:
         return observed.applied
     return None if plan_release(target_of_release(newest, observed), observed).steps else newest
 
@@ -133,12 +133,14 @@ def rollback_release(observed: Observed, number: int | None) -> AppRelease:
     if number is not None:
         if (found := next((release for release in releases if release.number == number), None)) is None:
             raise NotFoundError(f"{name} has no release {number}; it has {releases[0].number} to {observed.number}", hint=hint)
+        if found.pending_services:
+            raise ConflictError(f"release {number} of {name} was interrupted before it had all of its services", hint=hint)
         return found
     # After a failure that was not reverted, the last applied release is itself the one to go back to.
     current = observed.applied if releases[-1].outcome is Outcome.REVERTED else releases[-1]
     for release in reversed(releases[:-1]):
         is_other = current is None or current.outcome is not Outcome.APPLIED or not _is_same(release.services, current.services)
-        if not has_failed(release) and is_other:
+        if not (has_failed(release) or release.pending_services) and is_other:
             return release
     raise ConflictError(f"cannot roll back {name}: no earlier release that differs was applied", hint=hint)
 
@@ -160,7 +162,7 @@ def needs_release(target: Target, plan: Plan, observed: Observed) -> bool:
 
 
 def event_of(target: Target, observed: Observed, key: KeyPair, *, origin: str, rollback_of: int = 0) -> AppReleased:
-    """Return the event that records a target as the next release. Raises UsageError if it is too large."""
+    """Return the event that records a target as a release. Raises UsageError if it is too large."""
     event = release_event(
         name=observed.name,
         after=observed.number,
@@ -170,7 +172,9 @@ def event_of(target: Target, observed: Observed, key: KeyPair, *, origin: str, r
         origin=origin,
         networks=sorted({*own_networks(observed), *missing_networks(target, observed)}),
         external_volumes=target.external_volumes,
+        pending_services=target.pending,
     )
+    event = replace(event, amends=True) if target.started else event
     return event if observed.app_vm is None else replace(event, sets_layout=True)
 
 

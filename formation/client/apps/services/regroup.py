@@ -53,6 +53,8 @@ class Regroup:
             raise NotFoundError(f"there is no app named {session.name}", hint="formation app list")
         if observed.releases[-1].outcome is Outcome.REMOVED:
             raise ConflictError(f"cannot regroup {session.name}: it is down", hint="deploy it first: formation up")
+        if releases[-1].pending_services:
+            raise ConflictError(f"cannot regroup {session.name}: it is only partly deployed", hint="complete it: formation up")
         if not separates and (older := observed.nodes_without_app_vms):
             message = f"an app VM needs version {Capability.APP_VMS.since} on every node, but {older[0]} has an older one"
             raise ConflictError(message, hint="upgrade it; formation node list shows the versions")
@@ -65,7 +67,7 @@ class Regroup:
         """Return the plan. Nothing is changed."""
         shown = self._plan()
 
-        def make_images(report: Reporter) -> AppPlan:
+        def make_images(report: Reporter, _: object) -> AppPlan:
             self._report = report
             return self._plan().without_questions(shown.questions)
 

@@ -34,8 +34,9 @@ from formation.core.spec import PortMap, VolumeSpec
 from formation.node.submit import INTENT_SIZE_MAX_BYTES
 from formation.state.checkpoint.tree import ITEM_SIZE_MAX_BYTES
 from tests.unit.state.machine.copied_vm import CopiedVm
-from tests.unit.state.machine.test_apply import REQUEST, Chain
-from tests.unit.state.replicas import USERS, make_signed_intent
+from tests.unit.state.machine.test_apply import REQUEST, Chain, word
+from tests.unit.state.replicas import USERS, make_signed_intent, node_id
+from tests.unit.state.workflows.account import ADVERTISEMENT
 
 OWNER, STRANGER = map(account_id_of, USERS[:2])
 
@@ -90,6 +91,25 @@ class Shop(CopiedVm):
 @pytest.fixture
 def shop():
     return Shop()
+
+
+def test_only_an_unfinished_first_release_can_be_amended(shop):
+    def amend(after):
+        return shop.send(replace(release_event(name="shop", after=after, services=(service(), service(1))), amends=True))
+
+    assert "version 0.4.0" in amend(0)
+    for index in range(4):
+        shop.chain.height(word(replace(ADVERTISEMENT, version="0.4.0", labels={}), node_id(index), author=index))
+    assert "no unfinished first release" in amend(0)
+    assert not shop.release(0, pending_services=["service-1"])
+    assert shop.app.releases[0].pending_services == ("service-1",)
+    assert not amend(1)
+    [release] = shop.app.releases
+    assert (shop.outcomes, len(release.services), bool(release.pending_services)) == ({1: "applying"}, 2, False)
+    assert not shop.conclude(1)
+    assert "no unfinished first release" in amend(1)
+    assert not shop.release(1)
+    assert "no unfinished first release" in amend(2)
 
 
 def test_only_the_first_of_two_releases_that_were_planned_together_counts(shop):

@@ -20,6 +20,7 @@ from formation.client.apps.engine.releases import join_release, running_rollback
 from formation.client.apps.engine.request import release_request
 from formation.client.apps.engine.rollout import LocalFiles
 from formation.client.apps.engine.workflows import await_update
+from formation.client.apps.operations.waves import Waves
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.access import apply_access, needs_of_files, needs_of_release, plan_access
 from formation.client.apps.placement.docker_api import proxy_notes, updater_questions
@@ -33,12 +34,12 @@ from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.obstacles import unbound_services
 from formation.client.apps.planning.planner import plan_release
 from formation.client.apps.planning.reachability import unreachable_services
-from formation.client.apps.planning.steps import Plan
+from formation.client.apps.planning.steps import Plan, Target
 from formation.client.apps.progress import OnProgress, Reporter
 from formation.client.apps.proposal import AppPlan
 from formation.client.apps.records import list_apps
 from formation.client.apps.session import Session
-from formation.client.apps.sources import Sources
+from formation.client.apps.sources import Sources, WhilePulling
 from formation.client.apps.updates.control import plan_policy
 from formation.client.apps.updates.rehearsal import Rehearsal
 from formation.client.images.session import ImageSession
@@ -116,8 +117,8 @@ def plan_files(
             session, images, loaded, dataclasses.replace(request, obstacles={**request.obstacles, **found}), sources
         )
 
-    def make_images(report: Reporter) -> AppPlan | None:
-        sources.fetch(report)
+    def make_images(report: Reporter, waves: WhilePulling | None) -> AppPlan | None:
+        sources.fetch(report, waves)
         return revised.without_questions(questions) if (revised := with_own_vms(sources.obstacles())) else None
 
     if revised := with_own_vms(sources.obstacles()):
@@ -229,35 +230,27 @@ def apply_plan(
     session: Session, shown: AppPlan, *, yes: bool, needs_backups: bool, timeout_s: float | None, on_progress: OnProgress | None
 ) -> tuple[int, bool]:
     """Apply a plan, and return the number of the release that runs and whether anything was done."""
-    report = Reporter(on_progress)
-    shown, observed = made_ready(session, shown, report, yes=yes)
-    target = shown.target
-    if shown.definition is not None and shown.sources is not None:
-        wanted = wanted_by(session, shown.definition, shown.sources, observed, shown.request, yes=yes)
-        target = wanted.target
-        dataclasses.replace(shown, plan=Plan(problems=tuple(wanted.transfers.problems))).check(can_confirm=yes)
-        if not yes:
-            _refuse([each for each in wanted.questions if each not in shown.data_questions])
-            _refuse(list(orphan_questions(session, target, observed, shown=shown.target)))
-        wanted.transfers.record()
-    if shown.definition is not None and shown.networks is not None:
-        observed = prepare_networks(session, shown.networks, shown.definition, observed)
-    if shown.folders is not None and (shown.folders.offers or shown.folders.backed_up):
-        offer_folders(session, shown.folders)
-        observed = dataclasses.replace(observed, node_labels=session.observe().node_labels)
-    has_new_access = shown.access is not None and apply_access(session, shown.access, report)
-    if number := join_release(session, report, target, timeout_s=timeout_s, needs_backups=needs_backups):
-        return number, True
-    plan, _ = plan_with_placement(session, target, observed)
-    dataclasses.replace(shown, plan=plan).check(can_confirm=yes)
-    if unseen := set(plan.losses) - set(shown.plan.losses):
-        raise ConflictError(f"the plan would now also delete {min(unseen)}; nothing was changed", hint="run the command again")
-    for service, message in unreachable_services(shown.definition, target.services) if shown.definition else ():
-        report("warning", service, message)
-    is_release = targets.needs_release(target, plan, observed)
-    if shown.sources is not None and (is_release or plan.steps):
-        for source in shown.sources.by_service.values():
-            send_secrets(session.api, source.secrets, source.only_on)
+    report, confirmed = Reporter(on_progress), shown
+    waves = Waves(session, shown, report, prepare=lambda now: _prepare(session, confirmed, now, report)[0], timeout_s=timeout_s)
+    with waves.until_rollout():
+        shown, observed = made_ready(session, shown, report, yes=yes, waves=waves if waves.is_possible else None)
+        target = dataclasses.replace(_final_target(session, shown, observed, yes=yes), started=waves.started)
+        is_prepared = waves.started and shown is confirmed
+        observed, has_new_access = (observed, False) if is_prepared else _prepare(session, shown, observed, report)
+        if number := join_release(session, report, target, timeout_s=timeout_s, needs_backups=needs_backups):
+            return number, True
+        plan, _ = plan_with_placement(session, target, observed)
+        dataclasses.replace(shown, plan=plan).check(can_confirm=yes)
+        if unseen := set(plan.losses) - set(shown.plan.losses):
+            raise ConflictError(
+                f"the plan would now also delete {min(unseen)}; nothing was changed", hint="run the command again"
+            )
+        for service, message in unreachable_services(shown.definition, target.services) if shown.definition else ():
+            report("warning", service, message)
+        is_release = targets.needs_release(target, plan, observed)
+        if shown.sources is not None and (is_release or plan.steps):
+            for source in shown.sources.by_service.values():
+                send_secrets(session.api, source.secrets, source.only_on)
     if is_release or plan.steps:
         key = session.signer.key
         request = release_request(
@@ -272,9 +265,32 @@ def apply_plan(
         files = LocalFiles(target, shown.definition.directory if shown.definition else None)
         start_release(session, report, request, observed, files)
     if is_release:
-        return observed.number + 1, True
+        return request.number, True
     assert observed.applied is not None
     return observed.applied.number, has_new_access or bool(plan.steps)
+
+
+def _final_target(session: Session, shown: AppPlan, observed: Observed, *, yes: bool) -> Target:
+    """Return a plan's target with its images. Raises if those bring a further problem or question."""
+    if shown.definition is None or shown.sources is None:
+        return shown.target
+    wanted = wanted_by(session, shown.definition, shown.sources, observed, shown.request, yes=yes)
+    dataclasses.replace(shown, plan=Plan(problems=tuple(wanted.transfers.problems))).check(can_confirm=yes)
+    if not yes:
+        _refuse([each for each in wanted.questions if each not in shown.data_questions])
+        _refuse(list(orphan_questions(session, wanted.target, observed, shown=shown.target)))
+    wanted.transfers.record()
+    return wanted.target
+
+
+def _prepare(session: Session, shown: AppPlan, observed: Observed, report: Reporter) -> tuple[Observed, bool]:
+    """Set up a plan's networks, folders and permissions. Return the account then, and whether the permissions changed."""
+    if shown.definition is not None and shown.networks is not None:
+        observed = prepare_networks(session, shown.networks, shown.definition, observed)
+    if shown.folders is not None and (shown.folders.offers or shown.folders.backed_up):
+        offer_folders(session, shown.folders)
+        observed = dataclasses.replace(observed, node_labels=session.observe().node_labels)
+    return observed, shown.access is not None and apply_access(session, shown.access, report)
 
 
 def rehearse_plan(
@@ -301,21 +317,26 @@ def rehearse_plan(
     return dataclasses.replace(shown, make_images=None, plan_again=None)
 
 
-def made_ready(session: Session, shown: AppPlan, report: Reporter, *, yes: bool) -> tuple[AppPlan, Observed]:
+def made_ready(
+    session: Session, shown: AppPlan, report: Reporter, *, yes: bool, waves: Waves | None = None
+) -> tuple[AppPlan, Observed]:
     """Make a plan's images, and wait for an unattended update. Return the plan that then applies, and the app."""
     shown.check(can_confirm=yes)
     if not yes:
         _refuse(shown.questions)
-    if shown.make_images is not None and (revised := shown.make_images(report)):
+    if shown.make_images is not None and (revised := shown.make_images(report, waves)):
         for name in sorted(revised.request.obstacles.keys() - shown.request.obstacles.keys()):
             report("note", name, f"gets a VM of its own, because {revised.request.obstacles[name]}")
         for note in (each for each in revised.plan.notes if each not in shown.plan.notes):
             report("note", "", note)
         revised = dataclasses.replace(revised, command=shown.command, observed=shown.observed)
-        return made_ready(session, revised, report, yes=yes)
+        return made_ready(session, revised, report, yes=yes, waves=waves)
     await_update(session, report)
     # The images are known only now, and the plan may have waited for a long build or for an answer.
     observed, known = session.observe(shown.definition), {(each.number, each.outcome) for each in shown.observed.releases}
+    if waves is not None and waves.started:
+        waves.check(observed.app)
+        return shown, observed
     news = [each for each in observed.releases if (each.number, each.outcome) not in known]
     is_updated = bool(news) and all(each.is_unattended and each.outcome is not Outcome.REMOVED for each in news)
     if is_updated and shown.plan_again is not None:
