@@ -6,7 +6,10 @@ import trio
 from formation.core.errors import ConflictError
 from formation.core.event import SnapshotWished, VolumeGrown
 from formation.core.spec import GROWING_DISK_GIB
+from formation.core.units import GIB
+from formation.node.cluster import proposer
 from formation.vmm.disks.live_restore.service import LiveRestores
+from tests.sim.command_line import CommandLine
 from tests.sim.nodes.app_backups import restore, rows_of
 from tests.sim.nodes.early_start import BLOCK_COUNT, BLOCK_S, incomplete_files, start_early
 from tests.sim.nodes.plan import APP, Plan
@@ -179,6 +182,61 @@ def test_a_point_cannot_be_removed_while_another_node_reads_it():
 
 
 @deep
+def test_nothing_starts_early_while_the_cluster_cannot_keep_the_point():
+    async def story(scene):
+        world, third = scene.world, scene.third
+        world.checks.allow_restore("db", scene.vm_id, scene.backups.points[-1].root)
+        await scene.do(lambda cloud: cloud.vms.get(scene.vm_id).recover(to=f"n{third}"))
+        await until(lambda: any(each.index == third for each in world.processes("db")))
+        await scene.do(lambda cloud: cloud.backups.remove(scene.vm_id))
+        assert not incomplete_files(world)
+
+    play(story, vm="own", mutation=lambda patch: patch.setattr(proposer, "RECORDED_LEVELS", ("0.3.0",)))
+
+
+@deep
+@pytest.mark.parametrize(("vm", "line"), [("shared", f"compose -p {APP} down"), ("own", f"vm delete {APP}-db --yes")])
+def test_a_removal_does_not_wait_and_its_volume_is_completed_with_the_new_writes(vm, line, monkeypatch):
+    async def story(scene):
+        await scene.recover(0)
+        written = await more_rows(scene.world)
+        with monkeypatch.context() as patch:
+            status, _, messages = await CommandLine(scene.user._terminal, patch).run(line)
+        assert (status, "still arriving" in messages) == (0, True), messages
+        assert incomplete_files(scene.world)
+        await scene.completed()
+        assert scene.saved | written <= scene.world.retained_rows()
+
+    play(story, vm=vm, node_count=1)
+
+
+@deep
+def test_the_removal_of_a_clone_ends_its_transfer():
+    async def story(scene):
+        await scene.do(lambda cloud: cloud.apps.clone(APP, "copy", timeout_s=40))
+        await scene.started_early(0, "copy/db")
+        began_s = trio.current_time()
+        await scene.do(lambda cloud: cloud.apps.down("copy", volumes=True))
+        await until(lambda: not scene.node.vmm.copies.live.sources("point"))
+        assert trio.current_time() - began_s < 2 * BLOCK_S
+
+    play(story, node_count=1)
+
+
+@deep
+def test_a_disk_that_cannot_grow_yet_does_not_count_as_a_failure_of_its_guest():
+    async def story(scene):
+        world, vm_id = scene.world, scene.vm_id
+        (volume,) = world.records[vm_id].spec.named_volumes
+        await scene.recover(0)
+        world.worlds[0].used_bytes[vm_id, volume] = GROWING_DISK_GIB * GIB * 5 // 8
+        await until(lambda: world.worlds[0].disks[vm_id][volume] > GROWING_DISK_GIB)
+        assert not [text for _, _, text in world.trace.lines if "vm.disks_not_adjusted" in text]
+
+    play(story, vm="own", node_count=1)
+
+
+@deep
 def test_disks_that_a_second_recovery_leaves_behind_are_completed_with_their_writes():
     async def story(scene):
         await scene.recover(third := scene.third)
@@ -252,6 +310,10 @@ def test_a_stuck_restore_on_one_machine_is_reported_and_can_be_given_up(way_out)
         }
         await scene.do(commands[way_out])
         await until(lambda: all("retained" in path.parts for path in incomplete_files(world)))
+        if way_out == "down":
+            (volume,) = scene.node.state.view.volumes()
+            await until(lambda: f"volume {volume.name} has only a part of its data" in scene.problems())
+            await scene.do(lambda cloud: cloud.apps.down(APP, volumes=True))
         await until(lambda: "restore" not in scene.problems())
         assert way_out == "down" or scene.saved <= rows_of(world)
 

@@ -32,10 +32,14 @@ def take_last_point(cli: Cli, vm: ShownVm, *, stop: Callable[[], object]) -> Non
     A failure is only reported: the volumes keep their data either way.
     """
     from formation.client.backups.api import Backups
+    from formation.core.model.copies import RESTORING
 
     has_ended = vm["phase"] == "stopped" or vm["status"].get("exit_status") is not None
     can_stop = has_ended or vm["phase"] in ("running", "paused", *STARTING_PHASES)
     if not (named_volumes(vm) and copy_count(vm) and can_stop and vm["status"]["has"]):
+        return
+    if "copies" in vm and vm["copies"]["activity"] == RESTORING:
+        cli.out.warn(f"{label_of(vm)} is not backed up, because its data is still arriving")
         return
     cli.out.remark(f"Copying the last writes to the named volumes of {label_of(vm)}.")
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 
 from formation.core.units import format_size
@@ -10,6 +11,7 @@ from formation.node.backups.volumes import VolumeRecords
 from formation.node.feature import Feature, Findings
 from formation.node.observability.doctor import Finding, Mark, ok
 from formation.node.observability.findings import grouped, some_names
+from formation.node.owner.problem import Problem
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
 from formation.vmm.disks.sets import DiskSets
@@ -23,9 +25,24 @@ def disks_feature(local: LocalNode, disk_sets: DiskSets, vm_views: VmViews, uses
     return Feature(
         name="disks",
         routes=[*api.routes(), *VolumeRecords(local, vm_views, uses).routes()],
+        problems=[partial(_stuck_volumes, disk_sets)],
         probes=[partial(_probe, disk_sets)],
         checks=[partial(_detached_volumes, local), partial(_full_disks, local, vm_views, uses)],
     )
+
+
+def _stuck_volumes(disks: DiskSets) -> Iterator[Problem]:
+    """Report the detached volumes whose data has stopped arriving. A VM reports its own disks."""
+    for disk_id in disks.retention.origins:
+        progress = disks.live.progress_in(disks.retention.folders.path(disk_id))
+        if progress is not None and progress.problem and (volume := disks.volume_in(disk_id)):
+            yield Problem(
+                kind="copy",
+                subject=volume.volume_id,
+                text=f"volume {volume.name} has only a part of its data: {progress.problem}",
+                hint="if that cannot be fixed, give up the new writes and restore a backup: formation backup list",
+                account=volume.owner,
+            )
 
 
 async def _probe(disk_sets: DiskSets) -> Findings:

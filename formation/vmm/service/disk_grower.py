@@ -11,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from formation.core.errors import FormationError, HostError
+from formation.core.model.copies import RESTORING
 from formation.core.model.sharing import is_growth_rejected
 from formation.core.model.workload.use import DiskLimit
 from formation.core.spec import VmRecord
@@ -154,9 +155,9 @@ class DiskGrower:
             guest = self._guests.setdefault(vm, first)
             if _has_overrun(guest, budget_bytes=budget_bytes, stored_bytes=stored_bytes, load_bytes=load_bytes):
                 context.workers.spawn(self._stop, vm)
-            self._update_guest(
-                record, vm, guest, disks, budget_bytes=budget_bytes, room_bytes=room_bytes, may_grow=runtime.doing is None
-            )
+            # An incomplete disk cannot grow, and the pauses after such failures would delay the guest's caps.
+            may_grow = runtime.doing is None and record.status.copy.activity != RESTORING
+            self._update_guest(record, vm, guest, disks, budget_bytes=budget_bytes, room_bytes=room_bytes, may_grow=may_grow)
         if runtime.doing is not None or context.observer.fitted_revision(record.vm_id) != spec.revision:
             # That step decides what the VM holds.
             return False

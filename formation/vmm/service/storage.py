@@ -6,6 +6,7 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 from formation.core.crypto.keys import KeyPair
+from formation.core.event import PointsNeeded
 from formation.core.model.copies import PointRef, is_automatic
 from formation.core.spec import VmRecord
 from formation.vmm.allocator.reservations import Reservations
@@ -35,9 +36,7 @@ class Storage:
         node_id, state, hypervisor, ledger, moves = basis.node_id, basis.state, basis.hypervisor, basis.ledger, basis.moves
         self._basis = basis
         self.users = DiskUsers(node_id=node_id, state=state, runtimes=basis.runtimes, moves=moves)
-        self.live = LiveRestores(
-            basis.data_dir, can_start_early=hypervisor.capabilities.starts_early, is_starting=self.users.is_any_starting
-        )
+        self.live = LiveRestores(basis.data_dir, can_start_early=self._can_start_early, is_starting=self.users.is_any_starting)
         hypervisor.follow_restores(self.live.need)
         self.retention = Retention(
             node_id=node_id,
@@ -140,6 +139,10 @@ class Storage:
             copy_now=self._copy_last,
             on_changed=self.capacity.count_unused_disks,
         )
+
+    def _can_start_early(self) -> bool:
+        """Below the level, nothing keeps a point for a restore, and after a downgrade missing blocks would read as zeros."""
+        return self._basis.hypervisor.capabilities.starts_early and self._basis.state.view.has_level(PointsNeeded.since)
 
     def _needed_roots(self, set_id: str) -> set[bytes]:
         return needed_roots(self.live, set_id) | standby_roots(self._basis.data_dir, set_id)

@@ -471,6 +471,8 @@ class CopyRules:
         backups = self.sets.get(ref.set_id)
         if backups is None or backups.deleted_ms or backups.policy.count or len(backups.points) != 1:
             return
+        if any(self._is_runner(ref.set_id, node_id) for node_id in backups.needed or ()):
+            return
         if (point := backups.point(ref.number)) is not None and not (point.name or point.copy_holders):
             # The clone's node reports the end of its transfer separately, and perhaps later.
             self.sets.force(released := replace(backups, needed=UNSET))

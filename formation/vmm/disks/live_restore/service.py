@@ -90,7 +90,13 @@ class Progress:
 class LiveRestores:
     """Creates incomplete disks below the VM manager's data directory, and fills them."""
 
-    def __init__(self, data_dir: Path, *, can_start_early: bool, is_starting: Callable[[], bool] = lambda: False) -> None:
+    def __init__(
+        self,
+        data_dir: Path,
+        *,
+        can_start_early: Callable[[], bool] = lambda: True,
+        is_starting: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._data_dir, self._folder = data_dir, data_dir / RECORDS_FOLDER
         self._can_start_early, self._is_starting = can_start_early, is_starting
         self._openers: dict[str, OpenSource] = {}
@@ -111,7 +117,7 @@ class LiveRestores:
 
     def is_worthwhile(self, data_bytes: int) -> bool:
         """Whether a guest should start before this much data has arrived."""
-        return self._can_start_early and data_bytes >= WORTHWHILE_MIN_BYTES
+        return data_bytes >= WORTHWHILE_MIN_BYTES and self._can_start_early()
 
     def sources(self, kind: str) -> list[bytes]:
         """Return the parameters of the sources that are still needed."""
@@ -177,15 +183,17 @@ class LiveRestores:
 
     def disks_of(self, vm_id: str) -> list[Path]:
         """Return the files of a VM's disks."""
-        with suppress(OSError):
-            return sorted((self._data_dir / vm_id).glob("*.raw"))
-        return []
+        return _disks_in(self._data_dir / vm_id)
 
     def progress_of(self, vm_id: str) -> Progress | None:
-        """Return the progress of a VM's disks. This reads no file on a node without a transfer."""
+        """Return the progress of a VM's disks."""
+        return self.progress_in(self._data_dir / vm_id)
+
+    def progress_in(self, folder: Path) -> Progress | None:
+        """Return the progress of the disks in a directory. This reads no file on a node without a transfer."""
         # Whatever reads the disks reports their errors.
         with suppress(HostError):
-            return self.progress(self.disks_of(vm_id)) if self._fills or self._has_unknown_disks else None
+            return self.progress(_disks_in(folder)) if self._fills or self._has_unknown_disks else None
         return None
 
     def progress(self, paths: Iterable[Path]) -> Progress | None:
@@ -301,3 +309,9 @@ class LiveRestores:
 
     def _record_path(self, restore_id: bytes) -> Path:
         return self._folder / f"{restore_id.hex()}.json"
+
+
+def _disks_in(folder: Path) -> list[Path]:
+    with suppress(OSError):
+        return sorted(folder.glob("*.raw"))
+    return []

@@ -32,7 +32,7 @@ class Node:
         self.restart()
 
     def restart(self):
-        self.live = service.LiveRestores(self.folder, can_start_early=True)
+        self.live = service.LiveRestores(self.folder)
         copies = SimpleNamespace(live=self.live, stores=SimpleNamespace(check_spare=self.needed_bytes.append))
         self.transfers = Transfers(self.folder, copies, lambda _: self.others)
 

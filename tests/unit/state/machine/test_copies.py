@@ -320,6 +320,16 @@ def test_a_point_outlasts_its_retention_and_its_vm_while_a_node_restores_from_it
     assert vm.state.backups.is_removed(vm.vm_id)
 
 
+@pytest.mark.parametrize("needed", [(), (1,)])
+def test_a_clones_point_is_discarded_unless_the_original_is_being_restored_from_it(needed: tuple[int, ...]) -> None:
+    vm = CopiedVm(copies=CopyPolicy(count=0))
+    vm.state.features.record("0.4.0")
+    assert not vm.record(RUNNER)
+    assert not vm.write(PointsNeeded(numbers=needed))
+    vm.state.copy_rules.discard(PointRef(vm.vm_id, 1))
+    assert vm.numbers == list(needed)
+
+
 def test_only_the_newest_removals_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sets, "REMOVED_COUNT_MAX", 2)
     vms = [CopiedVm()]

@@ -35,7 +35,7 @@ class Backup:
             assert parameters == b"parameters"
             yield self.read
 
-        live = LiveRestores(data_dir, can_start_early=True, **options)
+        live = LiveRestores(data_dir, **options)
         live.add_source("test", open_source)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(live.run)
