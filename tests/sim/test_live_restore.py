@@ -135,6 +135,23 @@ def test_a_failover_serves_at_once_and_is_copied_only_when_it_is_complete(vm):
 
 
 @deep
+def test_a_failover_during_the_restore_of_a_service_does_not_bring_back_the_replaced_data():
+    async def story(scene):
+        world, point = scene.world, scene.backups.points[-1]
+        replaced = await more_rows(world) - world.checks.allow_restore("db", scene.vm_id, point.root)
+        assert replaced
+        await scene.do(lambda cloud: cloud.backups.take_point(scene.vm_id))
+        await scene.do(lambda cloud: cloud.vms.get(f"{APP}-db").stop().wait("stopped"))
+        await scene.do(lambda cloud: cloud.vms.get(f"{APP}-db").recover(point=point.number))
+        await scene.started_early(scene.home)
+        await world.cut_power(scene.home)
+        await scene.started_early(scene.holder)
+        assert rows_of(world) & (scene.saved | replaced) == scene.saved
+
+    play(story, failover="30s")
+
+
+@deep
 def test_the_checks_find_a_point_of_an_incomplete_disk():
     with pytest.raises(AssertionError, match=r"an incomplete disk .* was captured"):
         play(fail_over, failover="30s", mutation=lambda patch: patch.setattr(LiveRestores, "progress", lambda *_: None))

@@ -9,7 +9,7 @@ import pytest
 
 from tests.runner.tiers import sweep
 from tests.sim.nodes.mutations import MUTATIONS
-from tests.sim.nodes.plan import FIRST_APP_VM_SEED, draw_plan
+from tests.sim.nodes.plan import FIRST_APP_VM_SEED, FIRST_EARLY_START_SEED, draw_plan
 from tests.sim.nodes.run import run
 
 pytestmark = pytest.mark.slow
@@ -59,6 +59,11 @@ def test_the_checks_hold(seed):
 @pytest.mark.parametrize("offset", sweep(range(50), full=(0, 6)))
 def test_the_checks_hold_with_an_app_vm(offset):
     check_seed(FIRST_APP_VM_SEED + offset)
+
+
+@pytest.mark.parametrize("offset", sweep(range(10), full=(2,)))
+def test_the_checks_hold_with_an_early_start(offset):
+    check_seed(FIRST_EARLY_START_SEED + offset)
 
 
 @pytest.mark.parametrize("name", sweep(REGRESSIONS))

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.target.repository import FILE_DISK
 from formation.backup.writer import PointWriter
 from formation.core.event.pins import Pin
@@ -338,7 +339,8 @@ class Checks:
     def check_disks(self):
         """Every row must be on some disk, also one that its service has lost, unless its machine was destroyed."""
         world = self._world
-        stored = {row for path in world.folder.glob("n*/vms/retained/*/*.raw") for row in json.loads(path.read_bytes())[2]}
+        retained = (path.read_bytes()[:BLOCK_SIZE_BYTES] for path in world.folder.glob("n*/vms/retained/*/*.raw"))
+        stored = {row for block in retained for row in json.loads(block)[2]}
         stored.update(*(rows for host in world.worlds for rows in host.data.values()))
         if lost := set(self._displaced).union(*(data.rows for data in self._data.values())) - stored:
             self.fail("writes", f"the rows {sorted(lost)} are on no disk")

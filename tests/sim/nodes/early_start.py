@@ -19,15 +19,18 @@ from formation.vmm.disks.live_restore.blocks import Blocks
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from formation.vmm.hypervisor.process.layout import disk_file
 from tests.sim.nodes import world
+from tests.sim.nodes.checks import REPAIR_S_MAX
 from tests.sim.nodes.hypervisor import Host, Hypervisor, Process
 
 BLOCK_COUNT, BLOCK_S = 8, 20
+# For drawn plans: a transfer outlasts the next action's first steps, but not the time within which copying must resume.
+SHORT_BLOCK_S = 5
 TAIL = b"".join((b"\n" * number).ljust(BLOCK_SIZE_BYTES) for number in range(BLOCK_COUNT))
 
 
-def start_early(patch):
+def start_early(patch, *, block_s=BLOCK_S):
     async def copy(blocks, numbers, target, copy=Blocks.copy):
-        await trio.sleep(BLOCK_S * any(numbers))
+        await trio.sleep(block_s * any(numbers))
         await copy(blocks, numbers, target)
 
     patch.setattr(world, "Host", PaddedHost)
@@ -51,6 +54,15 @@ def _first_block(path):
 def incomplete_files(cluster):
     """Return the volumes on all machines that lack data, judged by their content."""
     return [path for path in sorted(cluster.folder.glob(f"n*/vms/**/{disk_file('*')}")) if not _is_whole(path)]
+
+
+async def check_completion(cluster):
+    """After the faults every transfer must end, unless its machine or its source may have been destroyed."""
+    with trio.move_on_after(REPAIR_S_MAX):
+        while lacking := incomplete_files(cluster):  # noqa: ASYNC110 - no event
+            await trio.sleep(SHORT_BLOCK_S)
+    if lacking and not cluster.destroyed:
+        cluster.checks.fail("repairs", f"{lacking[0]} is still incomplete")
 
 
 def _is_whole(path):
@@ -117,6 +129,11 @@ class EarlyHypervisor(Hypervisor):
     def make_vm(self, request):
         self.write_back(request.vm_id)
         return EarlyProcess(self, request)
+
+    async def receive_vm(self, request):
+        """As with a real hypervisor, a volume that the source has yet to restore does not arrive."""
+        sent = self.cluster.worlds[self.cluster.holder(request.vm_id)].disks.get(request.vm_id, ())
+        return await super().receive_vm(replace(request, volumes=tuple(one for one in request.volumes if one.name in sent)))
 
     def capture(self, vm_id, *, since):
         self.check_whole(vm_id, "captured")

@@ -17,6 +17,7 @@ CLUSTER_FAULTS = ("partition", "partition", "kill_others", "cut_power", "destroy
 LENGTHS_S = {1: 20, 8: 30, 35: 35, 70: 12, 180: 2, 330: 1}
 # Smaller seeds give each service its own VM, so that those of regressions and mutations keep their meaning.
 FIRST_APP_VM_SEED = 10_000_000
+FIRST_EARLY_START_SEED = 20_000_000
 RACE_COUNT = 5
 TASK_ERROR_COUNT = 12
 
@@ -61,6 +62,7 @@ class Plan:
     arm: tuple[int, ...] = ()
     """The machines that offer arm64. Each architecture has two, so that the loss of one strands nothing."""
     has_ticking_clock: bool = False
+    starts_early: bool = False
     run_s_max: float = 4000
     """This is far longer than all faults, timeouts and checks of a drawn plan."""
 
@@ -90,7 +92,10 @@ def draw_plan(seed):
         episodes.insert(-1, _draw_task_errors(mode_rng, actions))
     if seed >= FIRST_APP_VM_SEED:
         _share_a_vm(random.Random(f"app vm {seed}"), services)
+    if starts_early := seed >= FIRST_EARLY_START_SEED:
+        episodes.insert(1, Episode(action="restore", service="db", faults=(), rest_s=mode_rng.choice((0, 5, 10))))
     return Plan(
+        starts_early=starts_early,
         has_ticking_clock=seed % 4 == 2,
         seed=seed,
         node_count=node_count,

@@ -18,6 +18,7 @@ from tests.runner.virtual_time import virtual_time
 from tests.sim.nodes.app_backups import back_up_and_restore, fake_images
 from tests.sim.nodes.clock import JumpingClock, TickingClock
 from tests.sim.nodes.damaged_store import maybe_damage_store
+from tests.sim.nodes.early_start import SHORT_BLOCK_S, check_completion, start_early
 from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.first_machine import maybe_lose_first
 from tests.sim.nodes.lost_volumes import lose_volume
@@ -110,6 +111,8 @@ async def _run(plan, mutation, directory, play):
         patch.setattr(supervision, "LOG_INTERVAL_S", 0)
         patch.delenv(supervision.FAULT_FILE_VARIABLE, raising=False)
         fake_images(patch)
+        if plan.starts_early:
+            start_early(patch, block_s=SHORT_BLOCK_S)
         if mutation is not None:
             mutation(patch)
         async with trio.open_nursery() as nursery:
@@ -146,6 +149,8 @@ async def _play(world, user):
     await user.reopen()
     await user.replace_destroyed()
     await world.checks.check_return()
+    if world.plan.starts_early:
+        await check_completion(world)
     await world.checks.check_leaks()
     if any(fault.kind in ("starve", "fail_task") for episode in world.plan.episodes for fault in episode.faults):
         await world.checks.check_copying()
