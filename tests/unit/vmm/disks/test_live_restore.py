@@ -111,7 +111,8 @@ async def use_through_crashes(tmp_path, path, backup, monkeypatch, seed):
     async def access(live, number, *, is_write):
         await need(live, path, number, is_write=is_write)
         found = block_in(path, number)
-        assert found[SECTOR:] == CONTENT.get(number, ZEROS)[SECTOR:], "the guest read wrong data"
+        # Not `==`, because pytest takes minutes to show how two blocks differ.
+        assert found.endswith(CONTENT.get(number, ZEROS)[SECTOR:]), "the guest read wrong data"
         assert found[:SECTOR] in (versions[number] if number in uncertain else versions[number][-1:]), "a write was lost"
         if is_write:
             uncertain.discard(number)

@@ -3,9 +3,10 @@ from dataclasses import replace
 import pytest
 
 from formation.testing.host import FakeHost
+from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import Machine, qemu_arguments
 from formation.vmm.hypervisor.qemu.mitigations import needless_mitigations
-from tests.unit.vmm.machines import TCG, Bench
+from tests.unit.vmm.machines import TCG, VM, Bench
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +36,7 @@ def test_a_template_has_the_command_line_of_a_booted_guest(tmp_path):
     (tmp_path / "meltdown").write_text("Not affected\n")
     bench = Bench("qemu", tmp_path, FakeHost(), capabilities=replace(TCG, accelerator="kvm"))
     driver = bench.make()
-    booted, template = (one._arguments(None, bench.request()) for one in (driver, driver._maker))
+    booted, template = (one._arguments(VmDirectory(tmp_path, VM), bench.request()) for one in (driver, driver._maker))
     command_line = template[template.index("-append") + 1]
     assert "nopti" in command_line.split()
     assert command_line in booted
