@@ -24,6 +24,7 @@ from bench.sheet import CannotMeasureError, Sheet, require
 from formation.cli.demo.local_network import LocalCluster, LocalNode
 from formation.client import connect
 from formation.core.errors import FormationError
+from formation.core.linux.syscalls import memfd_create
 from formation.core.units import KIB, MIB
 from formation.vmm.hypervisor.process.layout import disk_file
 from tests.e2e.conftest import Commands
@@ -191,7 +192,7 @@ def _fill(volume: Path, page_count: int) -> bytes:
 
 
 def _write_file(volume: Path, name: str, parts: list[bytes]) -> None:
-    with open(os.memfd_create(name), "wb", buffering=MIB) as file:
+    with open(memfd_create(name), "wb", buffering=MIB) as file:
         file.writelines(parts)
         file.flush()
         subprocess.run(("debugfs", "-w", "-R", f"write /dev/stdin {name}", volume), stdin=file, capture_output=True, check=True)

@@ -172,7 +172,7 @@ class IncompleteDisk:
             masks, self._changed = {leaf: self._missing[leaf] for leaf in self._changed}, set()
         try:
             if masks:
-                os.fdatasync(self.fd)
+                getattr(os, "fdatasync", os.fsync)(self.fd)
             for leaf, mask in masks.items():
                 write_at(self.fd, _MASK.pack(mask), self.trailer.masks_at + leaf * _MASK.size)
                 self._listed[leaf] = mask
