@@ -6,15 +6,16 @@ discard writes and leave the VM's disks at different times, so its owner decides
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import structlog
+import trio
 
 from formation.backup.incomplete_disk import trailer_of
-from formation.core.errors import HostError
+from formation.core.errors import FormationError, HostError
 from formation.core.files.atomic_write import disk_errors
 from formation.core.ids import NodeId
 from formation.core.model.workload.clone import original_of
@@ -32,6 +33,8 @@ log = structlog.get_logger(__name__)
 
 # A guest that damages its disk at every boot must not fill the node with originals.
 ORIGINAL_COUNT_MAX = 8
+# A boot waits for the checks, which take 0.4 s per disk after a failover. More at once would only compete for the cores.
+CHECK_CONCURRENCY_MAX = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,13 +94,31 @@ class DiskIntegrity:
 
     async def prepare(self, record: VmRecord, names: Collection[str]) -> None:
         """Replay the journals of disks that no guest has mounted, and repair their damage."""
-        for name in sorted(self.retention.disk_names(record.vm_id).intersection(names)):
-            damage = await self.hypervisor.find_damage(record.vm_id, name, replays=True)
+        present = sorted(self.retention.disk_names(record.vm_id).intersection(names))
+        for name, damage in (await self._replay_all(record.vm_id, present)).items():
             if damage and (obstacle := await self._repair(record, name)):
                 raise HostError(
                     f"{self._subject(name, DAMAGED_ON)}: {damage}, and {obstacle}; {self._fix(record, name)}; "
                     f"or stop the VM and salvage {_path(record, name)} with e2fsck"
                 )
+
+    async def _replay_all(self, vm_id: str, names: Sequence[str]) -> dict[str, str]:
+        """Return the damage of each disk, in the order of the names. One disk's error does not interrupt another's replay."""
+        waiting, damages, errors = iter(names), dict.fromkeys(names, ""), list[FormationError]()
+
+        async def replay_waiting() -> None:
+            for name in waiting:
+                try:
+                    damages[name] = await self.hypervisor.find_damage(vm_id, name, replays=True)
+                except FormationError as exc:
+                    errors.append(exc)
+
+        async with trio.open_nursery() as nursery:
+            for _ in names[:CHECK_CONCURRENCY_MAX]:
+                nursery.start_soon(replay_waiting)
+        if errors:
+            raise errors[0]
+        return damages
 
     async def _repair(self, record: VmRecord, name: str) -> str:
         """Return why the disk was not repaired; empty if it was."""

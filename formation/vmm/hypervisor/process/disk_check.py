@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field
@@ -43,11 +44,11 @@ class DiskChecker:
 
     _folder: VmDirectory
     _verdicts: dict[str, _Verdict] = field(default_factory=dict)
-    _lock: trio.Lock = field(default_factory=trio.Lock)
+    _locks: defaultdict[str, trio.Lock] = field(default_factory=lambda: defaultdict(trio.Lock))
 
     async def find_damage(self, name: str, *, replays: bool) -> str:
         """See `Hypervisor`."""
-        async with self._lock:
+        async with self._locks[name]:
             with (
                 disk_errors(self._folder.path),
                 closing(DiskFile.open(self._folder.path, name, may_be_incomplete=True)) as file,
@@ -78,7 +79,7 @@ class DiskChecker:
     async def repair(self, name: str, keep: Callable[[], Awaitable[Path]]) -> bool:
         """See `Hypervisor.repair_disk`."""
         folder, verdict = self._folder.path, self._verdicts.get(name)
-        async with self._lock:
+        async with self._locks[name]:
             with disk_errors(folder):
                 with closing(DiskFile.open(folder, name)) as file:
                     if verdict is None or not verdict.is_repairable or check.is_truncated(file.fd):

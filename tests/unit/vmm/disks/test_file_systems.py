@@ -3,6 +3,7 @@
 import os
 
 import pytest
+import trio
 
 from formation.backup.ext4.tool import run_tool
 from formation.core.linux.syscalls import landlock_version
@@ -66,6 +67,19 @@ async def test_damage_is_repaired_only_without_loss_and_the_original_is_untouche
             "",
             "new" if is_unclean else "old",
         )
+
+
+async def test_a_repair_does_not_delay_the_check_of_another_disk(tmp_path, image):
+    async def keep():
+        with trio.fail_after(30):
+            assert await checker.find_damage("other", replays=True) == ""
+        return tmp_path
+
+    checker = DiskChecker(VmDirectory(tmp_path, VM))
+    make_image(image.with_name("volume-other.raw"), tmp_path / "tree")
+    debugfs(image, "ssv state 3")
+    assert await checker.find_damage("data", replays=True)
+    assert await checker.repair("data", keep)
 
 
 async def test_a_volume_that_its_guest_has_reformatted_is_not_damaged(tmp_path, image):
