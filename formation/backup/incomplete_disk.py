@@ -21,6 +21,7 @@ from __future__ import annotations
 import os
 import struct
 import threading
+import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -123,6 +124,7 @@ class IncompleteDisk:
     def __init__(self, path: Path, trailer: Trailer) -> None:
         self.trailer = trailer
         self.fd = os.open(path, os.O_RDWR | _OPEN_FLAGS)
+        self._close_once = weakref.finalize(self, os.close, self.fd)
         try:
             table = os.pread(self.fd, trailer.footer_at - trailer.masks_at, trailer.masks_at)
             if os.fstat(self.fd).st_size != trailer.footer_at + _FOOTER.size:
@@ -138,10 +140,9 @@ class IncompleteDisk:
         self._forget_uncommitted()
 
     def close(self) -> None:
-        """Close the file. Idempotent."""
-        fd, self.fd = self.fd, -1
-        if fd >= 0:
-            os.close(fd)
+        """Close the file, which otherwise stays open as long as this object exists. Idempotent."""
+        self.fd = -1
+        self._close_once()
 
     def missing_leaves(self) -> list[int]:
         """Return the leaves that lack a block. Does no I/O."""

@@ -33,6 +33,7 @@ REGRESSIONS = {
     "a starved node times health checks out": 15800056,
     "a job is due while a full disk has paused its app VM": 15800347,
     "a link flaps after each side has reported the loss of the other": 15800793,
+    "an error in another task restarts the transfer of an incomplete disk": 20061007,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -124,7 +124,7 @@ class LiveRestores:
         return [record.source.parameters for record in self._records.values() if record.source.kind == kind]
 
     async def run(self) -> None:
-        """Fill the disks until cancelled."""
+        """Fill the disks until cancelled. They stay open, because a restart of this task could not find a renamed one."""
         try:
             async with trio.open_nursery() as self._nursery:
                 for restore_id in self._fills:
@@ -291,10 +291,8 @@ class LiveRestores:
 
     async def _complete(self, restore_id: bytes) -> None:
         fill = self._fills[restore_id]
-        try:
-            await supervise("live restore", fill.run)
-        finally:
-            await fill.aclose()
+        await supervise("live restore", fill.run)
+        await fill.aclose()
         del self._fills[restore_id]
         log.info("restore.ended", disk=self._records.pop(restore_id).name, is_complete=not fill.disk.missing_count)
         self._announce()

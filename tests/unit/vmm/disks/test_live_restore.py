@@ -73,6 +73,20 @@ async def test_the_transfer_yields_to_a_starting_guest_but_serves_it_at_once(tmp
     assert is_whole(path)
 
 
+async def test_a_restart_of_the_task_continues_a_disk_that_has_moved(tmp_path, backup, path):
+    """A node restarts the task after an error in any other task of its copies."""
+    async with backup.node(tmp_path) as live:
+        await backup.begin(live, path, "data")
+    moved = path.parent.rename(tmp_path / "elsewhere") / path.name
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(live.run)
+        with trio.fail_after(600):
+            await need(live, moved, BLOCK_COUNT - 1, is_write=True)
+            await live.wait([moved])
+        nursery.cancel_scope.cancel()
+    assert is_whole(moved)
+
+
 class Cache:
     """The host's cache of the disk's file. A power cut keeps any subset of the writes since the last sync."""
 
