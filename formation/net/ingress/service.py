@@ -113,6 +113,10 @@ class IngressService:
         claim = self.names.published.get(what.removeprefix("certificate of ").removeprefix("tcp port "))
         return "" if claim is None else claim.owner
 
+    def certificate_for(self, hostname: str) -> str | None:
+        """Return the current chain and key, as PEM, that cover a hostname exactly or by a wildcard. Does not block."""
+        return plan.pem_for(hostname.lower().rstrip("."), self._certificates.pems)
+
     def publisher_of(self, hostname: str) -> str:
         """See `Proxy`."""
         route, claim = self._config.table.hosts.get(hostname), self.names.published.get(hostname)

@@ -138,11 +138,16 @@ def derive(table: Table) -> Wanted:
     return wanted
 
 
+def pem_for(hostname: str, pems: Mapping[str, str]) -> str | None:
+    """Return a hostname's own certificate, or else the wildcard that covers it."""
+    return pems.get(hostname) or pems.get("*." + hostname.partition(".")[2])
+
+
 def select_certificates(wanted: Wanted, pems: Mapping[str, str]) -> dict[str, Certificate]:
     """Return the certificates that the published hostnames need, by a path that changes with their contents."""
     hosts_of: defaultdict[str, list[str]] = defaultdict(list)
     for host in sorted(wanted.maps["http"].keys() - wanted.maps["tls"].keys()):
-        if pem := pems.get(host) or pems.get("*." + host.partition(".")[2]):
+        if pem := pem_for(host, pems):
             hosts_of[pem].append(host)
     found = (
         Certificate(pem=pem, hosts=tuple(hosts[start : start + _HOST_PER_CERTIFICATE_MAX]))
