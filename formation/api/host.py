@@ -1,6 +1,6 @@
 """The administration of one node: its checks, log level, sharing policy and notifications."""
 
-from typing import Literal, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from formation.api import Operation
 from formation.api.records import LimitsJson, SharingPolicyJson
@@ -95,16 +95,19 @@ class ShownDestinations(TypedDict):
 _NOTIFY_TIMEOUT_S = 400.0
 
 
-# The node gives each check 10 s, and then reports the one that is slow.
 class DashboardLink(TypedDict):
     """A link that signs one browser in."""
 
     address: str
     url: str
     expires_in_s: float
+    may_act: NotRequired[bool]
+    fingerprint: NotRequired[str]
+    """For another device, the SHA-256 hash of the self-signed certificate; empty if the address has one from an authority."""
 
 
-OPEN_DASHBOARD = Operation("POST", "/v1/dashboard", DashboardLink)
+OPEN_DASHBOARD = Operation("POST", "/v1/dashboard", DashboardLink, timeout_s=70.0)
+# The node gives each check 10 s, and then reports the one that is slow.
 RUN_DOCTOR = Operation("GET", "/v1/doctor", list[ShownFinding], timeout_s=30.0)
 GET_LOG_LEVEL = Operation("GET", "/v1/log/level", ShownLogLevel)
 SET_LOG_LEVEL = Operation("POST", "/v1/log/level", ShownLogLevel)

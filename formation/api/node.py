@@ -145,6 +145,10 @@ class Trouble(TypedDict):
     hint: str
     kind: NotRequired[str]
     """The kind of problem, as in docs/reference/notifications.md. Advice, which causes no notification, has none."""
+    app: NotRequired[str]
+    """The app that it concerns, if any."""
+    owner: NotRequired[str]
+    """That app's account."""
 
 
 class SoleBackup(TypedDict):

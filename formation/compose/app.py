@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from formation.compose import confinement
 from formation.compose.definition import AppDefinition
 from formation.compose.history import History
 from formation.compose.load.discovery import find_sources
@@ -27,6 +28,7 @@ def load_app(
     profiles: Sequence[str] = (),
     services: Sequence[str] = (),
     environ: Mapping[str, str],
+    is_confined: bool = False,
 ) -> AppDefinition:
     """Read Compose files and map them to VMs. The arguments are those of `load_project`.
 
@@ -43,6 +45,7 @@ def load_app(
             profiles=profiles,
             services=services,
             environ=environ,
+            is_confined=is_confined,
         )
     except ComposeError as exc:
         if exc.model is None:
@@ -52,13 +55,18 @@ def load_app(
         check_keys(exc.model, {}, findings)
         errors = sorted((*exc.findings, *findings.errors), key=lambda error: (error.location.path, error.location.line))
         raise ComposeError(errors, warnings=exc.warnings) from None
+    if is_confined:
+        confinement.check_project(project)
     env_files = [directory / path for path in env_files]
     is_named_by_file = not (name or project.has_default_name or _is_named_by_caller(project, env_files))
     selected_files, usual_name = _selected_files(project, env_files), _name_in(project.directory)
 
     def mapped(history: History) -> AppDefinition:
+        app = map_project(project, history)
+        if is_confined:
+            confinement.check_definition(app)
         return replace(
-            map_project(project, history),
+            app,
             has_default_name=project.has_default_name,
             has_name_from_file=is_named_by_file,
             selected_files=selected_files,

@@ -29,6 +29,7 @@ DEEP_PARTS = (
     "qemu",
     "arm64",
     "docker",
+    "dashboard",
     "homelab",
     "lan",
     "modules",

@@ -49,6 +49,10 @@ class Browser:
         """Run a function body in the page and return its result."""
         return self._ask("/execute/sync", {"script": script, "args": list(arguments)})
 
+    def run_async(self, script: str, *arguments: object) -> Any:
+        """Like `run`, for a function body that passes its result to its last argument."""
+        return self._ask("/execute/async", {"script": script, "args": list(arguments)})
+
     def wait(self, condition: str, *arguments: object) -> Any:
         """Poll an expression in the page, and return its first truthy value."""
         script = f"""
@@ -58,12 +62,23 @@ class Browser:
               if (found) done(found); else setTimeout(look, 50);
             }};
             look();"""
-        return self._ask("/execute/async", {"script": script, "args": list(arguments)})
+        return self.run_async(script, *arguments)
 
     def press(self, *keys: str) -> None:
         """Press keys in sequence, given as WebDriver key codes (section 17.4.2)."""
         actions = [{"type": kind, "value": key} for key in keys for kind in ("keyDown", "keyUp")]
         self._ask("/actions", {"actions": [{"type": "key", "id": "keyboard", "actions": actions}]})
+
+    def paste(self, text: str) -> None:
+        """Insert text into the focused field at once."""
+        self._ask("/goog/cdp/execute", {"cmd": "Input.insertText", "params": {"text": text}})
+
+    def open_tab(self, url: str) -> None:
+        """Go on in a new tab, as after a tap on a notification. The old one is closed."""
+        handle = self._ask("/window/new", {"type": "tab"})["handle"]
+        self._client.delete(self._path + "/window")
+        self._ask("/window", {"handle": handle})
+        self.open(url)
 
     def resize(self, width: int, height: int) -> None:
         command = {"cmd": "Emulation.setDeviceMetricsOverride", "params": {}}
@@ -75,8 +90,11 @@ class Browser:
         features = [{"name": "prefers-color-scheme", "value": scheme}]
         self._ask("/goog/cdp/execute", {"cmd": "Emulation.setEmulatedMedia", "params": {"features": features}})
 
-    def screenshot(self) -> bytes:
-        """The window as PNG."""
+    def screenshot(self, *, is_whole: bool = False) -> bytes:
+        """The window, or the whole page, as PNG."""
+        if is_whole:
+            command = {"cmd": "Page.captureScreenshot", "params": {"captureBeyondViewport": True}}
+            return base64.b64decode(self._ask("/goog/cdp/execute", command)["data"])
         return base64.b64decode(self._client.get(self._path + "/screenshot").json()["value"])
 
     def complaints(self) -> list[str]:
@@ -95,6 +113,8 @@ def browser(wait_s: int = 30) -> Iterator[Browser]:
             port = _port(process)
             options = {"args": [*arguments, f"--user-data-dir={folder}"], "binary": shutil.which("chromium")}
             wanted = {"browserName": "chrome", "goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}}
+            # As when the owner accepts the warning about a paired dashboard's self-signed certificate.
+            wanted["acceptInsecureCerts"] = True
             wanted["timeouts"] = {"script": wait_s * 1000}
             with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=START_TIMEOUT_S + wait_s, trust_env=False) as client:
                 made = client.post("/session", json={"capabilities": {"alwaysMatch": wanted}}).json()["value"]

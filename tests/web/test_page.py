@@ -143,13 +143,13 @@ def check_layout(window: Browser, name: str) -> None:
         window.prefer(scheme)
         window.wait("document.documentElement.scrollWidth <= innerWidth")
         assert window.run(CONTRAST) == [], f"{name}, {scheme}"
-        save_screenshot(window, folder, f"{name}-{width}-{scheme}")
+        save_screenshot(window, folder, f"{name}-{width}-{scheme}", is_whole=True)
 
 
-def save_screenshot(window: Browser, folder: str, name: str) -> None:
+def save_screenshot(window: Browser, folder: str, name: str, *, is_whole: bool = False) -> None:
     """Save a screenshot if FORMATION_SCREENSHOTS names a directory."""
     if folder:
-        (Path(folder) / f"{name}.png").write_bytes(window.screenshot())
+        (Path(folder) / f"{name}.png").write_bytes(window.screenshot(is_whole=is_whole))
 
 
 async def make_scene(nodes: Nodes) -> tuple[str, FakeVm]:

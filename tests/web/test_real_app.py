@@ -25,7 +25,8 @@ from tests.e2e.app_images import hub_mirror
 from tests.e2e.conftest import ROOT, Commands
 from tests.unit.cli.terminal import terminal
 from tests.unit.pack.container_images import NEEDS_REGISTRY
-from tests.web.browser import DRIVER, Browser, browser
+from tests.web.browser import DRIVER, browser
+from tests.web.keyboard import see
 from tests.web.test_page import check_layout, needs, save_screenshot
 
 pytestmark = [pytest.mark.deep("apps"), pytest.mark.vm, pytest.mark.processes, needs(DRIVER), NEEDS_REGISTRY]
@@ -63,12 +64,6 @@ def deploy(formation: Commands, folder: Path) -> None:
     (folder / "media/compose.yaml").write_text(FILES)
     for name in ("guestbook", "media"):
         formation("up", "-f", str(folder / name / "compose.yaml"), timeout_s=600)
-
-
-def see(window: Browser, selector: str, text: str) -> None:
-    window.wait(
-        "[...document.querySelectorAll(arguments[0])].some((one) => one.innerText.includes(arguments[1]))", selector, text
-    )
 
 
 @pytest.mark.timeout(900 + HISTORY_S)

@@ -98,22 +98,28 @@ def root_group(name: str) -> typer.Typer:
     return group
 
 
-def running_group(function: Callable[..., None], *, examples: Sequence[str]) -> typer.Typer:
-    """Create a group that runs `function` when called without a subcommand."""
+def running_group(function: Callable[..., None], *, examples: Sequence[str], is_client: bool = False) -> typer.Typer:
+    """Create a group that runs `function` when called without a subcommand. `is_client` adds the options of `command`."""
     group = new_group(inspect.getdoc(function) or "")
-    run = _with_options(function, _COMMON[1:])
+    run = _with_options(function, (*_CONTEXT, *_COMMON, *_OUTPUT) if is_client else _COMMON[1:])
 
-    def run_alone(context: typer.Context, **values: Any) -> None:
-        if context.invoked_subcommand is None:
+    def run_alone(parser: typer.Context, **values: Any) -> None:
+        if parser.invoked_subcommand is None:
             run(**values)
-        elif any(value and value != "auto" for value in values.values()):
-            called = f"{context.command_path} {context.invoked_subcommand}"
+        # The output format may come from a variable, which the subcommand reads too.
+        elif any(value and value != "auto" for name, value in values.items() if name != "output" or _is_typed(parser, name)):
+            called = f"{parser.command_path} {parser.invoked_subcommand}"
             raise UsageError(f"options must come after `{called}`", hint=f"{called} --help")
 
-    first = inspect.Parameter("context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
+    first = inspect.Parameter("parser", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
     _declare(run_alone, [first, *inspect.signature(run).parameters.values()])
     group.callback(invoke_without_command=True, epilog=_epilog(examples))(run_alone)
     return group
+
+
+def _is_typed(parser: typer.Context, option: str) -> bool:
+    source = parser.get_parameter_source(option)
+    return source is not None and source.name == "COMMANDLINE"
 
 
 def command(

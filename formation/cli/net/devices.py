@@ -5,7 +5,6 @@ An account runs `invite` and `revoke`. The device runs `join` and `leave`, which
 
 from __future__ import annotations
 
-import io
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -17,6 +16,7 @@ from formation.cli.actions.lookup import own_id
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
+from formation.cli.framework.qr_code import print_qr_code
 from formation.cli.net.check import group
 from formation.cli.net.networks import find_network
 from formation.core.errors import ConflictError, NotFoundError, UsageError
@@ -143,7 +143,7 @@ def join(
         _write_file(file, text)
         cli.out.remark(f"{response['name']} is {addresses} in {response['network']}. Next: sudo wg-quick up {file.absolute()}")
     if qr:
-        _show_picture(cli, without_comments(text))
+        print_qr_code(cli.out, without_comments(text))
     elif file is None:
         cli.out.line(text.rstrip())
 
@@ -176,13 +176,3 @@ def _write_file(path: Path, text: str) -> None:
 
     with host_errors(f"cannot write {path}", hint="choose another path with -o"):
         replace_durably(path, text.encode(), mode=FILE_MODE)
-
-
-def _show_picture(cli: Cli, text: str) -> None:
-
-    import segno
-
-    drawn = io.StringIO()
-    # Two rows per line and minimal error correction, so that the code fits on a screen.
-    segno.make_qr(text, error="l").terminal(drawn, border=2, compact=True)
-    cli.out.styled_line(drawn.getvalue().rstrip("\n"))

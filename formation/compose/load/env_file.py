@@ -35,6 +35,7 @@ def read_env_file(
     is_raw: bool = False,
 ) -> dict[str, Node]:
     """Return a file's variables. In its values, `variables` take precedence over earlier lines, and those over `earlier`."""
+    report.check_path(path, named_at)
     try:
         hint = "create the file, even an empty one, or correct its path"
         # A comment may be in any encoding.

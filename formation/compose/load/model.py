@@ -29,6 +29,7 @@ node has `written` and `template`, which tell a relative path from an absolute o
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -39,6 +40,7 @@ from formation.compose.definition import Finding, Location, Omission
 from formation.core.errors import UsageError
 from formation.core.units import MIB
 
+CONFINED_HINT = "a pasted file gets no access to the host; use images, volumes and paths like ./data, or the command line"
 # More errors than fit on a screen do not help anyone.
 SHOWN_ERROR_COUNT_MAX = 20
 # The search for the key that was meant takes a millisecond for each error.
@@ -172,8 +174,15 @@ class Report:
 
     errors: list[Finding] = field(default_factory=list)
     warnings: list[Finding] = field(default_factory=list)
+    root: Path | None = None
+    """If it is set, the project may use no path outside this directory."""
     _value_count: int = 0
     _text_size_bytes: int = 0
+
+    def check_path(self, path: Path, location: Location) -> None:
+        """Raise `ComposeError` for a path outside `root`."""
+        if self.root is not None and not Path(os.path.realpath(path)).is_relative_to(os.path.realpath(self.root)):
+            raise self.fatal(location, f"{path} is outside the project", CONFINED_HINT)
 
     def spend(self, location: Location, *, count: int = 1, size_bytes: int = 0) -> None:
         """Account for values and text that are made or read. Raises `ComposeError` once the budget is used up."""

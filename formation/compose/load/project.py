@@ -36,6 +36,7 @@ def load_project(
     profiles: Sequence[str] = (),
     services: Sequence[str] = (),
     environ: Mapping[str, str],
+    is_confined: bool = False,
 ) -> Project:
     """Find, read and merge a project's files.
 
@@ -44,11 +45,12 @@ def load_project(
       directory: the caller's working directory.
       project_directory: the base of relative paths in the files; by default the first file's directory.
       services: only these and their dependencies are active. Empty: all that the profiles enable.
+      is_confined: no file outside `directory` may be read.
 
     Raises:
       ComposeError: with every error that could be found.
     """
-    report = Report()
+    report = Report(root=directory if is_confined else None)
     sources = find_sources(
         files, directory=directory, project_directory=project_directory, env_files=env_files, environ=environ, report=report
     )

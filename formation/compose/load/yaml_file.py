@@ -62,6 +62,7 @@ _CAUSES = {
 
 def read_documents(path: Path, report: Report, *, named_at: Location | None = None) -> list[Node]:
     """Return the documents of a file that are not empty. Raises ComposeError if it is unreadable or not YAML."""
+    report.check_path(path, named_at or Location(path, 0))
     try:
         text = read_user_text(None if path == STDIN else path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="name a Compose file")
     except UsageError as exc:

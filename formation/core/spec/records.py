@@ -385,6 +385,11 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Whether its node keeps it from affecting anything outside its app; see `core.spec.sealing`. No update changes this."""
 
     @property
+    def app_name(self) -> str:
+        """The name of its app, or ""."""
+        return self.app.app if self.app else ""
+
+    @property
     def is_in_maintenance(self) -> bool:
         """Whether the guest is to run without its service."""
         return self.maintenance_generation == self.generation and self.desired is Desired.RUNNING

@@ -38,8 +38,8 @@ class Diagnostics:
         """Return the present problems that concern an account or else the operator, followed by the advice."""
         problems = self.problems.shown() + self._notifier.reported_elsewhere()
         # Another node reports a problem of its own once to each of its owners.
-        shown = dict.fromkeys((one.kind, one.text, one.hint) for one in problems if self._household.shows(one, viewer))
-        warnings = [Trouble(kind=kind, text=text, hint=hint) for kind, text, hint in shown]
+        shown = {(one.kind, one.text, one.hint): one for one in problems if self._household.shows(one, viewer)}
+        warnings = list(map(_trouble, shown.values()))
         for feature in self.features:
             for advise in feature.advice:
                 with contained(f"{feature.name} (advice)"):
@@ -133,6 +133,13 @@ class _ContainedSource:
         with contained(self.name):
             self.last = list(self.source())
         return self.last
+
+
+def _trouble(problem: Problem) -> Trouble:
+    trouble = Trouble(kind=problem.kind, text=problem.text, hint=problem.hint)
+    if problem.app:
+        trouble["app"], trouble["owner"] = problem.app, problem.account
+    return trouble
 
 
 def _failure(feature: Feature) -> Findings:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import ssl
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -36,6 +37,7 @@ HANDSHAKE_TIMEOUT_S = 10.0
 API_NAMES_POLL_S = 30.0
 # The socket's mode (0600) controls access to the API.
 _SOCKET_UMASK = 0o177
+_ADDRESS_HINT = "choose another address with --api-socket or --api-tcp"
 _ANY_ADDRESS = ("", "0.0.0.0", "::")  # noqa: S104 - only compared with
 
 
@@ -114,20 +116,32 @@ async def listen_for_browsers(services: trio.Nursery, app: Dashboard, bind: str)
     return addresses[0]
 
 
+async def serve_paired_devices(app: Dashboard, bind: str, context: ssl.SSLContext, on_listening: Callable[[], None]) -> None:
+    """Serve the dashboard over TLS until cancelled, or raise `HostError` if the bind fails."""
+    config = _http_config(bind)
+    # Hypercorn uses TLS only if it has these, and has no setting for a context.
+    config.certfile = config.keyfile = ""
+    config.create_ssl_context = lambda: context
+    config.ssl_handshake_timeout = HANDSHAKE_TIMEOUT_S
+    with _listen_errors(bind, what="the dashboard", hint="choose another port with --port"):
+        async with trio.open_nursery() as nursery:
+            await nursery.start(partial(serve, app, config, mode="asgi"))
+            on_listening()
+
+
 @contextlib.contextmanager
-def _listen_errors(where: str) -> Iterator[None]:
+def _listen_errors(where: str, *, what: str = "the API", hint: str = _ADDRESS_HINT) -> Iterator[None]:
     """Convert bind errors to `HostError`, including those that hypercorn wraps in exception groups."""
-    hint = "choose another address with --api-socket or --api-tcp"
     try:
         yield
     except OSError as exc:
-        raise HostError(f"the API cannot listen on {where}: {exc.strerror or exc}", hint=hint) from exc
+        raise HostError(f"{what} cannot listen on {where}: {exc.strerror or exc}", hint=hint) from exc
     except BaseExceptionGroup as group:
         refused, other = group.split(OSError)
         if refused is None or other is not None:
             raise
         first = first_error(refused)
-        raise HostError(f"the API cannot listen on {where}: {first.strerror or first}", hint=hint) from group
+        raise HostError(f"{what} cannot listen on {where}: {first.strerror or first}", hint=hint) from group
 
 
 async def _serve_socket(app: Application, path: Path, *, task_status: TaskStatus[Sequence[str]]) -> None:

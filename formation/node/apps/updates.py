@@ -40,7 +40,7 @@ def update_problems(local: LocalNode) -> Iterator[Problem]:
         is_on = workflow.is_active and app.releases[-1].outcome is not Outcome.REMOVED
         for text, hint in _obstacles(workflow, history, now_ms) if is_on else ():
             subject = f"{app.owner}/{text.partition(': ')[0]}"
-            yield Problem(kind="update", subject=subject, text=text, hint=hint, account=app.owner, is_shared=True)
+            yield Problem(kind="update", subject=subject, text=text, hint=hint, account=app.owner, app=app.name, is_shared=True)
 
 
 def is_being_updated(local: LocalNode, vm: VmRecord) -> bool:
@@ -64,6 +64,7 @@ def _result(workflow: Workflow, app: AppRecord, result: Result, now_ms: int) -> 
             text=message.text,
             hint=message.hint,
             account=app.owner,
+            app=app.name,
             delay_s=0,
             is_shared=True,
             is_event=True,

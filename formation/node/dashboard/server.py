@@ -1,53 +1,52 @@
-"""Serves the web dashboard on the loopback address.
+"""The web dashboard's HTTP application.
 
 `formation dashboard` gets a single-use ticket over the operator's unix socket. The ticket travels in the URL fragment, which
 browsers never send. The page exchanges it for a session token and sends that in a header. Cookies are not used, because
-browsers share them among all ports of 127.0.0.1, where VMs publish ports too. Other pages therefore cannot make authenticated
+browsers share them among all ports of a host, where apps publish ports too. Other pages therefore cannot make authenticated
 requests, even through DNS rebinding.
 
-Rules: (1) without a session, only static files are served; (2) a session may read only `ROUTES`, and cannot submit intents
-because the browser has no account key; (3) nothing listens until the first ticket is issued.
+Rules: (1) without a session, only static files are served; (2) of the API, a session may read only `ROUTES`; (3) it changes
+something only through `/tasks`, and only if its link allowed actions; (4) nothing listens until the first ticket is issued.
 
-Logs and usage of VMs on other nodes need permits. These arrive with the ticket request and are added to requests here, so the
+Logs and usage need permits. These arrive with the ticket request or come from a worker, and are added to requests here, so the
 page never holds one. A console permit lets the session type into that VM until the permit expires.
 """
 
 from __future__ import annotations
 
-import json
 import re
-import secrets
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
-from dataclasses import dataclass, field, replace
-from functools import cache, partial
-from pathlib import Path
+from collections.abc import Awaitable, Callable, MutableMapping
+from functools import partial
 from typing import Any
 
 import structlog
 import trio
 
 from formation import __version__
-from formation.api.host import OPEN_DASHBOARD, DashboardLink
-from formation.core.errors import DeniedError, FormationError, HostError, NotFoundError, UsageError
+from formation.api.dashboard import Action, Reading
+from formation.core.errors import DeniedError, FormationError, HostError, UsageError
 from formation.core.intent import LIFETIME_MS
 from formation.core.model.guest_exec import Frame, Kind
+from formation.node.dashboard.responses import send_file, send_guarded, send_json
+from formation.node.dashboard.sessions import Identity, Session, Sessions, SignedOutError
+from formation.node.dashboard.tasks import Tasks
+from formation.node.dashboard.workers import Worker, Workers
 from formation.node.http.caller import Application, Caller, Receive, Scope, Send, with_caller
 from formation.node.http.problem import MEDIA_TYPE, problem_json
-from formation.node.http.route import ApiRoute, RouteRequest, json_object, json_route
+from formation.node.http.route import parse_body
+from formation.node.queries.local import LocalNode
 
 log = structlog.get_logger(__name__)
 
 HOST = "127.0.0.1"
 # Tried first, so that open pages find the dashboard again. If it is taken, any free port is used.
 PORT = 4790
-# Long enough to paste the link through a slow remote desktop.
-TICKET_LIFETIME_S = 120.0
-# One working day.
-SESSION_LIFETIME_S = 12 * 3600.0
-# Enough for one operator's windows. The oldest session is evicted.
-SESSION_COUNT_MAX = 32
 SIGN_IN_SIZE_MAX_BYTES = 1024
-PERMIT_COUNT_MAX = 64
+# The largest public Compose files have 100 KB.
+ACTION_SIZE_MAX_BYTES = 512 * 1024
+BODY_TIMEOUT_S = 30.0
+# The clock of a VM's node may be ahead.
+PERMIT_USE_MS_MAX = LIFETIME_MS - 60_000
 # Interval between usage samples. The guest agent samples only on request.
 USE_INTERVAL_S = 2.0
 
@@ -61,55 +60,25 @@ ROUTES = tuple(
 )
 """Paths that a session may GET."""
 _CONSOLE = re.compile(rf"/v1/vms/(?P<vm>{_REF})/console(/input)?")
-
-_WEB_DIR = Path(__file__).parent / "web"
-_MEDIA_TYPES = {
-    ".html": b"text/html; charset=utf-8",
-    ".css": b"text/css; charset=utf-8",
-    ".js": b"text/javascript; charset=utf-8",
-    ".svg": b"image/svg+xml",
-}
-# Allow only our own scripts and styles. Trusted Types stop the browser from parsing any string as HTML.
-_POLICY = (
-    b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
-    b"form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
-)
-SECURITY_HEADERS = (
-    (b"content-security-policy", _POLICY),
-    (b"x-content-type-options", b"nosniff"),
-    (b"referrer-policy", b"no-referrer"),
-    (b"cross-origin-opener-policy", b"same-origin"),
-    (b"cross-origin-resource-policy", b"same-origin"),
-    (b"permissions-policy", b"camera=(), geolocation=(), microphone=()"),
-)
+_APP = re.compile(r"/apps/(?P<app>[a-z0-9-]{1,63})")
+_ANSWER = re.compile(r"/tasks/(?P<id>[0-9a-f]{16})/(?P<answer>confirm|cancel)")
 
 Listen = Callable[["Dashboard", str], Awaitable[str]]
 """Starts serving the dashboard at `HOST:PORT` (port 0 picks a free one) and returns its URL."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Credential:
-    """A ticket or a session."""
-
-    expires_s: float
-    """The credential expires at this time on trio's clock."""
-    permits: Mapping[str, str]
-    """VM id -> read permit, encoded for the Formation-Permit header."""
-    consoles: Mapping[str, str]
-    """VM id -> console permit."""
-    consoles_expire_s: float
-
-
-@dataclass(slots=True)
 class Dashboard:
     """The dashboard's ASGI application."""
 
-    _api: Application | None = None
-    _tickets: dict[str, _Credential] = field(default_factory=dict)
-    _sessions: dict[str, _Credential] = field(default_factory=dict)
-    _listen: Listen | None = None
-    _opening: trio.Lock = field(default_factory=trio.Lock)
-    _address: str = ""
+    def __init__(self, local: LocalNode) -> None:
+        self._local, self.now_ms = local, local.now_ms
+        self.sessions = Sessions(local.settings.data_dir, local.now_ms, self.key_of)
+        self.workers = Workers(local.settings.api_socket)
+        self.tasks = Tasks(self.workers)
+        self._api: Application | None = None
+        self._listen: Listen | None = None
+        self._opening, self._signing = trio.Lock(), trio.Lock()
+        self._address = ""
 
     def serve_with(self, api: Application) -> None:
         """Set the API application that requests are passed to."""
@@ -119,31 +88,12 @@ class Dashboard:
         """Set the function that starts the listener. Without one, ticket requests fail."""
         self._listen, self._address = listen, ""
 
-    def routes(self) -> tuple[ApiRoute, ...]:
-        """Return the API route that `formation dashboard` calls."""
-        return (json_route(OPEN_DASHBOARD, self.post_ticket, body=dict[str, Any]),)
+    def key_of(self, account: str) -> bytes:
+        """Return an account's current public key."""
+        return self._local.state.view.account_keys(account)[0]
 
-    async def post_ticket(self, request: RouteRequest) -> DashboardLink:
-        """Create a single-use sign-in link for the dashboard.
-
-        Raises:
-          DeniedError: the request did not come over the unix socket.
-          UsageError: the permits are malformed.
-          HostError: the node cannot listen on the loopback address.
-        """
-        if not request.is_local:
-            raise DeniedError(
-                "the dashboard can only be opened on the node's own machine",
-                hint="formation dashboard --host ssh://USER@HOST",
-            )
-        permits, consoles = _parse_permits(request.body, "permits"), _parse_permits(request.body, "consoles")
-        address = await self._open()
-        now_s = trio.current_time()
-        ticket = _add(self._tickets, _Credential(now_s + TICKET_LIFETIME_S, permits, consoles, now_s + LIFETIME_MS / 1000))
-        return {"address": address, "url": f"{address}/#sign-in={ticket}", "expires_in_s": TICKET_LIFETIME_S}
-
-    async def _open(self) -> str:
-        """Return the dashboard's URL, starting the listener on first use."""
+    async def open(self) -> str:
+        """Return the dashboard's URL on loopback, starting the listener on first use."""
         if self._listen is None:
             raise HostError(
                 "this node does not serve a dashboard", hint="formation top shows the same information in a terminal"
@@ -164,28 +114,45 @@ class Dashboard:
             assert self._api is not None
             await self._api(scope, receive, send)
             return
-        method, path = str(scope["method"]), str(scope["path"])
+        method, path, is_tls = str(scope["method"]), str(scope["path"]), scope.get("scheme") == "https"
         try:
-            if path == "/sign-in" and method == "POST":
-                answer = json.dumps(self._sign_in(await _read_body(receive)))
-                await _send(send, 200, b"application/json", answer.encode())
-            elif path.startswith("/v1/"):
-                await self._pass_on(scope, receive, send)
+            if (method, path) == ("POST", "/sign-in"):
+                ticket = await _read_body(receive, SIGN_IN_SIZE_MAX_BYTES)
+                await send_json(send, _welcome(*await self.sessions.sign_in(ticket.decode("ascii", "replace"), is_tls=is_tls)))
+            elif path.startswith(("/v1/", "/apps/", "/tasks", "/sign-out")):
+                with self.sessions.serving(_bearer(scope), is_tls=is_tls) as session:
+                    await self._serve(session, scope, receive, send)
             else:
-                await _send_file(send, method, path)
+                await send_file(send, method, path)
         except FormationError as exc:
-            problem = problem_json(exc, status=401 if isinstance(exc, _SignedOutError) else None)
-            await _send(send, problem["status"], MEDIA_TYPE.encode(), json.dumps(problem).encode())
+            problem = problem_json(exc, status=401 if isinstance(exc, SignedOutError) else None)
+            await send_json(send, problem, status=problem["status"], media_type=MEDIA_TYPE)
 
-    def _sign_in(self, body: bytes) -> dict[str, object]:
-        given = _take(self._tickets, body.decode("ascii", "replace"))
-        session = _add(self._sessions, replace(given, expires_s=trio.current_time() + SESSION_LIFETIME_S))
-        return {"session": session, "consoles": list(given.consoles)}
+    async def _serve(self, session: Session, scope: Scope, receive: Receive, send: Send) -> None:
+        method, path = str(scope["method"]), str(scope["path"])
+        if (method, path) == ("POST", "/sign-out"):
+            with trio.CancelScope(shield=True):
+                await self.sessions.revoke([session])
+                await send_json(send, {})
+        elif (method, path) == ("GET", "/tasks"):
+            await send_json(send, [task.shown() for task in self.tasks.of(_actor(session))])
+        elif (method, path) == ("POST", "/tasks"):
+            identity = _actor(session)
+            action = parse_body(await _read_body(receive, ACTION_SIZE_MAX_BYTES), Action, what="action", hint="reload the page")
+            await send_json(send, self.tasks.start(session, identity, action).shown())
+        elif method == "POST" and (answer := _ANSWER.fullmatch(path)):
+            self.tasks.answer(_actor(session), answer["id"], is_confirmed=answer["answer"] == "confirm")
+            await send_json(send, {})
+        elif method == "GET" and (app := _APP.fullmatch(path)) and (reader := session.grant.identity):
+            reading = Reading(kind="watch", subject=app["app"], shows_files=session.grant.may_act)
+            async with self.workers.reading(reader, reading) as worker:
+                await _stream(worker, receive, send)
+        else:
+            await self._pass_on(session, scope, receive, send)
 
-    async def _pass_on(self, scope: Scope, receive: Receive, send: Send) -> None:
-        session = _find(self._sessions, _bearer(scope))
+    async def _pass_on(self, session: Session, scope: Scope, receive: Receive, send: Send) -> None:
         path = str(scope["path"])
-        permit = _permit_for(session, str(scope["method"]), path)
+        permit = await self._permit_for(session, str(scope["method"]), path)
         assert self._api is not None
         headers = [(name, value) for name, value in scope["headers"] if name == b"accept"]
         # The page polls, so it needs no round trip to the voters.
@@ -197,11 +164,39 @@ class Dashboard:
         if path.endswith("/use"):
             inner["method"] = "POST"
             receive = _SampleRequests(receive)
-        await self._api(inner, receive, partial(_send_guarded, send))
+        await self._api(inner, receive, partial(send_guarded, send))
 
+    async def _permit_for(self, session: Session, method: str, path: str) -> str:
+        """Return the permit to add to a request, or "" if there is none.
 
-class _SignedOutError(DeniedError):
-    """The ticket or session is unknown or has expired."""
+        Raises:
+          DeniedError: the session may not use this route.
+        """
+        if console := _CONSOLE.fullmatch(path):
+            permit, signed_ms = session.consoles.get(console["vm"], ("", 0))
+            if not permit or self.now_ms() - signed_ms >= LIFETIME_MS:
+                hint = f"formation dashboard --console {console['vm']}"
+                raise DeniedError("this session has no valid permit for the VM's console", hint=hint)
+            return permit
+        match = next((found for route in ROUTES if (found := route.fullmatch(path))), None)
+        if match is None or method != "GET":
+            raise DeniedError(
+                "the dashboard has no access to this route", hint="use the command line instead: formation --help"
+            )
+        if vm_id := match.groupdict().get("vm") or "":
+            await self._renew_permit(session, vm_id)
+        return session.permits.get(vm_id, ("", 0))[0]
+
+    async def _renew_permit(self, session: Session, vm_id: str) -> None:
+        """A session lasts much longer than a permit."""
+        identity, vm = session.grant.identity, self._local.state.view.vm(vm_id)
+        if identity is None or vm is None or vm.owner != identity.account:
+            return
+        async with self._signing:
+            now_ms = self.now_ms()
+            session.permits = {key: each for key, each in session.permits.items() if now_ms - each[1] < PERMIT_USE_MS_MAX}
+            if vm_id not in session.permits:
+                session.permits[vm_id] = await self.workers.read(identity, {"kind": "permit", "subject": vm_id}), now_ms
 
 
 class _SampleRequests:
@@ -222,66 +217,16 @@ class _SampleRequests:
         return {"type": "http.request", "body": Frame(Kind.DATA, b"\n").encode(), "more_body": True}
 
 
-def _permit_for(session: _Credential, method: str, path: str) -> str:
-    """Return the permit to add to a request, or "" if there is none.
-
-    Raises:
-      DeniedError: the session may not use this route.
-    """
-    if console := _CONSOLE.fullmatch(path):
-        permit = session.consoles.get(console["vm"], "")
-        if not permit or session.consoles_expire_s <= trio.current_time():
-            raise DeniedError(
-                "this session has no valid permit for the VM's console", hint=f"formation dashboard --console {console['vm']}"
-            )
-        return permit
-    match = next((found for route in ROUTES if (found := route.fullmatch(path))), None)
-    if match is None or method != "GET":
-        raise DeniedError(
-            "the dashboard is read-only and has no access to this route", hint="use the command line instead: formation --help"
-        )
-    return session.permits.get(match.groupdict().get("vm") or "", "")
+def _actor(session: Session) -> Identity:
+    if not session.grant.may_act or session.grant.identity is None:
+        command = "formation dashboard pair" if session.grant.is_paired else "formation dashboard"
+        raise DeniedError("this session is read-only", hint=f"sign in again with {command} --allow-actions")
+    return session.grant.identity
 
 
-def _parse_permits(body: bytes, name: str) -> dict[str, str]:
-    try:
-        permits = {"consoles": {}, **json_object(body)}[name] if body else {}
-        if len(permits) <= PERMIT_COUNT_MAX and all(
-            isinstance(t, str) and t.isascii() and t.isprintable() for t in permits.values()
-        ):
-            return dict(permits)
-    except (KeyError, TypeError, AttributeError):
-        pass
-    raise UsageError(
-        f"{name} must map at most {PERMIT_COUNT_MAX} VM ids to permit strings",
-        hint="check that the client and the node run the same version",
-    )
-
-
-def _add(passes: dict[str, _Credential], new: _Credential) -> str:
-    """Store a ticket or session and return its secret. Evicts expired entries, and the oldest if the table is full."""
-    now_s = trio.current_time()
-    for secret in [secret for secret, known in passes.items() if known.expires_s <= now_s]:
-        del passes[secret]
-    while len(passes) >= SESSION_COUNT_MAX:
-        del passes[next(iter(passes))]
-    secret = secrets.token_urlsafe(32)
-    passes[secret] = new
-    return secret
-
-
-def _find(passes: Mapping[str, _Credential], secret: str) -> _Credential:
-    # A dict lookup's timing depends on the hash, so it does not reveal how close a guess at the 256-bit secret was.
-    found = passes.get(secret)
-    if found is None or found.expires_s <= trio.current_time():
-        raise _SignedOutError("you are not signed in", hint="formation dashboard")
-    return found
-
-
-def _take(passes: dict[str, _Credential], secret: str) -> _Credential:
-    found = _find(passes, secret)
-    del passes[secret]
-    return found
+def _welcome(secret: str, session: Session) -> dict[str, object]:
+    shown = session.shown()
+    return {"session": secret, "consoles": list(session.consoles), "account": shown["account"], "may_act": shown["may_act"]}
 
 
 def _bearer(scope: Scope) -> str:
@@ -289,40 +234,34 @@ def _bearer(scope: Scope) -> str:
     return given[0].decode("ascii", "replace").removeprefix("Bearer ") if len(given) == 1 else ""
 
 
-async def _read_body(receive: Receive) -> bytes:
+async def _read_body(receive: Receive, size_max_bytes: int) -> bytes:
     body = b""
-    while True:
-        message = await receive()
-        data: bytes = message.get("body", b"")
-        body += data
-        if len(body) > SIGN_IN_SIZE_MAX_BYTES:
-            raise UsageError("invalid sign-in ticket", hint="formation dashboard")
-        if message["type"] == "http.disconnect" or not message.get("more_body", False):
-            return body
+    with trio.move_on_after(BODY_TIMEOUT_S):
+        while True:
+            message = await receive()
+            data: bytes = message.get("body", b"")
+            body += data
+            if len(body) > size_max_bytes:
+                raise UsageError(f"the request exceeds {size_max_bytes // 1024} KiB", hint="use the command line instead")
+            if message["type"] == "http.disconnect" or not message.get("more_body", False):
+                return body
+    raise UsageError("the request did not arrive in time", hint="try again")
 
 
-async def _send_guarded(send: Send, message: MutableMapping[str, Any]) -> None:
-    if message["type"] == "http.response.start":
-        kept = [(name, value) for name, value in message.get("headers", ()) if name.lower() != b"cache-control"]
-        message = {**message, "headers": [*kept, (b"cache-control", b"no-store"), *SECURITY_HEADERS]}
-    await send(message)
+async def _stream(worker: Worker, receive: Receive, send: Send) -> None:
+    """Send a worker's output until it ends, or until the browser disconnects."""
 
+    async def end_when_gone() -> None:
+        while (await receive())["type"] != "http.disconnect":
+            pass
+        nursery.cancel_scope.cancel()
 
-async def _send_file(send: Send, method: str, path: str) -> None:
-    found = web_files().get("/index.html" if path == "/" else path)
-    if found is None or method != "GET":
-        raise NotFoundError(f"no route for {method} {path[:80]}", hint="formation dashboard")
-    media_type, data = found
-    await _send(send, 200, media_type, data)
-
-
-async def _send(send: Send, status: int, media_type: bytes, data: bytes) -> None:
-    headers = [(b"content-type", media_type), (b"content-length", b"%d" % len(data))]
-    await _send_guarded(send, {"type": "http.response.start", "status": status, "headers": headers})
-    await send({"type": "http.response.body", "body": data, "more_body": False})
-
-
-@cache
-def web_files() -> Mapping[str, tuple[bytes, bytes]]:
-    """Return the static files as URL path -> (media type, content). No other file is ever served."""
-    return {f"/{path.name}": (_MEDIA_TYPES[path.suffix], path.read_bytes()) for path in _WEB_DIR.iterdir() if path.is_file()}
+    await send_guarded(
+        send, {"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"application/jsonl")]}
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(end_when_gone)
+        while data := await worker.receive():
+            await send({"type": "http.response.body", "body": data, "more_body": True})
+        await send({"type": "http.response.body", "body": b"", "more_body": False})
+        nursery.cancel_scope.cancel()

@@ -2,26 +2,50 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 import trio
 
-from formation.node.api.listeners import listen_for_browsers
+from formation.core.crypto.keys import KeyPair
+from formation.node.api.listeners import listen_for_browsers, serve_paired_devices
 from formation.node.api.overview import OverviewApi
+from formation.node.dashboard.links import LinksApi
+from formation.node.dashboard.pairing import Listeners
 from formation.node.dashboard.server import Dashboard
 from formation.node.feature import Feature
+from formation.node.http.certificate import own_certificate
+from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
 from formation.supervision import Service, Task, TaskStatus
 from formation.vmm.service.use import Uses
 
+CERTIFICATE_FILE_NAME = "dashboard.pem"
 
-def dashboard_feature(local: LocalNode, dashboard: Dashboard, overview: OverviewApi, uses: Uses) -> Feature:
+
+def dashboard_feature(
+    local: LocalNode,
+    key: KeyPair,
+    owners: OwnerSettings,
+    dashboard: Dashboard,
+    overview: OverviewApi,
+    uses: Uses,
+    certificate_for: Callable[[str], str | None],
+) -> Feature:
     """Declare the feature."""
+    # It names no address, because a browser would warn again each time that the certificate changed.
+    self_signed = partial(own_certificate, local.settings.data_dir, key, (), file_name=CERTIFICATE_FILE_NAME)
+    listeners = Listeners(dashboard.sessions, owners, own_certificate=self_signed, certificate_for=certificate_for)
     return Feature(
         name="dashboard",
         tasks=[Task("usage graphs", partial(overview.history.run, local, uses))],
-        host_tasks=[Service("dashboard", partial(_serve, dashboard))],
-        routes=[*overview.routes(), *dashboard.routes()],
+        host_tasks=[
+            Service("dashboard", partial(_serve, dashboard)),
+            Service("dashboard actions", dashboard.tasks.run),
+            Service("dashboard for paired devices", partial(listeners.run, partial(serve_paired_devices, dashboard))),
+        ],
+        routes=[*overview.routes(), *LinksApi(dashboard, listeners).routes()],
+        problems=[listeners.problems],
     )
 
 

@@ -34,7 +34,7 @@ _VALID_FROM = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 _OID = ObjectIdentifier(EXTENSION_OID)
 
 
-def own_certificate(data_dir: Path, key: KeyPair, names: Iterable[str]) -> Path:
+def own_certificate(data_dir: Path, key: KeyPair, names: Iterable[str], *, file_name: str = FILE_NAME) -> Path:
     """Return the path of the self-signed certificate, generating it unless a valid one exists for this node and these names.
 
     Args:
@@ -44,7 +44,7 @@ def own_certificate(data_dir: Path, key: KeyPair, names: Iterable[str]) -> Path:
     Raises:
       HostError: the file cannot be written.
     """
-    path = data_dir / FILE_NAME
+    path = data_dir / file_name
     wanted = frozenset(names) | {"localhost", "127.0.0.1", "::1", socket.gethostname()}
     if not _is_for(path, key, wanted):
         with host_errors(f"cannot write {path}", hint="check free space on the node's disk"):

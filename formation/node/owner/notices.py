@@ -98,10 +98,17 @@ class Reporter:
         return result
 
 
-def compose(notices: Sequence[Notice], *, origin: str, news: Sequence[Notice] = ()) -> tuple[str, str, str]:
+def compose(
+    notices: Sequence[Notice], *, origin: str, news: Sequence[Notice] = (), links: Mapping[Notice, str] | None = None
+) -> tuple[str, str, str]:
     """Return the title, body and level of one message about all these notices. `news` are those that are no problems."""
+
+    def described(notice: Notice) -> str:
+        lines = (notice.text, notice.hint and f"Hint: {notice.hint}", (links or {}).get(notice, ""))
+        return "\n".join(filter(None, lines))
+
     begun = [notice for notice in notices if notice.is_event or not notice.has_ended]
-    parts = [*(f"Problem: {_with_hint(notice)}" for notice in begun), *map(_with_hint, news)]
+    parts = [*(f"Problem: {described(notice)}" for notice in begun), *map(described, news)]
     parts += [f"Ended: {notice.text}" for notice in notices if notice not in begun]
     title = _one_line(parts[0].partition("\n")[0], TITLE_SIZE_MAX_BYTES) + (
         f" (and {len(parts) - 1} more)" if parts[1:] else ""
@@ -111,10 +118,6 @@ def compose(notices: Sequence[Notice], *, origin: str, news: Sequence[Notice] = 
     if omitted_count := len(notices) + len(news) - len(parts):
         parts.append(f"And {omitted_count} more; see formation status.")
     return title, "\n\n".join([*parts, origin]), "failure" if begun else "success"
-
-
-def _with_hint(notice: Notice) -> str:
-    return notice.text + (f"\nHint: {notice.hint}" if notice.hint else "")
 
 
 def _one_line(text: str, size_max_bytes: int) -> str:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from formation.core.codec import decode, encode, sha256
 from formation.core.errors import ConflictError, DecodeError, NotFoundError, UsageError
 from formation.core.ids import NodeId
+from formation.node.owner.links import dashboard_address
 from formation.node.owner.notices import Notice, Reporter, compose
 from formation.node.owner.problem import NEWS, QUIET_S_MIN, Problem, Problems
 from formation.node.owner.sender import Call, send
@@ -203,7 +204,9 @@ class Notifier:
         news = [one for key, one in unsent.items() if key.startswith(f"{NEWS}/")]
         # A destination that accepts this message need not be told that it fails.
         others = [one for key, one in unsent.items() if key != f"notify/{name}@{self._node_id}" and one not in news]
-        is_sent = not (others or news) or await self._call(account, name, *compose(others, origin=self._origin, news=news))
+        is_sent = not (others or news) or await self._call(
+            account, name, *compose(others, origin=self._origin, news=news, links=self._links(account, reporter, unsent))
+        )
         delivery.attempt_count += 1
         if is_sent or delivery.attempt_count >= ATTEMPT_COUNT_MAX:
             delivery.attempt_count = 0
@@ -215,6 +218,13 @@ class Notifier:
             }
             await self._note(account, done)
         delivery.due_s = trio.current_time() + min(PAUSE_S_MIN * 2**delivery.attempt_count, PAUSE_S_MAX)
+
+    def _links(self, account: str, reporter: Reporter, notices: Mapping[str, Notice]) -> dict[Notice, str]:
+        """Return the dashboard's page for each notice, if the owner has paired a device with a node that is up."""
+        if not (address := dashboard_address(self._owners, account, [self._node_id, *reporter.reachable])):
+            return {}
+        apps = {reporter.key_of(one): one.app for one in self._problems.recent() if one.account == account}
+        return {one: f"{address}/#/app/{apps[key]}" if apps.get(key) else f"{address}/" for key, one in notices.items()}
 
     async def _call(self, account: str, name: str, title: str = "", body: str = "", level: str = "info") -> bool:
         if (to := self.destinations(account).get(name)) is None:

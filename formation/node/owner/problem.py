@@ -31,6 +31,8 @@ class Problem:
     hint: str
     account: str = ""
     """Only this account can fix it, and is told of it. If it is empty, the problem is the node's or the cluster's."""
+    app: str = ""
+    """The account's app that it concerns, whose page in the dashboard has the fix."""
     delay_s: float = DELAY_S
     is_shared: bool = False
     """Other nodes see it too, so only one of the owner's nodes reports it."""

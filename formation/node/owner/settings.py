@@ -62,7 +62,7 @@ class OwnerSettings:
     """Small secret documents, by account, kind and name."""
 
     def __init__(self, data_dir: Path, *, node_id: NodeId, state: StateService, p2p: P2pService) -> None:
-        self._path, self._node_id = data_dir / FILE_NAME, node_id
+        self._path, self.node_id = data_dir / FILE_NAME, node_id
         self._state, self._p2p = state, p2p
         self._owners: dict[str, _Owner] = {}
         self._lock = trio.Lock()
@@ -108,7 +108,7 @@ class OwnerSettings:
 
     def nodes(self, account: str) -> list[NodeId]:
         """Return this node and the other members that an owner is known to own, sorted by id."""
-        return sorted({self._node_id, *map(NodeId, filter(self._state.view.may_write, self._owners[account].peers))})
+        return sorted({self.node_id, *map(NodeId, filter(self._state.view.may_write, self._owners[account].peers))})
 
     def ownership(self, account: str) -> Ownership:
         """Return the proof that an owner owns this node."""
@@ -116,7 +116,7 @@ class OwnerSettings:
 
     def nodes_behind(self, account: str) -> list[NodeId]:
         """Return the owner's nodes that have not confirmed the current settings."""
-        others = (peer for peer in self.nodes(account) if peer != self._node_id)
+        others = (peer for peer in self.nodes(account) if peer != self.node_id)
         return [peer for peer in others if self._seen.get(peer, {}).get(account) != self._owners[account].entries]
 
     def problems(self) -> list[Problem]:
@@ -127,7 +127,7 @@ class OwnerSettings:
     async def claim(self, ownership: Ownership) -> None:
         """Make an account an owner, and fetch its settings. Raises DeniedError or UsageError."""
         account = ownership.account
-        if not self.is_valid(ownership, self._node_id):
+        if not self.is_valid(ownership, self.node_id):
             raise DeniedError(
                 "cannot claim this node: the signature is not by the account's current key", hint="formation account show"
             )

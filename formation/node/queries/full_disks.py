@@ -20,6 +20,7 @@ def full_disks(vm: VmRecord, use: VmUse | None, *, node_name: str, others: Seque
             text=_text(vm, disk, node_name),
             hint=_clone_hint(vm, disk, others) or _hint(vm, disk, node_name),
             account=vm.owner,
+            app=vm.spec.app_name,
             is_shared=True,
         )
         for disk in (() if use is None else use.disks)

@@ -35,7 +35,7 @@ def vm_problems(
     found = (_service(vm, phase, reason), _memory(vm, reason), _job(vm, now_ms), _failover(vm, node_name, now_ms))
     for one in (*found, _copies(vm, copies)):
         if one is not None:
-            yield replace(one, subject=vm.vm_id + one.subject, account=vm.owner, is_shared=True)
+            yield replace(one, subject=vm.vm_id + one.subject, account=vm.owner, app=vm.spec.app_name, is_shared=True)
 
 
 def _service(vm: VmRecord, phase: VmPhase, reason: str) -> Problem | None:

@@ -13,6 +13,7 @@ from formation.node.api.diagnostics import Diagnostics
 from formation.node.apps.workflows.runner import WorkflowRunner
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.cluster.advertise import Advertiser
+from formation.node.dashboard.server import Dashboard
 from formation.node.dispatch import Dispatch
 from formation.node.features.api import api_feature
 from formation.node.owner.household import Household
@@ -153,6 +154,7 @@ def assemble(
         owners=owners,
         workflows=WorkflowRunner(local, owners, submitter),
         notifier=notifier,
+        dashboard=Dashboard(local),
         diagnostics=diagnostics,
         status=StatusReport(
             local=local, vm_views=vm_views, survey=survey, host_report=vmm.host_report, warnings=diagnostics.warnings

@@ -70,5 +70,5 @@ def list_features(node: Node) -> list[Feature]:
         apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate, readers),
         workflows_feature(local, node.workflows),
         notifications_feature(local, owners, node.notifier),
-        dashboard_feature(local, node.dashboard, overview, vmm.uses),
+        dashboard_feature(local, key, owners, node.dashboard, overview, vmm.uses, ingress.certificate_for),
     ]

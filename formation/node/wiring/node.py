@@ -65,7 +65,7 @@ class Node:
     notifier: Notifier
     diagnostics: Diagnostics
     status: StatusReport
-    dashboard: Dashboard = field(default_factory=Dashboard)
+    dashboard: Dashboard
     faults: Faults = field(default_factory=Faults)
 
     @property

@@ -65,6 +65,7 @@ class Session:
                 text=f"the Docker API of {self._reader.spec.name} does not show {record.spec.name}: {cause.message}",
                 hint=cause.hint,
                 account=record.owner,
+                app=record.spec.app_name,
                 is_expected=True,
             )
 

@@ -47,7 +47,7 @@ def abandoned_releases(local: LocalNode, runner: WorkflowRunner) -> Iterator[Pro
 def unseen_failures(local: LocalNode, runner: WorkflowRunner) -> Iterator[Problem]:
     """Report the workflows that have failed while nobody followed them, until they are tried again."""
     for workflow in local.state.view.workflows():
-        problem = partial(Problem, kind="workflow", subject=workflow.workflow_id, account=workflow.owner)
+        problem = partial(Problem, kind="workflow", subject=workflow.workflow_id, account=workflow.owner, app=workflow.app)
         reports = runner.logs.get((workflow.owner, workflow.workflow_id))
         if code := _unseen_code(workflow):
             failure = recorded_failure(local, workflow, code)
@@ -76,9 +76,10 @@ def revoked_workflows(local: LocalNode) -> Iterator[Problem]:
             text=f"{text}, because the account's key was replaced",
             hint=hint,
             account=each.owner,
+            app=each.app,
             is_shared=True,
         )
 
 
 def _unfinished(owner: str, app: str, text: str, hint: str) -> Problem:
-    return Problem(kind="release", subject=f"{owner}/{app}", text=text, hint=hint, account=owner, is_shared=True)
+    return Problem(kind="release", subject=f"{owner}/{app}", text=text, hint=hint, account=owner, app=app, is_shared=True)

@@ -40,7 +40,7 @@ def _problems_of(
     target: Target, request: DrillRequest, app: AppRecord, drills: AppDrills | None, now_ms: int
 ) -> Iterator[Problem]:
     what, subject = f"the restore drill of {app.name} from {target.name}", f"{target.id}/{app.name}"
-    problem, ran = partial(Problem, kind="drill", account=target.account), drills.ran if drills else None
+    problem, ran = partial(Problem, kind="drill", account=target.account, app=app.name), drills.ran if drills else None
     again = f"formation app drill {app.name} --from {target.name}"
     if ran is not None and ran.outcome == "failed":
         yield problem(subject=subject, text=f"{what} failed: {ran.cause}", hint=f"{ran.hint}; to try again: {again}")

@@ -155,6 +155,7 @@ def problem_of(target: Target, app: AppRecord, now_ms: int, *, may_be_away: bool
         text=f"{what} failed ({last}): {result.error}" if result.error else f"{what} is late: {last}",
         hint=result.hint or "formation backup target list",
         account=target.account,
+        app=app.name,
         # One retry comes first.
         delay_s=late_s if is_first else min(late_s, 2 * RETRY_S),
         is_expected=is_first,

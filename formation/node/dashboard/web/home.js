@@ -1,6 +1,7 @@
 // The first page: what needs attention, the apps, the other VMs and the machines. The node words the findings. Pure.
 
 import { h, isWebUrl } from "./dom.js";
+import { fixes } from "./fixes.js";
 import { graphs } from "./graph.js";
 import { passes } from "./model.js";
 import { nodePanel, nothing, pill, useText, vmPanel } from "./panels.js";
@@ -10,7 +11,7 @@ const MARKS = { good: "✓", busy: "!", bad: "✕", idle: "–" };
 // A command within a hint ends at punctuation, or where the sentence goes on.
 const COMMAND = /(\bformation(?: (?!(?:and|on|or|shows)\b)[^\s;,()]+)+)/u;
 
-export function homePage(model, isStale) {
+export function homePage(model, isStale, act) {
   const { summary, warnings, apps } = model.overview;
   const vmsOf = (app) => model.vms.filter((vm) => vm.vm_id in app.vms);
   const shown = apps.filter((app) => passes(model.filter, app.name, app.state.text, ...vmsOf(app).map((vm) => vm.spec.name)));
@@ -18,9 +19,10 @@ export function homePage(model, isStale) {
   const hasOwners = new Set(apps.map((app) => app.owner)).size > 1;
   return h("div.column", { key: "home" }, [
     !isStale && headline(summary),
-    warnings.length > 0 && h("ul.warnings", { key: "warnings", "aria-label": "Needs attention" }, warnings.map(warningRow)),
-    shown.map((app) => appCard(app, vmsOf(app), hasOwners)),
+    warningList(model, warnings, act),
+    shown.map((app) => appCard(app, vmsOf(app), hasOwners, app.owner === model.rights.account)),
     apps.length > 0 && !shown.length && nothing("No app matches."),
+    model.rights.may_act && h("p", { key: "deploy" }, h("button.button", { onclick: () => act.edit() }, "Deploy an app")),
     others.length > 0 && vmPanel({ ...model, vms: others }, apps.length ? "Other VMs" : "VMs"),
     nodePanel(model),
   ]);
@@ -31,23 +33,28 @@ export function headline({ tone, text, hint }) {
   return h("div.headline", { key: "headline", role: "status" }, mark, h("h1", null, text), h("p", null, withCommands(hint)));
 }
 
-function warningRow({ kind, text, hint }) {
-  return h("li", null, kind ? pill("bad", "problem") : pill("busy", "warning"), h("b", null, withCommands(text)), h("p", null, withCommands(hint)));
+export function warningList(model, warnings, act) {
+  const row = (warning) =>
+    h("li", null, [
+      warning.kind ? pill("bad", "problem") : pill("busy", "warning"),
+      h("b", null, withCommands(warning.text)),
+      h("p", null, withCommands(warning.hint)),
+      fixes(model, warning, act),
+    ]);
+  return warnings.length > 0 && h("ul.warnings", { key: "warnings", "aria-label": "Needs attention" }, warnings.map(row));
 }
 
 export function withCommands(hint) {
   return hint.split(COMMAND).map((part, at) => (at % 2 ? h("code", null, part) : part));
 }
 
-function appCard(app, vms, hasOwners) {
+function appCard(app, vms, hasOwners, isOwn) {
   const owner = hasOwners && h("small", null, `of ${vms[0]?.owner_handle || shortId(app.owner)}`);
   return h("section.panel.app", { key: `${app.owner} ${app.name}` }, [
     h("div.about", null, [
-      h("h2", null, app.name, pill(app.state.tone, app.state.text), owner),
+      h("h2", null, app.name, pill(app.state.tone, app.state.text), owner, isOwn && manageLink(app)),
       app.state.hint && h("p", null, "Resume it with ", withCommands(app.state.hint)),
-      app.urls.map(({ url, remark }) =>
-        h("p.url", null, isWebUrl(url) ? h("a", { href: url, target: "_blank", rel: "noopener" }, url) : url, h("small", null, remark)),
-      ),
+      app.urls.map(urlRow),
       h("dl.facts", null, finding("Copy", app.copy), finding("Backup", app.backup), app.restore && finding("Restore", app.restore)),
     ]),
     graphs(app.use),
@@ -55,7 +62,15 @@ function appCard(app, vms, hasOwners) {
   ]);
 }
 
-function finding(name, { tone, text, hint }) {
+function manageLink({ name }) {
+  return h("a.button.manage", { href: `#/app/${name}`, "aria-label": `Details of ${name}` }, "Details");
+}
+
+export function urlRow({ url, remark }) {
+  return h("p.url", null, isWebUrl(url) ? h("a", { href: url, target: "_blank", rel: "noopener" }, url) : url, h("small", null, remark));
+}
+
+export function finding(name, { tone, text, hint }) {
   return [h("dt", null, name), h("dd", null, h(`span.${tone}`, null, text), hint && h("small.line", null, withCommands(hint)))];
 }
 

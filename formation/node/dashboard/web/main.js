@@ -1,7 +1,12 @@
 // Entry point: polls the node, follows its events, and renders the page that the URL fragment selects.
 //
-// `#/` shows the apps, `#/cluster` the internals, and `#/vm/ID` and `#/node/ID` are detail pages. A hidden tab does not poll.
+// `#/` shows the apps, `#/cluster` the internals, and `#/deploy` a form. `#/app/NAME`, `#/vm/ID` and `#/node/ID` are
+// detail pages. No address starts an action. A hidden tab does not poll.
 
+import { Actions } from "./actions.js";
+import { appPage } from "./app.js";
+import { AppFeed } from "./app_feed.js";
+import { deployPage } from "./deploy.js";
 import { h, patch } from "./dom.js";
 import { headline, homePage } from "./home.js";
 import { STALE_MS, emptyModel, isRenewal, withEvents, withPoll } from "./model.js";
@@ -9,7 +14,7 @@ import { clusterPage, nodePage, nothing, pill } from "./panels.js";
 import { duration } from "./text.js";
 import { vmPage } from "./vm.js";
 import { VmFeed } from "./vm_feed.js";
-import { EventReader, get, pieces, signIn, signOut } from "./wire.js";
+import { EventReader, IS_PAIRED, get, pieces, post, rights, signIn, signOut } from "./wire.js";
 
 // Ages and loads change without any event.
 const POLL_INTERVAL_MS = 3000;
@@ -25,6 +30,11 @@ let isSignedIn = false;
 let pollSoon = () => {};
 let isPainting = false;
 const vmFeed = new VmFeed(paint);
+const appFeed = new AppFeed(paint);
+const actions = new Actions(paint, () => {
+  appFeed.reopen();
+  pollSoon();
+});
 
 function change(changed) {
   model = { ...model, ...changed };
@@ -52,27 +62,44 @@ function staleNotice() {
 function content(isStale) {
   if (!model.status) return !isStale && nothing("Loading…");
   if (location.hash === "#/cluster") return clusterPage(model, { measure });
-  const [, kind, id] = /^#\/(vm|node)\/([\w:.-]+)$/u.exec(location.hash) ?? [];
+  const { kind, id } = route();
   if (kind === "node") return nodePage(model, id);
-  if (kind !== "vm") return homePage(model, isStale);
+  if (kind === "app") return appPage(model, id, appFeed, actions);
+  if (kind === "deploy") return deployPage(model, actions);
+  if (kind !== "vm") return homePage(model, isStale, actions);
   const vm = model.vms.find((one) => one.vm_id === id);
   return vm ? vmPage(model, vm, vmFeed, vmFeed) : nothing("VM not found. It may have been deleted.");
 }
 
+function route() {
+  const [, kind = "", id = ""] = /^#\/(vm|node|app|deploy)(?:\/([\w:.-]+))?$/u.exec(location.hash) ?? [];
+  return { kind, id };
+}
+
+/** Stream what the present page shows, and nothing else. */
+function showFeeds() {
+  const { kind, id } = isSignedIn ? route() : {};
+  vmFeed.show((kind === "vm" && model.vms.find((vm) => vm.vm_id === id)) || null);
+  appFeed.show(kind === "app" && model.rights.account ? id : "", !document.hidden);
+}
+
 function bar(isStale) {
   const { status } = model;
+  const hasLists = !["app", "deploy"].includes(route().kind);
   const link = (href, text) => h("a", { href, "aria-current": (location.hash || "#/") === href && "page" }, text);
   return h("header", { key: "bar" }, [
     h("a.mark", { href: "#/" }, mark(), status?.network.name ?? "Formation"),
     h("nav", null, link("#/", "Apps"), link("#/cluster", "Cluster")),
     h("input", {
       type: "search",
+      hidden: !hasLists,
       placeholder: "Filter  /",
       "aria-label": "Filter the lists; !text excludes matches",
       oninput: (event) => change({ filter: event.target.value }),
     }),
     status && h("span.seen", null, "seen from ", h("b", null, status.node.name)),
     isStale ? pill("bad", "stale") : status && pill("idle", "live"),
+    IS_PAIRED && h("button", { onclick: () => confirm("Sign out? You would have to pair this device again.") && endSession() }, "Sign out"),
   ]);
 }
 
@@ -87,8 +114,8 @@ function signedOut() {
   return h("div.notice", { key: "signed-out" }, [
     h("h1", null, mark(), "Formation"),
     h("p", null, "You are not signed in. On this node's machine, run"),
-    h("pre", null, "formation dashboard"),
-    h("p", null, "and open the link that it prints. The link works once and expires after two minutes."),
+    h("pre", null, IS_PAIRED ? "formation dashboard pair" : "formation dashboard"),
+    h("p", null, `and open the link that it prints. The link works once and expires after ${IS_PAIRED ? "ten" : "two"} minutes.`),
   ]);
 }
 
@@ -124,13 +151,8 @@ async function poll() {
     if (error.status === 401) return leave();
     model = { ...model, error };
   }
-  vmFeed.show(shownVm());
+  showFeeds();
   paint();
-}
-
-function shownVm() {
-  const id = /^#\/vm\/([\w-]+)$/u.exec(location.hash)?.[1];
-  return model.vms.find((vm) => vm.vm_id === id) ?? null;
 }
 
 async function followEvents() {
@@ -153,31 +175,43 @@ async function followEvents() {
   }
 }
 
+async function endSession() {
+  try {
+    await post("sign-out");
+    leave();
+  } catch (error) {
+    change({ error });
+  }
+}
+
 function leave() {
   signOut();
   isSignedIn = false;
-  vmFeed.show(null);
+  actions.stop();
+  showFeeds();
   paint();
 }
 
 function press(event) {
-  const input = page.querySelector("input");
-  if (event.key === "/" && document.activeElement !== input) {
+  const search = page.querySelector("input[type=search]:not([hidden])");
+  const isTyping = event.target.matches("input, textarea, select");
+  if (event.key === "/" && !isTyping) {
     event.preventDefault();
-    input?.focus();
-  } else if (event.key === "Escape" && document.activeElement === input) {
-    input.value = "";
-    input.blur();
-    change({ filter: "" });
-  } else if (event.key === "Escape") {
+    search?.focus();
+  } else if (event.key === "Escape" && event.target === search) {
+    search.value = "";
+    search.dispatchEvent(new Event("input"));
+    search.blur();
+  } else if (event.key === "Escape" && !isTyping) {
     location.hash = "#/";
   }
 }
 
 async function begin() {
   isSignedIn = await signIn();
-  paint();
+  change({ rights: rights() });
   if (!isSignedIn) return;
+  if (model.rights.may_act) actions.keepPolling();
   keepPolling();
   followEvents();
 }
@@ -189,11 +223,12 @@ addEventListener("hashchange", () => {
     return;
   }
   scrollTo(0, 0);
-  vmFeed.show(shownVm());
+  showFeeds();
   paint();
 });
 addEventListener("keydown", press);
 document.addEventListener("visibilitychange", () => {
+  showFeeds();
   paint();
   pollSoon();
 });

@@ -30,6 +30,7 @@ const TONES = {
 
 export function emptyModel() {
   return {
+    rights: { account: "", may_act: false, consoles: [] },
     overview: null,
     status: null,
     nodes: [],

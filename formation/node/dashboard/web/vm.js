@@ -34,10 +34,10 @@ function logPanel(vm, log, act) {
   const { first, lines } = log.text;
   return panel(
     log.isConsole ? "Console" : "Log",
-    log.note || (log.isFollowing ? "following" : h("button", { onclick: act.follow }, "go to the end")),
+    log.note || (act.follower.isFollowing ? "following" : h("button", { onclick: act.follower.follow }, "go to the end")),
     h(
       "div.log",
-      { ready: act.openLog, onscroll: act.scroll, tabindex: "0", role: "log", "aria-label": "guest output" },
+      { ready: act.follower.open, onscroll: act.follower.scroll, tabindex: "0", role: "log", "aria-label": "guest output" },
       (lines.at(-1) ? lines : lines.slice(0, -1)).map((line, index) => h("p", { key: first + index }, clean(withoutEscapes(line)) || " ")),
     ),
     log.isConsole &&

@@ -1,15 +1,14 @@
 // Streams the log and resource usage of the VM that is currently shown.
 
+import { Follower } from "./follower.js";
 import { phaseOf, withLog } from "./model.js";
 import { SampleReader, useBetween } from "./use.js";
-import { dropConsoles, hasConsole, pieces, post } from "./wire.js";
+import { dropConsoles, pieces, post, rights } from "./wire.js";
 
 const TAIL_LINES = 500;
 const RETRY_MS = 4000;
 const PERCENT_COUNT_MAX = 60;
 const RUNS = new Set(["running", "paused", "booting", "stopping"]);
-// A scroll position this close to the end counts as the end.
-const END_PX = 24;
 
 function noteOf(error) {
   return [error.message, error.hint].filter(Boolean).join(" → ");
@@ -19,16 +18,16 @@ export class VmFeed {
   #id = "";
   #stop = new AbortController();
   #paint;
-  #element = null;
-  #top = 0;
 
   constructor(paint) {
     this.#paint = paint;
+    this.follower = new Follower(paint);
     this.#reset();
   }
 
   #reset() {
-    this.log = { text: { first: 0, lines: [] }, note: "opening", isFollowing: true, isConsole: false };
+    this.log = { text: { first: 0, lines: [] }, note: "opening", isConsole: false };
+    this.follower.isFollowing = true;
     this.use = { now: null, percents: [], note: "" };
   }
 
@@ -69,7 +68,7 @@ export class VmFeed {
   async #readLog(vm, signal) {
     const id = vm.vm_id;
     // The console would wake a sleeping VM.
-    this.log.isConsole = hasConsole(id) && RUNS.has(phaseOf(vm));
+    this.log.isConsole = rights().consoles.includes(id) && RUNS.has(phaseOf(vm));
     const source = this.log.isConsole ? "console" : `logs?tail=${TAIL_LINES}&follow=1`;
     const decoder = new TextDecoder();
     let text = { first: 0, lines: [] };
@@ -77,7 +76,7 @@ export class VmFeed {
       text = withLog(text, decoder.decode(bytes, { stream: true }));
       Object.assign(this.log, { text, note: "" });
       this.#paint();
-      requestAnimationFrame(() => requestAnimationFrame(() => this.log.isFollowing && this.#toEnd()));
+      this.follower.grown();
     }
   }
 
@@ -97,27 +96,6 @@ export class VmFeed {
     }
   }
 
-  #toEnd() {
-    if (this.#element) this.#element.scrollTop = this.#element.scrollHeight;
-  }
-
-  // Event handlers for the page's elements.
-
-  openLog = (element) => {
-    this.#element = element;
-  };
-
-  scroll = () => {
-    const { scrollTop, scrollHeight, clientHeight } = this.#element;
-    const isAtEnd = scrollHeight - scrollTop - clientHeight < END_PX;
-    // Only scrolling up stops following; resizing the window does not.
-    const isFollowing = isAtEnd || (this.log.isFollowing && scrollTop >= this.#top);
-    this.#top = scrollTop;
-    if (isFollowing === this.log.isFollowing) return;
-    this.log.isFollowing = isFollowing;
-    this.#paint();
-  };
-
   /** Enter sends the line; Ctrl-C on an empty line sends an interrupt. */
   type = async (id, event) => {
     // Disable the page's keyboard shortcuts in this input.
@@ -132,12 +110,6 @@ export class VmFeed {
       event.target.value ||= line;
       this.log.note = noteOf(error);
     }
-    this.follow();
-  };
-
-  follow = () => {
-    this.log.isFollowing = true;
-    this.#toEnd();
-    this.#paint();
+    this.follower.follow();
   };
 }

@@ -1,10 +1,12 @@
 // The browser's client for the node's API.
 //
-// The session is stored per window and sent as a header. `EventSource` cannot send headers, so the event stream is
-// read by `fetch` as well.
+// The session is sent as a header. `EventSource` cannot send headers, so the event stream is read by `fetch` as well.
 
 const KEY = "formation-session";
-const CONSOLES_KEY = "formation-consoles";
+const RIGHTS_KEY = "formation-rights";
+// A paired device stays signed in, also in the tab that a notification opens. On loopback, a link signs in one window.
+export const IS_PAIRED = globalThis.location?.protocol === "https:";
+const storage = IS_PAIRED ? globalThis.localStorage : globalThis.sessionStorage;
 
 export class ApiError extends Error {
   constructor(status, { code = "failed", detail = "the request failed", hint = "" } = {}) {
@@ -18,31 +20,33 @@ export async function signIn() {
   const ticket = /^#sign-in=([\w-]+)$/u.exec(location.hash)?.[1];
   if (ticket) {
     history.replaceState(null, "", "#/");
-    const response = await fetch("sign-in", { method: "POST", body: ticket });
-    if (response.ok) {
-      const { session, consoles } = await response.json();
-      sessionStorage.setItem(KEY, session);
-      sessionStorage.setItem(CONSOLES_KEY, JSON.stringify(consoles));
+    const response = await fetch("sign-in", { method: "POST", body: ticket }).catch(() => null);
+    if (response?.ok) {
+      const { session, ...given } = await response.json();
+      // The node would otherwise list a session that no browser has.
+      if (storage.getItem(KEY) !== null) await post("sign-out").catch(() => {});
+      storage.setItem(KEY, session);
+      storage.setItem(RIGHTS_KEY, JSON.stringify(given));
     }
   }
-  return sessionStorage.getItem(KEY) !== null;
+  return storage.getItem(KEY) !== null;
 }
 
 export function signOut() {
-  sessionStorage.removeItem(KEY);
+  storage.removeItem(KEY);
 }
 
-/** Whether this window has a permit for the VM's console. */
-export function hasConsole(id) {
-  return JSON.parse(sessionStorage.getItem(CONSOLES_KEY) ?? "[]").includes(id);
+/** What the session may do. This only decides what the page offers; the node checks each request. */
+export function rights() {
+  return { account: "", may_act: false, consoles: [], ...JSON.parse(storage.getItem(RIGHTS_KEY) ?? "{}") };
 }
 
 export function dropConsoles() {
-  sessionStorage.removeItem(CONSOLES_KEY);
+  storage.setItem(RIGHTS_KEY, JSON.stringify({ ...rights(), consoles: [] }));
 }
 
 async function request(path, signal, more = {}) {
-  const headers = { authorization: `Bearer ${sessionStorage.getItem(KEY)}` };
+  const headers = { authorization: `Bearer ${storage.getItem(KEY)}` };
   let response;
   try {
     response = await fetch(path, { headers, signal, cache: "no-store", ...more });
@@ -59,7 +63,7 @@ export async function get(path, signal) {
 }
 
 export async function post(path, body) {
-  await request(path, undefined, { method: "POST", body });
+  return request(path, undefined, { method: "POST", body });
 }
 
 /** Yield the chunks of a streaming response. Throws if the connection breaks. */
@@ -73,6 +77,17 @@ export async function* pieces(path, signal) {
     }
   } finally {
     reader.cancel().catch(() => {});
+  }
+}
+
+/** Yield the values of a response of JSON lines, in the batches in which they arrive. */
+export async function* batches(path, signal) {
+  const decoder = new TextDecoder();
+  let rest = "";
+  for await (const bytes of pieces(path, signal)) {
+    const lines = (rest + decoder.decode(bytes, { stream: true })).split("\n");
+    rest = lines.pop();
+    yield lines.map((line) => JSON.parse(line));
   }
 }
 

@@ -67,4 +67,12 @@ def _problems(lan: LanService, net: NetService) -> Iterator[Problem]:
         if status and status.problem and is_expected and net.access.allows(record, LAN_ADDRESS):
             cause, _, hint = status.problem.partition("; ")
             text = f"{name} has no address on the LAN: {cause}"
-            yield Problem(kind="lan", subject=record.vm_id, text=text, hint=hint, account=record.owner, is_expected=True)
+            yield Problem(
+                kind="lan",
+                subject=record.vm_id,
+                text=text,
+                hint=hint,
+                account=record.owner,
+                app=record.spec.app_name,
+                is_expected=True,
+            )

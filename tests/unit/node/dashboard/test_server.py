@@ -14,7 +14,9 @@ import trio
 
 from formation.core.errors import HostError
 from formation.core.intent import LIFETIME_MS
-from formation.node.dashboard.server import PORT, SESSION_LIFETIME_S, TICKET_LIFETIME_S, USE_INTERVAL_S, Dashboard, web_files
+from formation.node.dashboard.responses import web_files
+from formation.node.dashboard.server import PORT, USE_INTERVAL_S, Dashboard
+from formation.node.dashboard.sessions import SESSION_LIFETIME_S, TICKET_LIFETIME_S
 from formation.node.proxy.attach import EXEC_VERB, USAGE_COMMAND
 from formation.testing.guest_agent import FakeProgram
 from tests.unit.node.asgi import Client, from_elsewhere
@@ -69,7 +71,7 @@ async def test_only_static_files_are_served_without_a_session(tmp_path: Path, au
         assert (policy["default-src"], policy["script-src"], policy["frame-ancestors"]) == ("'none'", "'self'", "'none'")
         for path in web_files():
             assert (await at.browser.get(path)).headers["x-content-type-options"] == "nosniff"
-        for path in ("/v1/status", "/v1/vms", "/v1/events"):
+        for path in ("/v1/status", "/v1/vms", "/v1/events", "/tasks", "/apps/shop"):
             assert (await at.browser.get(path)).error() == (401, "denied")
             assert (await at.browser.get(path, authorization="Bearer ")).error() == (401, "denied")
         for path in ("/run.py", "/../run.py", "/web/main.js", "/metrics"):
@@ -126,6 +128,9 @@ async def test_a_session_can_read_only_what_the_page_shows(tmp_path: Path, autoj
 async def test_only_the_socket_gives_tickets(tmp_path: Path, autojump_clock: Clock) -> None:
     async with one_node(tmp_path) as at:
         assert (await at.elsewhere.post("/v1/dashboard")).error() == (403, "denied")
+        assert (await at.elsewhere.get("/v1/dashboard/sessions")).error() == (403, "denied")
+        assert (await at.elsewhere.post("/v1/dashboard/revocations", b'{"is_all": true}')).error() == (403, "denied")
+        assert (await at.operator.post("/v1/dashboard", b'{"may_act": true}')).error() == (400, "usage")
         for body in (b"{", b"[]", b'{"permits": []}', b'{"permits": {"vm": 1}}', b'{"permits": {"vm": "a\\nb"}}'):
             assert (await at.operator.post("/v1/dashboard", body)).error() == (400, "usage")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from formation.backup.target.verification import DAY_MS, MONTH_MS, monthly_bytes
 from formation.core.app import AppRecord
@@ -24,7 +25,8 @@ def backup_problems(targets: Sequence[Target], app: AppRecord, now_ms: int) -> I
             yield problem
         elif warnings := target.apps.get(app.name, AppResult()).warnings:
             text = f"the last backup of {app.name} to {target.name} has a warning: {'; '.join(warnings)}"
-            yield _problem(target, f"{app.name}/warnings", text, f"make a new one: formation app backup {app.name}")
+            hint = f"make a new one: formation app backup {app.name}"
+            yield replace(_problem(target, f"{app.name}/warnings", text, hint), app=app.name)
 
 
 def stored_problems(target: Target, app: str, now_ms: int) -> Iterator[Problem]:

@@ -16,6 +16,7 @@ from formation.core.spec import Desired
 from formation.node.http.route import RouteRequest
 from formation.node.observability.owner_api import OwnerApi
 from formation.node.owner import notifier
+from formation.node.owner.links import set_dashboard_address
 from formation.node.owner.notifier import Destination
 from formation.node.owner.problem import Problem
 from formation.node.owner.settings import FILE_NAME, PROTOCOL, Exchange
@@ -122,6 +123,20 @@ async def test_a_node_that_cannot_write_still_reports(tmp_path):
         with pytest.raises(HostError):
             await nodes[0].notifier.add(ACCOUNT, Destination(url=URL + "2"))
         assert len(nodes[0].notifier.destinations(ACCOUNT)) == 1
+
+
+async def test_a_message_links_to_the_app_at_whichever_node_has_a_paired_device(tmp_path):
+    async with home(tmp_path, 2) as nodes:
+        await set_dashboard_address(nodes[1].owners, ACCOUNT, "https://192.0.2.1:4791")
+        nodes.local_problems += [TROUBLE, Problem(kind="service", text="down", hint="", account=ACCOUNT, app="shop")]
+        (message,) = await nodes.messages(150)
+        assert "Hint: fix it\nhttps://192.0.2.1:4791/\n" in message
+        assert "down\nhttps://192.0.2.1:4791/#/app/shop\n" in message
+        assert {"kind": "service", "text": "down", "hint": "", "app": "shop", "owner": ACCOUNT} in nodes[
+            0
+        ].diagnostics.warnings()
+        await nodes.cut_power(1)
+        assert ["https://" in text for text in await nodes.messages(150)] == [False]
 
 
 async def test_an_undelivered_message_survives_a_restart(tmp_path):

@@ -1,0 +1,147 @@
+"""The dashboard's sessions, and the messages between the node and the process that works for a session."""
+
+from typing import Literal, NotRequired, TypedDict
+
+from formation.api import Operation
+
+
+class KeyPlace(TypedDict):
+    """Where the caller's account key is on the node's machine. The node never reads these files."""
+
+    account: str
+    key_file: str
+    passphrase_file: str
+    home: str
+    """Empty: the home directory of the caller's user."""
+
+
+class Pairing(TypedDict):
+    """How another device reaches the dashboard."""
+
+    host: str
+    """A hostname or an IPv4 address; empty: the node's address in its LAN."""
+    port: int
+
+
+class LinkRequest(TypedDict, total=False):
+    """What the session of a sign-in link may do."""
+
+    permits: dict[str, str]
+    """By VM id, a permit to read its log."""
+    consoles: dict[str, str]
+    key: KeyPlace
+    may_act: bool
+    name: str
+    pairing: Pairing
+
+
+class ShownSession(TypedDict):
+    """A browser that is signed in."""
+
+    id: str
+    name: str
+    account: str
+    address: str
+    is_paired: bool
+    may_act: bool
+    created_ms: int
+    used_ms: int
+    expires_ms: int
+
+
+class Revocation(TypedDict, total=False):
+    """The sessions to end."""
+
+    sessions: list[str]
+    """Their ids or names."""
+    is_all: bool
+    """This also ends the links that nobody has opened."""
+
+
+LIST_SESSIONS = Operation("GET", "/v1/dashboard/sessions", list[ShownSession])
+REVOKE_SESSIONS = Operation("POST", "/v1/dashboard/revocations", list[ShownSession])
+
+Change = Literal[
+    "restart", "stop", "start", "backup", "drill", "check", "update", "rollback", "open", "remove", "restore", "deploy"
+]
+
+
+class Action(TypedDict):
+    """What a browser asks for."""
+
+    kind: Change
+    app: str
+    service: NotRequired[str]
+    release: NotRequired[int]
+    at: NotRequired[str]
+    target: NotRequired[str]
+    compose: NotRequired[str]
+    variables: NotRequired[str]
+
+
+class Reading(TypedDict):
+    """Work that changes nothing."""
+
+    kind: Literal["identify", "permit", "watch"]
+    subject: str
+    """The VM of a permit, or the app to watch."""
+    shows_files: NotRequired[bool]
+
+
+class Assignment(TypedDict):
+    """The first line of a worker's input. The only other one is the answer to its question."""
+
+    socket: str
+    key: KeyPlace
+    action: NotRequired[Action]
+    reading: NotRequired[Reading]
+
+
+class Question(TypedDict):
+    """What the owner must confirm."""
+
+    title: str
+    plan: list[str]
+    cautions: list[str]
+    verb: str
+    """The label of the button that confirms it."""
+
+
+class Link(TypedDict):
+    """An address that a result leads to."""
+
+    url: str
+    remark: str
+
+
+class Result(TypedDict):
+    """How an action has ended."""
+
+    text: str
+    urls: NotRequired[list[Link]]
+    app: NotRequired[str]
+    """Another app that it has made."""
+
+
+class Failure(TypedDict):
+    """The fields of an error."""
+
+    code: str
+    message: str
+    hint: str
+
+
+class Step(TypedDict):
+    """A report of progress, as in `AppProgress`."""
+
+    kind: str
+    text: str
+
+
+class Message(TypedDict, total=False):
+    """A line of a worker's output has one of these. Those of `watch` have others, which only the browser reads."""
+
+    step: Step
+    question: Question
+    result: Result
+    error: Failure

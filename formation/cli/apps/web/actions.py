@@ -1,0 +1,208 @@
+"""The dashboard's actions. Each makes its command's call and asks its questions, but grants no access to the host."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from formation.api.dashboard import Action, Link, Result
+from formation.cli.apps.plan_output import plan_lines
+from formation.cli.apps.web.channel import Channel
+from formation.cli.apps.web.pasted import command_for, describe_finding, is_pasted, store_and_load
+from formation.client.apps.api import Deployment
+from formation.client.apps.clones.record import describe_expiry
+from formation.client.apps.progress import AppProgress
+from formation.client.apps.proposal import AppPlan
+from formation.client.apps.updates.status import UpdateStatus
+from formation.client.backup_sets.lookup import parse_time_ms
+from formation.client.cloud import Cloud
+from formation.client.intents import now_ms
+from formation.compose.names import app_label
+from formation.core.app import is_clone
+from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError, UsageError
+from formation.core.model.workload.update_policy import UpdatePolicy
+from formation.core.units import format_duration, format_size
+
+
+class Actions:
+    """One action on one app."""
+
+    def __init__(self, cloud: Cloud, channel: Channel, action: Action) -> None:
+        self._cloud, self._apps, self._channel = cloud, cloud.apps, channel
+        self._action, self._name = action, action["app"]
+        self._services = [service] if (service := action.get("service")) else []
+
+    def run(self) -> Result:
+        """Carry it out."""
+        handlers: dict[str, Callable[[], Result]] = {
+            "restart": self._restart,
+            "stop": self._stop,
+            "start": self._start,
+            "backup": self._back_up,
+            "drill": self._drill,
+            "check": self._check,
+            "update": self._update,
+            "rollback": self._roll_back,
+            "open": self._open,
+            "remove": self._remove,
+            "restore": self._restore,
+            "deploy": self._deploy,
+        }
+        return handlers[self._action["kind"]]()
+
+    def _restart(self) -> Result:
+        restarted = self._apps.restart(self._name, self._services, on_progress=self._channel.report)
+        return {"text": f"Restarted {', '.join(restarted)}." if restarted else "There is nothing to restart."}
+
+    def _stop(self) -> Result:
+        stopped = self._apps.stop(self._name, self._services, on_progress=self._channel.report)
+        return {"text": f"Stopped {', '.join(stopped)}." if stopped else "Nothing was running."}
+
+    def _start(self) -> Result:
+        started = self._apps.start(self._name, self._services, on_progress=self._channel.report)
+        return {"text": f"Started {', '.join(started)}." if started else "There is nothing to start."}
+
+    def _back_up(self) -> Result:
+        self._channel.report(AppProgress("waiting", "", f"the backup of {self._name}"))
+        rows = self._apps.backup(self._name)
+        for warning in dict.fromkeys(text for row in rows for text in row.get("warnings", ())):
+            self._channel.warn(warning)
+        if not rows[0]["target"]:
+            self._channel.warn("keep a backup outside the cluster too: formation backup target add NAME LOCATION")
+            return {"text": f"{self._name} is backed up, but only within the cluster."}
+        places = ", ".join(f"{row['target']} ({format_size(row['sent_bytes'])} sent)" for row in rows)
+        return {"text": f"{self._name} is backed up to {places}."}
+
+    def _drill(self) -> Result:
+        target = self._action.get("target", "")
+        rows = self._apps.drill(target, [self._name], on_progress=self._channel.report)
+        if not rows:
+            raise ConflictError(f"{self._name} was taken down during its drill", hint="")
+        if rows[0]["outcome"] != "passed":
+            raise ConflictError(f"the drill did not pass ({rows[0]['outcome']}): {rows[0]['cause']}", hint=rows[0]["hint"])
+        without = ", without its host folders" if rows[0]["lacks_folders"] else ""
+        return {"text": f"{self._name} starts from its backup at {target}{without}."}
+
+    def _check(self) -> Result:
+        if self._apps.updates(self._name).policy is None:
+            tags = self._apps.outdated(self._name)
+            failures = [f"{each.image}: {each.reason}" for each in tags if each.status == "unknown"]
+            return _new_images([each.image for each in tags if each.status == "moved"], failures)
+        return _checked(self._apps.run_updates(self._name, only_check=True, on_progress=self._channel.report))
+
+    def _update(self) -> Result:
+        before = self._apps.updates(self._name)
+        if before.policy is None:
+            self._channel.confirm(
+                f"Update {self._name}?",
+                verb="Update",
+                plan=["New images are first rehearsed on a clone. An update that fails is undone with its data."],
+                cautions=["from now on, you are notified of new images; none is applied unless you ask for it"],
+            )
+            self._apps.set_updates(self._name, UpdatePolicy(mode="notify"), on_progress=self._channel.report)
+            before = self._apps.updates(self._name)
+        after = self._apps.run_updates(self._name, on_progress=self._channel.report)
+        if after.stage == "watch":
+            return {"text": "The update is live, and is watched for a few minutes."}
+        if after.last is None or after.last == before.last:
+            return _checked(after)
+        if after.last.is_failure:
+            raise ConflictError(after.last.text, hint=after.last.hint)
+        return {"text": after.last.text}
+
+    def _roll_back(self) -> Result:
+        plan = self._apps.plan_rollback(self._name, to=self._action.get("release"))
+        title = f"Go back to release {plan.rollback_of} of {self._name}? Its data stays as it is."
+        return self._apply(plan, title, verb="Roll back", command=f"formation app rollback {self._name}")
+
+    def _deploy(self) -> Result:
+        with suppress(NotFoundError):
+            if not is_pasted(self._apps.get(self._name)):
+                hint = "choose another name, or run formation up in that app's directory"
+                raise ConflictError(f"{self._name} exists, and was deployed from other files", hint=hint)
+        definition = store_and_load(self._name, self._action.get("compose", ""), self._action.get("variables", ""))
+        for each in definition.warnings:
+            self._channel.warn(describe_finding(each))
+        plan = replace(self._apps.plan(definition), command=command_for(self._name))
+        return self._apply(plan, f"Deploy {self._name}?", verb="Deploy", command=plan.command)
+
+    def _apply(self, plan: AppPlan, title: str, *, verb: str, command: str) -> Result:
+        # This drops the optional permissions, and turns empty host folders into volumes.
+        plan = plan.unconfirmed()
+        paths = [*(each.source for each in (plan.folders.offers if plan.folders else ())), *plan.outside_paths]
+        permissions = [need.permission for need in plan.access.granted] if plan.access else []
+        _refuse_access(self._name, [*map(str, paths), *permissions], command)
+        plan.check(can_confirm=True)
+        shown = plan.as_dict(can_confirm=True)
+        for warning in plan.access.warnings if plan.access else ():
+            self._channel.warn(warning)
+        if plan.has_changes or plan.questions:
+            lines = list(plan_lines(shown | {"questions": []}, color=False))
+            self._channel.confirm(title, verb=verb, plan=lines, cautions=shown["questions"])
+        done = self._apps.apply(replace(plan, questions=()), on_progress=self._channel.report)
+        outcome = f"is up: release {done.release}" if done.has_changed else "is up to date: nothing has changed"
+        return {"text": f"{self._name} {outcome}."}
+
+    def _restore(self) -> Result:
+        plan = self._apps.plan_restore(self._name, at=self._action.get("at"))
+        needs = [*(each.share for each in plan.folders.offers), *(need.permission for need in plan.access.granted)]
+        _refuse_access(self._name, needs, f"formation app restore {self._name}")
+        age = format_duration((now_ms() - plan.taken_ms) / 1000)
+        self._channel.confirm(
+            f"Restore {self._name} as it was {age} ago? It loses what it has written since.",
+            verb="Restore",
+            plan=[f"The backup is from {plan.source}, and holds {plan.found.contents}.", *plan.folders.notes, *plan.notes],
+            cautions=plan.questions,
+        )
+        done = self._apps.apply_restore(plan, yes=True, on_progress=self._channel.report)
+        if plan.keeps_data:
+            self._channel.warn(f"{self._name} has kept what it wrote since an interrupted restore; restore again to replace it")
+        if done.waiting:
+            self._channel.warn(f"{', '.join(done.waiting)} will start when you deploy the app again")
+        return {"text": f"{self._name} is restored: release {done.release}."}
+
+    def _open(self) -> Result:
+        at = self._action.get("at", "")
+        if (at_ms := parse_time_ms(at, now_ms())) is None:
+            raise UsageError(f"{at[:40]!r} is not a time", hint="choose one of the app's backups")
+        name = app_label(f"{self._name}-{time.strftime('%m%d-%H%M', time.localtime(at_ms // 1000))}")
+        done = self._apps.clone(self._name, name, at=at, on_progress=self._channel.report)
+        if done.urls:
+            self._channel.warn(f"its links and redirects may lead to the live {self._name}; check the address before you edit")
+        return {
+            "text": f"{name} is up as a sealed clone, and {describe_expiry(done.clone)}.",
+            "urls": _links(done),
+            "app": name,
+        }
+
+    def _remove(self) -> Result:
+        if not is_clone(self._apps.get(self._name)):
+            raise DeniedError("the dashboard removes only clones", hint=f"formation down -p {self._name}")
+        self._channel.confirm(f"Remove the clone {self._name}?", verb="Remove", cautions=["its data would be deleted"])
+        self._apps.down(self._name, yes=True, on_progress=self._channel.report)
+        return {"text": f"{self._name} is removed."}
+
+
+def _refuse_access(app: str, needs: Sequence[str], command: str) -> None:
+    if needs:
+        message = f"{app} needs access to the host ({', '.join(needs)}), which a browser cannot grant; nothing was changed"
+        raise DeniedError(message, hint=f"run this on the node: {command}")
+
+
+def _checked(status: UpdateStatus) -> Result:
+    failures = [f"{each.image}: {each.failure}" for each in status.services if each.failure]
+    return _new_images([each.image for each in status.services if each.status == "moved"], failures)
+
+
+def _new_images(moved: Sequence[str], failures: Sequence[str]) -> Result:
+    found = f"There is a new image for {', '.join(dict.fromkeys(moved))}." if moved else ""
+    if failures:
+        message = "\n".join(filter(None, [*(f"cannot check {each}" for each in dict.fromkeys(failures)), found]))
+        raise UnavailableError(message, hint="try again later")
+    return {"text": found or "No tag has a new image."}
+
+
+def _links(done: Deployment) -> list[Link]:
+    return [Link(url=each.url, remark=each.remark) for each in done.urls]

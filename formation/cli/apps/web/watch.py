@@ -1,0 +1,81 @@
+"""Reports what an app's page shows, for as long as the page is open: its details, its backups and its log."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import asdict
+from threading import Thread
+from typing import Any, NoReturn
+
+import msgspec
+
+from formation.api.node import GET_STATUS
+from formation.cli.apps.web.channel import Channel, shortened
+from formation.cli.apps.web.pasted import stored_compose
+from formation.client.apps.engine.heartbeat import resume_command
+from formation.client.apps.status import app_history
+from formation.client.cloud import Cloud
+from formation.core.errors import FormationError
+
+POLL_S = 4.0
+# For each VM.
+LINE_COUNT = 500
+# The newest ones. The default retention keeps fewer.
+BACKUP_COUNT_MAX = 300
+
+
+class Watch:
+    """The three parts are independent, so that an unplugged backup disk does not hide the log."""
+
+    def __init__(self, cloud: Cloud, channel: Channel, app: str, *, shows_files: bool) -> None:
+        self._cloud, self._channel, self._app, self._shows_files = cloud, channel, app, shows_files
+
+    def run(self) -> NoReturn:
+        """Send the details whenever they change."""
+        Thread(target=self._follow_log, daemon=True).start()
+        # A target's provider may charge for each listing, so this is done once.
+        Thread(target=lambda: self._channel.send({"backups": _or_error(self._backups)}), daemon=True).start()
+        sent = None
+        while True:
+            if (details := _or_error(self._details)) != sent:
+                self._channel.send({"details": (sent := details)})
+            time.sleep(POLL_S)
+
+    def _details(self) -> dict[str, Any]:
+        api, apps = self._cloud.api, self._cloud.apps
+        record, status, updates = apps.get(self._app), apps.status(self._app), apps.updates(self._app)
+        drills = api.fetch(GET_STATUS).get("drills", ())
+        return {
+            "services": [{"name": each["name"], "vms": [vm["vm_id"] for vm in each["vms"]]} for each in status["services"]],
+            "clone": status["clone"],
+            "releases": app_history(record, resume=resume_command(api, record)),
+            "drills": [row for row in drills if (row["owner"], row["app"]) == (record.owner, record.name)],
+            "updates": msgspec.to_builtins(updates) | {"policy": str(updates.policy or "")},
+            "compose": stored_compose(record) if self._shows_files else "",
+        }
+
+    def _backups(self) -> dict[str, Any]:
+        warnings: list[str] = []
+        rows = sorted(self._cloud.apps.list_backups(self._app, warn=warnings.append), key=lambda row: -row["taken_ms"])
+        return {"rows": rows[:BACKUP_COUNT_MAX], "warnings": warnings}
+
+    def _follow_log(self) -> None:
+        while True:
+            self._channel.send({"log": _or_error(self._send_lines)})
+            time.sleep(POLL_S)
+
+    def _send_lines(self) -> dict[str, Any]:
+        lines = self._cloud.apps.logs(self._app, lines=LINE_COUNT, follow=True)
+        # An empty report makes the page start its log again.
+        self._channel.send({"log": {}})
+        for line in lines:
+            self._channel.send({"line": asdict(line) | {"text": shortened(line.text)}})
+        return {}
+
+
+def _or_error(read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    try:
+        return read()
+    except FormationError as exc:
+        return {"error": {"code": exc.code, "message": exc.message, "hint": exc.hint}}

@@ -1,0 +1,175 @@
+// An app's page: its services, log, backups, updates and releases, with the buttons that the session may use. Pure.
+
+import { h } from "./dom.js";
+import { graphs } from "./graph.js";
+import { finding, urlRow, warningList, withCommands } from "./home.js";
+import { back, nothing, pill, useText } from "./panels.js";
+import { taskPanel } from "./task.js";
+import { clock, count, dateTime } from "./text.js";
+
+// A phone lays out this many lines without a noticeable delay.
+const SHOWN_LINE_COUNT_MAX = 500;
+const IMAGE_STATES = {
+  current: ["good", "current"],
+  moved: ["busy", "new image"],
+  unknown: ["bad", "check failed"],
+  unchecked: ["idle", "not checked yet"],
+  excluded: ["idle", "excluded"],
+  fixed: ["idle", "not a tag"],
+};
+const OUTCOME_TONES = { applied: "good", failed: "bad", reverted: "bad", interrupted: "bad", applying: "busy" };
+
+export function appPage(model, name, feed, act) {
+  const { account, may_act: mayAct } = model.rights;
+  const app = model.overview.apps.find((each) => each.name === name && each.owner === account);
+  const tasks = act.tasksOf(name).map((task) => taskPanel(task, act));
+  const title = h("div.title", { key: "title" }, back(), h("h1", null, name), app && pill(app.state.tone, app.state.text));
+  if (!app) return h("div.column.narrow", { key: `app ${name}` }, title, tasks, !tasks.length && nothing(absence(account)));
+  const button = (label, kind, more = {}, props = {}) =>
+    mayAct && h("button.button", { key: label, ...props, onclick: () => act.start({ kind, app: name, ...more }) }, label);
+  const view = { model, app, feed, act, button, details: feed.details };
+  const isOriginal = feed.details !== null && !feed.details.clone;
+  return h("div.column.narrow", { key: `app ${name}` }, [
+    title,
+    tasks,
+    warningList(model, model.overview.warnings.filter((each) => each.app === name && each.owner === account), act),
+    feed.error && h("div.panel", { key: "error" }, errorText(feed.error)),
+    servicePanel(view),
+    logPanel(view),
+    isOriginal && [backupPanel(view), updatePanel(view), releasePanel(view)],
+    !mayAct && h("p.aside", { key: "read-only" }, "This session is read-only. For buttons, sign in with ", h("code", null, "--allow-actions")),
+  ]);
+}
+
+function absence(account) {
+  return account ? "You have no app of this name." : "This page needs a link that was made with your account key.";
+}
+
+function section(id, title, ...content) {
+  return h("section.panel.part", { key: id, id, tabindex: -1, "aria-label": title }, h("h2", null, title), content);
+}
+
+function errorText({ message, hint }) {
+  return [h("p.bad", null, message), hint && h("p.aside", null, withCommands(hint))];
+}
+
+function servicePanel({ model, app, details, act, button }) {
+  const vms = model.vms.filter((vm) => vm.vm_id in app.vms);
+  const services = vms.filter((vm) => !vms.some((each) => each.app_vm?.vm_id === vm.vm_id));
+  const row = (vm) => {
+    const { tone, text, hint } = app.vms[vm.vm_id];
+    const { service } = vm.spec.app;
+    return h("li", { key: vm.vm_id }, [
+      h("div", null, h("a.name", { href: `#/vm/${vm.vm_id}` }, service), " ", pill(tone, text), h("small.line", null, hint || useText(vm.use))),
+      services.length > 1 && button("Restart", "restart", { service }, { "aria-label": `Restart ${service}` }),
+    ]);
+  };
+  const states = services.map((vm) => app.vms[vm.vm_id].text);
+  const { clone, compose } = details ?? {};
+  return section(
+    "services",
+    "Services",
+    clone && h("p", null, `A copy of ${clone.original} at ${dateTime(clone.taken_ms)}.`, clone.expires_ms > 0 && ` It is removed at ${dateTime(clone.expires_ms)}.`),
+    app.urls.map(urlRow),
+    h("ul.rows", { key: "rows" }, services.map(row)),
+    h("div.buttons", { key: "buttons" }, [
+      states.some((state) => state !== "stopped") && [button("Restart", "restart"), button("Stop", "stop")],
+      states.some((state) => state === "stopped" || state === "failed") && button("Start", "start"),
+      compose && h("button.button", { key: "edit", onclick: () => act.edit(app.name, compose) }, "Edit"),
+      clone && button("Remove", "remove"),
+    ]),
+    graphs(app.use),
+  );
+}
+
+export function matchingLines(lines, service, search) {
+  const wanted = search.toLowerCase();
+  return lines.filter((line) => (!service || line.service === service) && line.text.toLowerCase().includes(wanted));
+}
+
+function logPanel({ feed, details }) {
+  const { follower, search, service } = feed;
+  const found = matchingLines(feed.lines, service, search);
+  const names = (details?.services ?? []).map((each) => each.name);
+  const row = (line) =>
+    h("p", { key: line.key, class: line.is_notice ? "aside" : "" }, h("span.aside", null, `${clock(line.time_ms)} ${line.service} `), line.text);
+  const empty = feed.lines.length ? "No line matches." : details ? "The log is empty." : "Loading…";
+  return section(
+    "log",
+    "Log",
+    h("div.buttons", { key: "choices" }, [
+      h("input", { type: "search", placeholder: "Search  /", "aria-label": "Search the log", value: search, oninput: (event) => feed.choose({ search: event.target.value }) }),
+      names.length > 1 && select("Service", [["", "All services"], ...names.map((name) => [name, name])], service, (value) => feed.choose({ service: value })),
+      !follower.isFollowing && h("button.button", { key: "follow", onclick: follower.follow }, "Follow"),
+    ]),
+    h("div.log", { key: "lines", tabindex: 0, "aria-label": "Log lines", ready: follower.open, onscroll: follower.scroll }, [
+      found.length ? found.slice(-SHOWN_LINE_COUNT_MAX).map(row) : h("p.aside", null, empty),
+    ]),
+    search && h("small", null, `${count(found.length, "line")} of the last ${feed.lines.length}`),
+    feed.logError && errorText(feed.logError),
+  );
+}
+
+function select(label, choices, chosen, onChoice) {
+  const options = choices.map(([value, text]) => h("option", { key: value, value, selected: value === chosen }, text));
+  return h("select", { key: label, "aria-label": label, onchange: (event) => onChoice(event.target.value) }, options);
+}
+
+function backupPanel({ app, feed, details, button }) {
+  const { rows = [], warnings = [], error } = feed.backups ?? {};
+  // Several targets may have the backup of one time.
+  const times = new Map(rows.map((row) => [row.at, rows.filter((each) => each.at === row.at)]));
+  const at = times.has(feed.at) ? feed.at : rows[0]?.at;
+  const choices = [...times].map(([value, same]) => [value, `${dateTime(same[0].taken_ms)}, ${same.map((row) => row.source).join(", ")}`]);
+  const drill = (each) =>
+    h("li", { key: each.target }, [
+      h("div", null, `Restore from ${each.target}: `, h(each.is_failing ? "span.bad" : "span", null, each.text)),
+      button("Test now", "drill", { target: each.target }, { "aria-label": `Test the restore from ${each.target}` }),
+    ]);
+  return section(
+    "backups",
+    "Backups",
+    h("dl.facts", { key: "facts" }, finding("Copy", app.copy), finding("Backup", app.backup)),
+    h("div.buttons", { key: "now" }, button("Back up now", "backup")),
+    h("ul.rows", { key: "drills" }, details.drills.map(drill)),
+    at
+      ? h("div.buttons", { key: "past" }, [
+          select("Backup", choices, at, (value) => feed.choose({ at: value })),
+          button("Open a copy", "open", { at }),
+          button("Restore", "restore", { at }),
+        ])
+      : !error && h("p.aside", null, feed.backups ? "There is no backup to restore yet." : "Listing the backups…"),
+    at && h("small", null, times.get(at).flatMap((row) => [row.contents, ...row.warnings]).filter(Boolean).join("; ")),
+    warnings.map((text) => h("p.caution", null, text)),
+    error && errorText(error),
+  );
+}
+
+function updatePanel({ details, button }) {
+  const { policy, services, last, stage, state } = details.updates;
+  const row = ({ service, image, status, failure }) =>
+    h("li", { key: service }, h("div", null, `${service}: ${image} `, pill(...IMAGE_STATES[status]), h("small.line", null, failure)));
+  const paused = state === "revoked" ? "Stopped, because the account's key was replaced. A check resumes them: " : "";
+  return section(
+    "updates",
+    "Updates",
+    h("p", null, policy ? `${paused}${policy}` : "Unattended updates are off."),
+    h("ul.rows", { key: "images" }, services.map(row)),
+    stage && h("p", null, stage === "watch" ? "The update is live, and is watched for a few minutes." : `An update is in the stage ${stage}.`),
+    last && h(last.is_failure ? "p.bad" : "p", null, `${dateTime(last.at_ms)}: ${last.text}`),
+    h("div.buttons", { key: "buttons" }, button("Check for updates", "check"), button("Update now", "update")),
+  );
+}
+
+function releasePanel({ details, button }) {
+  const row = ({ number, created_ms: createdMs, outcome, is_current: isCurrent, changes, reason, rollback_of: earlier }) =>
+    h("li", { key: number }, [
+      h("div", null, [
+        h("b", null, `Release ${number} `),
+        pill(OUTCOME_TONES[outcome] ?? "idle", isCurrent && outcome === "applied" ? "current" : outcome),
+        h("small.line", null, [dateTime(createdMs), earlier && `back to release ${earlier}`, ...changes, reason].filter(Boolean).join(", ")),
+      ]),
+      outcome === "applied" && !isCurrent && button("Roll back", "rollback", { release: number }, { "aria-label": `Roll back to release ${number}` }),
+    ]);
+  return section("releases", "Releases", h("ul.rows", null, details.releases.map(row).reverse()));
+}

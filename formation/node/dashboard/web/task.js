@@ -1,0 +1,57 @@
+// An action's panel: its progress, its question, and its result. Pure.
+
+import { h } from "./dom.js";
+import { urlRow, withCommands } from "./home.js";
+import { pill } from "./panels.js";
+
+const TITLES = {
+  restart: "Restart",
+  stop: "Stop",
+  start: "Start",
+  backup: "Backup",
+  drill: "Restore test",
+  check: "Check for updates",
+  update: "Update",
+  rollback: "Rollback",
+  open: "Earlier copy",
+  remove: "Removal",
+  restore: "Restore",
+  deploy: "Deployment",
+};
+const MARKS = { done: "✓", failed: "✕", warning: "!" };
+
+export function taskPanel(task, act) {
+  const { question, result, error } = task;
+  const isCancelled = error?.code === "interrupted";
+  const state = result ? pill("good", "done") : isCancelled ? pill("idle", "cancelled") : error ? pill("bad", "failed") : null;
+  return h("section.panel.task", { key: task.id, id: `task-${task.id}`, tabindex: -1, "aria-label": TITLES[task.kind] }, [
+    h("h2", null, TITLES[task.kind], state ?? pill("busy", question ? "needs your answer" : "in progress")),
+    task.steps.length > 0 && h("ul.steps", { key: "steps" }, task.steps.map(stepRow)),
+    h("div.outcome", { key: "outcome", role: "status" }, [
+      !state && !question && h("p.aside", null, task.waiting ? `Waiting for ${task.waiting}` : "Working…"),
+      question && questionText(question),
+      result && [h("p", null, h("b", null, result.text)), (result.urls ?? []).map(urlRow)],
+      error && error.message.split("\n").map((line) => h(isCancelled ? "p.aside" : "p.bad", null, line)),
+      error?.hint && h("p", null, withCommands(error.hint)),
+    ]),
+    h("div.buttons", { key: "buttons" }, [
+      question && h("button.button", { key: "cancel", onclick: () => act.answer(task, false) }, "Cancel"),
+      question && h("button.button.primary", { key: "confirm", onclick: () => act.answer(task, true) }, question.verb),
+      result?.app && h("a.button", { key: "app", href: `#/app/${result.app}` }, `Details of ${result.app}`),
+      state && h("button.button", { key: "dismiss", onclick: () => act.dismiss(task) }, "Dismiss"),
+    ]),
+  ]);
+}
+
+function stepRow({ kind, text }) {
+  const lines = text.split("\n").map((line) => h("span.line", null, kind === "warning" ? withCommands(line) : line));
+  return h("li", { class: kind }, h("i", { "aria-hidden": "true" }, MARKS[kind] ?? ""), h("span", null, lines));
+}
+
+function questionText({ title, plan, cautions }) {
+  return [
+    h("p", null, h("b", null, title)),
+    plan.length > 0 && h("div.plan", null, plan.map((line) => h("p", null, line.replace(/^ {4,}/u, "    ").replace(/(?<=\S) +/gu, " ")))),
+    cautions.map((text) => h("p.caution", null, `Caution: ${text}.`)),
+  ];
+}

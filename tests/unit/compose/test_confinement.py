@@ -1,0 +1,79 @@
+"""A project that is pasted into a browser uses nothing of its machine outside its own directory."""
+
+import pytest
+
+from formation.compose.app import load_app
+from formation.compose.load.model import ComposeError
+
+CANARY = "canarycanary"
+WEB = "services:\n  web:\n    image: nginx\n"
+# In each, OUT is a directory beside the project's.
+ESCAPES = {
+    "include": f"include: [OUT/compose.yaml]\n{WEB}",
+    "the variables of an include": f"include: [{{path: ./inner.yaml, env_file: OUT/secret}}]\n{WEB}",
+    "the directory of an include": f"include: [{{path: ./inner.yaml, project_directory: OUT}}]\n{WEB}",
+    "extends": f"{WEB}    extends: {{file: OUT/compose.yaml, service: other}}\n",
+    "env_file": f"{WEB}    env_file: OUT/secret\n",
+    "an optional env_file": f"{WEB}    env_file: [{{path: OUT/secret, required: false}}]\n",
+    "label_file": f"{WEB}    label_file: OUT/secret\n",
+    "a secret": f"{WEB}    secrets: [key]\nsecrets:\n  key: {{file: OUT/secret}}\n",
+    "a config": f"{WEB}    configs: [key]\nconfigs:\n  key: {{file: OUT/secret}}\n",
+    "a mounted file": f"{WEB}    volumes: ['OUT/secret:/secret:ro']\n",
+    "a mounted directory": f"{WEB}    volumes: ['OUT:/out']\n",
+    "a read-only directory": f"{WEB}    volumes: ['OUT:/out:ro']\n",
+    "a directory that does not exist": f"{WEB}    volumes: ['OUT/new:/out']\n",
+    "a copy": f"{WEB}    volumes: ['OUT:/out']\n    x-formation: {{mounts: {{/out: copy}}}}\n",
+    "data": f"{WEB}    volumes: ['OUT:/out']\n    x-formation: {{mounts: {{/out: data}}}}\n",
+    "a host folder": f"{WEB}    volumes: ['OUT:/out']\n    x-formation: {{mounts: {{/out: host}}}}\n",
+    "a bound volume": f"{WEB}    volumes: ['v:/out']\nvolumes:\n  v: {{driver_opts: {{type: none, o: bind, device: OUT}}}}\n",
+    "a share": f"{WEB}    volumes: ['v:/out']\nvolumes:\n  v: {{x-formation: {{share: media}}}}\n",
+    "a build": f"{WEB}    build: {{context: ., dockerfile_inline: 'FROM scratch'}}\n",
+    "a build from Git": f"{WEB}    build: https://git.invalid/app.git\n",
+}
+
+
+@pytest.fixture
+def project(tmp_path):
+    outside, project = tmp_path / "outside", tmp_path / "shop"
+    for directory in (outside, project):
+        directory.mkdir()
+    for name in ("secret", ".env"):
+        (outside / name).write_text(f"KEY={CANARY}\n")
+    (outside / "compose.yaml").write_text(f"services:\n  other:\n    image: {CANARY}\n")
+    (project / "inner.yaml").write_text("services:\n  inner:\n    image: nginx\n")
+    (project / "link").symlink_to(outside)
+    return project
+
+
+def load(project, text, *, is_confined=True):
+    (project / "compose.yaml").write_text(text)
+    return load_app(directory=project, environ={}, is_confined=is_confined)
+
+
+@pytest.mark.parametrize("way", ["absolute", "../outside", "./link", "${PLACE}"])
+@pytest.mark.parametrize("text", ESCAPES.values(), ids=ESCAPES)
+def test_no_key_leads_outside(project, text, way):
+    outside = str(project.with_name("outside"))
+    (project / ".env").write_text(f"PLACE={outside}\n")
+    text = text.replace("OUT", outside if way == "absolute" else f"{way}").replace("${PLACE}", "$PLACE")
+    if "driver_opts" in text and way == "../outside":
+        text = text.replace("../outside", f"{project}/../outside")
+    assert load(project, text, is_confined=False).services
+    with pytest.raises(ComposeError) as refused:
+        load(project, text)
+    assert "no access to the host" in refused.value.hint
+    assert CANARY not in refused.value.message
+
+
+def test_the_variables_cannot_choose_another_compose_file(project):
+    (project / ".env").write_text(f"COMPOSE_FILE={project.with_name('outside')}/compose.yaml\n")
+    with pytest.raises(ComposeError, match="outside the project"):
+        load(project, WEB)
+
+
+def test_what_home_servers_usually_write_is_accepted(project):
+    (project / ".env").write_text("KEY=value\n")
+    mounts = "['./data:/data', 'cache:/cache', '/etc/localtime:/etc/localtime:ro', '/var/run/docker.sock:/var/run/docker.sock']"
+    resources = "volumes: {cache: {}}\nconfigs: {site: {content: hello}}\nsecrets: {key: {environment: KEY}}\n"
+    text = f"{WEB}    env_file: .env\n    volumes: {mounts}\n    configs: [site]\n    secrets: [key]\n{resources}"
+    assert load(project, text).services == load(project, text, is_confined=False).services
