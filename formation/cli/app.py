@@ -1,7 +1,7 @@
 """Builds only the part of the command tree that one invocation needs.
 
 Importing all commands takes as long as importing typer, and typer needs 1 ms to prepare each of about 140 commands. So the
-top-level help uses `CONTENTS` alone, and a command imports only its own modules. An unknown name loads all of them.
+top-level help uses the index alone, and a command imports only its own modules. An unknown name loads all of them.
 """
 
 from __future__ import annotations
@@ -18,27 +18,44 @@ from typer.main import get_command
 from typer.models import CommandInfo
 
 from formation import __version__
-from formation.cli.framework.index import ALIASES, CONTENTS, HELP_NAMES, SECTIONS
+from formation.cli.framework.index import ALIASES, CONTENTS, FRONT, HELP_NAMES, SECTIONS
 from formation.cli.framework.plain_values import PlainGroup
 
 _VERSION_NAMES = ("--version", "-V")
-_EPILOG = """First steps:
-
-\b
-  formation init                     set up keys and a single-node cluster
-  formation node install             run the node, now and at every boot
-  formation run -d -P nginx:latest   run an image in a VM
-  formation ps                       list VMs and their ports
-
-Options and examples: formation COMMAND --help
+_FIRST_STEPS = (
+    ("formation init", "Create your key and a cluster of this machine."),
+    ("formation node install", "Run the node, now and at every boot."),
+    ("formation up", "Deploy the Compose file in this directory."),
+)
+_FURTHER_HELP = """Options and examples: formation COMMAND --help
+All commands and topics: formation help --all
+"""
+_EPILOG = """Options and examples: formation COMMAND --help
 
 Output formats, exit codes and variables: formation help topics
 """
 
 
 class _RootGroup(PlainGroup):
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Write the short help, which fits on one screen."""
+        self.format_usage(ctx, formatter)
+        self.format_help_text(ctx, formatter)
+        with formatter.section("Commands"):
+            formatter.write_dl([(", ".join(names), summary) for names, summary in FRONT.items()])
+        with formatter.section("First steps"):
+            formatter.write_dl(_FIRST_STEPS)
+        formatter.write(f"\n{_FURTHER_HELP}")
+
+    def full_help(self) -> str:
+        """Return the help with all options and commands."""
+        context = self.make_context("formation", [], resilient_parsing=True)
+        formatter = context.make_formatter()
+        super().format_help(context, formatter)
+        return formatter.getvalue().rstrip("\n")
+
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """List the commands by section."""
+        """List all commands by section."""
         width = max(map(len, CONTENTS))
         for title, entries in SECTIONS.items():
             with formatter.section(title):
@@ -148,7 +165,7 @@ def _with_only(app: typer.Typer, commands: list[Any], groups: list[Any]) -> type
 def _root(
     context: typer.Context, version: Annotated[bool, typer.Option(*_VERSION_NAMES, help="Print the version.")] = False
 ) -> None:
-    """Run VMs on a decentralised cluster of your own machines."""
+    """Run Docker Compose apps in VMs, with backups, on one machine or a cluster."""
     if version:
         typer.echo(f"formation {__version__}")
         raise typer.Exit

@@ -14,7 +14,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.main import run_command_line
 
-EXAMPLES = ("formation help topics", "formation help exit-codes", "formation help vm create")
+EXAMPLES = ("formation help --all", "formation help topics", "formation help exit-codes", "formation help vm create")
 
 _TOPICS = """\
 environment   environment variables
@@ -81,11 +81,18 @@ _PAGES: dict[str, Callable[[], str]] = {
 
 
 @command(root, "help", examples=EXAMPLES, output=False, common=False)
-def show_help(cli: Cli, words: Annotated[list[str] | None, typer.Argument(metavar="TOPIC|COMMAND")] = None) -> int:
+def show_help(
+    cli: Cli,
+    words: Annotated[list[str] | None, typer.Argument(metavar="TOPIC|COMMAND")] = None,
+    show_all: Annotated[bool, typer.Option("--all", "-a", help="List all commands.")] = False,
+) -> int:
     """Explain a command or topic.
 
     The topics are environment, exit-codes and formatting.
     """
+    if show_all and not words:
+        cli.out.line(make_command(["--help"]).full_help())
+        return 0
     if words and words[0] in _PAGES:
         cli.out.line(_PAGES[words[0]]())
         return 0

@@ -148,7 +148,9 @@ def _report_usage(arguments: list[str], error: Exception) -> int:
     lines = [line.strip() for line in message.splitlines() if line.strip()]
     text = " ".join(lines).removesuffix(".")
     first = arguments[0].partition("=")[0] if arguments else ""
-    hint = f"put the option after the command: formation ps {first} …" if first in _COMMON_OPTIONS else f"{command} --help"
+    hint = "formation help --all" if command == "formation" else f"{command} --help"
+    if first in _COMMON_OPTIONS:
+        hint = f"put the option after the command: formation ps {first} …"
     _report(arguments, "usage", text[:1].lower() + text[1:], hint=hint)
     return int(getattr(error, "exit_code", 2))
 

@@ -1,4 +1,4 @@
-"""Index of the top-level commands: enough to print `formation --help` and to find a command without importing the others."""
+"""Index of the top-level commands: enough to list them, and to find one without importing the others."""
 
 from __future__ import annotations
 
@@ -20,24 +20,12 @@ def _entry(summary: str, modules: str) -> Entry:
 
 
 SECTIONS = {
-    "Common commands": {
-        "run": _entry("Run an image in a new VM.", "docker"),
-        "ps": _entry("List VMs.", "vm.lifecycle"),
-        "exec": _entry("Run a command in a VM.", "vm.guest.commands docker"),
-        "logs": _entry("Show a VM's console log.", "vm.lifecycle"),
-        "ssh": _entry("Log in to a VM.", "vm.guest.commands"),
-        "stop": _entry("Stop VMs.", "vm.lifecycle docker"),
-        "start": _entry("Start stopped VMs.", "vm.lifecycle docker"),
-        "rm": _entry("Delete VMs and their disks.", "docker"),
-        "create": _entry("Create and start a VM.", "vm.create"),
-        "build": _entry("Build an image from a Formfile or Dockerfile.", "docker"),
-    },
     "Apps from Compose files": {
         "up": _entry("Deploy an app from a Compose file.", "apps.up"),
         "plan": _entry("Show what up would change.", "apps.up"),
         "down": _entry("Stop and remove an app.", "apps.down"),
         "app": _entry(
-            "Inspect, roll back and restore apps.",
+            "Inspect, update, back up and restore apps.",
             "apps.inspect apps.logs apps.access apps.outdated apps.updates apps.rollback apps.regroup apps.backup apps.clone "
             "apps.drill",
         ),
@@ -55,6 +43,18 @@ SECTIONS = {
         "notify": _entry("Get a message when something fails.", "node.notify"),
         "doctor": _entry("Diagnose this node and its host.", "node.doctor"),
         "bugreport": _entry("Write a diagnostic archive.", "launchers"),
+    },
+    "Single VMs": {
+        "run": _entry("Run an image in a new VM.", "docker"),
+        "ps": _entry("List VMs.", "vm.lifecycle"),
+        "exec": _entry("Run a command in a VM.", "vm.guest.commands docker"),
+        "logs": _entry("Show a VM's console log.", "vm.lifecycle"),
+        "ssh": _entry("Log in to a VM.", "vm.guest.commands"),
+        "stop": _entry("Stop VMs.", "vm.lifecycle docker"),
+        "start": _entry("Start stopped VMs.", "vm.lifecycle docker"),
+        "rm": _entry("Delete VMs and their disks.", "docker"),
+        "create": _entry("Create and start a VM.", "vm.create"),
+        "build": _entry("Build an image from a Formfile or Dockerfile.", "docker"),
     },
     "Resources": {
         "vm": _entry(
@@ -101,13 +101,26 @@ SECTIONS = {
         "op": _entry("Inspect and prove single operations.", "cluster.op"),
     },
     "Other commands": {
-        "demo": _entry("Run a local four-node demo.", "launchers"),
+        "demo": _entry("Run a demo cluster on this machine.", "launchers"),
         "api": _entry("Send a raw API request.", "api"),
         "completion": _entry("Print a shell completion script.", "framework.completion"),
         "help": _entry("Explain a command or topic.", "help"),
         "version": _entry("Print the version.", "help"),
     },
 }
+"""All commands, as `formation help --all` lists them."""
+FRONT = {
+    ("up", "plan", "down"): "Deploy, preview or remove an app from a Compose file.",
+    ("app",): "Inspect, update, back up and restore apps.",
+    ("compose",): "Manage an app with the verbs of Docker Compose.",
+    ("backup",): "Manage backups and their targets.",
+    ("status", "doctor"): "Show what needs attention, and how to fix it.",
+    ("dashboard", "top"): "Watch your apps in a browser or a terminal.",
+    ("notify",): "Get a message when something fails.",
+    ("cluster", "join"): "Invite another machine, or join a cluster.",
+    ("node", "vm"): "Manage machines and single VMs.",
+}
+"""The commands in `formation --help`, which must fit on a screen of 24 lines."""
 CONTENTS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 ALIASES = {"network": "cluster"}
 """Hidden former names of command groups."""

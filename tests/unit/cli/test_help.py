@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from formation.cli.framework.index import CONTENTS, FRONT
 from formation.cli.framework.output import Format
 from tests.docs.documents import ROOT
 from tests.unit.cli.conftest import Run
@@ -28,14 +29,27 @@ def test_help_of_a_command_runs_nothing(run: Run) -> None:
     assert run("help", "creat").status == 2
 
 
-def test_help_lists_common_commands_first(run: Run) -> None:
+def test_help_fits_on_one_screen_and_begins_with_apps(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The last of the screen's 24 lines is the shell's prompt."""
+    monkeypatch.setenv("COLUMNS", "80")
     out = run("--help").out
-    assert re.findall(r"(?m)^(\w.*):\n  (\w+)", out)[0] == ("Common commands", "run")
+    assert len(out.splitlines()) <= 23
+    assert max(map(len, out.splitlines())) <= 80
+    assert re.findall(r"(?m)^(\w.*):\n  (\w+)", out)[0] == ("Commands", "up")
+    assert "  formation up  " in out
+    assert "formation help --all" in out
     assert run().out == out
 
 
+def test_help_all_lists_every_command(run: Run) -> None:
+    out = run("help", "--all").out
+    assert re.findall(r"(?m)^  ([a-z]+)  ", out) == [*CONTENTS]
+    assert "--install-completion" in out
+    assert {name for names in FRONT for name in names} < {*CONTENTS}
+
+
 def test_network_is_a_hidden_alias_of_cluster(run: Run) -> None:
-    assert "\n  network " not in run("--help").out
+    assert "\n  network " not in run("help", "--all").out
     for words in ((), ("create",), ("sign",), ("show",), ("node-id",)):
         assert run("network", *words, "-h").out.split()[3:] == run("cluster", *words, "-h").out.split()[3:]
     assert run("network", "node-id").out == run("cluster", "node-id").out != ""
@@ -52,6 +66,7 @@ def test_usage_follows_the_usual_notation(run: Run) -> None:
     ("typed", "offered"),
     [
         ("clu", "cluster"),
+        ("unc", "uncordon"),
         ("network s", "sign"),
         ("run --na", "--name"),
         ("vm ", "snapshot"),

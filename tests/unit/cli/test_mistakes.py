@@ -33,7 +33,7 @@ class _Run(Protocol):
 
 # (cause, arguments, exit status, part of the error, part of the hint)
 _MISTAKES: list[tuple[str, str, int, str, str]] = [
-    ("unknown command", "creat", 2, "no such command 'creat'. Did you mean 'create'", "formation --help"),
+    ("unknown command", "creat", 2, "no such command 'creat'. Did you mean 'create'", "formation help --all"),
     ("unknown subcommand", "vm lost", 2, "no such command 'lost'", "formation vm --help"),
     ("unknown option", "ps --colour always", 2, "no such option: --colour", "formation ps --help"),
     ("option before the command", "--config a.toml ps", 2, "no such option: --config", "after the command"),
