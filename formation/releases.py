@@ -52,6 +52,7 @@ class Capability(Enum):
     COMMON_CAPTURE = "0.4.0", "Nodes capture all of an app's volumes at one moment."
     CONCURRENT_IMPORTS = "0.4.0", "A node runs several imports at once, and keeps the clients of waiting ones from timing out."
     FOLDER_BACKUPS = "0.4.0", "A node backs up host folders to its targets."
+    INHERITED_GROWTH = "0.4.0", "A VM that starts from growing disks has growing ones, even if its client cannot request that."
     LASTING_RECOVERY = "0.4.0", "A volume keeps the point chosen for its VM, if it leaves before that VM is placed."
     LOCAL_ORIGINS = "0.4.0", "A node records the digests that an uploaded image has in registries."
     MANY_NETWORKS = "0.4.0", "A VM may be in more than eight networks."

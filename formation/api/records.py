@@ -441,6 +441,7 @@ class BackupSetJson(TypedDict):
     former_volumes: NotRequired[dict[str, int]]
     containers: NotRequired[list[SavedContainerJson]]
     needed: NotRequired[dict[str, list[int]]]
+    growing_disks: NotRequired[list[str]]
 
 
 class BlobRefJson(TypedDict):

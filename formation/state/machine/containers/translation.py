@@ -1,4 +1,4 @@
-"""Reads the requests of older clients, which cannot name app VMs and containers, as what they mean. Pure.
+"""Reads the requests of older clients, which cannot name app VMs, containers and growing disks, as what they mean. Pure.
 
 No node can change a signed request, so every replica does this when it applies one. See `older_form` and `layout` in
 `core.spec`.
@@ -13,13 +13,13 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.core.errors import FormationError
-from formation.core.event import Event, VmRecoveredFromPoint, VmRedefined, VmSubmitted
+from formation.core.event import Event, VmRecoveredFromPoint, VmRedefined, VmRequested, VmSubmitted
 from formation.core.event.volumes import VolumeAttached
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.container import SHARES_DIRECTORY
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.member import AppMember
-from formation.core.spec import Definition, VmSpec, VolumeSpec, check_vm_spec, definition_of
+from formation.core.spec import ROOT_DISK, Definition, VmSpec, VolumeSpec, check_vm_spec, definition_of
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.layout import contained_definition
 from formation.core.spec.older_form import from_older_form, marked_app_vm, unmarked
@@ -44,7 +44,7 @@ class Translation:
 
     def of_op(self, op: ValidatedOp) -> ValidatedOp:
         """Return an operation with its event translated, or as a void one."""
-        if op.void or not isinstance(op.event, VmSubmitted | VmRedefined | VmRecoveredFromPoint):
+        if op.void or not isinstance(op.event, VmRequested | VmRedefined | VmRecoveredFromPoint):
             return op
         try:
             return replace(op, event=self.of_event(op.event, op.object_id, op.account))
@@ -53,8 +53,27 @@ class Translation:
 
     def of_event(self, event: Event, object_id: str, account: str) -> Event:
         """Return the event that a present client would have sent. Raises `FormationError` if that is invalid."""
-        if not self.has_level(Capability.APP_VMS.since):
-            return event
+        if self.has_level(Capability.APP_VMS.since):
+            event = self._for_containers(event, object_id, account)
+        if isinstance(event, VmRequested) and self.has_level(Capability.INHERITED_GROWTH.since):
+            event = self._with_growth(event)
+        return event
+
+    def _with_growth(self, request: VmRequested) -> VmRequested:
+        """A VM that starts from growing disks gets their large, sparse files, which must count by their data as before.
+
+        A client of version 0.2.0 drops that from the spec that it copies. A later one keeps it, as it keeps `sizing`.
+        """
+        spec = request.spec
+        source_id = spec.source.partition("/")[0] if spec.from_point is None else spec.from_point.set_id
+        if not source_id or spec.growing_disks or spec.sizing is not UNSET:
+            return request
+        if not (growing := self.copies.growing_disks(source_id)):
+            return request
+        volumes = tuple(replace(each, is_growing=True) if each.name in growing else each for each in request.volumes)
+        return replace(request, volumes=volumes, is_root_growing=True if ROOT_DISK in growing else request.is_root_growing)
+
+    def _for_containers(self, event: Event, object_id: str, account: str) -> Event:
         match event:
             case VmRecoveredFromPoint(point=point):
                 return replace(event, point=self.copies.stored_point(point))

@@ -270,8 +270,16 @@ class CopyRules:
         """Start the time for which a set outlives its deleted VM."""
         if (backups := self.sets.get(vm_id)) is not None:
             head = backups.head if backups.head is not None and backups.head.set_id == vm_id else None
-            self.sets.force(replace(backups, head=head, deleted_ms=max(1, self.time_ms())))
+            growing = self.growing_disks(vm_id) if self.has_level(Capability.INHERITED_GROWTH.since) else ()
+            self.sets.force(replace(backups, head=head, deleted_ms=max(1, self.time_ms()), growing_disks=growing or UNSET))
             self.sets.expire(vm_id, self.time_ms())
+
+    def growing_disks(self, vm_id: str) -> tuple[str, ...]:
+        """Return the names of the growing disks that a VM has, or had when it was deleted. Those of an import are unknown."""
+        if (backups := self.sets.get(vm_id)) is not None and backups.deleted_ms:
+            return backups.growing_disks or ()
+        cell = self.objects.find(VM, vm_id)
+        return read_spec(cell.fields[""]).growing_disks if cell is not None and "" in cell.fields else ()
 
     def _of_vm(self, vm_id: str) -> BackupSet | None:
         """Return a VM's set, or a new one, with the VM's present settings; None if there is no such VM."""
