@@ -40,7 +40,7 @@ def mounted_folders(release: AppRelease, *, with_files: bool = False) -> list[Mo
                 continue
             if (node_id, share.name) not in found or not share.is_read_only:
                 found[node_id, share.name] = MountedFolder(
-                    path=_path_of(service, share), share=share.name, node_id=node_id, is_read_only=share.is_read_only
+                    path=path_of(service, share), share=share.name, node_id=node_id, is_read_only=share.is_read_only
                 )
     return sorted(found.values(), key=lambda folder: folder.path)
 
@@ -50,7 +50,8 @@ def include_command(path: str) -> str:
     return f"formation folder backup {shlex.quote(path) if path.startswith(('/', '.')) else 'PATH'}"
 
 
-def _path_of(service: ServiceRelease, share: ShareSpec) -> str:
+def path_of(service: ServiceRelease, share: ShareSpec) -> str:
+    """Return a host folder's path as far as its release shows it, and otherwise where the service mounts it."""
     sources = [each.source for each in service.bind_mounts or () if each.kind is MountKind.HOST]
     for source in sources:
         if folder_share_name(PurePosixPath(source)) == share.name:

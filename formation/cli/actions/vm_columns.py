@@ -114,8 +114,11 @@ def _volume(volume: VolumeSpecJson, spec: VmSpecJson, size: str) -> str:
 
 
 def _share(share: ShareSpecJson) -> str:
+    from formation.core.share import ShareSpec, is_folder
+
+    name = "a host folder" if is_folder(ShareSpec(name=share["name"], path=share["path"])) else share["name"]
     access = "" if share.get("is_read_only") else ", writable"
-    return f"{share['name']} from its node at {share['path']}{access}"
+    return f"{name} from its node at {share['path']}{access}"
 
 
 def _service(vm: ShownVm) -> str:
@@ -300,7 +303,7 @@ VM_FIELDS: tuple[Column[ShownVm], ...] = (
 def print_vm(cli: Cli, vm: ShownVm, text: str, *, is_last_step: bool = True) -> None:
     """Print a line about a changed VM for people. Programs get its record, but only once from a command with several steps."""
     if cli.out.is_for_people:
-        cli.out.line(text)
+        cli.out.sentence(text)
     elif is_last_step:
         cli.out.record(vm, VM_FIELDS, name="vm_id")
 

@@ -62,12 +62,13 @@ def _print_plan(cli: Cli, plan: AppPlan, *, can_confirm: bool) -> None:
     if not cli.out.is_for_people:
         cli.out.record(shown, (), name="name")
         return
-    for line in plan_lines(shown, color=cli.out.color_out):
+    for line in plan_lines(shown, color=cli.out.color_out, reword=cli.out.reword):
         cli.out.styled_line(line)
 
 
 def preview_plan(cli: Cli, plan: AppPlan, *, yes: bool = False) -> int:
     """Print a plan without applying it, and raise if it could not be applied."""
+    cli.names.add(plan.origins)
     can_confirm = yes or (cli.is_interactive() and cli.out.is_for_people)
     _print_plan(cli, plan, can_confirm=can_confirm)
     for warning in plan.access.warnings if plan.access else ():
@@ -94,6 +95,7 @@ def apply_plan(
     can_confirm = yes or cli.is_interactive()
     if not can_confirm:
         plan = plan.unconfirmed()
+    cli.names.add(plan.origins)
     is_shown = plan.has_changes or plan.questions or plan.plan.problems
     if cli.out.is_for_people and is_shown:
         _print_plan(cli, plan, can_confirm=can_confirm)
@@ -103,6 +105,7 @@ def apply_plan(
     if plan.asks_only_for_optional_access and not (yes or plan.cautions):
         if not typer.confirm(f"Allow this? Otherwise {plan.name} is deployed without that access.", err=True):
             plan = plan.unconfirmed()
+            cli.names.add(plan.origins)
     elif plan.questions and not yes:
         hint = "confirm it with --yes"
         if plan.may_be_other_project:

@@ -125,7 +125,7 @@ def restore_app(
     with live_progress(cli, name) as on_progress:
         done = apps.apply_restore(plan, yes=True, timeout_s=timeout_s, on_progress=on_progress)
     if cli.out.is_for_people:
-        cli.out.line(_outcome(done, is_partial=plan.is_partial))
+        cli.out.sentence(_outcome(done, is_partial=plan.is_partial))
         print_urls(cli, done)
     else:
         cli.out.record(asdict(done), (), name="name")

@@ -61,6 +61,7 @@ def remove_app(
     removal = prepare_removal(session, volumes=volumes, named=named_volumes(app, options) if volumes else ())
     if not (yes or is_removal_confirmed(cli, removal, directory)):
         return 1
+    cli.names.read_now()
     with live_progress(cli, app) as on_progress:
         remove(session, removal, yes=True, timeout_s=timeout_s, on_progress=on_progress)
     if not cli.out.is_for_people:
@@ -97,8 +98,7 @@ def print_removal(cli: Cli, removal: Removal) -> None:
     elif removal.observed.app and is_clone(removal.observed.app) and not removal.kept_volumes:
         cli.out.line(f"The clone {removal.name} is removed with its data.")
     else:
-        paths = {name: removal.paths[name] for name in removal.kept_volumes if name in removal.paths}
-        kept = ", ".join(f"{name} ({paths[name]})" if paths.get(name) else name for name in removal.kept_volumes)
-        cli.out.line(f"{removal.name} is down." + (f" Its data stays in {kept}." if kept else ""))
+        paths, kept = removal.paths.keys() & removal.kept_volumes, ", ".join(removal.kept_volumes)
+        cli.out.sentence(f"{removal.name} is down." + (f" Its data stays in {kept}." if kept else ""))
         if paths:
             cli.out.hint(f"Bind-mounted data always stays, as in Docker. To delete it: formation volume remove {min(paths)}")

@@ -79,6 +79,10 @@ def _current_release(app: AppSummary) -> str:
     return f"{release['number']}, {created}; its services became ready late, and formation up completes it"
 
 
+def _last_attempt(app: AppSummary) -> str:
+    return "" if app["newest_release"] == app["release"] else _release(app["newest_release"])
+
+
 def _app_vm(app: AppSummary) -> str:
     if (vm := app["app_vm"]) is None:
         return ""
@@ -171,12 +175,12 @@ _FIELDS: tuple[Column[AppStatus], ...] = (
     Column("Name", lambda row: row["name"]),
     Column("State", lambda row: row["state"], style=lambda row: _STYLES.get(row["state"], "")),
     Column("Ready", lambda app: f"{_ready(app)} services" if app["services"] else ""),
-    Column("Release", _current_release),
-    Column("Last attempt", lambda app: "" if app["newest_release"] == app["release"] else _release(app["newest_release"])),
+    Column("Release", _current_release, is_message=True),
+    Column("Last attempt", _last_attempt, is_message=True),
     Column("URLs", _urls),
-    Column("Left over", _left_over),
+    Column("Left over", _left_over, is_message=True),
     Column("Clone", _clone),
-    Column("Last update", _last_update),
+    Column("Last update", _last_update, is_message=True),
     Column("Allowed", _allowed),
     Column("Blocked", _blocked),
     Column("App VM", _app_vm),
@@ -200,7 +204,7 @@ _VM_COLUMNS: tuple[Column[_VmRow], ...] = (
     Column("REASON", lambda row: row.get("reason", ""), whole=True),
 )
 _VOLUME_COLUMNS: tuple[Column[_VolumeRow], ...] = (
-    Column("VOLUME", lambda row: row["name"], whole=True),
+    Column("VOLUME", lambda row: row["name"], whole=True, released_text=lambda row: row["name"], is_message=True),
     SIZE_COLUMN,
     USED_COLUMN,
     Column("MOUNTED", _mounted, whole=True),
@@ -217,7 +221,7 @@ _HISTORY_COLUMNS: tuple[Column[ReleaseStatus], ...] = (
     Column("OUTCOME", lambda row: row["outcome"], style=lambda row: _STYLES.get(row["outcome"], "")),
     Column("AGE", lambda release: since_text(release["created_ms"])),
     Column("CHANGES", _changes),
-    Column("REASON", lambda row: row["reason"], whole=True),
+    Column("REASON", lambda row: row["reason"], whole=True, is_message=True),
 )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from formation.cli.framework.output import paint
@@ -23,7 +23,7 @@ _MARKS = {
 _NODE_COUNT_MAX = 4
 
 
-def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
+def plan_lines(plan: Mapping[str, Any], *, color: bool, reword: Callable[[str], str] = str) -> Iterator[str]:
     """Yield the lines for `AppPlan.as_dict`. They are printable, and may contain colour codes."""
 
     def head(action: str, kind: str, name: str, text: str = "") -> str:
@@ -31,7 +31,7 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
         return f"{paint(f'{mark} {action:<8}', style, color=color)} {plain(f'{kind} {name}' + (f': {text}' if text else ''))}"
 
     def plain(text: str) -> str:
-        return paint(text, "", color=False)
+        return paint(reword(text), "", color=False)
 
     against = f", against release {plan['release']}" if plan["release"] else ""
     back = f" to go back to release {plan['rollback_of']}" if plan["rollback_of"] else ""
@@ -45,7 +45,8 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool) -> Iterator[str]:
         yield from (plain(f"{'':13}{line}") for line in _details(service))
     for volume in plan["volumes"]:
         if volume["action"] != "keep":
-            yield head(volume["action"], "volume", volume["name"], _volume_text(volume))
+            name = reword(volume["name"])
+            yield head(volume["action"], "volume", name, _volume_text(volume, name))
     for network in plan["networks"]:
         name, typed = network["name"], network["docker_name"]
         yield head(network["action"], "network", name, "" if typed in (name, f"{name}_default") else typed)
@@ -66,7 +67,7 @@ def _summary(service: Mapping[str, Any], *, shows_architectures: bool) -> str:
     vms = service["vms"]
     count = f"{len(vms)} replicas of " if len(vms) > 1 else ""
     if service["runs_in"]:
-        return f"{count}{service['size']}, in {service['runs_in']}"
+        return f"{count}{service['size']}, in the app VM"
     nodes = sorted({node for vm in vms for node in vm["nodes"]})
     names = ", ".join(nodes) if len(nodes) <= _NODE_COUNT_MAX else f"{len(nodes)} nodes"
     any_of = "any of " if nodes and any(len(vm["nodes"]) > 1 for vm in vms) else ""
@@ -111,13 +112,10 @@ def _details(service: Mapping[str, Any]) -> Iterator[str]:
             yield "needs no restart"
 
 
-def _volume_text(volume: Mapping[str, Any]) -> str:
+def _volume_text(volume: Mapping[str, Any], shown_name: str) -> str:
+    origin, mount = (volume[key] if volume[key] != shown_name else "" for key in ("origin", "mount"))
     if volume["action"] == "unused":
         until = f"formation volume remove {volume['name']}" if volume["is_bind_mount"] else "down --volumes"
-        data = f"the data of {volume['origin']}" if volume["origin"] else "its data"
-        return f"keeps {data} until {until}"
-    parts = (
-        "grows as needed" if volume["is_growing"] else format_size(volume["size_gib"] * GIB),
-        volume["mount"] and f"at {volume['mount']}",
-    )
-    return " ".join(filter(None, parts)) + (f" ({volume['origin']})" if volume["origin"] else "")
+        return f"keeps {f'the data of {origin}' if origin else 'its data'} until {until}"
+    parts = ("grows as needed" if volume["is_growing"] else format_size(volume["size_gib"] * GIB), mount and f"at {mount}")
+    return " ".join(filter(None, parts)) + (f" ({origin})" if origin else "")

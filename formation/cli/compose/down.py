@@ -61,6 +61,7 @@ def take_down(
         return _preview(project, removal)
     if not (yes or is_removal_confirmed(cli, removal, project.origin, asks_about_volumes=False)):
         return 1
+    cli.names.read_now()
     with live_progress(cli, project.name) as on_progress:
         report = Reporter(on_progress)
         with stopping_within(session, names, stop_timeout_of(timeout), report):

@@ -68,7 +68,7 @@ TARGET_COLUMNS: tuple[Column[ShownTarget], ...] = (
     Column("LOCATION", lambda row: row["location"]),
     Column("EVERY", lambda row: format_duration(row["schedule"]["every_s"]) if row["schedule"] else ""),
     Column("LAST BACKUP", _last_text),
-    Column("STATE", _state_text),
+    Column("STATE", _state_text, is_message=True),
 )
 CHECK_COLUMNS: tuple[Column[CheckedBackups], ...] = (
     Column("TARGET", lambda row: row["target"]),

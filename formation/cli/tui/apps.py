@@ -40,7 +40,7 @@ def apps_screen(model: Model, width: int, line_count: int) -> list[Line]:
         return []
     head = _warnings(model.status["warnings"], width, line_count // 2)
     vms, lines, cursor_line = vms_of(model, Pane.APPS), list[Line](), 0
-    name_width = min(_NAME_WIDTH_MAX, max((len(nested_name(vm)) for vm in vms), default=0))
+    name_width = min(_NAME_WIDTH_MAX, max((len(_name(vm)) for vm in vms), default=0))
     selected = vms[cursor_of(model, Pane.APPS)] if vms else None
     apps = model.overview["apps"] if model.overview else []
     in_apps = {vm_id for app in apps for vm_id in app["vms"]}
@@ -120,6 +120,11 @@ def _graphs(use: UseSeries, width: int) -> Iterator[Line]:
         yield Span(f"  {title:<8}", "dim"), Span(f"{now:<10}"), Span(bars, "cyan"), Span(scale, "dim")
 
 
+def _name(vm: ShownVm) -> str:
+    """An app's heading has its name already."""
+    return "app VM" if is_app_vm(vm) else nested_name(vm)
+
+
 def _vm(vm: ShownVm, app: AppOverview | None, marks: str, name_width: int) -> Line:
     state = app["vms"][vm["vm_id"]]["text"] if app else shown_state(vm)
     style = _STYLES.get(app["vms"][vm["vm_id"]]["tone"], "dim") if app else PHASE_STYLES.get(state, "")
@@ -128,7 +133,7 @@ def _vm(vm: ShownVm, app: AppOverview | None, marks: str, name_width: int) -> Li
     if is_app_vm(vm) and used:
         use += "in total"
     return (
-        Span(f"{marks}{crop(printable(nested_name(vm)), name_width):<{name_width}}", "reverse" if ">" in marks else ""),
+        Span(f"{marks}{crop(printable(_name(vm)), name_width):<{name_width}}", "reverse" if ">" in marks else ""),
         Span(printable(f"  {state:<10}"), style),
         Span(printable(f"  {vm['node'] or '-':<8}  {reason_of(vm) or use}")),
     )

@@ -41,7 +41,7 @@ def print_placement(cli: Cli, found: PlacementPreview) -> int:
     reason_title = "Note" if placed.get("phase") == "running" else "Waiting"
     for title, text in (("Node", placed.get("node")), ("Why", placed.get("why")), (reason_title, placed.get("reason"))):
         if text:
-            cli.out.line(f"{title}: {text}")
+            cli.out.sentence(f"{title}: {text}")
     if service := placed.get("service"):
         cli.out.line(f"Service: {service['name']} needs {service['needed_count']} replicas: {service['why']}")
     where = f"on {found['next_node']}" if found["next_node"] else "nowhere"

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from formation.client.apps.data.history import path_volumes
+from formation.client.apps.data.origins import origins_of_app, origins_of_services
 from formation.client.apps.data.request import Request
 from formation.client.apps.planning.architectures import offers, standby_notes
 from formation.client.apps.planning.capacity import amounts_of, total_of
@@ -29,6 +30,7 @@ from formation.core.app import BindMount, volume_paths
 from formation.core.errors import ConflictError
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.sizing import MILLIS_PER_CPU, format_vcpus
+from formation.core.own_names import Origins
 from formation.core.spec import PortMap, VmSpec, VolumeSpec
 from formation.core.spec.architectures import images_of
 from formation.core.spec.definition import replicas_of
@@ -111,6 +113,13 @@ class AppPlan:
         return bool(self.plan.steps or (self.folders and self.folders.offers)) or any(
             source.work for source in self._sources.values()
         )
+
+    @property
+    def origins(self) -> Origins:
+        """What the owner calls the volumes and host folders that the app has and would have."""
+        names = self.definition.project_names if self.definition else None
+        before = origins_of_app(self.observed.app, self.observed.project_names)
+        return {**before, **origins_of_services(self.name, self.target.services, names)}
 
     def check(self, *, can_confirm: bool = False) -> None:
         """Raise `ConflictError` if the plan cannot be applied. `can_confirm`: there is a terminal, or `yes`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict
 
 import msgspec
@@ -12,6 +13,7 @@ from formation.api.records import CopySummaryJson, VmUseJson
 from formation.api.vms import LIST_VMS, FullDisk, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
 from formation.client.apps.clones.record import CloneStatus, clone_status
+from formation.client.apps.data.origins import origins_of_app
 from formation.client.apps.engine.heartbeat import resume_command
 from formation.client.apps.records import get_app, get_workflow, list_apps
 from formation.client.vms.condition import (
@@ -28,6 +30,7 @@ from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.sleep import SLEEPING
 from formation.core.model.workload.workflow import update_name
+from formation.core.own_names import OwnNames
 from formation.core.spec.architectures import images_of
 
 if TYPE_CHECKING:
@@ -220,6 +223,7 @@ def app_history(record: AppRecord, *, resume: str = "") -> list[ReleaseStatus]:
     """Describe the kept releases, oldest first. `changes` compares each with the last one before it that was applied."""
     current, history = _current_release(record), list[ReleaseStatus]()
     before: Mapping[str, ServiceRelease] | None = {} if record.releases and record.releases[0].number == 1 else None
+    names = OwnNames(partial(origins_of_app, record))
     for release in record.releases:
         services = {service.name: service for service in release.services}
         is_interrupted = bool(resume) and release.outcome is Outcome.APPLYING
@@ -228,7 +232,7 @@ def app_history(record: AppRecord, *, resume: str = "") -> list[ReleaseStatus]:
                 "number": release.number,
                 "created_ms": release.created_ms,
                 "outcome": INTERRUPTED if is_interrupted else release.outcome.value,
-                "reason": f"resume it with: {resume}" if is_interrupted else release.reason,
+                "reason": f"resume it with: {resume}" if is_interrupted else names.reword(release.reason),
                 "rollback_of": release.rollback_of,
                 "is_unattended": bool(release.is_unattended),
                 "is_current": release is current,

@@ -123,7 +123,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
         networks=tuple(name for name, is_external in networks.items() if not is_external),
         external_networks=tuple(name for name, is_external in networks.items() if is_external),
         docker_networks=docker_networks,
-        project_names=project_names(project, left_out=tuple(sorted(left_out))),
+        project_names=project_names(project, storage.uses.volumes.values(), left_out=tuple(sorted(left_out))),
         inactive_services=inactive,
         warnings=tuple(dict.fromkeys(findings.warnings)),
     )

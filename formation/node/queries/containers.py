@@ -25,14 +25,14 @@ def inherited_phase(container: VmRecord, app_vm: VmRecord, phase: VmPhase, reaso
         return (container.status.phase if phase is VmPhase.RUNNING else phase), reason
     if phase is VmPhase.RUNNING or container.spec.desired is Desired.STOPPED:
         return None
-    name, cause = app_vm.spec.name, f": {reason}" if reason else ""
+    cause = f": {reason}" if reason else ""
     is_about_to_start = app_vm.spec.desired is Desired.RUNNING and app_vm.status.generation < app_vm.spec.generation
     if is_about_to_start:
-        return VmPhase.BOOTING, f"{WAITING_PREFIX}{name} to start"
+        return VmPhase.BOOTING, f"{WAITING_PREFIX}its app VM to start"
     if phase in (*_ENDED, VmPhase.STOPPING, VmPhase.PAUSED):
         state = "has failed" if phase is VmPhase.FAILED else f"is {phase}"
-        return phase, f"its VM {name} {state}{cause}"
-    return VmPhase.BOOTING, f"{WAITING_PREFIX}{name} to start{cause}"
+        return phase, f"its app VM {state}{cause}"
+    return VmPhase.BOOTING, f"{WAITING_PREFIX}its app VM to start{cause}"
 
 
 def describe_app_vm(container: VmRecord, app_vm: VmRecord, own_policy: CopyPolicy | None) -> AppVm:

@@ -24,5 +24,9 @@ def list_drills(local: LocalNode, viewer: str) -> list[ShownDrill]:
     shown = (
         each for each in drill_workflows(local) if (each.owner == viewer if viewer else local.household.includes(each.owner))
     )
-    rows = (row for each in shown for row in shown_drills(each, local.state.view.apps(), local.now_ms()))
+    rows = list[ShownDrill]()
+    for workflow in shown:
+        reword = local.own_names(workflow.owner).reword
+        found = shown_drills(workflow, local.state.view.apps(), local.now_ms())
+        rows += [row | {"text": reword(row["text"]), "cause": reword(row["cause"])} for row in found]
     return sorted(rows, key=lambda row: (row["app"], row["target"]))

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from formation.client.apps.data.origins import origins_of_app
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.ids import AccountId, NodeId, node_id_of, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
 from formation.core.linux.architecture import AMD64
 from formation.core.manifest import Manifest
+from formation.core.model.workload.docker_names import ProjectNames, project_names_key, read_names
+from formation.core.own_names import Origins, OwnNames
 from formation.core.spec import VmRecord
 from formation.core.spec.architectures import offered_architecture
 from formation.node.owner.household import Household
@@ -80,6 +83,19 @@ class LocalNode:
         """Return a container's app VM. Any other record is returned as it is."""
         app_vm = self.state.view.vm(record.spec.runs_in_id, level) if record.spec.runs_in_id else None
         return app_vm or record
+
+    def own_names(self, owner: str = "") -> OwnNames:
+        """Return what rewrites messages about the apps of an account, or of all accounts."""
+
+        def read_origins() -> Origins:
+            view, origins = self.state.view, dict[str, str]()
+            for app in (each for each in view.apps() if owner in ("", each.owner)):
+                entry = view.value(app.owner, key := project_names_key(app.name))
+                names = read_names(key, entry.value if entry else None)
+                origins |= origins_of_app(app, names if isinstance(names, ProjectNames) else None)
+            return origins
+
+        return OwnNames(read_origins)
 
     def node_name(self, node_id: str) -> str:
         """Return a node's advertised name, else its name in the manifest or invitation, else a prefix of its id."""

@@ -143,6 +143,15 @@ class VmViews:
             shown["app_vm"] = describe_app_vm(record, enclosing, self.local.state.view.own_copy_policy(record))
             # The restart of a container brings no other kernel.
             shown["next_kernel"] = None
+        return self._reworded(shown) if record.spec.app else shown
+
+    def _reworded(self, shown: ShownVm) -> ShownVm:
+        """Put the owner's names into the derived texts. `status` stays as the VM's node has written it."""
+        reword = self.local.own_names(shown["owner"]).reword
+        shown["reason"], shown["stays"] = reword(shown["reason"]), reword(shown["stays"])
+        shown["copies"]["cause"] = reword(shown["copies"]["cause"])
+        for warning in (*shown["warnings"], *filter(None, [shown.get("no_standby")])):
+            warning["text"] = reword(warning["text"])
         return shown
 
     def _use(self, record: VmRecord, enclosing: VmRecord) -> VmUse | None:
@@ -163,7 +172,7 @@ class VmViews:
         has_no_problem = shown["phase"] == VmPhase.STOPPED or (shown.get("serving") and not shown["reason"])
         if record.spec.runs_in and has_no_problem and reports_arrival(outcome) and not reports_arrival(shown["reason"]):
             shown["reason"] = "; ".join(filter(None, (shown["reason"], outcome)))
-        return shown
+        return shown if enclosing is record else self._reworded(shown)
 
     def missing_standby(self, record: VmRecord) -> Problem | None:
         """Return a problem if only its architecture keeps the other nodes from taking a VM over."""

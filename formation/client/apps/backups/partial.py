@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from formation.backup.target.record import AppBackup, SavedVolume
 from formation.client.apps.backups.selection import volume_names
+from formation.client.apps.data.origins import origins_of_services
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of
 from formation.client.apps.planning.planner import removal_order
 from formation.client.apps.planning.steps import Step, StopVm, Target
@@ -22,9 +23,10 @@ from formation.core.spec.containers import mounted_volumes
 
 
 def find_volume(backup: AppBackup, given: str) -> SavedVolume:
-    """Return a volume by its full name or its name in the Compose file, or raise `NotFoundError`."""
+    """Return a volume by its full name, or its name or path in the Compose file, or raise `NotFoundError`."""
     volumes = {each.name: each for each in backup.volumes}
-    for name in volume_names(backup.app, given):
+    origins = origins_of_services(backup.app, backup.release.services)
+    for name in (*volume_names(backup.app, given), *(name for name in volumes if origins.get(name) == given)):
         if name in volumes:
             return volumes[name]
     raise NotFoundError(

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
+from formation.compose.definition import VolumeDefinition
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
 from formation.compose.mapping.key_check import removal_hint
@@ -18,8 +19,9 @@ from formation.releases import Capability
 _DRIVERS = ("bridge", "overlay", "default", *LAN_DRIVERS)
 
 
-def project_names(project: Project, *, left_out: tuple[str, ...]) -> ProjectNames:
-    """Return the names of the project and of its containers, as they were typed."""
+def project_names(project: Project, volumes: Iterable[VolumeDefinition], *, left_out: tuple[str, ...]) -> ProjectNames:
+    """Return the names of the project, its containers and its volumes, as they were typed."""
+    named = (each for each in volumes if each.origin.partition("/")[0] in project.section("volumes"))
     chosen = {name: node.value_at("container_name") for name, node in _all_services(project).items()}
     return ProjectNames(
         project=project.name,
@@ -28,6 +30,7 @@ def project_names(project: Project, *, left_out: tuple[str, ...]) -> ProjectName
             name for name, node in _all_services(project).items() if node.value_at("labels") or node.get("label_file")
         ),
         left_out=left_out,
+        volumes={each.name: each.origin for each in named if not each.name.endswith(each.origin)},
     )
 
 

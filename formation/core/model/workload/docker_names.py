@@ -46,6 +46,8 @@ class ProjectNames(msgspec.Struct, frozen=True, kw_only=True):
     """The updaters that are not deployed. `up` asks only about new ones."""
     outside_paths: tuple[str, ...] = ()
     """Keyed digests of the paths outside the project whose files the app has got."""
+    volumes: dict[str, str] = {}
+    """The key in the Compose file of each named volume whose name in the account does not end with it."""
 
 
 def network_names_key(network: str) -> str:
