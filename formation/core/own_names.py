@@ -10,8 +10,8 @@ nodes of any release, guests, and the reasons in the replicated state. So they a
 | `shop--templat-xly7bj`, or any volume that ends in a digest | its origin: `./templates`, `pg_data` or `db:/var/lib/data` |
 | `folder-…`, the share of a host folder | its path |
 
-A name stays where someone may copy it: in a command, after an option, in a path, and in quotes. Hints are never rewritten,
-because they may list the names that a command takes.
+A name stays where someone may copy it: in a command, after an option, in a path, and in quotes. The hint of an error or a
+problem is never rewritten, because it may list the names that a command takes.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ Origins = Mapping[str, str]
 """What the owner calls each volume and host folder, by its generated name."""
 
 _LITERAL = (
+    r"^Hint: .*",
     r"(?<![\w/.-])formation [a-z-].*?(?=[;,.:]\s|[\n)]| \(|$)",
     r"(?<![\w-])--?[a-z][a-z-]*[ =]\S+",
     r"`[^`\n]*`",

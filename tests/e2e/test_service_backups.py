@@ -47,7 +47,7 @@ def deploy(machines, project):
 def test_one_service_returns_while_the_other_runs(tmp_path):
     with closing(Machines(node_settings=SETTINGS)) as machines:
         formation = deploy(machines, tmp_path / "project")
-        assert "shop--vm" in output(formation("backup", "create", "shop-db", "--name", "nightly"))
+        assert "shop's VM" in output(formation("backup", "create", "shop-db", "--name", "nightly"))
         store(formation, "second")
         for source in ("shop-db:/data/row", "shop-db:/seed/row", "shop-db:/in-root", "shop-files:/row"):
             assert formation("backup", "cp", source, "-").stdout == "first\n"

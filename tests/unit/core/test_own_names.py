@@ -40,6 +40,7 @@ def test_generated_names_are_replaced_once(text, expected):
         f"send them with: formation vm volume grow shop--vm {DATA} auto",
         f"formation volume remove {DATA} && formation down -p shop--drill",
         f"add --volume {DATA}, or --service=shop--vm",
+        "Hint: if you mean that, run it for shop--vm",
         f"write `volume: {DATA}`",
         f"cannot open /var/lib/formation/vms/volume-{DATA}.raw or {DATA}.raw",
         "a VM named 'shop--vm' already exists",

@@ -397,11 +397,11 @@ async def test_a_failed_backup_stops_an_update_a_job_and_a_rollback(user, autoju
         await me.up(shop())
         monkeypatch.setattr(Stager, "stage", no_space)
         for changed in (shop(db={"image": "db:2"}), shop(migrate={"image": "migrate:2"})):
-            with pytest.raises(FormationError, match="the backup of shop--vm failed: no space left") as failed:
+            with pytest.raises(FormationError, match="the backup of shop's VM failed: no space left") as failed:
                 await me.up(changed)
             assert ("--ignore-backup-failure" in failed.value.hint, len(me.boots)) == (True, 3)
         await me.up(shop(db={"image": "db:2"}), ignore_backup_failure=True)
-        with pytest.raises(FormationError, match="the backup of shop--vm failed"):
+        with pytest.raises(FormationError, match="the backup of shop's VM failed"):
             await me.call(me.apps.rollback, "shop")
         assert me.images()["shop-db"] == "db:2"
 

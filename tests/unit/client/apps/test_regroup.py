@@ -194,4 +194,4 @@ async def test_a_plan_shows_local_ports_each_services_part_of_the_data_and_one_t
         lines = [line.strip() for line in plan_lines(plan.as_dict(), color=False)]
         assert {"publishes 127.0.0.1:8080:80/tcp", "data: ./data", "data: ./data/index"} <= set(lines)
         assert sum(line.startswith("receives") for line in lines) == 1
-        assert "+ create   service search: 2 replicas of CPU and memory as needed, in shop--vm" in lines
+        assert "+ create   service search: 2 replicas of CPU and memory as needed, in the app VM" in lines

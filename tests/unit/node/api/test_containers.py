@@ -185,7 +185,9 @@ async def test_a_lost_app_vm_is_one_problem(tmp_path):
         await shop.phase(db, "unknown")
         status = await shop.read("status")
         assert list(status["stranded_vms"]) == [vm]
-        assert [each["text"].split()[0] for each in status["warnings"] if each.get("kind") == "service"] == ["shop--vm"]
+        (problem,) = (each for each in status["warnings"] if each.get("kind") == "service")
+        assert problem["text"].startswith("shop's VM is unreachable")
+        assert problem["hint"].startswith("formation vm show shop--vm")
 
 
 async def test_what_could_never_start_is_rejected(tmp_path):
