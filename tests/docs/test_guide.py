@@ -8,7 +8,7 @@ import pytest
 
 from tests.docs.documents import GUIDE, ROOT, fences, missing_lines, section
 
-WORD_COUNT_MAX = 12_000
+WORD_COUNT_LIMIT = 8_000
 OPENING_SENTENCE_COUNT_MAX = 2
 PAGES = sorted(GUIDE.glob("*.md"))
 SCENARIOS = (ROOT / "tests/e2e/guide/test_pages.py").read_text()
@@ -29,7 +29,7 @@ def unfollowed(scenarios: str) -> list[str]:
 
 
 def test_the_guide_is_short() -> None:
-    assert sum(len(page.read_text().split()) for page in PAGES) <= WORD_COUNT_MAX
+    assert sum(len(page.read_text().split()) for page in PAGES) < WORD_COUNT_LIMIT
 
 
 def test_each_page_begins_with_its_commands() -> None:
