@@ -57,7 +57,7 @@ def formation(machine, tmp_path):
 
 def sign_in(link):
     address, _, ticket = link["url"].partition("/#sign-in=")
-    client = httpx.Client(base_url=address, verify=False, trust_env=False, timeout=60)  # noqa: S501
+    client = httpx.Client(base_url=address, verify=False, trust_env=False, timeout=60)
     client.headers["authorization"] = f"Bearer {client.post('/sign-in', content=ticket).json()['session']}"
     return client
 
@@ -76,7 +76,7 @@ def outcome_of(client, **action):
 
 def is_open(address):
     try:
-        return httpx.get(address, verify=False, trust_env=False).is_success  # noqa: S501
+        return httpx.get(address, verify=False, trust_env=False).is_success
     except httpx.ConnectError:
         return False
 

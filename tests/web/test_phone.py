@@ -68,7 +68,9 @@ def publish(hub, version):
 def home(tmp_path):
     with hub_mirror(tmp_path / "hub", "redis:7") as hub:
         publish(hub, "one")
-        machines = Machines(node_settings=(f'registry_mirrors = ["docker.io={hub.host}", "docker.io=none"]',))
+        # `formation init` sets the address.
+        settings = (f'registry_mirrors = ["docker.io={hub.host}", "docker.io=none"]', 'public_address = "lan"')
+        machines = Machines(node_settings=settings)
         with closing(machines):
             machines.found("home", "attic")
             formation = Commands(machines.cluster, {"HOME": str(tmp_path)})
@@ -127,6 +129,7 @@ def test_a_phone_deploys_an_app_hears_that_it_broke_and_restores_it(home, webhoo
         window.open_tab(re.search(r"https://\S+/#/app/notes", "\n".join(webhook.messages))[0])
         window.resize(*PHONE)
         see(window, ".warnings", "notes-web")
+        see(window, ".title", "degraded")
         choose(window, "Read the log")
         window.wait("document.activeElement.id === 'log'")
         window.press(*"/PARSE")
@@ -156,7 +159,7 @@ def test_a_phone_deploys_an_app_hears_that_it_broke_and_restores_it(home, webhoo
         formation("dashboard", "revoke", "phone")
         assert formation.json("dashboard", "sessions") == []
         with pytest.raises(httpx.ConnectError):
-            httpx.get(window.run("return location.origin"), trust_env=False, verify=False)  # noqa: S501
+            httpx.get(window.run("return location.origin"), trust_env=False, verify=False)
 
 
 @pytest.mark.timeout(3000)

@@ -103,7 +103,11 @@ class OverviewApi:
             self._app(urls, app, targets[app.owner], members.get(app_key(app.owner, app.name), []), now_ms) for app in records
         ]
         drills = {account: list_drills(local, account) for account in targets}
+        failing = {(each.get("owner"), each.get("app")) for each in status["warnings"] if each.get("kind") == "service"}
         for record, app in zip(records, apps, strict=True):
+            # A service in a crash loop runs for a moment each time.
+            if (record.owner, record.name) in failing and app["state"]["tone"] == "good":
+                app["state"] = Finding(tone="bad", text="degraded", hint="")
             if is_clone(record):
                 app["copy"] = app["backup"] = NOT_FOR_CLONES
             elif targets[record.owner] and gets_drills(record):

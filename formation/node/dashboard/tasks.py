@@ -44,6 +44,7 @@ class Task:
     answered: trio.Event = field(default_factory=trio.Event)
     result: Result | None = None
     error: Failure | None = None
+    ended_s: float | None = None
 
     @property
     def is_running(self) -> bool:
@@ -53,7 +54,8 @@ class Task:
     def shown(self) -> dict[str, object]:
         """Describe it for the page."""
         names = ("id", "kind", "app", "waiting", "question", "is_confirmed", "result", "error")
-        return {name: getattr(self, name) for name in names} | {"steps": list(self.steps)}
+        ended_s_ago = 0.0 if self.ended_s is None else trio.current_time() - self.ended_s
+        return {name: getattr(self, name) for name in names} | {"steps": list(self.steps), "ended_s_ago": ended_s_ago}
 
 
 class Tasks:
@@ -116,7 +118,7 @@ class Tasks:
                 except FormationError as exc:
                     error = exc
         finally:
-            task.question, task.waiting = None, ""
+            task.question, task.waiting, task.ended_s = None, "", trio.current_time()
             if task.is_running:
                 task.error = Failure(code=error.code, message=error.message, hint=error.hint)
 

@@ -80,6 +80,7 @@ def test_one_machine_then_two_and_the_loss_of_both(reader: Reader, outside: Outs
     saved = (reader.machines["attic"].home / "old-data").rglob("*.aof")
     assert any(b"Hello from a VM" in path.read_bytes() for path in saved)
 
+    reader.follow("phone")
     reader.follow("troubleshoot")
     assert list(reader.machines["attic"].home.glob("*.tar.gz"))
 

@@ -13,6 +13,7 @@ from formation.cli.apps.web.channel import Channel
 from formation.cli.apps.web.pasted import command_for, describe_finding, is_pasted, store_and_load
 from formation.client.apps.api import Deployment
 from formation.client.apps.clones.record import describe_expiry
+from formation.client.apps.data.origins import origins_of_services
 from formation.client.apps.progress import AppProgress
 from formation.client.apps.proposal import AppPlan
 from formation.client.apps.updates.status import UpdateStatus
@@ -50,7 +51,11 @@ class Actions:
             "restore": self._restore,
             "deploy": self._deploy,
         }
-        return handlers[self._action["kind"]]()
+        if (kind := self._action["kind"]) != "deploy":
+            self._apps.get(self._name)
+        result = handlers[kind]()
+        result["text"] = self._channel.names.reword(result["text"])
+        return result
 
     def _restart(self) -> Result:
         restarted = self._apps.restart(self._name, self._services, on_progress=self._channel.report)
@@ -131,6 +136,7 @@ class Actions:
     def _apply(self, plan: AppPlan, title: str, *, verb: str, command: str) -> Result:
         # This drops the optional permissions, and turns empty host folders into volumes.
         plan = plan.unconfirmed()
+        self._channel.names.add(plan.origins)
         paths = [*(each.source for each in (plan.folders.offers if plan.folders else ())), *plan.outside_paths]
         permissions = [need.permission for need in plan.access.granted] if plan.access else []
         _refuse_access(self._name, [*map(str, paths), *permissions], command)
@@ -139,7 +145,7 @@ class Actions:
         for warning in plan.access.warnings if plan.access else ():
             self._channel.warn(warning)
         if plan.has_changes or plan.questions:
-            lines = list(plan_lines(shown | {"questions": []}, color=False))
+            lines = list(plan_lines(shown | {"questions": []}, color=False, reword=self._channel.names.reword))
             self._channel.confirm(title, verb=verb, plan=lines, cautions=shown["questions"])
         done = self._apps.apply(replace(plan, questions=()), on_progress=self._channel.report)
         outcome = f"is up: release {done.release}" if done.has_changed else "is up to date: nothing has changed"
@@ -147,6 +153,7 @@ class Actions:
 
     def _restore(self) -> Result:
         plan = self._apps.plan_restore(self._name, at=self._action.get("at"))
+        self._channel.names.add(origins_of_services(self._name, plan.found.backup.release.services))
         needs = [*(each.share for each in plan.folders.offers), *(need.permission for need in plan.access.granted)]
         _refuse_access(self._name, needs, f"formation app restore {self._name}")
         age = format_duration((now_ms() - plan.taken_ms) / 1000)

@@ -9,10 +9,11 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 
-from formation.api.dashboard import Question
+from formation.api.dashboard import Failure, Question
 from formation.cli.framework.terminal_text import without_sequences
 from formation.client.apps.progress import AppProgress
-from formation.core.errors import InterruptedByUserError
+from formation.core.errors import FormationError, InterruptedByUserError
+from formation.core.own_names import OwnNames
 
 TEXT_LENGTH_MAX = 2000
 CONFIRMATION = "yes\n"
@@ -22,6 +23,7 @@ class Channel:
     """The process ends when its input does, so it never outlives the node or the browser that it reads for."""
 
     def __init__(self) -> None:
+        self.names = OwnNames()
         self._lock = threading.Lock()
         self._answers: queue.Queue[str] = queue.Queue(maxsize=1)
         self._waiting = ""
@@ -34,7 +36,7 @@ class Channel:
 
     def report(self, progress: AppProgress) -> None:
         """Pass on an operation's progress, without the repetitions of a wait."""
-        text = shortened(str(progress))
+        text = self.names.reword(shortened(str(progress)))
         if progress.kind == "waiting" and text == self._waiting:
             return
         self._waiting = text if progress.kind == "waiting" else ""
@@ -46,9 +48,14 @@ class Channel:
 
     def confirm(self, title: str, *, verb: str, plan: Sequence[str] = (), cautions: Sequence[str] = ()) -> None:
         """Ask the owner, and raise `InterruptedByUserError` unless the answer is yes."""
-        self.send({"question": Question(title=title, plan=list(plan), cautions=list(cautions), verb=verb)})
+        plan, cautions = (list(map(self.names.reword, texts)) for texts in (plan, cautions))
+        self.send({"question": Question(title=title, plan=plan, cautions=cautions, verb=verb)})
         if self._answers.get() != CONFIRMATION:
             raise InterruptedByUserError("cancelled; nothing was changed", hint="")
+
+    def failure(self, error: FormationError) -> Failure:
+        """Return an error as the page shows it."""
+        return Failure(code=error.code, message=self.names.reword(error.message), hint=error.hint)
 
     def _read_answers(self) -> None:
         for line in sys.stdin:

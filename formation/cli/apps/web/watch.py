@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from threading import Thread
 from typing import Any, NoReturn
 
@@ -35,21 +35,24 @@ class Watch:
         """Send the details whenever they change."""
         Thread(target=self._follow_log, daemon=True).start()
         # A target's provider may charge for each listing, so this is done once.
-        Thread(target=lambda: self._channel.send({"backups": _or_error(self._backups)}), daemon=True).start()
+        Thread(target=lambda: self._channel.send({"backups": self._or_error(self._backups)}), daemon=True).start()
         sent = None
         while True:
-            if (details := _or_error(self._details)) != sent:
+            if (details := self._or_error(self._details)) != sent:
                 self._channel.send({"details": (sent := details)})
             time.sleep(POLL_S)
 
     def _details(self) -> dict[str, Any]:
         api, apps = self._cloud.api, self._cloud.apps
         record, status, updates = apps.get(self._app), apps.status(self._app), apps.updates(self._app)
-        drills = api.fetch(GET_STATUS).get("drills", ())
+        drills, releases = api.fetch(GET_STATUS).get("drills", ()), app_history(record, resume=resume_command(api, record))
+        reword = self._channel.names.reword
+        if updates.last is not None:
+            updates = msgspec.structs.replace(updates, last=replace(updates.last, text=reword(updates.last.text)))
         return {
-            "services": [{"name": each["name"], "vms": [vm["vm_id"] for vm in each["vms"]]} for each in status["services"]],
+            "services": [each["name"] for each in status["services"]],
             "clone": status["clone"],
-            "releases": app_history(record, resume=resume_command(api, record)),
+            "releases": [each | {"reason": reword(each["reason"])} for each in releases],
             "drills": [row for row in drills if (row["owner"], row["app"]) == (record.owner, record.name)],
             "updates": msgspec.to_builtins(updates) | {"policy": str(updates.policy or "")},
             "compose": stored_compose(record) if self._shows_files else "",
@@ -58,11 +61,15 @@ class Watch:
     def _backups(self) -> dict[str, Any]:
         warnings: list[str] = []
         rows = sorted(self._cloud.apps.list_backups(self._app, warn=warnings.append), key=lambda row: -row["taken_ms"])
-        return {"rows": rows[:BACKUP_COUNT_MAX], "warnings": warnings}
+        reword, shown = self._channel.names.reword, []
+        for row in rows[:BACKUP_COUNT_MAX]:
+            summary = reword("; ".join(filter(None, (row["contents"], *row["warnings"]))))
+            shown.append({"at": row["at"], "taken_ms": row["taken_ms"], "source": row["source"], "summary": summary})
+        return {"rows": shown, "warnings": list(map(reword, warnings))}
 
     def _follow_log(self) -> None:
         while True:
-            self._channel.send({"log": _or_error(self._send_lines)})
+            self._channel.send({"log": self._or_error(self._send_lines)})
             time.sleep(POLL_S)
 
     def _send_lines(self) -> dict[str, Any]:
@@ -73,9 +80,8 @@ class Watch:
             self._channel.send({"line": asdict(line) | {"text": shortened(line.text)}})
         return {}
 
-
-def _or_error(read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    try:
-        return read()
-    except FormationError as exc:
-        return {"error": {"code": exc.code, "message": exc.message, "hint": exc.hint}}
+    def _or_error(self, read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        try:
+            return read()
+        except FormationError as exc:
+            return {"error": self._channel.failure(exc)}

@@ -6,14 +6,17 @@ import json
 import os
 import sys
 from base64 import urlsafe_b64encode
+from functools import partial
 from pathlib import Path
 
 from formation.api.dashboard import Assignment, Result
 from formation.cli.apps.web.channel import Channel
+from formation.client.apps.data.origins import read_origins
 from formation.client.cloud import Cloud
 from formation.client.keystore import Keystore
 from formation.client.node import Client
 from formation.core.errors import DeniedError, FormationError
+from formation.core.own_names import Origins
 
 
 def carry_out(assignment: Assignment, channel: Channel) -> Result:
@@ -23,6 +26,7 @@ def carry_out(assignment: Assignment, channel: Channel) -> Result:
     if signer.account_id != place["account"]:
         raise DeniedError(f"{place['key_file']} is now the key of another account", hint="sign in again: formation dashboard")
     cloud = Cloud(Client(assignment["socket"]), lambda: signer)
+    channel.names.read_from(partial(_origins, cloud))
     if action := assignment.get("action"):
         from formation.cli.apps.web.actions import Actions
 
@@ -37,6 +41,14 @@ def carry_out(assignment: Assignment, channel: Channel) -> Result:
     return {"text": signer.key.public_key.hex()}
 
 
+def _origins(cloud: Cloud) -> Origins:
+    try:
+        return read_origins(cloud.api, cloud.account_id)
+    except FormationError:
+        # The message that needs them matters more.
+        return {}
+
+
 def main() -> None:
     """Read the assignment, and end with its result or its error."""
     assignment: Assignment = json.loads(sys.stdin.readline())
@@ -44,7 +56,7 @@ def main() -> None:
     try:
         channel.send({"result": carry_out(assignment, channel)})
     except FormationError as exc:
-        channel.send({"error": {"code": exc.code, "message": exc.message, "hint": exc.hint}})
+        channel.send({"error": channel.failure(exc)})
     except Exception:  # noqa: BLE001 - the node logs the traceback
         sys.excepthook(*sys.exc_info())
     # An orderly exit would wait for the thread that reads the input.

@@ -4,6 +4,8 @@ import { get, post } from "./wire.js";
 
 const BUSY_POLL_MS = 700;
 const IDLE_POLL_MS = 5000;
+// An older success says nothing about the app as it is now.
+const SUCCESS_SHOWN_S = 60;
 // A section appears only once its data has arrived.
 const REVEAL_POLL_MS = 100;
 const REVEAL_POLL_COUNT_MAX = 100;
@@ -40,7 +42,8 @@ export class Actions {
     // The last results may have come while the phone had unloaded the page.
     const known = await get("tasks").catch(() => []);
     for (const task of new Map(known.map((each) => [each.app, each])).values()) {
-      if (task.error?.code !== "interrupted" && task.id !== sessionStorage.getItem(`dismissed ${task.app}`)) this.#shown.add(task.id);
+      const isNews = task.error ? task.error.code !== "interrupted" : task.ended_s_ago < SUCCESS_SHOWN_S;
+      if (isNews && task.id !== sessionStorage.getItem(`dismissed ${task.app}`)) this.#shown.add(task.id);
     }
     while (!this.#isStopped) {
       if (!document.hidden) await this.#poll();

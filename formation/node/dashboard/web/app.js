@@ -90,7 +90,7 @@ export function matchingLines(lines, service, search) {
 function logPanel({ feed, details }) {
   const { follower, search, service } = feed;
   const found = matchingLines(feed.lines, service, search);
-  const names = (details?.services ?? []).map((each) => each.name);
+  const names = details?.services ?? [];
   const row = (line) =>
     h("p", { key: line.key, class: line.is_notice ? "aside" : "" }, h("span.aside", null, `${clock(line.time_ms)} ${line.service} `), line.text);
   const empty = feed.lines.length ? "No line matches." : details ? "The log is empty." : "Loading…";
@@ -139,7 +139,7 @@ function backupPanel({ app, feed, details, button }) {
           button("Restore", "restore", { at }),
         ])
       : !error && h("p.aside", null, feed.backups ? "There is no backup to restore yet." : "Listing the backups…"),
-    at && h("small", null, times.get(at).flatMap((row) => [row.contents, ...row.warnings]).filter(Boolean).join("; ")),
+    at && h("small", null, times.get(at).find((row) => row.summary)?.summary),
     warnings.map((text) => h("p.caution", null, text)),
     error && errorText(error),
   );
