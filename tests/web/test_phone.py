@@ -2,7 +2,7 @@
 
 import re
 import shutil
-from contextlib import closing
+from contextlib import closing, suppress
 
 import httpx
 import pytest
@@ -122,9 +122,9 @@ def test_a_phone_deploys_an_app_hears_that_it_broke_and_restores_it(home, webhoo
         see(window, "#backups select", "usb")
         look(window, "app")
 
-        with pytest.raises(httpx.HTTPError):
-            httpx.post(url, content=HOSTILE, trust_env=False, timeout=30).raise_for_status()
-            httpx.get(url, trust_env=False, timeout=30)
+        # The app ends while it responds.
+        with suppress(httpx.HTTPError):
+            httpx.post(url, content=HOSTILE, trust_env=False, timeout=30)
         wait_for(lambda: any("/#/app/notes" in text for text in webhook.messages), what="a message", timeout_s=PATIENCE_S)
         window.open_tab(re.search(r"https://\S+/#/app/notes", "\n".join(webhook.messages))[0])
         window.resize(*PHONE)

@@ -15,6 +15,7 @@ from formation.core.app import AppRecord
 from formation.core.errors import UsageError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.os_errors import host_errors
+from formation.core.files.user_file import read_user_text
 
 PROJECTS_NAME = "formation-apps"
 COMPOSE_NAME, VARIABLES_NAME = "compose.yaml", ".env"
@@ -40,9 +41,9 @@ def is_pasted(record: AppRecord) -> bool:
 def stored_compose(record: AppRecord) -> str:
     """Return the Compose file of a pasted app, or "". Its variables are never shown again."""
     path = project_directory(record.name) / COMPOSE_NAME
-    with suppress(OSError, UnicodeDecodeError):
-        if is_pasted(record) and path.stat().st_size <= SHOWN_SIZE_MAX_BYTES:
-            return path.read_text()
+    with suppress(UsageError):
+        if is_pasted(record):
+            return read_user_text(path, size_max_bytes=SHOWN_SIZE_MAX_BYTES, hint="")
     return ""
 
 
