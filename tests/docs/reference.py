@@ -38,8 +38,8 @@ public_address = "203.0.113.1"
 A node reads its settings when it starts. The default paths below are for root; for other users they are in the home directory.
 """
 _COMMANDS_TEXT = """
-`formation help --all` lists these commands, and `formation COMMAND --help` shows one's options and examples. Most accept `--host`
-or `--context` to select the node, and `-o json`. All use the same [exit statuses](exit-codes.md).
+`formation help --all` lists these commands, and `formation COMMAND --help` shows one's options and examples. Most accept
+`--host` or `--context` to select the node, and `-o json`. All use the same [exit statuses](exit-codes.md).
 """
 _ERRORS_TEXT = """
 Each error says what failed, and its hint says how to fix it; `--debug` adds the underlying cause. Scripts can tell the kind of

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from formation.cli.framework.output import Format, Printer, ProgressForm
+from formation.compose.own_names import Origins, OwnNames
 from formation.core.errors import FormationError, UsageError
-from formation.core.own_names import Origins, OwnNames
 
 if TYPE_CHECKING:
     from formation.client.intents import Account

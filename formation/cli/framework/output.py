@@ -14,8 +14,8 @@ from typing import Any, Generic, Literal, TextIO, TypeVar
 from formation.cli.framework.encoding import is_utf8
 from formation.cli.framework.terminal_text import NON_ASCII_CONTROLS, printable_lines
 from formation.cli.framework.terminal_text import printable as printable
+from formation.compose.own_names import OwnNames
 from formation.core.errors import UsageError
-from formation.core.own_names import OwnNames
 
 # Longer cells, such as reasons and port lists, are truncated except with `-o wide`.
 CELL_LENGTH_MAX = 44

@@ -26,11 +26,11 @@ from formation.client.apps.planning.steps import (
 )
 from formation.client.apps.progress import Reporter
 from formation.compose.names import is_data_volume
+from formation.compose.own_names import Origins
 from formation.core.app import BindMount, volume_paths
 from formation.core.errors import ConflictError
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.sizing import MILLIS_PER_CPU, format_vcpus
-from formation.core.own_names import Origins
 from formation.core.spec import PortMap, VmSpec, VolumeSpec
 from formation.core.spec.architectures import images_of
 from formation.core.spec.definition import replicas_of

@@ -26,11 +26,11 @@ from formation.client.vms.condition import (
     shown_state,
 )
 from formation.client.vms.containers import app_vm_name, is_app_vm
+from formation.compose.own_names import OwnNames
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.sleep import SLEEPING
 from formation.core.model.workload.workflow import update_name
-from formation.core.own_names import OwnNames
 from formation.core.spec.architectures import images_of
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import trio
 
 from formation.api.host import RUN_DOCTOR, ShownFinding
 from formation.api.node import GET_STATUS, Status, Trouble
-from formation.core.own_names import OwnNames
+from formation.compose.own_names import OwnNames
 from formation.node.feature import Feature, Findings
 from formation.node.http.route import ApiRoute, RawResponse, RouteRequest, RouteResponse, json_route
 from formation.node.observability.doctor import Finding, Mark, finding_json

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from formation.client.apps.data.origins import origins_of_app
+from formation.compose.own_names import Origins, OwnNames
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.ids import AccountId, NodeId, node_id_of, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
 from formation.core.linux.architecture import AMD64
 from formation.core.manifest import Manifest
 from formation.core.model.workload.docker_names import ProjectNames, project_names_key, read_names
-from formation.core.own_names import Origins, OwnNames
 from formation.core.spec import VmRecord
 from formation.core.spec.architectures import offered_architecture
 from formation.node.owner.household import Household

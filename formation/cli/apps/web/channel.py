@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from formation.api.dashboard import Failure, Question
 from formation.cli.framework.terminal_text import without_sequences
 from formation.client.apps.progress import AppProgress
+from formation.compose.own_names import OwnNames
 from formation.core.errors import FormationError, InterruptedByUserError
-from formation.core.own_names import OwnNames
 
 TEXT_LENGTH_MAX = 2000
 CONFIRMATION = "yes\n"

@@ -15,8 +15,8 @@ from formation.client.apps.data.origins import read_origins
 from formation.client.cloud import Cloud
 from formation.client.keystore import Keystore
 from formation.client.node import Client
+from formation.compose.own_names import Origins
 from formation.core.errors import DeniedError, FormationError
-from formation.core.own_names import Origins
 
 
 def carry_out(assignment: Assignment, channel: Channel) -> Result:

@@ -1,4 +1,4 @@
-"""Finds what the owner calls the volumes and host folders of apps, for `core.own_names`."""
+"""Finds what the owner calls the volumes and host folders of apps, for `compose.own_names`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 from formation.backup.folders.choice import path_of
 from formation.client.apps.records import list_apps
 from formation.compose.names import anonymous_volume_name
+from formation.compose.own_names import Origins, ending_in_clones
 from formation.core.app import AppRecord, ServiceRelease, is_clone, volume_paths
 from formation.core.model.workload.clone import clone_volume_name
 from formation.core.model.workload.docker_names import ProjectNames
-from formation.core.own_names import Origins, ending_in_clones
 from formation.core.share import is_folder
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 import pytest
 
+from formation.compose.own_names import OwnNames, ending_in_clones
 from formation.core.model.workload.clone import clone_volume_name
-from formation.core.own_names import OwnNames, ending_in_clones
 
 DATA, NAMED, FOLDER = "roun--templat-xly7bj", "shop-postgres-hvn26x", "folder-" + "1bcad0" * 4
 CLONED = clone_volume_name("twin", NAMED)
