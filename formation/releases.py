@@ -57,6 +57,7 @@ class Capability(Enum):
     LOCAL_ORIGINS = "0.4.0", "A node records the digests that an uploaded image has in registries."
     MANY_NETWORKS = "0.4.0", "A VM may be in more than eight networks."
     MOVE_PREFLIGHT = "0.4.0", "A node says whether it can take a running guest, and reserves capacity for a move."
+    PRIVATE_ROUTES = "0.4.0", "A node serves a hostname or port that has `access=private`."
     SALVAGE = "0.4.0", "A node restores what is intact of a damaged backup."
     SEALING = "0.4.0", "A node blocks the connections of sealed clones and of services in internal networks."
     TARGET_BROWSING = "0.4.0", "A node serves single objects of its targets."

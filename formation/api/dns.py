@@ -70,6 +70,8 @@ class ShownPublication(TypedDict):
     tells_client: bool
     """Whether the guest gets the client's address by the PROXY protocol."""
     redirects: NotRequired[bool]
+    is_private: NotRequired[bool]
+    """Whether only the LAN and the mesh may use it."""
     vm_count: int
     well_count: int
     lack: str

@@ -351,6 +351,7 @@ class RouteJson(TypedDict):
     tls_port: NotRequired[int]
     has_proxy_protocol: NotRequired[bool]
     redirects: NotRequired[bool]
+    is_private: NotRequired[bool]
 
 
 class BindMountJson(TypedDict):

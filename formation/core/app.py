@@ -40,6 +40,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     has_proxy_protocol: bool = False
     redirects: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether HTTP is redirected to HTTPS. Unset: a new hostname is, and any other stays as it was."""
+    is_private: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether only the LAN and the mesh may use it. Unset: a new route is public, and any other stays as it was."""
 
 
 class MountKind(StrEnum):

@@ -18,7 +18,7 @@ from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.client.vm_request import nodes_older_than
 from formation.core.errors import ConflictError, NotFoundError, UsageError
-from formation.core.model.ingress import Publication, choose_redirect, publication_in, why_not_published
+from formation.core.model.ingress import Publication, choose_private, choose_redirect, publication_in, why_not_published
 from formation.releases import Capability
 
 _HTTP_PORT = 80
@@ -40,6 +40,7 @@ COLUMNS: tuple[Column[ShownPublication], ...] = (
     Column("PROBLEM", lambda each: each["lack"] or "-", style=lambda each: "yellow" if each["lack"] else "", released="LACKS"),
     Column("OWNER", lambda each: each["owner"], wide=True, whole=True),
     Column("REDIRECT", lambda each: "https" if each.get("redirects") else "-", wide=True),
+    Column("ACCESS", lambda each: "private" if each.get("is_private") else "public", wide=True),
 )
 
 
@@ -49,6 +50,7 @@ COLUMNS: tuple[Column[ShownPublication], ...] = (
     examples=(
         "formation net publish web --host shop.example.org",
         "formation net publish web --host shop.example.org --tls-port 443     the guest terminates TLS",
+        "formation net publish vault --host vault.home.example.org --private",
         "formation net publish db --tcp 5432",
     ),
     # Here `--host` is the published hostname, so only $FORMATION_HOST and --config select the node.
@@ -75,6 +77,12 @@ def publish(
             help="Redirect HTTP to HTTPS once there is a certificate. Default: on for a new hostname, otherwise unchanged.",
         ),
     ] = None,
+    private: Annotated[
+        bool | None,
+        typer.Option(
+            "--private/--public", help="Admit only the LAN and the mesh. Default: public if new, otherwise unchanged."
+        ),
+    ] = None,
 ) -> None:
     """Publish a VM or service.
 
@@ -94,12 +102,20 @@ def publish(
     to = Publication(
         target=check_label(name, what="NAME"), port=guest_port, tls_port=tls_port or 0, tells_client=proxy_protocol
     )
-    to = replace(to, redirects=_redirects(cli, key, to, asked=https_redirect))
+    claims = cli.client.fetch(LIST_CLAIMS, query={"space": "ingress", "owner": own_id(cli)})
+    before = next((publication_in(claim["note"]) for claim in claims if claim["key"] == key), None)
+    to = replace(
+        to,
+        redirects=_redirects(cli, key, to, asked=https_redirect, before=before),
+        is_private=choose_private(asked=private, before=before),
+    )
+    if private:
+        _check_nodes(cli, Capability.PRIVATE_ROUTES, option="--private")
     cli.account.submit(ClaimMade(ttl_ms=0, note=publication_note(to)), f"ingress/{key}")
     if not cli.out.is_for_people:
         cli.out.record({"name": key, "to": name}, (), name="name")
         return
-    cli.out.line(f"{key} is routed to {name}.")
+    cli.out.line(f"{key} is routed to {name}{', for the LAN and the mesh only' if to.is_private else ''}.")
     found, node = _find(cli, key)
     is_here = node["is_ingress"]
     if found is not None and found["lack"]:
@@ -149,21 +165,21 @@ def list_published(cli: Cli) -> None:
         cli.out.hint(f"Unhealthy: {what}: {why}.")
 
 
-def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None) -> bool:
-
+def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None, before: Publication | None) -> bool:
     if asked is not None and (key.isdigit() or to.tls_port):
         hint = "with --tls-port, HTTP is redirected unless you also give --port"
         raise UsageError("the redirect option needs --host without --tls-port", hint=hint)
-    claims = cli.client.fetch(LIST_CLAIMS, query={"space": "ingress", "owner": own_id(cli)})
-    before = next((publication_in(claim["note"]) for claim in claims if claim["key"] == key), None)
     if not choose_redirect(key, to, asked=asked, before=before):
         return False
-    nodes = cli.client.fetch(LIST_NODES)
-    older = nodes_older_than(Capability.HTTPS_REDIRECT.since, nodes)
-    if older and asked:
-        message = f"--https-redirect needs version {Capability.HTTPS_REDIRECT.since} on all nodes; older: {', '.join(older)}"
+    if asked:
+        _check_nodes(cli, Capability.HTTPS_REDIRECT, option="--https-redirect")
+    return asked or not nodes_older_than(Capability.HTTPS_REDIRECT.since, cli.client.fetch(LIST_NODES))
+
+
+def _check_nodes(cli: Cli, capability: Capability, *, option: str) -> None:
+    if older := nodes_older_than(capability.since, cli.client.fetch(LIST_NODES)):
+        message = f"{option} needs version {capability.since} on all nodes; older: {', '.join(older)}"
         raise ConflictError(message, hint="upgrade those nodes, or leave the option out")
-    return not older
 
 
 def _find(cli: Cli, key: str) -> tuple[ShownPublication | None, IngressStatus]:

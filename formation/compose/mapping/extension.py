@@ -189,6 +189,9 @@ SERVICE_OPTIONS = {
     "port": Option(_integer(1, spec.PORT_MAX), "8000", "the guest port for `hostname`, if `ports` and `expose` leave it open"),
     "tls": Option(_choice("terminate", "passthrough"), "passthrough", "whether the ingress or the service has the certificate"),
     "https_redirect": Option(_boolean, "false", "whether HTTP is [redirected](ingress.md#redirect-to-https) to HTTPS"),
+    "private": Option(
+        _boolean, "true", "only the [LAN and the mesh](ingress.md#private-hostnames) may use `hostname` and `tcp`"
+    ),
     "proxy_protocol": Option(_boolean, "true", "the ingress sends a PROXY protocol v2 header"),
     "tcp": Option(_tcp_ports, '["32000:5432"]', "TCP ports on the ingress, as `PORT` or `PORT:GUEST_PORT`"),
     "lan_address": Option(_lan_address, "192.168.1.5", "its own [address on the LAN](lan.md), or `dhcp` or `off`"),

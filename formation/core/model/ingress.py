@@ -2,8 +2,9 @@
 
 The claim `ingress/shop.example.org` gives an account that hostname, and `ingress/5432` that port. The claim's note holds the
 target: `to=web:80` is port 80 of the account's VM or service `web`. For a hostname, `tls=443` passes TLS through to the guest,
-`proxy=2` enables the PROXY protocol, and `redirect=https` redirects HTTP once there is a certificate. A note with an unknown
-option is ignored entirely, so that an older node never applies only part of it.
+`proxy=2` enables the PROXY protocol, and `redirect=https` redirects HTTP once there is a certificate. `access=private` admits
+only the LAN and the mesh. A note with an unknown option is ignored entirely, so that an older node never applies only part of
+it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from formation.core.ids import check_label
 HOSTNAME_LENGTH_MAX = 253
 PORT_MAX = 65_535
 # Each option occurs at most once and in this order, so a publication has only one encoding.
-_NOTE = re.compile(r"to=([a-z0-9-]+)(?::([0-9]+))?(?: tls=([0-9]+))?( proxy=2)?( redirect=https)?", re.ASCII)
+_NOTE = re.compile(r"to=([a-z0-9-]+)(?::([0-9]+))?(?: tls=([0-9]+))?( proxy=2)?( redirect=https)?( access=private)?", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +35,8 @@ class Publication:
     """Whether each connection to the guest starts with a PROXY protocol v2 header."""
     redirects: bool = False
     """Whether an ingress node that has a certificate for the hostname redirects HTTP to HTTPS."""
+    is_private: bool = False
+    """Whether only the account's own nodes serve it, and only to visitors from their LAN or the mesh."""
 
 
 def choose_redirect(key: str, to: Publication, *, asked: bool | None, before: Publication | None) -> bool:
@@ -43,12 +46,18 @@ def choose_redirect(key: str, to: Publication, *, asked: bool | None, before: Pu
     return asked if asked is not None else before is None or before.redirects or not before.port
 
 
+def choose_private(*, asked: bool | None, before: Publication | None) -> bool:
+    """Return whether a publication is private. It stays so unless asked, so that no omission opens it to the internet."""
+    return asked if asked is not None else before is not None and before.is_private
+
+
 def publication_note(publication: Publication) -> str:
     """Encode a publication as a claim's note."""
     words = [f"to={publication.target}" + (f":{publication.port}" if publication.port else "")]
     words += [f"tls={publication.tls_port}"] if publication.tls_port else []
     words += ["proxy=2"] if publication.tells_client else []
     words += ["redirect=https"] if publication.redirects else []
+    words += ["access=private"] if publication.is_private else []
     return " ".join(words)
 
 
@@ -57,9 +66,14 @@ def publication_in(note: str) -> Publication | None:
     found = _NOTE.fullmatch(note)
     if found is None:
         return None
-    target, port, tls_port, proxy, redirect = found.groups()
+    target, port, tls_port, proxy, redirect, private = found.groups()
     publication = Publication(
-        target=target, port=_port(port), tls_port=_port(tls_port), tells_client=bool(proxy), redirects=bool(redirect)
+        target=target,
+        port=_port(port),
+        tls_port=_port(tls_port),
+        tells_client=bool(proxy),
+        redirects=bool(redirect),
+        is_private=bool(private),
     )
     return publication if publication_note(publication) == note and (publication.port or publication.tls_port) else None
 

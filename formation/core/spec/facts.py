@@ -113,6 +113,7 @@ class _Route(msgspec.Struct, frozen=True):
     port: int = 0
     tls_port: int = 0
     has_proxy_protocol: bool = False
+    is_private: bool | None = None
 
 
 class SpecOutline(msgspec.Struct, frozen=True):
@@ -226,7 +227,10 @@ class Service:
         yield from (fact(Aspect.MOUNT, name, mount) for mount in (self.fields.get("guest") or {}).get("shared", ()))
         yield from (fact(Aspect.ALIASES, spec.target, network, names) for network, names in self.aliases.items())
         for route in self.routes:
-            yield fact(Aspect.ROUTE, route.key, spec.target, route.port, route.tls_port, route.has_proxy_protocol)
+            to = (spec.target, route.port, route.tls_port, route.has_proxy_protocol)
+            # A route that does not say whether it is private stays as it is.
+            choices = (route.is_private,) if route.is_private is not None else (False, True)
+            yield from (route_fact(route.key, *to, is_private=is_private) for is_private in choices)
 
     def _policies(self) -> Iterator[Fact]:
         name, spec = self.name, self.spec
@@ -243,6 +247,11 @@ class Service:
 def fact(aspect: Aspect, subject: str = "", *details: object) -> Fact:
     """Build a fact."""
     return Fact(aspect, subject, msgspec.json.encode(details, order="sorted"))
+
+
+def route_fact(key: str, *to: object, is_private: bool) -> Fact:
+    """Build the fact of a hostname or port with its target, guest ports and use of the PROXY protocol."""
+    return fact(Aspect.ROUTE, key, *to, *(["private"] if is_private else []))
 
 
 def loss_facts(spec: VmSpec) -> set[Fact]:

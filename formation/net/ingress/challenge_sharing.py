@@ -59,6 +59,9 @@ class Owners(Protocol):
     def ownerships(self) -> tuple[Ownership, ...]:
         """Return their proofs."""
 
+    def ownership(self, account: str) -> Ownership:
+        """Return the proof of one of them."""
+
     def owners_of(self, peer: NodeId, proofs: Collection[Ownership]) -> set[str] | None:
         """Return the accounts that are proven to own a member, or None if it is no member."""
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from formation.core.crypto.ownership import Ownership
+
 Place = tuple[str, int]
 """(IP address, port)."""
 Listening = tuple[str, str, int]
@@ -24,6 +26,8 @@ class Backend(msgspec.Struct, array_like=True, frozen=True):
     """The address at which HAProxy reaches the port itself; None if the node has to relay the connections."""
     may_sleep: bool = False
     """Whether a probe could wake the guest."""
+    ownership: Ownership | None = None
+    """For a private route, the proof that this node belongs to the guest's owner, which the guest's node requires."""
 
 
 class Route(msgspec.Struct, array_like=True, frozen=True):
@@ -43,6 +47,8 @@ class Route(msgspec.Struct, array_like=True, frozen=True):
     """Whether TCP and undecrypted TLS from the internet must otherwise not come from this node's private address."""
     source: str = ""
     """This node's IPv4 address on the mesh; empty if it has none."""
+    is_private: bool = False
+    """Whether only visitors from the LAN and the mesh are admitted."""
 
 
 class Table(msgspec.Struct, frozen=True, kw_only=True):

@@ -81,12 +81,16 @@ def _status(names: Names, key: str, lease: Lease, *, suffix: str, with_idle_stan
     )
 
 
-def is_published(names: Names, vm_id: str, port: int, *, suffix: str) -> bool:
-    """Return whether a VM's owner has published this port. Only that account's claims are examined."""
+def is_published(names: Names, vm_id: str, port: int, *, suffix: str, with_private: bool = False) -> bool:
+    """Return whether a VM's owner has published this port for everyone. Only that account's claims are examined.
+
+    Args:
+      with_private: a private claim counts too.
+    """
     for each in open_claims(names, names.published_for(vm_id), suffix=suffix):
         if each.to is None or each.lack or not port or port not in (each.to.port, each.to.tls_port):
             continue
-        if any(machine.identity == vm_id for machine in each.machines):
+        if (with_private or not each.to.is_private) and any(machine.identity == vm_id for machine in each.machines):
             return True
     return False
 
@@ -118,7 +122,8 @@ def put_route(
         return tuple(msgspec.structs.replace(backend, direct=direct_of(backend)) for backend in chosen)
 
     to = each.to
-    route = Route(backends(to.port), backends(to.tls_port), to.tells_client, f"{each.owner}/{to.target}", to.redirects)
+    target = f"{each.owner}/{to.target}"
+    route = Route(backends(to.port), backends(to.tls_port), to.tells_client, target, to.redirects, is_private=to.is_private)
     if not each.key.isdigit():
         table.hosts[each.key] = completed(route)
     elif is_allowed(int(each.key), port_ranges):

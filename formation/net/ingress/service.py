@@ -16,6 +16,7 @@ import msgspec
 import structlog
 import trio
 
+from formation.core.ids import NodeId
 from formation.core.model.ingress import publication_in
 from formation.core.spec import VmRecord
 from formation.core.spec.visitors import is_reverse_proxy
@@ -68,10 +69,10 @@ class IngressService:
     guest_ipv4_of: Callable[[str], IPv4Address | None] = lambda _: None
     """Returns a VM's IPv4 mesh address, if its guest is configured with it."""
     record_of: Callable[[str], VmRecord | None] = lambda _: None
-    owners: InitVar[Owners | None] = None
-    """Decides for which other nodes this one answers ACME challenges; None: for none."""
+    owners: Owners | None = None
+    """Decides whose private routes this node serves, and for which nodes it answers ACME challenges; None: nobody's."""
 
-    def __post_init__(self, p2p: P2pService, owners: Owners | None) -> None:
+    def __post_init__(self, p2p: P2pService) -> None:
         self.report = Report()
         """The proxy's latest status."""
         self.net.is_of_ingress = self.uses_port
@@ -90,7 +91,7 @@ class IngressService:
             self.settings.resolvers or (),
             self.settings.data_dir / "proofs.json" if self.settings.data_dir is not None else None,
         )
-        self._acme = AcmeService(self.settings, self, p2p=p2p, owners=owners)
+        self._acme = AcmeService(self.settings, self, p2p=p2p, owners=self.owners)
         self.served_certificates: tuple[plan.Certificate, ...] = ()
         self._drained: frozenset[str] = frozenset()
         self._config = ProxyConfig(places=(), table=Table())
@@ -199,7 +200,12 @@ class IngressService:
 
     def _judged(self, each: Published) -> Published:
         lack = self._proofs.missing_record(each.key, each.owner) if self._needs_proof(each.key) else ""
+        if self.settings.is_on and each.to is not None and each.to.is_private and each.owner not in self._accounts():
+            lack = "it is private, and this node does not belong to its account"
         return msgspec.structs.replace(each, lack=lack, is_rightful=False) if lack else each
+
+    def _accounts(self) -> list[str]:
+        return self.owners.accounts() if self.owners is not None else []
 
     async def orders(self) -> ProxyConfig:
         """Build the proxy's current configuration."""
@@ -214,7 +220,7 @@ class IngressService:
                 place_of=self.net.published_address,
                 port_ranges=settings.port_ranges,
                 direct_of=self._direct_address,
-                completed=self._with_visitors,
+                completed=partial(self._completed, each.owner),
             )
             if count % TURN_CLAIM_COUNT == 0:
                 await trio.lowlevel.checkpoint()
@@ -225,6 +231,22 @@ class IngressService:
         ports += [("tcp", port) for port in sorted(kept | table.ports.keys())]
         places: list[Listening] = [(kind, host, port) for kind, port in ports if port for host in hosts]
         return ProxyConfig(places=tuple(places), table=table)
+
+    def _completed(self, owner: str, route: Route) -> Route:
+        if route.is_private:
+            route = msgspec.structs.replace(
+                route,
+                backends=tuple(self._as_private(each, owner) for each in route.backends),
+                tls_backends=tuple(self._as_private(each, owner) for each in route.tls_backends),
+            )
+        return self._with_visitors(route)
+
+    def _as_private(self, backend: Backend, owner: str) -> Backend:
+        """Another account's node does not know the owner's nodes, so it admits only a stream that carries the proof."""
+        assert self.owners is not None
+        is_owners = not backend.node_id or owner in (self.owners.owners_of(NodeId(backend.node_id), ()) or ())
+        direct = backend.direct if is_owners else None
+        return msgspec.structs.replace(backend, direct=direct, ownership=self.owners.ownership(owner))
 
     def _with_visitors(self, route: Route) -> Route:
         backends = (*route.backends, *route.tls_backends)
@@ -327,7 +349,8 @@ class IngressService:
             self.guest_ipv4_of(each.vm_id) for route in targets.values() for each in route.backends or route.tls_backends
         ]
         # The name index's serial also covers node liveness and VM states.
-        return self.names.serial, self._proofs.serial, self._acme.challenges(), self._drained, self._mesh_peers, addresses
+        serials = self.names.serial, self._proofs.serial
+        return serials, self._acme.challenges(), self._drained, self._mesh_peers, addresses, self._accounts()
 
     async def _look_at_mesh(self) -> None:
         mesh = self.mesh

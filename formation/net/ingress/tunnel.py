@@ -6,9 +6,9 @@ published port locally.
 On the wire, the caller sends a frame with its request, and receives a response as in the request protocol. Raw bytes follow, or
 for UDP the datagrams of a `DatagramStream`.
 
-Rules: (1) a node connects any caller to the ports that the VM's owner has published with a signed claim, because those are
-public; (2) it connects only the owner's nodes to the routed ports of an app; (3) streams are limited per peer; (4) if the
-guest's node does not answer, the guest is tried over the mesh, because it outlives its node's process.
+Rules: (1) a node connects any caller to the ports that the VM's owner has published with a public claim; (2) it connects only
+the owner's nodes to the ports of a private claim, and to the routed ports of an app; (3) streams are limited per peer; (4) if
+the guest's node does not answer, the guest is tried over the mesh, because it outlives its node's process.
 """
 
 from __future__ import annotations
@@ -126,16 +126,19 @@ class IngressStreams:
             async with await Target(backend.place).connect() as guest:
                 yield guest
             return
+        wanted = GuestPort(backend.vm_id, backend.guest_port)
+        if backend.ownership is not None:
+            wanted = RoutedPort(wanted.vm_id, wanted.port, "tcp", backend.ownership)
         async with AsyncExitStack() as stack:
             try:
-                stream = await self._open_stream(NodeId(backend.node_id), PROTOCOL, stack)
+                stream = await self._open_stream(NodeId(backend.node_id), _PROTOCOLS[type(wanted)], stack)
             except FormationError:
                 if backend.direct is None:
                     raise
                 await stack.aclose()
                 yield await stack.enter_async_context(await Target(backend.direct, self.namespace()).connect())
                 return
-            await request_on(stream, encode(GuestPort(backend.vm_id, backend.guest_port)), timeout_s=ANSWER_TIMEOUT_S)
+            await request_on(stream, encode(wanted), timeout_s=ANSWER_TIMEOUT_S)
             yield stream
 
     async def _open_stream(self, node_id: NodeId, protocol: str, stack: AsyncExitStack) -> ByteStream:

@@ -30,7 +30,8 @@ from formation.net.dns.index import Names
 from formation.net.host.public_address import ANY_IPV4, ANY_IPV6, bound_ports, is_port_free
 from formation.net.ingress.balancer import Balancer, raise_file_limit, usable
 from formation.net.ingress.control import Backend, Place
-from formation.net.ingress.routing_table import BACKEND_COUNT_MAX
+from formation.net.ingress.open_ports import private_grants
+from formation.net.ingress.routing_table import BACKEND_COUNT_MAX, is_published
 from formation.net.ingress.target import Target
 from formation.net.ingress.tunnel import IngressStreams, RoutedPort, Visit
 from formation.net.mesh import MeshService
@@ -80,6 +81,8 @@ class RoutedPorts:
     owners: Owners
     net: NetService
     mesh: MeshService
+    suffix: str
+    """The cluster's DNS suffix."""
     streams: IngressStreams
     is_of_ingress: Callable[[int], bool]
     """Returns whether this node's ingress uses a TCP port."""
@@ -106,7 +109,7 @@ class RoutedPorts:
             last_hop=self._last_hop,
             ownership=lambda account: self.owners.ownership(account) if account in self.owners.accounts() else None,
         )
-        self.streams.serve(RoutedPort, self._target_for_older_node)
+        self.streams.serve(RoutedPort, self._target_without_visitor)
         self.streams.serve(Visit, self._target_for_visit)
 
     def visits(self) -> Visits:
@@ -240,6 +243,7 @@ class RoutedPorts:
         _, nodes_of = inputs
         self._inputs, self._ports = inputs, [port for account in nodes_of for port in self._ports_of(account)]
         grants = grants_of(self._ports, self.names, own_id=self.node_id, nodes_of=nodes_of, is_routing=self.is_on)
+        grants |= private_grants(self.names, suffix=self.suffix, own_id=self.node_id, nodes_of=nodes_of)
         trusted = frozenset({self.node_id}).union(*nodes_of.values())
         visits = Visits(mesh_range=self.state.view.ipv4_range(), trusted_node_ids=trusted, masked=self._last_hop.masked())
         if (grants, visits) != (self._grants, self._visits):
@@ -297,7 +301,7 @@ class RoutedPorts:
         problem = "" if is_open else self._why_not_wanted(port, reserved) or failed
         return PortStatus(port=port, is_here=is_here, is_live=any(map(self.names.is_live, machines)), problem=problem)
 
-    def _target_for_older_node(self, caller: NodeId, wanted: RoutedPort) -> Target | None:
+    def _target_without_visitor(self, caller: NodeId, wanted: RoutedPort) -> Target | None:
         is_allowed = self._is_owners(caller, wanted) and self._is_routed(wanted)
         place = self.net.published_address(wanted.vm_id, wanted.port, wanted.transport) if is_allowed else None
         return None if place is None else Target(place)
@@ -322,6 +326,10 @@ class RoutedPorts:
     def _is_routed(self, wanted: RoutedPort | Visit) -> bool:
         if (machine := self.names.machine(wanted.vm_id)) is None:
             return False
+        if wanted.transport == "tcp" and is_published(
+            self.names, wanted.vm_id, wanted.port, suffix=self.suffix, with_private=True
+        ):
+            return True
         self._update_table()
         return any(
             machine in port.machines(self.names, with_idle_stand_ins=True)

@@ -41,6 +41,7 @@ class IngressApi:
             "tls_port": each.to.tls_port if each.to is not None else 0,
             "tells_client": each.to is not None and each.to.tells_client,
             "redirects": each.to is not None and each.to.redirects,
+            "is_private": each.to is not None and each.to.is_private,
             "vm_count": len(each.machines),
             "well_count": each.well_count,
             "lack": each.lack or self._local_problem(each.key),

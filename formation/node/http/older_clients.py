@@ -41,7 +41,7 @@ def for_client(answer: Any, version: str) -> Any:
 
 def _without(value: Any, is_later: Callable[[Mapping[str, Any], str], bool]) -> Any:
     if isinstance(value, list | tuple):
-        return [_without(each, is_later) for each in value]
+        return [_without(each, is_later) for each in value if not _is_private_route(each)]
     if not isinstance(value, Mapping):
         return value
     if value.get("is_offline") is True and msgspec.json.encode(value, order="sorted") == _ONLY_OFFLINE:
@@ -50,7 +50,14 @@ def _without(value: Any, is_later: Callable[[Mapping[str, Any], str], bool]) -> 
     return {name: _without(each, is_later) for name, each in value.items() if not is_later(value, name)}
 
 
+def _is_private_route(value: Any) -> bool:
+    """An older client must not see such a route of a release, because its rollback would publish it to everyone."""
+    return isinstance(value, Mapping) and "has_proxy_protocol" in value and value.get("is_private") is True
+
+
 def _is_after_0_3(record: Mapping[str, Any], name: str) -> bool:
+    if name == "is_private":
+        return isinstance(record.get("has_proxy_protocol"), bool)
     if name == "required_vm":
         return isinstance(record.get("may_start_first"), bool)
     if name == "lan":

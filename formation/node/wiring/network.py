@@ -117,6 +117,7 @@ def build_network(
         owners=owners,
         net=net,
         mesh=mesh,
+        suffix=settings.dns.suffix,
         streams=ingress.streams,
         is_of_ingress=ingress.uses_port,
     )

@@ -10,6 +10,7 @@ from formation.core.app import Outcome, ServiceRelease
 from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.spec import PortMap, VmSpec
 from formation.core.spec.definition import replicas_of
+from formation.releases import Capability
 
 _RENAME = "give the app another name with -p NAME"
 
@@ -82,6 +83,11 @@ def _ports(service: ServiceRelease, target: Target, observed: Observed) -> Itera
 
 
 def _routes(service: ServiceRelease, observed: Observed) -> Iterator[Problem]:
+    if (older := observed.nodes_without_app_vms) and any(isinstance(route.is_private, bool) for route in service.routes):
+        yield Problem(
+            f"x-formation.private of {service.name} needs version {Capability.PRIVATE_ROUTES.since} on all nodes",
+            f"upgrade {', '.join(older)}",
+        )
     for route in service.routes:
         if (found := observed.routes.get(route.key)) is None:
             continue

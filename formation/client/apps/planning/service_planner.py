@@ -41,7 +41,7 @@ from formation.core.app import ServiceRelease, is_file_server
 from formation.core.event import NetworkDetached, VmFailoverSet, VmScaled, VmSleepSet
 from formation.core.event.volumes import VolumeDetached
 from formation.core.failover import policy_of, runs_when_cut_off
-from formation.core.model.ingress import Publication, choose_redirect
+from formation.core.model.ingress import Publication, choose_private, choose_redirect
 from formation.core.model.restriction import permits
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, VmSpec, WhenCutOff
@@ -368,9 +368,11 @@ class ServicePlanner:
         for route in self._service.routes:
             to = Publication(target=name, port=route.port, tls_port=route.tls_port, tells_client=route.has_proxy_protocol)
             found = self._observed.routes.get(route.key)
+            before = found.to if found else None
             asked = route.redirects if isinstance(route.redirects, bool) else None
-            redirects = choose_redirect(route.key, to, asked=asked, before=found.to if found else None)
-            to = dataclasses.replace(to, redirects=redirects and not self._observed.nodes_without_sizing)
+            redirects = choose_redirect(route.key, to, asked=asked, before=before) and not self._observed.nodes_without_sizing
+            is_private = choose_private(asked=route.is_private if isinstance(route.is_private, bool) else None, before=before)
+            to = dataclasses.replace(to, redirects=redirects, is_private=is_private)
             if found is None or found.to != to:
                 self._note_change(f"route {route.key}")
                 # A new VM counts as serving only once the port of its route is open, so the route comes first.

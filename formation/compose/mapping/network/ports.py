@@ -133,11 +133,11 @@ def _read_port(draft: Draft, node: Node) -> list[Entry]:
 
 
 def _map_routes(draft: Draft) -> None:
-    has_proxy_protocol = draft.setting("proxy_protocol", False)
+    common = {"has_proxy_protocol": draft.setting("proxy_protocol", False), "is_private": draft.setting("private", UNSET)}
     for port, guest_port in draft.setting("tcp", ()):
-        draft.routes.append(Route(key=str(port), port=guest_port, has_proxy_protocol=has_proxy_protocol))
+        draft.routes.append(Route(key=str(port), port=guest_port, **common))
     if not draft.setting("hostname"):
-        for name in ("port", "tls", "https_redirect", *(() if draft.routes else ("proxy_protocol",))):
+        for name in ("port", "tls", "https_redirect", *(() if draft.routes else ("proxy_protocol", "private"))):
             if name in draft.settings and not draft.node.get(EXTENSION, "hostname"):
                 draft.error(draft.settings[name].node, f"{EXTENSION}.{name} needs a hostname", "add hostname, or remove it")
         return
@@ -147,7 +147,7 @@ def _map_routes(draft: Draft) -> None:
         draft.warn(draft.settings["https_redirect"].node, message, "remove https_redirect")
     if port := draft.setting("port") or _guest_port(draft, _TLS_PORTS if is_passed else _HTTP_PORTS):
         ports = {"tls_port": port} if is_passed else {"port": port, "redirects": draft.setting("https_redirect", UNSET)}
-        draft.routes += [Route(key=name, has_proxy_protocol=has_proxy_protocol, **ports) for name in draft.setting("hostname")]
+        draft.routes += [Route(key=name, **common, **ports) for name in draft.setting("hostname")]
 
 
 def _guest_port(draft: Draft, usual: Sequence[int]) -> int:

@@ -21,6 +21,7 @@ from formation.net.ingress.haproxy.plan import (
     HOME,
     HTTP,
     OUTSIDE,
+    PRIVATE,
     TCP,
     Certificate,
     Wanted,
@@ -50,11 +51,14 @@ _UPLOAD_BUFFER_BYTES = 4 * 1024 * 1024
 # The trusted proxies that a request may pass in a row. HAProxy has no loops.
 PROXY_HOP_COUNT_MAX = 4
 _NEARBY = " ".join(("127.0.0.0/8", *PRIVATE_NETWORKS, "::1", "fc00::/7", "fe80::/10"))
-_FROM_LAN = f"{{ src 127.0.0.0/8 {' '.join(LAN_NETWORKS)} ::1 fc00::/7 fe80::/10 }}"
+# The mesh's addresses are in these ranges too.
+_LAN = " ".join(("127.0.0.0/8", *LAN_NETWORKS, "::1", "fc00::/7", "fe80::/10"))
+_FROM_LAN = f"{{ src {_LAN} }}"
 # For HAProxy's own use, probes of failed servers, and further requests of HTTP/2 clients.
 _FILE_RESERVE = 256
 _ERRORS = {
     400: "Bad Request: malformed request",
+    403: "Forbidden: this hostname is private, and answers only on its LAN and mesh",
     404: "Not Found: nothing is published under this name",
     405: "Method Not Allowed: unsupported method or request target",
     408: "Request Timeout: the request did not arrive in time",
@@ -269,7 +273,11 @@ frontend {INTERNAL_FRONTEND} from {HTTP}
 def _choose_slot(key: str, map_name: str) -> str:
     """A lookup that finds nothing leaves the variable as it is."""
     rule, lookup = f"  tcp-request content set-var(txn.slot) {key}", f"map_str({HOME}/{map_name}.map)"
-    return f"{rule},{lookup}\n{rule},concat({OUTSIDE}),{lookup} unless {_FROM_LAN}\n"
+    return f"""\
+{rule},{lookup}
+{rule},concat({OUTSIDE}),{lookup} unless {_FROM_LAN}
+{rule},concat({PRIVATE}),{lookup} if {_FROM_LAN} !{{ src -f {HOME}/trusted.list }}
+"""
 
 
 def _http_rules(scheme: str, limits: Limits, *, redirects: bool = False) -> str:
@@ -304,6 +312,7 @@ def _http_rules(scheme: str, limits: Limits, *, redirects: bool = False) -> str:
   {deny(431)} if {{ req.hdrs,length gt {HEAD_SIZE_MAX_BYTES} }}
   http-request set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower
 {misdirected}\
+{_private_rules()}\
   http-request set-var-fmt(txn.challenge) %[var(txn.host)]%[path] if challenge
   http-request del-header '^({_DROPPED}|connection)$' -m reg
   http-request del-header upgrade if {{ req.fhdr(upgrade) -m reg -i '{_NESTED_HTTP}' }}
@@ -313,11 +322,32 @@ def _http_rules(scheme: str, limits: Limits, *, redirects: bool = False) -> str:
   http-request add-header x-forwarded-proto %[var(txn.told,{scheme})]
   http-response deny if {{ status 101 }} {{ res.fhdr(upgrade) -m reg -i '{_NESTED_HTTP}' }}
   http-response deny if {{ status 101 }} !{{ res.fhdr(upgrade) -m found }}
-  use_backend probe if {{ path {PROBE_PATH} }} {{ var(txn.host),map_str({HOME}/http.map) -m found }}
+  use_backend probe if {{ path {PROBE_PATH} }} public || {{ path {PROBE_PATH} }} private
   use_backend challenge if {{ var(txn.challenge),map_str({HOME}/acme.map) -m found }}
+  use_backend forbidden if private !inside
 {redirect if redirects else ""}\
-  use_backend %[var(txn.host),map_str({HOME}/grpc.map,unknown)] if {{ fc_http_major 2 }} grpc
-  use_backend %[var(txn.host),map_str({HOME}/http.map,unknown)]
+  use_backend %[var(txn.key),map_str({HOME}/grpc.map,unknown)] if {{ fc_http_major 2 }} grpc
+  use_backend %[var(txn.key),map_str({HOME}/http.map,unknown)]
+"""
+
+
+def _private_rules() -> str:
+    """Choose the key of a request's route. These rules must precede the removal of the forwarding headers.
+
+    A proxy on the LAN may relay the internet. So its request is inside only if it is trusted, and names a single LAN address.
+    """
+    return f"""\
+  acl public var(txn.host),map_str({HOME}/http.map) -m found
+  acl private var(txn.host),concat({PRIVATE}),map_str({HOME}/http.map) -m found
+  acl forwarded req.fhdr(x-forwarded-for) -m found
+  acl forwarded req.fhdr(forwarded) -m found
+  acl forwarded req.fhdr(x-real-ip) -m found
+  acl inside var(txn.inside) -m found
+  http-request set-var(txn.inside) bool(true) if private {_FROM_LAN} !proxied !forwarded
+  http-request set-var(txn.inside) bool(true) if private {_FROM_LAN} proxied {{ req.hdr_cnt(x-forwarded-for) eq 1 }} \
+{{ req.hdr_ip(x-forwarded-for) {_LAN} }}
+  http-request set-var(txn.key) var(txn.host)
+  http-request set-var(txn.key) var(txn.host),concat({PRIVATE}) if inside
 """
 
 
@@ -356,6 +386,8 @@ if {{ dst_port,sub(txn.port) eq 0 }} !{{ src -f {HOME}/trusted.list }}
     return f"""\
 backend unknown from {HTTP}
   http-request deny deny_status 404
+backend forbidden from {HTTP}
+  http-request deny deny_status 403
 backend unavailable from {HTTP}
   http-request deny deny_status 503
 backend probe from {HTTP}

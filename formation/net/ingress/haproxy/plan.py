@@ -13,6 +13,8 @@ Rules:
 5. Each pool has one server for the node's relay. It serves the backends without a direct address, or else is the backup.
 6. In a *masked* pool, the source ports of the direct servers give each visitor a placeholder, and the relay learns its address.
    A TCP route has a second, masked pool for the internet. A reverse proxy has only masked pools, and prefers the relay.
+7. A private route has keys of its own, which only a visitor from the LAN looks up. No order of map updates can then expose it,
+   and neither can a process whose configuration an older release wrote.
 """
 
 from __future__ import annotations
@@ -37,6 +39,8 @@ HOME = "/proc/self/fd/5"
 MAPS = ("http", "grpc", "close", "tls", "port", "acme")
 OUTSIDE = "/outside"
 """Ends the key in the map `tls` or `port` that applies to visitors from the internet, if there is one."""
+PRIVATE = "/PRIVATE"
+"""Ends the keys of a private route. A visitor cannot send such a key, because its server name is looked up in lower case."""
 RELAY = "relay"
 """The name of the relay's directory, and its tag in server names."""
 # A list entry must fit in one runtime command.
@@ -115,25 +119,28 @@ def derive(table: Table) -> Wanted:
         return pool_id
 
     def tcp_entries(key: str, route: Route, backends: tuple[Backend, ...]) -> dict[str, str]:
-        outside = {key + OUTSIDE: pool(route, backends, TCP, is_outside=True)} if route.masks_outside else {}
+        outside = (
+            {key + OUTSIDE: pool(route, backends, TCP, is_outside=True)} if route.masks_outside and not route.is_private else {}
+        )
         return outside | {key: pool(route, backends, TCP)}
 
     for host, route in table.hosts.items():
         if host.isdigit() or why_not_published(host):
             continue
+        key = _key_of(host, route)
         if route.tls_backends:
-            maps["tls"] |= tcp_entries(host, route, route.tls_backends)
+            maps["tls"] |= tcp_entries(key, route, route.tls_backends)
         if route.tls_backends and not route.backends:
-            maps["http"][host] = maps["grpc"][host] = "redirect"
+            maps["http"][key] = maps["grpc"][key] = "redirect"
             continue
-        maps["http"][host] = pool(route, route.backends, HTTP)
-        maps["grpc"][host] = pool(route, route.backends, HTTP, " proto h2")
+        maps["http"][key] = pool(route, route.backends, HTTP)
+        maps["grpc"][key] = pool(route, route.backends, HTTP, " proto h2")
         if route.redirects:
             wanted.redirected.add(host)
         if _relayed_count(route.backends) or not any(backend.is_well for backend in route.backends):
             maps["close"][host] = "1"
     for port, route in table.ports.items():
-        maps["port"] |= tcp_entries(f"{port:d}", route, route.backends)
+        maps["port"] |= tcp_entries(_key_of(f"{port:d}", route), route, route.backends)
     maps["acme"].update(item for item in table.challenges.items() if _CHALLENGE.fullmatch(" ".join(item)))
     return wanted
 
@@ -146,7 +153,7 @@ def pem_for(hostname: str, pems: Mapping[str, str]) -> str | None:
 def select_certificates(wanted: Wanted, pems: Mapping[str, str]) -> dict[str, Certificate]:
     """Return the certificates that the published hostnames need, by a path that changes with their contents."""
     hosts_of: defaultdict[str, list[str]] = defaultdict(list)
-    for host in sorted(wanted.maps["http"].keys() - wanted.maps["tls"].keys()):
+    for host in sorted(key.removesuffix(PRIVATE) for key in wanted.maps["http"].keys() - wanted.maps["tls"].keys()):
         if pem := pem_for(host, pems):
             hosts_of[pem].append(host)
     found = (
@@ -209,6 +216,10 @@ def request_count(seen: Statistics, vm_id: str, *, is_relayed: bool) -> int:
         for server in seen.servers
         if direct in server.name or (is_relayed and relay in server.name and not server.is_enabled)
     )
+
+
+def _key_of(name: str, route: Route) -> str:
+    return name + PRIVATE if route.is_private else name
 
 
 def _relayed_count(backends: tuple[Backend, ...]) -> int:

@@ -24,7 +24,7 @@ from formation.core.model.activity import KEY_PREFIX, release_key, restore_key
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.workflow import Workflow
 from formation.core.spec import VmSpec
-from formation.core.spec.facts import Aspect, Fact, Service, fact, loss_facts, unpack_grants
+from formation.core.spec.facts import Aspect, Fact, Service, fact, loss_facts, route_fact, unpack_grants
 from formation.state.machine.workflows.inventory import Inventory, app_of, content_of
 from formation.state.machine.workflows.steps import has_planned_name, is_retirement, spec_after
 
@@ -111,7 +111,9 @@ def _of_route(key: str, event: ClaimMade | ClaimReleased) -> Needs:
     if isinstance(event, ClaimReleased):
         return {fact(Aspect.FORMER_NAME, key)}
     to = publication_in(event.note)
-    return None if to is None or event.ttl_ms else {fact(Aspect.ROUTE, key, to.target, to.port, to.tls_port, to.tells_client)}
+    if to is None or event.ttl_ms:
+        return None
+    return {route_fact(key, to.target, to.port, to.tls_port, to.tells_client, is_private=to.is_private)}
 
 
 def _of_value(own: Inventory, app: str, key: str, value: bytes | None) -> Needs:

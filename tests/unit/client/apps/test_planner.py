@@ -1,5 +1,6 @@
 """The planner, as pure logic."""
 
+import dataclasses
 import random
 
 import pytest
@@ -7,6 +8,7 @@ from msgspec.structs import replace
 
 from formation.client.apps.planning import steps
 from formation.client.apps.planning.capacity import Candidate, amounts_of, estimate
+from formation.client.apps.planning.conflicts import find_conflicts
 from formation.client.apps.planning.lifecycle import plan_start
 from formation.client.apps.planning.observed import ObservedRoute, ObservedVolume
 from formation.client.apps.planning.planner import plan_release, plan_removal
@@ -169,6 +171,20 @@ def test_a_new_hostname_redirects_to_https_unless_a_node_could_not_serve_it_then
     for asked in (True, False):
         world.up(target(service("web", 2, routes=[replace(ROUTE, redirects=asked)])))
         assert world.routes[ROUTE.key].to.redirects is asked
+
+
+def test_a_private_hostname_stays_so_until_the_file_opens_it():
+    world = World()
+    for asked, is_private in (({}, False), ({"is_private": True}, True), ({}, True), ({"is_private": False}, False)):
+        world.up(target(service("web", routes=[replace(ROUTE, **asked)])))
+        assert world.routes[ROUTE.key].to.is_private is is_private
+
+
+def test_a_private_hostname_waits_for_older_nodes():
+    world = World()
+    wanted = target(service("web", routes=[replace(ROUTE, is_private=True)]))
+    (problem,) = find_conflicts(wanted, wanted.services, dataclasses.replace(world.observed, nodes_without_app_vms=("n2",)))
+    assert (problem.message, problem.hint) == ("x-formation.private of web needs version 0.4.0 on all nodes", "upgrade n2")
 
 
 def test_what_belongs_to_something_else_is_a_problem():

@@ -318,6 +318,11 @@ def test_a_shell_check_of_several_words_gets_a_warning(tmp_path: Path) -> None:
     assert "only the first" in text_of(load(tmp_path, one("healthcheck: {test: [CMD-SHELL, ls, /missing]}")).warnings)
 
 
+def test_private_applies_to_hostnames_and_tcp_ports(tmp_path):
+    routes = web(tmp_path, "x-formation: {hostname: a.b, tcp: [32000], private: true}").routes
+    assert {route.key: route.is_private for route in routes} == {"a.b": True, "32000": True}
+
+
 def test_the_redirect_to_https_is_recorded_only_if_the_file_sets_it(tmp_path):
     routes = [web(tmp_path, f"x-formation: {{hostname: a.b{option}}}").routes[0] for option in ("", ", https_redirect: false")]
     assert [route.redirects is False for route in routes] == [False, True]

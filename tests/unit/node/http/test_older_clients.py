@@ -18,3 +18,10 @@ def row(spec):
 def test_only_a_client_that_names_its_version_gets_the_sizing(version, has_sizing):
     sized = msgspec.structs.replace(PLAIN, sizing=Sizing(is_cpu_unlimited=True))
     assert msgspec.json.encode(for_client(row(sized), version)) == msgspec.json.encode(row(sized if has_sizing else PLAIN))
+
+
+def test_an_older_client_cannot_roll_a_private_route_back_as_a_public_one() -> None:
+    public = {"key": "shop.example.org", "has_proxy_protocol": False}
+    routes = [public | {"is_private": False}, public | {"key": "vault.example.org", "is_private": True}]
+    assert for_client({"routes": routes}, "0.3.0") == {"routes": [public]}
+    assert for_client({"routes": routes}, "0.4.0") == {"routes": routes}

@@ -4,6 +4,7 @@ import random
 import secrets
 import socket
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -13,10 +14,10 @@ from formation import __version__
 from formation.client.vm_request import request_event
 from formation.core.crypto.ownership import sign_ownership
 from formation.core.errors import FormationError
-from formation.core.event import VmUpdated
+from formation.core.event import ClaimMade, VmUpdated
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import PortMap
-from formation.net.ingress.tunnel import RoutedPort, Visit
+from formation.net.ingress.tunnel import GuestPort, RoutedPort, Visit
 from formation.net.routed import flows, listeners, neighbours
 from formation.net.routed.listeners import Listeners
 from formation.net.routed.neighbours import Neighbours
@@ -248,3 +249,40 @@ async def test_nodes_on_one_address_hear_of_each_other_before_they_start(hosts, 
         await nursery.start(everywhere.run, partial(told.append, "everywhere"))
         assert (sorted(told), len(first.find()), len(everywhere.find())) == (["apart", "first"], 1, 2)
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.slow
+async def test_a_private_hostname_is_reached_through_the_owners_nodes_only(tmp_path, hosts):
+    """The VM belongs to no app, and runs on a friend's node."""
+    async with cluster(tmp_path, hosts, owners=(OTHER, USER, OTHER)) as (nodes, nursery):
+        event = requested(await nodes.build(), publish=(TCP,))
+        vm_id = (await nodes.client().post("/v1/intents", nodes.sign(event).signed.raw)).json()["object_id"]
+        claim = nodes.sign(ClaimMade(ttl_ms=0, note="to=web:80 access=private"), "ingress/vault.example.org")
+        await nodes.client().post("/v1/intents", claim.signed.raw)
+        for index in range(3):
+            await nodes.phase(vm_id, "running", index)
+        await eventually(lambda: all(node.network.ingress.names.published for node in nodes.running.values()))
+        await nursery.start(serve_guest, hosts[0])
+        for index in (1, 2):
+            ingress = nodes[index].network.ingress
+            ingress.settings = replace(ingress.settings, is_on=True, resolvers=None)
+
+        (backend,) = (await nodes[1].network.ingress.orders()).table.hosts["vault.example.org"].backends
+        async with nodes[1].network.ingress.streams.connect(backend) as guest:
+            await guest.send_all(b"hello")
+            assert await guest.receive_some(100) == b"HELLO"
+
+        friend = nodes[2].network.ingress
+        assert not (await friend.orders()).table.hosts
+        assert [each.lack for each in await friend.published()] == [
+            "it is private, and this node does not belong to its account"
+        ]
+        for wanted in (
+            GuestPort(vm_id, 80),
+            RoutedPort(vm_id, 80, "tcp", proof(nodes, 2, OTHER)),
+            RoutedPort(vm_id, 80, "tcp", proof(nodes, 1, USER)),
+            Visit(vm_id, 80, "tcp", None, bytes((192, 168, 1, 7))),
+        ):
+            with pytest.raises(FormationError, match="not published"):
+                async with friend.streams.connect_routed(nodes.keys[0].node_id, wanted):
+                    pass
