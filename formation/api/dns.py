@@ -72,16 +72,39 @@ class ShownPublication(TypedDict):
     redirects: NotRequired[bool]
     is_private: NotRequired[bool]
     """Whether only the LAN and the mesh may use it."""
+    domain: NotRequired[str]
+    """The domain of this node that covers the hostname, which then needs no TXT record; empty if there is none."""
     vm_count: int
     well_count: int
     lack: str
     """Why it is not served; empty if it is."""
 
 
+class ShownDomain(TypedDict):
+    """A domain whose DNS records this node may change."""
+
+    name: str
+    owner: str
+    provider: str
+    address: str
+    """The address to which the node has pointed the wildcard; empty if it leaves that record alone."""
+    certificate_ends_s: int
+    """When the wildcard certificate expires, in seconds since the epoch; 0 if there is none yet."""
+
+
+class RemovedDomain(TypedDict):
+    """The result of removing a domain."""
+
+    name: str
+    error: str
+    """Why its DNS records could not be deleted; empty if they were."""
+
+
 class IngressStatus(TypedDict):
     """A node's ingress, and what the cluster publishes."""
 
     is_ingress: bool
+    """Whether it has the ingress role. Without that, it serves only its domains."""
     http_port: int
     https_port: int
     listen_addresses: NotRequired[list[str]]
@@ -90,10 +113,16 @@ class IngressStatus(TypedDict):
     """The listeners and certificates that failed, with the reason."""
     certificates: list[str]
     published: list[ShownPublication]
+    domains: NotRequired[list[ShownDomain]]
 
+
+# DNS lookups, and two calls of a provider that may each take 90 s.
+_DOMAIN_TIMEOUT_S = 300.0
 
 GET_DNS = Operation("GET", "/v1/dns", DnsServerStatus)
 LIST_DNS_NAMES = Operation("GET", "/v1/dns/names", list[DnsName])
 QUERY_DNS = Operation("GET", "/v1/dns/query", DnsAnswer)
 GET_DNS_TOP = Operation("GET", "/v1/dns/tops/{label}", DnsTopLabel)
 GET_INGRESS = Operation("GET", "/v1/net/ingress", IngressStatus)
+ADD_DOMAIN = Operation("POST", "/v1/net/domains/{ref}", ShownDomain, _DOMAIN_TIMEOUT_S)
+REMOVE_DOMAIN = Operation("POST", "/v1/net/domains/{ref}/remove", RemovedDomain, _DOMAIN_TIMEOUT_S)

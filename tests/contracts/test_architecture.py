@@ -83,7 +83,7 @@ IMPORTERS = {
     "libp2p": ("p2p/libp2p/",),
     "pyroute2": ("net/linux/netlink",),
     "acme": ("net/ingress/acme_authority",),
-    "dns": ("net/dns/cache", "net/ingress/domain_check", "p2p/discovery/mdns_wire"),
+    "dns": ("net/dns/cache", "net/ingress/domain_check", "net/ingress/domains/name_servers", "p2p/discovery/mdns_wire"),
     "sqlite3": (
         "backup/target/pack_index",
         "state/store/sqlite",
@@ -106,6 +106,8 @@ IMPORTERS = {
         "vmm/hypervisor/cloud_hypervisor/api",
     ),
     "apprise": ("node/owner/send_worker",),
+    "lexicon": ("net/ingress/domains/provider_worker",),
+    "tldextract": ("net/ingress/domains/provider_worker",),
     "blake3": ("backup/cipher",),
     "zstandard": ("backup/cipher", "pack/oci/blob", "pack/pull/protocol"),
     "prometheus_client": ("node/observability/prometheus",),

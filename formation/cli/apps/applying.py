@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.api.dns import GET_INGRESS
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.key_warnings import print_key_warning
@@ -133,10 +134,7 @@ def apply_plan(
     outcome = f"is {'defined' if plan.target.stopped else 'up'}: release {done.release}"
     cli.out.line(f"{done.name} {outcome if done.has_changed else 'is up to date: nothing has changed'}.")
     print_urls(cli, done)
-    for route in plan.as_dict()["routes"]:
-        if route["to"] and not (route["name"].isdigit() or route["name"].endswith(".internal")):
-            proof = f"{proof_name(route['name'])} TXT {cli.signer().account_id}"
-            cli.out.hint(f"{route['name']} needs a DNS record that points to an ingress node, and this one: {proof}")
+    _hint_at_records(cli, [route["name"] for route in plan.as_dict()["routes"] if route["to"]])
     if done.has_changed:
         cli.out.hint(f"Logs: formation app logs -f {done.name}")
         # An image may declare a volume that the plan could not know of.
@@ -190,3 +188,13 @@ def live_progress(cli: Cli, name: str, *, changes_app: bool = True) -> Iterator[
             raise InterruptedByUserError(
                 f"interrupted; {name} may be partly changed", hint="run the command again to resume"
             ) from None
+
+
+def _hint_at_records(cli: Cli, keys: list[str]) -> None:
+    """Name the DNS records that new hostnames need, unless they are in a domain of this node."""
+    if not (hostnames := [key for key in keys if not (key.isdigit() or key.endswith(".internal"))]):
+        return
+    in_domains = {each["name"] for each in cli.client.fetch(GET_INGRESS)["published"] if each.get("domain")}
+    for hostname in (each for each in hostnames if each not in in_domains):
+        proof = f"{proof_name(hostname)} TXT {cli.signer().account_id}"
+        cli.out.hint(f"{hostname} needs a DNS record that points to an ingress node, and this one: {proof}")

@@ -9,12 +9,13 @@ from typing import Annotated
 import typer
 
 from formation.api.accounts import LIST_CLAIMS
-from formation.api.dns import GET_INGRESS, IngressStatus, ShownPublication
+from formation.api.dns import GET_INGRESS, IngressStatus, ShownDomain, ShownPublication
 from formation.api.node import LIST_NODES
 from formation.cli.actions.lookup import own_id
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
+from formation.cli.net import domains  # noqa: F401 - registers `net domain`
 from formation.cli.net.check import group
 from formation.client.vm_request import nodes_older_than
 from formation.core.errors import ConflictError, NotFoundError, UsageError
@@ -120,7 +121,7 @@ def publish(
     is_here = node["is_ingress"]
     if found is not None and found["lack"]:
         cli.out.hint(f"Not served yet: {found['lack']}.")
-    elif hostname is not None:
+    elif hostname is not None and not (found and found.get("domain")):
         this = "this node, or one from " if is_here else ""
         cli.out.hint(f"Point its DNS record at an ingress node: {this}formation peer list --role ingress")
         if not is_here and not key.endswith(".internal"):
@@ -154,15 +155,24 @@ def list_published(cli: Cli) -> None:
     cli.out.rows(found["published"], COLUMNS, name="name", empty="Nothing is published: formation net publish NAME --host …")
     if not cli.out.is_for_people:
         return
-    if not found["is_ingress"]:
+    for domain in found.get("domains", ()):
+        cli.out.line(_describe(domain))
+    if not found["is_ingress"] and not found.get("domains"):
         cli.out.hint("This node is not an ingress node. To list those: formation peer list --role ingress")
         return
     served = [f"{kind} on port {port}" for kind, port in (("HTTP", found["http_port"]), ("HTTPS", found["https_port"])) if port]
-    cli.out.hint(f"This node serves {' and '.join(served) or 'only TCP ports'}.")
+    limit = "" if found["is_ingress"] else ", only for its domains"
+    cli.out.hint(f"This node serves {' and '.join(served) or 'only TCP ports'}{limit}.")
     if found.get("is_loopback_only"):
         cli.out.hint(_LOOPBACK_ONLY)
     for what, why in sorted(found["lacks"].items()):
         cli.out.hint(f"Unhealthy: {what}: {why}.")
+
+
+def _describe(domain: ShownDomain) -> str:
+    ends = time.strftime("%Y-%m-%d", time.gmtime(domain["certificate_ends_s"]))
+    certificate = f"a certificate until {ends}" if domain["certificate_ends_s"] else "no certificate yet"
+    return f"*.{domain['name']} has {certificate}" + (f", and points to {domain['address']}." if domain["address"] else ".")
 
 
 def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None, before: Publication | None) -> bool:

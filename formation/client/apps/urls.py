@@ -85,7 +85,10 @@ class NodeUrls:
         services = {service_name(vm) or label_of(vm): service_of(vm) for vm in vms}
         routes = sorted((each for name in services for each in self._routes[owner, name]), key=lambda each: each["name"])
         missing = "" if not routes or ingress["is_ingress"] or self._ingress_nodes() else _NO_INGRESS
-        found = [Endpoint(services[each["to"]], _route_url(each, ingress), missing or each["lack"]) for each in routes]
+        found = [
+            Endpoint(services[each["to"]], _route_url(each, ingress), ("" if each.get("domain") else missing) or each["lack"])
+            for each in routes
+        ]
         routed = {(services[each["to"]], port) for each in routes for port in (each["port"], each["tls_port"])}
         ports: list[Endpoint] = []
         for vm in vms:
@@ -103,9 +106,9 @@ def _route_url(route: Mapping[str, Any], ingress: Mapping[str, Any]) -> str:
     if key.isdigit():
         return f"tcp://INGRESS:{key}"
     # Only an ingress node knows its ports and certificates.
-    is_https = route["tls_port"] or key in str(ingress["certificates"])
+    is_https = route["tls_port"] or route.get("domain") or key in str(ingress["certificates"])
     scheme, default = ("https", 443) if is_https else ("http", 80)
-    port = ingress[f"{scheme}_port"] if ingress["is_ingress"] else default
+    port = ingress[f"{scheme}_port"] if ingress["is_ingress"] or route.get("domain") else default
     return f"{scheme}://{key}{'' if port in (0, default) else f':{port}'}/"
 
 

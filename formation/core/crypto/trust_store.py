@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import os
 import ssl
+from contextlib import suppress
 from functools import lru_cache
+from pathlib import Path
 
 from formation.core.errors import UsageError
 
@@ -37,6 +39,28 @@ def trust_store() -> ssl.SSLContext | None:
 def trusted_files() -> list[str]:
     """Return the paths of the host's store and of `SSL_CERT_FILE`, without reading them."""
     return [path for path in dict.fromkeys((_host_bundle(), os.environ.get("SSL_CERT_FILE"))) if path]
+
+
+def trust_as_the_host_does() -> None:
+    """Set the defaults of a worker process, whose libraries use requests or the standard library, and take no TLS context."""
+    # Clients on other systems import this module too.
+    from formation.core.linux.syscalls import memfd_create
+
+    # From Python 3.13, the libraries set this flag, which rejects many private authorities that curl accepts.
+    ssl.VERIFY_X509_STRICT = ssl.VERIFY_DEFAULT  # type: ignore[misc]
+    paths = [*trusted_files(), *filter(None, map(os.environ.get, ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")))]
+    paths += filter(None, os.environ.get("SSL_CERT_DIR", "").split(os.pathsep))
+    certificates = []
+    for path in map(Path, dict.fromkeys(paths)):
+        # In a directory, OpenSSL reads only the files that are named by a hash and a number.
+        for file in path.glob("*.[0-9]") if os.path.isdir(path) else (path,):
+            # One unreadable file must not silence the destinations that do not need it.
+            with suppress(OSError):
+                certificates.append(file.read_bytes())
+    if certificates:
+        bundle = Path(f"/proc/self/fd/{memfd_create('authorities')}")
+        bundle.write_bytes(b"\n".join(certificates))
+        os.environ["SSL_CERT_FILE"] = os.environ["REQUESTS_CA_BUNDLE"] = str(bundle)
 
 
 @lru_cache(maxsize=1)

@@ -4,10 +4,10 @@ Rules: (1) everything that `Networks` does not allow is dropped; (2) a VM may se
 limits a node to its own VMs' addresses; (3) the mesh cannot reach the host: the namespace has no route out, and the node
 answers only pings, and DNS for its own VMs and devices; (4) traffic is forwarded between tunnels only for this node's devices;
 (5) a node's address reaches only the TCP ports that are published for ingress, and so does a process without capabilities in
-the namespace, except that an owner's nodes reach the routed ports of its apps; (6) IPv4 and IPv6 have separate sets and chains,
-which are generated from one text. The addresses of an app VM include those of its containers.
+the namespace, except that an owner's nodes reach the routed ports of its apps and its private claims; (6) IPv4 and IPv6 have
+separate sets and chains, which are generated from one text. The addresses of an app VM include those of its containers.
 (7) An app's closed gate overrides everything that would let a packet cross the app's boundary. (8) The node's own process
-reaches any port of its guests on behalf of a visitor; see `visitors`.
+reaches any port of its guests on behalf of a visitor; see `visitors`. (9) The devices of the node's owners reach its ingress.
 
 Each packet is marked with the number of its sender's group. If two groups are fully open to each other, as within a network,
 the mark and destination are in the set `whole`. Otherwise a packet passes if its sender may reach the port, or if it is a
@@ -65,7 +65,7 @@ Addresses = Callable[[str], tuple[str, ...]]
 
 
 class Grant(NamedTuple):
-    """One node's access to one port of a guest."""
+    """One node's access to one port of a guest, or one device's access to a port of its gateway."""
 
     node_id: str
     vm_id: str
@@ -454,6 +454,7 @@ def _write_family(family: _Family, *, tunnel: str) -> str:
     jump routed_reply{v}
     {icmp} type {{ echo-request, echo-reply, destination-unreachable }} accept
     {saddr} @laptops{v} meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept
+    {saddr} @laptops{v} {routed} accept
   }}
   chain from_node{v} {{
     oifname "{TAP_PREFIX}*" tcp flags & rst == rst accept
@@ -461,6 +462,7 @@ def _write_family(family: _Family, *, tunnel: str) -> str:
     oifname "{TAP_PREFIX}*" {HAS_OPTION} accept
     {saddr} @own{v} {daddr} . tcp dport @published{v} accept
     {routed} accept
+    {daddr} @laptops{v} jump routed_reply{v}
   }}"""
 
 

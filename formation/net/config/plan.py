@@ -161,7 +161,7 @@ def derive(
       ipv4_of: returns the IPv4 address of a VM or node by id, if it has one.
       ipv4_range: the range to route into the tunnel, if there is one.
       published: the TCP ports that are published for ingress, by VM id: of local VMs, and on an ingress node of all VMs.
-      grants: the routed ports of local VMs, and those that this node forwards.
+      grants: the routed ports of local VMs, those that this node forwards, and those of its ingress for devices.
     """
 
     @cache
@@ -179,8 +179,8 @@ def derive(
     policy, near = make_policy(associated, here=frozenset(attached), networks=networks, addresses=texts, devices=devices.keys())
     ports = {vm_id: found for vm_id in published if vm_id in known and (found := published[vm_id] & _tcp_ports(known[vm_id]))}
     by_holder: dict[str, set[Address]] = {}
-    grants = [grant for grant in grants if grant.vm_id in known]
-    for vm_id in near | ports.keys() | {grant.vm_id for grant in grants}:
+    grants = [grant for grant in grants if grant.vm_id in known or grant.vm_id == own_id]
+    for vm_id in near | ports.keys() | {grant.vm_id for grant in grants} - {own_id}:
         by_holder.setdefault(holder_of(known[vm_id]), set()).update(addresses(vm_id))
     peers: dict[bytes, Peer] = {}
     peer_ids = []

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from ipaddress import IPv4Network, IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 
 from formation.core.app import AppRecord, Outcome
 from formation.core.model.dns_alias import Address, Alias
@@ -45,6 +45,8 @@ class Scopes:
     ranges: Callable[[], Iterable[IPv4Network | IPv6Network | None]] = tuple
     """Returns the ranges of the mesh's addresses."""
     find_app: Callable[[str, str], AppRecord | None] = lambda _owner, _name: None
+    ingress_address: Callable[[str, str], IPv4Address | None] = lambda _client_id, _hostname: None
+    """Returns the mesh address of this node's ingress, if a client is to use it for a published hostname."""
 
     def of(self, client: VmRecord | None) -> Scope:
         """Return the scope of a VM or device. An unknown client resolves only public names."""
@@ -109,6 +111,10 @@ class Scope:
         if found is None:
             found = self._look_up_in(sorted(each for each in self._associated(own) if each.account == self._owner), name)
         return found
+
+    def ingress_address(self, hostname: str) -> IPv4Address | None:
+        """Return the address that replaces a published hostname's own records, or None."""
+        return self._scopes.ingress_address(self._client_id, hostname)
 
     def may_reach_lan(self) -> bool:
         """Return whether the client may reach anything on its host's LAN."""

@@ -175,8 +175,11 @@ class Zone:
         """
         if not labels or labels == (b"localhost",) or (len(labels) == 1 and kind in _DELEGATION_KINDS):
             return None
-        behind = scope.look_up(b".".join(labels).decode("latin-1"))
-        if behind is None and b".".join(labels) == HOST_NAME.encode() and not scope.is_offline:
+        name = b".".join(labels).decode("latin-1")
+        if (address := scope.ingress_address(name)) is not None:
+            return LookupResult(answers=tuple(_of_kind([address], kind, TTL_S)), apex=b"")
+        behind = scope.look_up(name)
+        if behind is None and name == HOST_NAME and not scope.is_offline:
             return LookupResult(answers=tuple(_of_kind([HOST_GATEWAY], kind, TTL_S)), apex=b"")
         if behind is None:
             return LookupResult(exists=False, apex=b"") if len(labels) == 1 and not scope.may_reach_lan() else None

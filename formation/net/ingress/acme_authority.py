@@ -117,24 +117,30 @@ class Authority:
         """Return a random time in a certificate's suggested renewal window, or None if the authority suggests none."""
         return self._connect().renewal_time(pem)[0]
 
-    def order(self, hostname: str, key: bytes, *, replaces: bytes | None, show: Callable[[dict[str, str]], None]) -> bytes:
+    def order(
+        self, hostname: str, key: bytes, *, replaces: bytes | None, show: Callable[[dict[str, str]], None], by_dns: bool
+    ) -> bytes:
         """Order a certificate and return its chain as PEM.
 
         Args:
           replaces: the current certificate as PEM, if the authority has given renewal information about it.
-          show: publishes the challenge responses, keyed by hostname and path.
+          show: publishes the challenge responses, keyed by hostname and path, or by the name of a TXT record.
+          by_dns: whether to answer `dns-01` and not `http-01`.
         """
         authority = self._connect()
         account = self._log_in(authority)
         self.has_ordered, self._network.replaces = True, _certificate_id(replaces) if replaces else ""
         order = authority.new_order(crypto_util.make_csr(key, [hostname]))
-        deadline = datetime.datetime.now() + datetime.timedelta(seconds=ORDER_TIMEOUT_S)
+        deadline = _order_deadline()
         try:
             for authorization in order.authorizations:
                 if authorization.body.status != messages.STATUS_VALID:
-                    challenge = _http_challenge(authorization)
+                    challenge = _offered(authorization, challenges.DNS01 if by_dns else challenges.HTTP01)
                     response, answer = challenge.response_and_validation(account)
-                    show({hostname + challenge.path: answer})
+                    name = hostname.removeprefix("*.")
+                    show({challenge.validation_domain_name(name) if by_dns else name + challenge.path: answer})
+                    # A record may have taken minutes to appear.
+                    deadline = _order_deadline()
                     authority.answer_challenge(challenge, response)
                     self._await_validation(authority, authorization, deadline)
         finally:
@@ -288,9 +294,13 @@ def _certificate_id(pem: bytes) -> str:
     return ".".join(base64.urlsafe_b64encode(part).decode().rstrip("=") for part in (issuer, serial))
 
 
-def _http_challenge(authorization: messages.AuthorizationResource) -> messages.ChallengeBody:
+def _order_deadline() -> datetime.datetime:
+    return datetime.datetime.now() + datetime.timedelta(seconds=ORDER_TIMEOUT_S)
+
+
+def _offered(authorization: messages.AuthorizationResource, kind: type[challenges.Challenge]) -> messages.ChallengeBody:
     challenge: messages.ChallengeBody
     for challenge in authorization.body.challenges:
-        if isinstance(challenge.chall, challenges.HTTP01):
+        if isinstance(challenge.chall, kind):
             return challenge
-    raise HostError("the authority does not offer the http-01 challenge", hint="set another authority in node.ingress_acme")
+    raise HostError(f"the authority does not offer the {kind.typ} challenge", hint="set another authority in node.ingress_acme")

@@ -1,4 +1,6 @@
-"""Obtains certificates for published hostnames from an ACME authority (RFC 8555), with the `http-01` challenge.
+"""Obtains certificates for published hostnames from an ACME authority (RFC 8555).
+
+A name in one of the node's domains, which may be a wildcard, uses the `dns-01` challenge, and any other `http-01`.
 
 The certificate files and the recent failures are the stored state. A hostname needs a certificate if it has none, or if the
 authority's renewal information (ARI, RFC 9773) says so; without that information, once two thirds of its lifetime have passed.
@@ -18,7 +20,6 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import KW_ONLY, InitVar, dataclass, field
 from functools import partial
-from hashlib import sha256
 from pathlib import Path
 
 import msgspec
@@ -31,8 +32,10 @@ from formation.core.files.atomic_write import replace_durably
 from formation.core.units import format_duration
 from formation.net.ingress.acme_authority import AccountBinding, Authority, describe_error, is_failed_challenge, new_key
 from formation.net.ingress.acme_schedule import Failures, Schedule
-from formation.net.ingress.certificates import CERTIFICATE_COUNT_MAX, read_certificate
+from formation.net.ingress.certificates import CERTIFICATE_COUNT_MAX, certificate_path, read_certificate
 from formation.net.ingress.challenge_probe import Answers
+from formation.net.ingress.domains.challenge import DnsChallenge
+from formation.net.ingress.domains.provider import ProviderError
 
 log = structlog.get_logger(__name__)
 
@@ -105,6 +108,8 @@ class Acme:
     """Tests whether a hostname's addresses lead to an ingress that serves it."""
     last_visit_s: Callable[[], Awaitable[int]] = _no_visit
     """Returns when the HTTP port last had a visitor from the internet."""
+    dns_challenge: Callable[[str, int], DnsChallenge | None] = lambda _name, _failure_count: None
+    """Returns the challenge for a name's next order, given its failures in a row; None selects `http-01`."""
 
     def __post_init__(self, directory: str, key_path: Path, binding: AccountBinding | None) -> None:
         self._new_session = partial(Authority, directory, key_path=key_path, binding=binding)
@@ -127,6 +132,12 @@ class Acme:
     def errors(self) -> dict[str, str]:
         """Return the latest error for each hostname that has one."""
         return {f"certificate of {hostname}": turn.lack for hostname, turn in self._turns.items() if turn.lack}
+
+    def prompt(self, hostname: str) -> None:
+        """Look at a name again, and retry a failed order as soon as the authority's limits allow."""
+        self._schedule.prompt(hostname)
+        if hostname in self._turns and not self._turns[hostname].lack:
+            self._turns[hostname] = _OrderState()
 
     async def reconcile(self, owners: Mapping[str, str], *, covered: Collection[str]) -> None:
         """Order missing certificates and renew old ones.
@@ -176,7 +187,8 @@ class Acme:
             self._schedule.prompt(hostname)
 
     async def _keep(self, hostname: str, turn: _OrderState, *, owner: str, is_covered: bool) -> None:
-        authority = self._new_session()
+        authority, failures = self._new_session(), self._schedule.failures.get(hostname)
+        by_dns = self.dns_challenge(hostname, 0 if failures is None else len(failures.times_s))
         try:
             inspect = partial(self._inspect, authority, hostname, is_covered=is_covered, now_s=trio.current_time())
             is_needed, replaced = await trio.to_thread.run_sync(inspect, abandon_on_cancel=True)  # type: ignore[call-arg]
@@ -186,11 +198,11 @@ class Acme:
                     turn.lack = turn.lack or "its order waits, to stay within the authority's limits after other orders"
                     return
                 await self._look_at(hostname)
-                order = partial(self._order, authority, hostname, owner=owner, replaced=replaced, now_s=self._now_s())
+                order = partial(self._order, authority, hostname, by_dns, owner=owner, replaced=replaced, now_s=self._now_s())
                 await trio.to_thread.run_sync(order, abandon_on_cancel=True)  # type: ignore[call-arg]
                 self._schedule.note_success(hostname, now_s=self._now_s())
         except Exception as exc:  # noqa: BLE001 - an unexpected response can raise anything in the library
-            self._note_failure(hostname, turn, authority, exc)
+            self._note_failure(hostname, turn, authority, by_dns, exc)
             log.warning("ingress.no_certificate", hostname=hostname, reason=turn.lack)
         else:
             self._schedule.failures.pop(hostname, None)
@@ -200,15 +212,21 @@ class Acme:
             with suppress(OSError):
                 await trio.to_thread.run_sync(replace_durably, self._history_path, msgspec.json.encode(self._schedule.failures))
 
-    def _note_failure(self, hostname: str, turn: _OrderState, authority: Authority, exc: Exception) -> None:
+    def _note_failure(
+        self, hostname: str, turn: _OrderState, authority: Authority, by_dns: DnsChallenge | None, exc: Exception
+    ) -> None:
         now_s, delay_s = trio.current_time(), authority.retry_after_s
         turn.lack, turn.due_s = describe_error(exc), now_s + delay_s
-        if is_failed_challenge(exc) and (silent := sorted(address for address, is_ok in turn.answers.items() if not is_ok)):
+        if isinstance(exc, ProviderError):
+            turn.lack = f"{exc.message}; {exc.hint}"
+        elif is_failed_challenge(exc) and by_dns is not None:
+            turn.lack = by_dns.diagnosis or turn.lack
+        elif is_failed_challenge(exc) and (silent := sorted(address for address, is_ok in turn.answers.items() if not is_ok)):
             turn.lack += f" (from here, port 80 of {', '.join(silent)} leads to no current ingress node for this hostname)"
         if delay_s > RETRY_S_MIN:
             turn.lack += f" (the authority asked for a pause of {format_duration(round(delay_s))})"
         if authority.has_ordered:
-            may_be_luck = not is_failed_challenge(exc) or _reach(turn.answers) == (True, False)
+            may_be_luck = by_dns is not None or not is_failed_challenge(exc) or _reach(turn.answers) == (True, False)
             self._schedule.note_failure(hostname, now_s=self._now_s(), may_be_luck=may_be_luck)
         else:
             turn.due_s, turn.pause_s = max(turn.due_s, now_s + turn.pause_s), min(2 * turn.pause_s, RETRY_S_MAX)
@@ -230,13 +248,9 @@ class Acme:
             known = self._renewals[hostname] = _RenewalInfo(pem=pem, renew_at=renew_at, refresh_s=refresh_s)
         return known.renew_at
 
-    def _path_of(self, hostname: str) -> Path:
-        # A hostname may be longer than a file name.
-        return self.folder / f"acme-{hostname[:200]}-{sha256(hostname.encode()).hexdigest()[:16]}.pem"
-
     def _inspect(self, authority: Authority, hostname: str, *, is_covered: bool, now_s: float) -> tuple[bool, bytes | None]:
         """Return whether a hostname needs an order, and the certificate that the order should name as replaced. Blocks."""
-        path, now = self._path_of(hostname), datetime.datetime.now(datetime.UTC)
+        path, now = certificate_path(self.folder, hostname), datetime.datetime.now(datetime.UTC)
         if not path.exists():
             return not is_covered, None
         if not is_fresh(path, now, share=1.0):
@@ -246,15 +260,25 @@ class Acme:
             return not is_fresh(path, now), None
         return now >= renew_at or not is_fresh(path, now, share=RENEW_SHARE_MAX), current
 
-    def _order(self, authority: Authority, hostname: str, *, owner: str, replaced: bytes | None, now_s: float) -> None:
-        path = self._path_of(hostname)
+    def _order(
+        self,
+        authority: Authority,
+        hostname: str,
+        by_dns: DnsChallenge | None,
+        *,
+        owner: str,
+        replaced: bytes | None,
+        now_s: float,
+    ) -> None:
+        path = certificate_path(self.folder, hostname)
         # Check that the directory is writable before using up the authority's rate limit.
         path.with_suffix(".tmp").touch(mode=0o600)
         path.with_suffix(".tmp").unlink()
         if is_new := not path.exists():
             self._evict_if_full(owner, now_s=now_s)
         key = new_key()
-        pem = authority.order(hostname, key, replaces=replaced, show=partial(trio.from_thread.run, self.show)) + key
+        show = partial(trio.from_thread.run, self.show if by_dns is None else by_dns.show)
+        pem = authority.order(hostname, key, replaces=replaced, show=show, by_dns=by_dns is not None) + key
         _check_issued(pem, hostname, scratch=path.with_suffix(".new"))
         replace_durably(path, pem, mode=0o600)
         if is_new:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Iterator
 from functools import lru_cache
+from hashlib import sha256
 from pathlib import Path
 
 from formation.core.errors import HostError, UsageError
@@ -33,17 +34,18 @@ class Certificates:
         """Unusable files, with the reason."""
         self.pems: dict[str, str] = {}
         """The chain and key for each hostname; wildcard names start with `*.`."""
-        self._folder = folder
+        self.folder = folder
         self._loaded: dict[Path, _Loaded] = {}
         self._attempts: dict[Path, tuple[_Version, str]] = {}
         """The version of each certificate that was last read, and the error if it was unusable."""
 
     def refresh(self) -> None:
         """Read the files that have changed. Blocks."""
-        if self._folder is None:
+        if self.folder is None:
+            self.problems, self.pems = {}, {}
             return
         try:
-            pairs = sorted(_pairs(self._folder))[:CERTIFICATE_COUNT_MAX]
+            pairs = sorted(_pairs(self.folder))[:CERTIFICATE_COUNT_MAX]
         except OSError as exc:
             self.problems = {str(exc.filename): str(exc.strerror)}
             return
@@ -114,6 +116,12 @@ def read_certificate(chain: Path, key: Path) -> tuple[tuple[str, ...], str]:
     if len(pem) > PEM_SIZE_MAX_BYTES:
         raise HostError(f"{chain}: the chain and key exceed {PEM_SIZE_MAX_BYTES} bytes", hint="use a shorter chain")
     return tuple(name.lower() for name in subjects.get_values_for_type(x509.DNSName)), pem.decode()
+
+
+def certificate_path(folder: Path, name: str) -> Path:
+    """Return the file of the certificate that the node orders for a hostname or wildcard."""
+    # A hostname may be longer than a file name.
+    return folder / f"acme-{name[:200].replace('*', '_')}-{sha256(name.encode()).hexdigest()[:16]}.pem"
 
 
 @lru_cache(maxsize=CERTIFICATE_COUNT_MAX)

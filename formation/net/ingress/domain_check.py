@@ -95,15 +95,15 @@ class Proofs:
 
 async def addresses_of(hostname: str, resolvers: Sequence[Place]) -> list[str]:
     """Return a hostname's IPv4 and IPv6 addresses, as far as a resolver answers."""
-    return [record.address for kind in ("A", "AAAA") for record in await _records_at(hostname, kind, resolvers) or ()]
+    return [record.address for kind in ("A", "AAAA") for record in await records_at(hostname, kind, resolvers) or ()]
 
 
 async def _texts_at(name: str, resolvers: Sequence[Place]) -> list[bytes] | None:
-    records = await _records_at(name, "TXT", resolvers)
+    records = await records_at(name, "TXT", resolvers)
     return None if records is None else [b"".join(record.strings) for record in records]
 
 
-async def _records_at(name: str, kind: str, resolvers: Sequence[Place]) -> list[Any] | None:
+async def records_at(name: str, kind: str, resolvers: Sequence[Place]) -> list[Any] | None:
     """Return a name's records of one type, or None if no resolver answered."""
     # Only ingress nodes pay for the import.
     from dns import asyncbackend, asyncresolver, exception, nameserver, resolver

@@ -26,22 +26,22 @@ class OpenPorts:
     def __init__(self, names: Names, *, suffix: str, is_ingress: bool) -> None:
         self._names = names
         self._suffix = suffix
-        self._is_ingress = is_ingress
+        self.is_ingress = is_ingress
         self._cached: tuple[object, Mapping[str, frozenset[int]]] = (None, {})
 
     def __call__(self, local_vm_ids: Collection[str]) -> Mapping[str, frozenset[int]]:
         """Return the ports by VM id: those of the local VMs, and on an ingress node those of all VMs."""
-        inputs = self._names.serial, frozenset(local_vm_ids), self._names.replaced_claims()
+        inputs = self._names.serial, frozenset(local_vm_ids), self._names.replaced_claims(), self.is_ingress
         if self._cached[0] != inputs:
             self._cached = inputs, self._find(inputs[1])
         return self._cached[1]
 
     def _find(self, local_vm_ids: frozenset[str]) -> Mapping[str, frozenset[int]]:
         names = self._names
-        keys = names.published if self._is_ingress else frozenset().union(*set(map(names.published_for, local_vm_ids)))
+        keys = names.published if self.is_ingress else frozenset().union(*set(map(names.published_for, local_vm_ids)))
         found: dict[str, frozenset[int]] = {}
         for machine, ports in _claimed_ports(names, keys, suffix=self._suffix, is_private=False):
-            if self._is_ingress or machine.identity in local_vm_ids:
+            if self.is_ingress or machine.identity in local_vm_ids:
                 found[machine.identity] = found.get(machine.identity, frozenset()) | ports
         return found
 

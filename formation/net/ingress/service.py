@@ -2,15 +2,18 @@
 
 Every node serves its own VMs' published ports to other nodes (`IngressStreams`). A node with the role `ingress` also runs
 HAProxy, in the mesh's namespace if there is one, and relays its connections to the guests that the mesh does not reach.
+A node without the role does that while it has a domain, and only for the hostnames of that domain's account in it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Collection
 from dataclasses import InitVar, dataclass
 from functools import partial
 from ipaddress import IPv4Address, ip_address
+from pathlib import Path
 
 import msgspec
 import structlog
@@ -20,13 +23,18 @@ from formation.core.ids import NodeId
 from formation.core.model.ingress import publication_in
 from formation.core.spec import VmRecord
 from formation.core.spec.visitors import is_reverse_proxy
+from formation.net.config.firewall import Grant
 from formation.net.dns.index import Names
+from formation.net.host.public_address import ANY_IPV4, source_address
 from formation.net.ingress.acme_service import AcmeService
 from formation.net.ingress.balancer import Connect, raise_file_limit
 from formation.net.ingress.certificates import Certificates
 from formation.net.ingress.challenge_sharing import Owners
 from formation.net.ingress.control import Backend, Listening, Place, ProxyConfig, Report, Route, Table
+from formation.net.ingress.devices import DeviceAccess
 from formation.net.ingress.domain_check import Proofs
+from formation.net.ingress.domains.service import Domains
+from formation.net.ingress.domains.store import Domain
 from formation.net.ingress.haproxy import plan
 from formation.net.ingress.haproxy.process import DIRECTORY, stop_all
 from formation.net.ingress.haproxy.supervisor import Supervisor
@@ -88,10 +96,16 @@ class IngressService:
         self._applying: trio.Event | None = None
         """This is the `_applied` of the update in progress. If that update fails, the next one sets it."""
         self._proofs = Proofs(
-            self.settings.resolvers or (),
+            self.settings.resolvers or self.settings.lookup_resolvers,
             self.settings.data_dir / "proofs.json" if self.settings.data_dir is not None else None,
         )
-        self._acme = AcmeService(self.settings, self, p2p=p2p, owners=self.owners)
+        self.domains = Domains(
+            self.settings.data_dir, self.settings.lookup_resolvers, lambda: source_address(self._host_addresses()[0])
+        )
+        self.devices = DeviceAccess(node_id=self.node_id, mesh=self.mesh, accounts=self._accounts)
+        self.on_switch: Callable[[], None] = lambda: None
+        """Called when a domain has changed `is_on`. The node sets it."""
+        self._acme = AcmeService(self.settings, self, self.domains, p2p=p2p, owners=self.owners)
         self.served_certificates: tuple[plan.Certificate, ...] = ()
         self._drained: frozenset[str] = frozenset()
         self._config = ProxyConfig(places=(), table=Table())
@@ -105,14 +119,49 @@ class IngressService:
         self.connect_for: Callable[[str], Connect] = lambda _: self.streams.connect
         """Returns what connects to guests on behalf of a visitor. The node sets it."""
 
+    @property
+    def is_on(self) -> bool:
+        """Whether this node runs the proxy."""
+        return self.settings.is_on or bool(self.domains.all())
+
+    async def add_domain(self, domain: Domain, *, sets_address: bool | None) -> Domain:
+        """See `Domains.add`."""
+        was_on = self.is_on
+        added = await self.domains.add(domain, sets_address=sets_address)
+        self._acme.prompt(added.name)
+        if not was_on:
+            self.on_switch()
+        return added
+
+    async def remove_domain(self, name: str, *, account: str) -> str:
+        """See `Domains.remove`. The domain's certificates go too, so that no other account's hostname can use them."""
+        names = [each for each in self._certificates.pems if (found := self.domains.covering(each)) and found.name == name]
+        error = await self.domains.remove(name, account=account)
+        self._acme.discard(each for each in names if each.startswith("*.") or each == name)
+        if not self.is_on:
+            self.on_switch()
+        return error
+
+    def domain_of(self, key: str, owner: str) -> Domain | None:
+        """Return the domain of a hostname, if this account has added it."""
+        domain = self.domains.covering(key)
+        return domain if domain is not None and domain.account == owner else None
+
+    def device_grants(self) -> frozenset[Grant]:
+        """Return what the mesh firewall opens for devices."""
+        return self.devices.grants((self.settings.http_port, self.settings.https_port) if self.is_on else ())
+
     def problems(self) -> dict[str, str]:
-        """Return the failed listeners and certificates, with the reason."""
-        return self.report.lacks | self._acme.errors()
+        """Return the failed listeners, certificates and DNS records, with the reason."""
+        return self.report.lacks | (self._acme.errors() if self.is_on else {}) | self.domains.problems()
 
     def account_of_problem(self, what: str) -> str:
-        """Return the account that has published the hostname or port in a key of `problems`, if there is one."""
-        claim = self.names.published.get(what.removeprefix("certificate of ").removeprefix("tcp port "))
-        return "" if claim is None else claim.owner
+        """Return the account that has the hostname, port or domain in a key of `problems`, if there is one."""
+        key = what.removeprefix("certificate of ").removeprefix("address of ").removeprefix("tcp port ")
+        if (claim := self.names.published.get(key)) is not None:
+            return claim.owner
+        domain = self.domains.covering(key) if key != what else None
+        return "" if domain is None else domain.account
 
     def certificate_for(self, hostname: str) -> str | None:
         """Return the current chain and key, as PEM, that cover a hostname exactly or by a wildcard. Does not block."""
@@ -140,7 +189,12 @@ class IngressService:
     @property
     def listen_addresses(self) -> tuple[str, ...]:
         """The addresses of the proxy's ports; none if this is not an ingress node."""
-        return self.net.listen_addresses if self.settings.is_on else ()
+        return self._host_addresses() if self.is_on else ()
+
+    def _host_addresses(self) -> tuple[str, ...]:
+        """Without the role, the proxy exists only for a domain, and so serves the LAN even if published ports do not."""
+        hosts = self.net.listen_addresses
+        return (ANY_IPV4,) if not self.settings.is_on and ip_address(hosts[0]).is_loopback else hosts
 
     @property
     def is_loopback_only(self) -> bool:
@@ -150,8 +204,8 @@ class IngressService:
     def uses_port(self, port: int) -> bool:
         """Return whether HAProxy listens on a TCP port, or is about to."""
         settings = self.settings
-        is_claimed = str(port) in self.names.published and is_allowed(port, settings.port_ranges)
-        return settings.is_on and (is_claimed or port in (settings.http_port, settings.https_port))
+        is_claimed = settings.is_on and str(port) in self.names.published and is_allowed(port, settings.port_ranges)
+        return self.is_on and (is_claimed or port in (settings.http_port, settings.https_port))
 
     async def drain(self, vm_id: str) -> None:
         """Take a VM out of this node's rotation until `resume`, and wait for its requests. The caller sets the timeout.
@@ -195,11 +249,16 @@ class IngressService:
                 await trio.lowlevel.checkpoint()
         return found
 
-    def _needs_proof(self, key: str) -> bool:
-        return self.settings.is_on and self.settings.resolvers is not None and is_foreign(key, suffix=self.suffix)
+    def _needs_proof(self, key: str, owner: str) -> bool:
+        if not self.settings.is_on:
+            return False
+        # The credentials prove the domain's account. Any other needs the record even with `ingress_proof = "off"`.
+        if (domain := self.domains.covering(key)) is not None:
+            return domain.account != owner
+        return self.settings.resolvers is not None and is_foreign(key, suffix=self.suffix)
 
     def _judged(self, each: Published) -> Published:
-        lack = self._proofs.missing_record(each.key, each.owner) if self._needs_proof(each.key) else ""
+        lack = self._proofs.missing_record(each.key, each.owner) if self._needs_proof(each.key, each.owner) else ""
         if self.settings.is_on and each.to is not None and each.to.is_private and each.owner not in self._accounts():
             lack = "it is private, and this node does not belong to its account"
         return msgspec.structs.replace(each, lack=lack, is_rightful=False) if lack else each
@@ -210,8 +269,12 @@ class IngressService:
     async def orders(self) -> ProxyConfig:
         """Build the proxy's current configuration."""
         settings, table = self.settings, Table(challenges=self._acme.challenges())
-        self._proofs.want((key, lease.owner) for key, lease in self.names.published.items() if self._needs_proof(key))
-        for count, each in enumerate(await self.published(), 1):
+        claims = ((key, lease.owner) for key, lease in self.names.published.items())
+        self._proofs.want(claim for claim in claims if self._needs_proof(*claim))
+        published = await self.published()
+        if self.is_on and not settings.is_on:
+            published = [each for each in published if self.domain_of(each.key, each.owner)]
+        for count, each in enumerate(published, 1):
             put_route(
                 table,
                 msgspec.structs.replace(each, machines=tuple(m for m in each.machines if m.identity not in self._drained)),
@@ -224,13 +287,22 @@ class IngressService:
             )
             if count % TURN_CLAIM_COUNT == 0:
                 await trio.lowlevel.checkpoint()
-        hosts = self.net.listen_addresses
+        self.devices.hostnames = {
+            each.key: each.owner
+            for each in published
+            if each.key in table.hosts and (table.hosts[each.key].is_private or self.domain_of(each.key, each.owner))
+        }
+        return ProxyConfig(places=self._places(table), table=table)
+
+    def _places(self, table: Table) -> tuple[Listening, ...]:
         # A port stays open while its VM restarts, because opening one replaces the HAProxy process.
         kept = {port for kind, _, port in self._config.places if kind == "tcp" and str(port) in self.names.published}
-        ports = [("http", settings.http_port), ("https", settings.https_port)]
-        ports += [("tcp", port) for port in sorted(kept | table.ports.keys())]
-        places: list[Listening] = [(kind, host, port) for kind, port in ports if port for host in hosts]
-        return ProxyConfig(places=tuple(places), table=table)
+        web = [("http", self.settings.http_port), ("https", self.settings.https_port)]
+        ports = web + [("tcp", port) for port in sorted(kept | table.ports.keys())]
+        places: list[Listening] = [(kind, host, port) for kind, port in ports if port for host in self._host_addresses()]
+        if self.devices.hostnames and (on_mesh := self.devices.address()) is not None:
+            places += [(kind, str(on_mesh), port) for kind, port in web if port]
+        return tuple(places)
 
     def _completed(self, owner: str, route: Route) -> Route:
         if route.is_private:
@@ -252,14 +324,14 @@ class IngressService:
         backends = (*route.backends, *route.tls_backends)
         if not backends or (record := self.record_of(backends[0].vm_id)) is None:
             return route
-        source = self.mesh.ipv4_address(self.node_id) if self.mesh and self.mesh.namespace else None
+        source = self._mesh_host()
         # A plain VM may date from a release in which it had to trust the ingress's address for `X-Forwarded-For`. On this
         # node and without the mesh, it can get no placeholder either.
         return msgspec.structs.replace(
             route,
             masks_outside=bool(record.spec.runs_in or source or any(each.node_id for each in backends)),
             shows_visitor=bool(record.spec.runs_in) and is_reverse_proxy(record.spec),
-            source=str(source or ""),
+            source=source,
         )
 
     def _direct_address(self, backend: Backend) -> Place | None:
@@ -269,14 +341,30 @@ class IngressService:
         return None if address is None else (str(address), backend.guest_port)
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
-        """Run HAProxy until cancelled, if this is an ingress node. If it has routes, it then serves for a while longer."""
+        """Run HAProxy while `is_on`, until cancelled. If it has routes, it then serves for a while longer."""
         data_dir = self.settings.data_dir
         task_status.started(None)
-        if not self.settings.is_on:
-            if data_dir is not None:
-                stop_all(data_dir)
+        if data_dir is None:
+            assert not self.is_on
             return
-        assert data_dir is not None
+        while True:
+            if not self.is_on:
+                stop_all(data_dir)
+                await self._wait_until_on()
+            await self._serve(data_dir)
+
+    async def _wait_until_on(self) -> None:
+        """Meanwhile, keep the operator's certificates current for `certificate_for`."""
+        self.report, self.served_certificates, self.devices.hostnames = Report(), (), {}
+        self._config, self._certificates = ProxyConfig(places=(), table=Table()), Certificates(self.settings.certificates)
+        while not self.is_on:
+            changed = self.domains.changed
+            if has_folder := self.settings.certificates is not None:
+                await trio.to_thread.run_sync(self._certificates.refresh)
+            with trio.move_on_after(POLL_S if has_folder else math.inf):
+                await changed.wait()
+
+    async def _serve(self, data_dir: Path) -> None:
         raise_file_limit()
         supervisor = Supervisor(data_dir / DIRECTORY, self.settings.limits)
         try:
@@ -285,9 +373,11 @@ class IngressService:
             async with trio.open_nursery() as nursery:
                 self._running = supervisor, Relay(data_dir / DIRECTORY / plan.RELAY, self.streams, nursery, self.connect_for)
                 nursery.start_soon(supervise, "domain verification", self._keep_proofs)
-                if self.settings.acme:
-                    nursery.start_soon(supervise, "certificates", self._acme.run)
+                nursery.start_soon(supervise, "certificates", self._acme.run)
+                nursery.start_soon(supervise, "DNS records", self.domains.run)
                 await supervise("ingress", self._keep_haproxy, *self._running)
+                self._hold_mesh(False)
+                nursery.cancel_scope.cancel()
         finally:
             self._running = None
             self._applied.set()
@@ -304,7 +394,7 @@ class IngressService:
         derived_from: ProxyConfig | None = None
         seen: object = None
         poll_at_s = trio.current_time()
-        while True:
+        while self.is_on:
             if self._applying is None or self._applying.is_set():
                 self._applying, self._applied = self._applied, trio.Event()
             self._is_urgent = trio.Event()
@@ -329,7 +419,8 @@ class IngressService:
             has_routes = bool(wanted.maps["http"] or wanted.maps["port"])
             # Also before the change, because the node may be stopped as soon as visitors see it.
             self._hold_mesh(supervisor.is_running and has_routes)
-            await supervisor.apply(self._config.places, wanted, certificates, self.mesh.namespace if self.mesh else None)
+            namespace = self.mesh.namespace if self.mesh else None
+            await supervisor.apply(self._config.places, wanted, certificates, namespace, mesh_host=self._mesh_host())
             relay.keep_only(wanted.relayed)
             self._hold_mesh(supervisor.is_running and has_routes)
             self._applying.set()
@@ -341,6 +432,9 @@ class IngressService:
             with trio.move_on_after(pause_s):
                 await self._is_urgent.wait()
 
+    def _mesh_host(self) -> str:
+        return str(self.mesh.ipv4_address(self.node_id) or "") if self.mesh and self.mesh.namespace else ""
+
     def _inputs(self) -> object:
         """Return a value that changes whenever the routing table may have changed."""
         table = self._config.table
@@ -350,7 +444,8 @@ class IngressService:
         ]
         # The name index's serial also covers node liveness and VM states.
         serials = self.names.serial, self._proofs.serial
-        return serials, self._acme.challenges(), self._drained, self._mesh_peers, addresses, self._accounts()
+        of_owners = self._accounts(), self.domains.all(), self.devices.address()
+        return serials, self._acme.challenges(), self._drained, self._mesh_peers, addresses, of_owners
 
     async def _look_at_mesh(self) -> None:
         mesh = self.mesh
@@ -359,10 +454,11 @@ class IngressService:
         self._mesh_peers = await mesh.ingress_peers() if mesh.ipv4_address(self.node_id) is not None else frozenset()
 
     def _read_certificates(self) -> None:
-        if self.settings.acme and self.settings.certificates is not None:
+        self._certificates.folder = self.settings.acme_folder if self.domains.all() else self.settings.certificates
+        if (self.settings.acme or self.domains.all()) and self._certificates.folder is not None:
             # `refresh` reports a missing directory.
             with contextlib.suppress(OSError):
-                self.settings.certificates.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self._certificates.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._certificates.refresh()
 
     def _ports_of_vms(self, failed: Collection[str]) -> dict[str, str]:

@@ -15,6 +15,7 @@ class IngressSettings:
     """The operator's ingress settings."""
 
     is_on: bool = False
+    """Whether the node has the ingress role. Without it, the node serves only its domains."""
     http_port: int = 80
     """0 disables the port."""
     https_port: int = 443
@@ -26,10 +27,16 @@ class IngressSettings:
     lookup_resolvers: tuple[Place, ...] = ()
     """The resolvers for finding a hostname's addresses."""
     acme: str = ""
-    """The ACME directory URL; empty disables ACME."""
+    """The ACME directory URL; empty orders certificates only for the node's domains, from Let's Encrypt."""
     acme_eab_key_id: str = ""
     acme_eab_key_file: Path | None = None
     """The file with the HMAC key for ACME external account binding."""
     data_dir: Path | None = None
-    """The directory for HAProxy's files, verified claims and the ACME account key."""
+    """The directory for HAProxy's files, verified claims, domains and the ACME account key."""
     limits: Limits = field(default_factory=Limits)
+
+    @property
+    def acme_folder(self) -> Path:
+        """The directory for the certificates that the node orders."""
+        assert self.data_dir is not None
+        return self.certificates or self.data_dir / "certificates"

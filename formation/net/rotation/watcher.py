@@ -79,6 +79,12 @@ class Watcher:
         self._drain_counts: Counter[str] = Counter()
         """A VM's old and new holder may both drain it for a moment."""
         self._nursery: trio.Nursery | None = None
+        self._watching = trio.CancelScope()
+
+    def set_ingress(self, ingress: Ingress | None) -> None:
+        """Subscribe again, because a holder waits only for those that have subscribed as ingress nodes."""
+        self.ingress = ingress
+        self._watching.cancel()
 
     def on_peer(self, node_id: NodeId, is_up: bool) -> None:
         """Start or stop watching a node that connected or disconnected."""
@@ -94,6 +100,12 @@ class Watcher:
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Watch until cancelled."""
+        while True:
+            with trio.CancelScope() as self._watching:
+                await self._watch_all(task_status)
+            task_status = trio.TASK_STATUS_IGNORED
+
+    async def _watch_all(self, task_status: TaskStatus[None]) -> None:
         async with trio.open_nursery() as nursery:
             self._peers = {node_id: trio.CancelScope() for node_id in self._peers}
             for node_id, scope in self._peers.items():

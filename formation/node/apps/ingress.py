@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from formation.api.dns import GET_INGRESS, IngressStatus, ShownPublication
+from formation.api.dns import GET_INGRESS, IngressStatus, ShownDomain, ShownPublication
+from formation.net.ingress.certificates import validity_of
+from formation.net.ingress.domains.store import Domain
 from formation.net.ingress.routing_table import Published, is_allowed
 from formation.net.ingress.service import IngressService
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
@@ -30,9 +32,11 @@ class IngressApi:
             "lacks": ingress.problems(),
             "certificates": list(ingress.report.certificates),
             "published": [self._shown(each) for each in await ingress.published()],
+            "domains": [shown_domain(ingress, each) for each in ingress.domains.all()],
         }
 
     def _shown(self, each: Published) -> ShownPublication:
+        domain = self._ingress.domain_of(each.key, each.owner)
         return {
             "name": each.key,
             "owner": each.owner,
@@ -42,6 +46,7 @@ class IngressApi:
             "tells_client": each.to is not None and each.to.tells_client,
             "redirects": each.to is not None and each.to.redirects,
             "is_private": each.to is not None and each.to.is_private,
+            "domain": "" if domain is None else domain.name,
             "vm_count": len(each.machines),
             "well_count": each.well_count,
             "lack": each.lack or self._local_problem(each.key),
@@ -55,3 +60,15 @@ class IngressApi:
         if not is_allowed(int(key), ingress.settings.port_ranges):
             return "the port is not in this node's node.ingress_tcp"
         return ingress.problems().get(f"tcp port {key}", "")
+
+
+def shown_domain(ingress: IngressService, domain: Domain) -> ShownDomain:
+    """Describe a domain without its credentials."""
+    pem = ingress.certificate_for(domain.wildcard)
+    return {
+        "name": domain.name,
+        "owner": domain.account,
+        "provider": domain.provider,
+        "address": domain.address,
+        "certificate_ends_s": 0 if pem is None else int(validity_of(pem)[1]),
+    }

@@ -7,17 +7,13 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import re
 import signal
-import ssl
 import sys
-from contextlib import suppress
-from pathlib import Path
 from urllib.parse import unquote
 
-from formation.core.crypto.trust_store import trusted_files
-from formation.core.linux.syscalls import memfd_create
+from formation.core.crypto.trust_store import trust_as_the_host_does
+from formation.core.linux.connection_errors import connection_cause
 
 # Above the libraries' own timeouts. The alarm also ends a worker whose node was killed.
 LIFETIME_S = 45
@@ -26,17 +22,6 @@ _HEARTBEAT_TIMEOUT_S = 10.0
 _LOCAL_MODULES = frozenset({"blink1", "dbus", "glib", "gnome", "macosx", "syslog", "windows"})
 _FILE_OPTION = re.compile(r"[?&;][\s+]*(template|keyfile|subfile|pgpkey|pgppub|pgpprv)[\s+]*=", re.IGNORECASE)
 _STATUS = re.compile(r"(?:error=|Exception: \()([3-5]\d\d)\b")
-_CAUSES = {
-    "connection refused": "the connection was refused",
-    "timed out": "the connection timed out",
-    "name or service not known": "the hostname was not found",
-    "name resolution": "the hostname could not be resolved",
-    "unreachable": "the network is unreachable",
-    "no route to host": "the host is unreachable",
-    "certificate verify failed": "the server's certificate is not trusted",
-    "[ssl": "the TLS handshake failed",
-    "starttls extension": "the server does not offer STARTTLS",
-}
 
 
 def notify(url: str, *, title: str, body: str, level: str, is_check: bool) -> str:
@@ -82,32 +67,13 @@ def ping(url: str, *, is_check: bool) -> str:
 def _cause(log: str) -> str:
     if status := _STATUS.search(log):
         return f"the server responded with status {status[1]}"
-    return next((cause for phrase, cause in _CAUSES.items() if phrase in log.lower()), "the service did not accept the request")
-
-
-def _trust_as_the_host_does() -> None:
-    """Apprise's services use requests or the standard library, and take no TLS context. So this sets the process's defaults."""
-    # From Python 3.13, the libraries set this flag, which rejects many private authorities that curl accepts.
-    ssl.VERIFY_X509_STRICT = ssl.VERIFY_DEFAULT  # type: ignore[misc]
-    paths = [*trusted_files(), *filter(None, map(os.environ.get, ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")))]
-    paths += filter(None, os.environ.get("SSL_CERT_DIR", "").split(os.pathsep))
-    certificates = []
-    for path in map(Path, dict.fromkeys(paths)):
-        # In a directory, OpenSSL reads only the files that are named by a hash and a number.
-        for file in path.glob("*.[0-9]") if os.path.isdir(path) else (path,):
-            # One unreadable file must not silence the destinations that do not need it.
-            with suppress(OSError):
-                certificates.append(file.read_bytes())
-    if certificates:
-        bundle = Path(f"/proc/self/fd/{memfd_create('authorities')}")
-        bundle.write_bytes(b"\n".join(certificates))
-        os.environ["SSL_CERT_FILE"] = os.environ["REQUESTS_CA_BUNDLE"] = str(bundle)
+    return connection_cause(log) or "the service did not accept the request"
 
 
 def main() -> None:
     """Carry out the call on stdin."""
     signal.alarm(LIFETIME_S)
-    _trust_as_the_host_does()
+    trust_as_the_host_does()
     call = json.load(sys.stdin.buffer)
     sys.stdout.write(ping(call["url"], is_check=call["is_check"]) if call.pop("is_heartbeat") else notify(**call))
 

@@ -66,7 +66,7 @@ def list_features(node: Node) -> list[Feature]:
         membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks),
         sharing_feature(local, vmm, advertiser),
         access_feature(local, owners, net, vmm.context.hypervisor, advertiser),
-        ingress_feature(local, ingress, ingress_api, network.rotation),
+        ingress_feature(local, ingress, ingress_api, network.rotation, owners),
         apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate, readers),
         workflows_feature(local, node.workflows),
         notifications_feature(local, owners, node.notifier),

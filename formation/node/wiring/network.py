@@ -18,6 +18,7 @@ from formation.net.dns.scope import Scopes
 from formation.net.dns.server import DnsService
 from formation.net.dns.zone import Zone
 from formation.net.ingress.open_ports import OpenPorts
+from formation.net.ingress.service import ROLE as INGRESS_ROLE
 from formation.net.ingress.service import IngressService
 from formation.net.mesh import MeshService
 from formation.net.nat.relay_server import RelayService
@@ -32,6 +33,7 @@ from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
 from formation.node.settings import NodeSettings
 from formation.node.wiring.mesh_backend import MakeFabric, choose_shortcut, share_port
+from formation.p2p.kad.wire import role_key
 from formation.p2p.service import P2pService, Reach
 from formation.state.service import StateService
 
@@ -87,16 +89,6 @@ def build_network(
     net.use_mesh(mesh)
     announcer = Announcer(is_member=local.is_member)
     p2p.serve_stream(ROTATION_PROTOCOL, announcer.serve)
-    net.scopes = scopes = Scopes(
-        names=names,
-        networks=mesh.networks,
-        node_id=node_id,
-        egress=settings.vm_reach,
-        access=net.access,
-        ranges=lambda: (vm_prefix(manifest.mesh_id), state.view.ipv4_range()),
-        find_app=lambda owner, name: state.view.app(owner, name),
-    )
-    dns = DnsService(Zone(names, suffix=settings.dns.suffix, server=lambda: net.public_address, scopes=scopes), settings.dns)
     ingress = IngressService(
         settings=settings.ingress,
         names=names,
@@ -109,6 +101,17 @@ def build_network(
         record_of=lambda vm_id: state.view.vm(vm_id),
         owners=owners,
     )
+    net.scopes = scopes = Scopes(
+        names=names,
+        networks=mesh.networks,
+        node_id=node_id,
+        egress=settings.vm_reach,
+        access=net.access,
+        ranges=lambda: (vm_prefix(manifest.mesh_id), state.view.ipv4_range()),
+        find_app=lambda owner, name: state.view.app(owner, name),
+        ingress_address=ingress.devices.resolve,
+    )
+    dns = DnsService(Zone(names, suffix=settings.dns.suffix, server=lambda: net.public_address, scopes=scopes), settings.dns)
     routed = RoutedPorts(
         is_on=settings.routes_ports,
         node_id=node_id,
@@ -121,7 +124,7 @@ def build_network(
         streams=ingress.streams,
         is_of_ingress=ingress.uses_port,
     )
-    net.forwarder, mesh.grants = routed, routed.grants
+    net.forwarder, mesh.grants = routed, lambda: routed.grants() | ingress.device_grants()
     mesh.visits, ingress.connect_for = routed.visits, routed.paths.connect_for
     local_names = None
     if settings.routes_ports and settings.mdns:
@@ -135,10 +138,21 @@ def build_network(
         p2p=p2p,
         names=names,
         announcer=announcer,
-        ingress=ingress if settings.ingress.is_on else None,
+        ingress=ingress if ingress.is_on else None,
         is_member=local.is_member,
         holder_of=lambda vm_id: placement.node_id if (placement := state.view.claim(vm_id)) is not None else "",
     )
+    mesh.published = open_ports = OpenPorts(names, suffix=settings.dns.suffix, is_ingress=ingress.is_on)
+
+    def switch_ingress() -> None:
+        open_ports.is_ingress = ingress.is_on
+        mesh.reconcile_nowait()
+        rotation.set_ingress(ingress if ingress.is_on else None)
+        (p2p.provide if ingress.is_on else p2p.stop_providing)(role_key(INGRESS_ROLE))
+
+    ingress.on_switch = switch_ingress
+    if ingress.domains.all():
+        p2p.provide(role_key(INGRESS_ROLE))
     return Network(
         net=net, mesh=mesh, devices=devices, dns=dns, ingress=ingress, routed=routed, local_names=local_names, rotation=rotation
     )
@@ -188,7 +202,6 @@ def _build_mesh(local: LocalNode, net: NetService, make_fabric: MakeFabric | Non
         devices=devices,
         ipv4_address=lambda owner_id: state.view.ipv4_address(owner_id),
         ipv4_range=lambda: state.view.ipv4_range(),
-        published=OpenPorts(names, suffix=settings.dns.suffix, is_ingress=settings.ingress.is_on),
     )
     names.set_live(node_id, True)
     return mesh, devices, names

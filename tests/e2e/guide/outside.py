@@ -16,6 +16,7 @@ from tests.e2e.homes.internet import Internet
 
 ADDRESS = "198.51.100.53"
 ACME_URL = f"https://{ADDRESS}:14000/dir"
+LETS_ENCRYPT_HOST = "acme-v02.api.letsencrypt.org"
 NTFY_URL = f"ntfy://{ADDRESS}:8081/topic"
 
 
@@ -36,8 +37,7 @@ class Outside:
         self.root = folder / "root.pem"
         """The root of the certificates that it issues."""
         folder.mkdir()
-        unused = [f"-{flag}=" for flag in ("defaultIPv4", "defaultIPv6", "http01", "https01", "tlsalpn01")]
-        self._start("pebble-challtestsrv", "-dns01=:53", *unused)
+        self._start_name_server()
         self._start_authority()
         ntfy = stack.enter_context(self._device.inside(lambda: HTTPServer((ADDRESS, 8081), _Ntfy)))
         ntfy.messages = self.messages = list[str]()
@@ -48,9 +48,13 @@ class Outside:
         path, body = {"A": ("add-a", {"addresses": [value]}), "TXT": ("set-txt", {"value": value})}[kind]
         self._request(f"http://{ADDRESS}:8055/{path}", json.dumps({"host": name, **body}).encode())
 
+    def _start_name_server(self) -> None:
+        unused = [f"-{flag}=" for flag in ("defaultIPv4", "defaultIPv6", "http01", "https01", "tlsalpn01")]
+        self._start("pebble-challtestsrv", "-dns01=:53", *unused)
+
     def _start_authority(self) -> None:
         key = self._folder / "pebble.key"
-        subject = ("-subj", "/CN=pebble", "-addext", f"subjectAltName=IP:{ADDRESS}")
+        subject = ("-subj", "/CN=pebble", "-addext", f"subjectAltName=IP:{ADDRESS},DNS:{LETS_ENCRYPT_HOST}")
         files = ("-keyout", key, "-out", self.certificate)
         subprocess.run(
             ("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, *files), check=True, capture_output=True
@@ -58,7 +62,7 @@ class Outside:
         addresses = {"listenAddress": ":14000", "managementListenAddress": ":15000", "httpPort": 80, "tlsPort": 443}
         settings = addresses | {"certificate": str(self.certificate), "privateKey": str(key)}
         (self._folder / "pebble.json").write_text(json.dumps({"pebble": settings}))
-        quick = ("env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0")
+        quick = ("env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0", "PEBBLE_AUTHZREUSE=0")
         self._start(*quick, "pebble", "-config=pebble.json", f"-dnsserver={ADDRESS}:53")
 
         def has_root() -> bool:
@@ -69,11 +73,12 @@ class Outside:
 
         wait_for(has_root, what="pebble responds")
 
-    def _start(self, *command: str) -> None:
+    def _start(self, *command: str) -> subprocess.Popen[bytes]:
         with (self._folder / "log").open("ab") as log:
             process = self._device.inside(lambda: subprocess.Popen(command, cwd=self._folder, stdout=log, stderr=log))
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
+        return process
 
     def _request(self, url: str, body: bytes | None = None) -> bytes:
         opener = build_opener(ProxyHandler({}), HTTPSHandler(context=ssl.create_default_context(cafile=self.certificate)))

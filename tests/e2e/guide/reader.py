@@ -51,6 +51,7 @@ _TYPED_AS = {
     r"^(.*?) +# fails.*": r"if \1; then false; fi",
     r"^(.*?) +# repeat.*": r"\1 || true",
     r"ntfys://ntfy\.sh/TOPIC": NTFY_URL,
+    r"--provider cloudflare.*": "--provider ddns --credentials ~/dns.txt",
 }
 
 

@@ -86,7 +86,6 @@ def test_one_machine_then_two_and_the_loss_of_both(reader: Reader, outside: Outs
 
     for port in (80, 443):
         home.forward(port, attic)
-    reader.follow("publish:")
     reader.follow("publish: Point the name at your home")
     reader.follow("publish: Turn on the ingress")
     assert "<li>Hello from a VM</li>" in reader.follow("publish: Give the service its hostname")

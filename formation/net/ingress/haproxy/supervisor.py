@@ -33,7 +33,7 @@ from formation.net.ingress.haproxy.config import BACKLOG, Layout, Limits, port_f
 from formation.net.ingress.haproxy.plan import HTTP, TCP, Certificate, Wanted
 from formation.net.ingress.haproxy.runtime import Runtime
 from formation.net.ingress.haproxy.statistics import INTERNAL_FRONTEND, Statistics
-from formation.net.linux.namespace import write_setting
+from formation.net.linux.namespace import open_socket, write_setting
 
 log = structlog.get_logger(__name__)
 
@@ -117,18 +117,25 @@ class Supervisor:
         self._current, self._retired, self._listeners = None, {}, {}
 
     async def apply(
-        self, listeners: Sequence[Listening], wanted: Wanted, certificates: Mapping[str, Certificate], namespace: Path | None
+        self,
+        listeners: Sequence[Listening],
+        wanted: Wanted,
+        certificates: Mapping[str, Certificate],
+        namespace: Path | None,
+        *,
+        mesh_host: str = "",
     ) -> None:
         """Bring all processes up to date. This is cheap if nothing has changed. Failures appear in `report`.
 
         Args:
           namespace: the network namespace in which HAProxy connects to guests; None is the node's own.
+          mesh_host: the node's address in that namespace. Listeners with this address are opened there.
         """
         for runtime in self._runtimes():
             if runtime.process.has_exited():
                 self._remove(runtime, "it exited")
         program = find_program(PROGRAM)
-        self._listen(listeners if program is not None or self.is_running else ())
+        self._listen(listeners if program is not None or self.is_running else (), {mesh_host: namespace})
         if self._current is not None:
             await self._sync(self._current.runtime, wanted, certificates)
         if program is None:
@@ -181,7 +188,7 @@ class Supervisor:
     def _runtimes(self) -> list[Runtime]:
         return [*([self._current.runtime] if self._current is not None else []), *self._retired]
 
-    def _listen(self, listeners: Sequence[Listening]) -> None:
+    def _listen(self, listeners: Sequence[Listening], namespaces: Mapping[str, Path | None]) -> None:
         for listener in self._listeners.keys() - set(listeners):
             # Unlike closing, this also ends the listening for the processes that share the socket.
             with self._listeners.pop(listener) as unwanted, contextlib.suppress(OSError):
@@ -191,7 +198,9 @@ class Supervisor:
             kind, host, port = listener
             try:
                 if listener not in self._listeners:
-                    self._listeners[listener] = _open_listener(host, port)
+                    self._listeners[listener] = _open_listener(host, port, namespaces.get(host))
+            except HostError as exc:
+                self._bind_problems[f"{kind} port {port}"] = exc.message
             except OSError as exc:
                 self._bind_problems[f"{kind} port {port}"] = exc.strerror or str(exc)
 
@@ -316,9 +325,9 @@ def _identify(program: str, namespace: Path | None) -> object:
     return [(state.st_ino, state.st_mtime_ns if state.st_size or stat.S_ISSOCK(state.st_mode) else 0) for state in states]
 
 
-def _open_listener(host: str, port: int) -> socket.socket:
-    """Open a listening socket that does not share its port, or raise OSError."""
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as listener:
+def _open_listener(host: str, port: int, namespace: Path | None) -> socket.socket:
+    """Open a listening socket that does not share its port, or raise OSError or HostError."""
+    with open_socket(namespace, socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if ":" in host:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)

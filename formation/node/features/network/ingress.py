@@ -10,10 +10,12 @@ from formation.core.clock import NS_PER_S
 from formation.net.ingress.certificates import validity_of
 from formation.net.ingress.service import IngressService
 from formation.net.rotation.watcher import Watcher
+from formation.node.apps.domains import DomainsApi
 from formation.node.apps.ingress import IngressApi
 from formation.node.feature import Feature
 from formation.node.observability.prometheus import MetricSnapshot, counter, gauge
 from formation.node.owner.problem import Problem
+from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
 from formation.node.queries.problems import START_DELAY_S, certificate_problem
 from formation.supervision import Service, TaskStatus
@@ -24,12 +26,14 @@ INGRESS_REQUESTS = counter("formation_ingress_requests_total", "HTTP requests re
 INGRESS_REFUSED = counter("formation_ingress_refused_total", "Connections and requests rejected by the ingress.")
 
 
-def ingress_feature(local: LocalNode, ingress: IngressService, api: IngressApi, rotation: Watcher) -> Feature:
+def ingress_feature(
+    local: LocalNode, ingress: IngressService, api: IngressApi, rotation: Watcher, owners: OwnerSettings
+) -> Feature:
     """Declare the feature."""
     return Feature(
         name="ingress",
         port_tasks=[Service("ingress", partial(_serve, local, ingress, rotation))],
-        routes=api.routes(),
+        routes=(*api.routes(), *DomainsApi(local, ingress, owners).routes()),
         problems=[partial(_ingress, local, ingress)],
         metrics=[partial(_put_ingress, ingress)],
     )

@@ -128,7 +128,7 @@ def _published_ports(net: NetService, routed: RoutedPorts, evidence: Evidence) -
 
 def _ingress(local: LocalNode, ingress: IngressService, net: NetService, evidence: Evidence) -> Finding:
     results = evidence.of(Purpose.INGRESS)
-    if not ingress.settings.is_on:
+    if not ingress.is_on:
         return ok("disabled: this node does not have the ingress role")
     problems = {
         what: why
@@ -137,10 +137,16 @@ def _ingress(local: LocalNode, ingress: IngressService, net: NetService, evidenc
     }
     if problems:
         found = _unserved(problems)
+        if all(ingress.domains.covering(what.rpartition(" of ")[2]) for what in problems):
+            return replace(found, fix="correct that, and repeat formation net domain add to retry at once")
+        if not ingress.settings.is_on:
+            return found
         # A closed port is the usual reason for a missing certificate.
         if (ports := _ingress_ports(ingress, net, evidence)).mark is Mark.WARN:
             return replace(ports, text=f"{ports.text}; {found.text}", fix=f"{found.fix}; {ports.fix}")
         return found
+    if not ingress.settings.is_on:
+        return ok(f"serving {', '.join(domain.wildcard for domain in ingress.domains.all())}")
     return _ingress_ports(ingress, net, evidence) if results else ok("it has no port to listen on")
 
 

@@ -19,7 +19,6 @@ from formation.net.dns.zone import Zone
 from formation.net.host.firewall_commands import find_firewall
 from formation.net.host.firewall_probe import MDNS, dropped_ports
 from formation.net.host.public_address import ANY_IPV4, LOOPBACK, source_address
-from formation.net.ingress.routing_table import is_allowed
 from formation.net.mesh import MeshService
 from formation.net.routed.service import RoutedPorts
 from formation.net.service import NetService
@@ -172,8 +171,7 @@ class PortTests:
                 yield Listener(purpose=Purpose.MDNS, port=MDNS)
         ingress = self.local.settings.ingress
         claimed = [int(key) for key in self.zone.names.published if key.isdecimal()]
-        served = [port for port in claimed if is_allowed(port, ingress.port_ranges)]
-        for port in filter(None, (ingress.http_port, ingress.https_port, *served) if ingress.is_on else ()):
+        for port in filter(self.net.is_of_ingress, filter(None, (ingress.http_port, ingress.https_port, *claimed))):
             yield Listener(purpose=Purpose.INGRESS, port=Port(port, "tcp"), hosts=self.net.listen_addresses)
         yield from self._published()
 
