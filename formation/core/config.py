@@ -163,7 +163,9 @@ SETTINGS: dict[str, Setting] = {
         "", "directory of certificates and keys for published hostnames (NAME.pem, or certbot's layout); empty: none"
     ),
     "node.ingress_acme": Setting(
-        "", "ACME directory URL for obtaining certificates; setting it accepts the authority's terms; empty: disabled"
+        "",
+        "ACME directory URL for obtaining certificates; setting it accepts the authority's terms; "
+        "empty: only for added domains, from Let's Encrypt",
     ),
     "node.ingress_acme_eab_key_id": Setting(
         "", "key id for ACME external account binding, if the authority requires one", since="0.2.0"

@@ -38,7 +38,7 @@ def add_domain(
     cli: Cli,
     domain: DomainName,
     provider: Annotated[
-        str, typer.Option("--provider", metavar="NAME", help="Its DNS provider: cloudflare, desec, duckdns, hetzner, …")
+        str, typer.Option("--provider", metavar="NAME", help="Its DNS provider: cloudflare, desec, duckdns, …")
     ],
     credentials: Annotated[
         Path | None,

@@ -10,8 +10,10 @@ from formation.api.node import LIST_ACCOUNTS, LIST_NODES, SUBMIT_INTENT, Accepte
 from formation.api.records import AccountRecordJson
 from formation.api.vms import GET_VM, LIST_VMS, STORE_SECRETS, Kept, ShownVm
 from formation.core.errors import DecodeError, UsageError
-from formation.core.intent import parse_intent
+from formation.core.event import ClaimMade
+from formation.core.intent import SignedIntent, parse_intent
 from formation.core.model.activity import restore_key
+from formation.core.model.ingress import publication_in
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
 from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.containers import enclosing_vm_id
@@ -24,6 +26,7 @@ from formation.node.queries.local import LocalNode
 from formation.node.queries.members import show_node
 from formation.node.queries.vms import VmViews
 from formation.node.submit import IntentSubmitter
+from formation.releases import Capability
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.secrets import SecretStore
 
@@ -115,6 +118,8 @@ class RecordsApi:
           QuorumError: the intent was stored, but no quorum confirmed it in time.
           UnavailableError: this node cannot write and cannot reach a voter.
         """
+        if request.is_own_client and not Capability.PRIVATE_ROUTES.is_in(request.client_version):
+            self._keep_private(parse_intent(request.body))
         is_skipped = self._older_steps.is_needless if request.needs_older_form else None
         accepted = await self._submitter.submit(request.body, is_skipped=is_skipped)
         if request.is_local:
@@ -124,6 +129,17 @@ class RecordsApi:
             "trace_id": accepted.trace_id,
             "token": {"lane": accepted.lane, "seq": accepted.seq},
         }
+
+    def _keep_private(self, signed: SignedIntent) -> None:
+        """An older client cannot read a private claim, and would replace it with a public one without saying so."""
+        space, _, key = signed.intent.object_id.partition("/")
+        lease = (
+            self._local.state.view.lease(space, key) if space == "ingress" and signed.intent.verb == ClaimMade.verb else None
+        )
+        if lease is not None and (to := publication_in(lease.note)) is not None and to.is_private:
+            raise UsageError(
+                f"cannot publish {key}: it is private, and this client would make it public", hint=CLIENT_VERSION_HINT
+            )
 
     async def post_secrets(self, request: RouteRequest) -> Kept:
         """Store secrets for a VM's node to read, and return the digest by which an intent references them.

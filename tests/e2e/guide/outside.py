@@ -30,7 +30,7 @@ class _Ntfy(BaseHTTPRequestHandler):
 class Outside:
     """Runs pebble, its DNS server and a stand-in for ntfy on a server of `internet`."""
 
-    def __init__(self, stack: ExitStack, internet: Internet, folder: Path) -> None:
+    def __init__(self, stack: ExitStack, internet: Internet, folder: Path, *, lifetime_s: int = 90 * 24 * 3600) -> None:
         self._stack, self._device, self._folder = stack, internet.server(ADDRESS), folder
         self.certificate = folder / "pebble.pem"
         """The certificate of the authority's API."""
@@ -38,7 +38,7 @@ class Outside:
         """The root of the certificates that it issues."""
         folder.mkdir()
         self._start_name_server()
-        self._start_authority()
+        self._start_authority(lifetime_s)
         ntfy = stack.enter_context(self._device.inside(lambda: HTTPServer((ADDRESS, 8081), _Ntfy)))
         ntfy.messages = self.messages = list[str]()
         threading.Thread(target=ntfy.serve_forever).start()
@@ -52,7 +52,7 @@ class Outside:
         unused = [f"-{flag}=" for flag in ("defaultIPv4", "defaultIPv6", "http01", "https01", "tlsalpn01")]
         self._start("pebble-challtestsrv", "-dns01=:53", *unused)
 
-    def _start_authority(self) -> None:
+    def _start_authority(self, lifetime_s: int) -> None:
         key = self._folder / "pebble.key"
         subject = ("-subj", "/CN=pebble", "-addext", f"subjectAltName=IP:{ADDRESS},DNS:{LETS_ENCRYPT_HOST}")
         files = ("-keyout", key, "-out", self.certificate)
@@ -60,7 +60,11 @@ class Outside:
             ("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, *files), check=True, capture_output=True
         )
         addresses = {"listenAddress": ":14000", "managementListenAddress": ":15000", "httpPort": 80, "tlsPort": 443}
-        settings = addresses | {"certificate": str(self.certificate), "privateKey": str(key)}
+        settings = addresses | {
+            "certificate": str(self.certificate),
+            "privateKey": str(key),
+            "certificateValidityPeriod": lifetime_s,
+        }
         (self._folder / "pebble.json").write_text(json.dumps({"pebble": settings}))
         quick = ("env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0", "PEBBLE_AUTHZREUSE=0")
         self._start(*quick, "pebble", "-config=pebble.json", f"-dnsserver={ADDRESS}:53")
@@ -73,12 +77,11 @@ class Outside:
 
         wait_for(has_root, what="pebble responds")
 
-    def _start(self, *command: str) -> subprocess.Popen[bytes]:
+    def _start(self, *command: str) -> None:
         with (self._folder / "log").open("ab") as log:
             process = self._device.inside(lambda: subprocess.Popen(command, cwd=self._folder, stdout=log, stderr=log))
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
-        return process
 
     def _request(self, url: str, body: bytes | None = None) -> bytes:
         opener = build_opener(ProxyHandler({}), HTTPSHandler(context=ssl.create_default_context(cafile=self.certificate)))

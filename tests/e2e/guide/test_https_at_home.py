@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 import shutil
 import tarfile
+import time
 from collections.abc import Iterator
 
 import pytest
 
 from formation.core.linux.packages import find_program
 from tests.e2e.conftest import wait_for
-from tests.e2e.guide.dns_host import DnsHost, new_secret
+from tests.e2e.guide.dns_host import DnsHost, Knot, new_secret
 from tests.e2e.guide.outside import ADDRESS
 from tests.e2e.guide.reader import Reader, reading
 from tests.e2e.homes.internet import LAN, Device, Site
@@ -31,6 +32,8 @@ pytestmark = [
 DOMAIN, ROUTER = "home.example.org", "203.0.113.10"
 HOST, CHALLENGE = f"guestbook.{DOMAIN}", f"_acme-challenge.{DOMAIN}"
 ADD = f"formation net domain add {DOMAIN} --provider ddns --credentials ~/dns.txt"
+# Short, so that a renewal becomes due.
+LIFETIME_S = 45
 START = "formation node >>~/node.log 2>&1 & formation status --wait 5m >/dev/null 2>&1"
 
 
@@ -40,17 +43,16 @@ def reader(monkeypatch: pytest.MonkeyPatch, tmp_path) -> Iterator[Reader]:
         yield reader
 
 
-@pytest.fixture
-def host(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> DnsHost:
-    host = DnsHost(reader.stack, reader.internet, reader.folder / "outside")
-    monkeypatch.setenv("SSL_CERT_FILE", str(host.certificate))
-    monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(host.certificate))
-    monkeypatch.setenv("CURL_CA_BUNDLE", str(host.root))
-    return host
+def start_outside(reader: Reader, monkeypatch: pytest.MonkeyPatch, *, lifetime_s: int) -> Knot:
+    outside = DnsHost(reader.stack, reader.internet, reader.folder / "outside", lifetime_s=lifetime_s)
+    monkeypatch.setenv("SSL_CERT_FILE", str(outside.certificate))
+    monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(outside.certificate))
+    monkeypatch.setenv("CURL_CA_BUNDLE", str(outside.root))
+    return outside.knot
 
 
-def write_credentials(reader: Reader, secret: str) -> None:
-    (reader.machines["attic"].home / "dns.txt").write_text(f"auth_token=hmac-sha256:home:{secret}\nddns_server={ADDRESS}\n")
+def write_credentials(reader: Reader, secret: str, server: str = ADDRESS) -> None:
+    (reader.machines["attic"].home / "dns.txt").write_text(f"auth_token=hmac-sha256:home:{secret}\nddns_server={server}\n")
 
 
 def wait_for_ingress(reader: Reader, text: str) -> None:
@@ -75,7 +77,8 @@ def join_the_mesh(reader: Reader, home: Site, attic: Device) -> None:
     )
 
 
-def test_a_private_hostname_gets_https_on_the_lan_and_the_mesh(reader: Reader, host: DnsHost) -> None:
+def test_a_private_hostname_gets_https_on_the_lan_and_the_mesh(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
+    host = start_outside(reader, monkeypatch, lifetime_s=90 * 24 * 3600)
     home = reader.internet.home(ROUTER)
     attic = home.add(f"{LAN}.11")
     reader.boot("attic", attic, has_hub=True)
@@ -85,8 +88,10 @@ def test_a_private_hostname_gets_https_on_the_lan_and_the_mesh(reader: Reader, h
     reader.follow("install:")
     reader.follow("deploy:")
     write_credentials(reader, host.secret)
-    printed = reader.follow("publish: Use HTTPS at home")
-    assert f"https://{HOST}/" in printed
+    reader.follow("publish: Use HTTPS at home")
+    reader.follow_text(f"```yaml attic\nservices: {{web: {{x-formation: {{hostname: [{HOST}, second.{DOMAIN}]}}}}}}\n```")
+    printed = reader.run("attic", "formation up")
+    assert f"https://second.{DOMAIN}/" in printed
     assert "TXT" not in printed
     page = f"curl -sSL -m 20 http://{HOST}/"
     reader.wait_for(lambda: "<title>Guestbook</title>" in reader.run("phone", page), "the phone gets the page")
@@ -105,7 +110,9 @@ def test_a_private_hostname_gets_https_on_the_lan_and_the_mesh(reader: Reader, h
     assert "<title>Guestbook</title>" in reader.run("phone", page)
 
 
-def test_failures_are_explained_and_leave_nothing_behind(reader: Reader, host: DnsHost) -> None:
+def test_failures_are_explained_and_leave_nothing_behind(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
+    host = start_outside(reader, monkeypatch, lifetime_s=LIFETIME_S)
+    former = Knot(reader.stack, reader.internet.server("198.51.100.54"), reader.folder / "former")
     reader.boot("attic", reader.internet.home(ROUTER).add(f"{LAN}.11"))
     reader.internet.start()
     reader.follow("install:")
@@ -138,13 +145,26 @@ def test_failures_are_explained_and_leave_nothing_behind(reader: Reader, host: D
     revoked, host.secret = host.secret, new_secret()
     host.stop()
     host.start()
-    attic.type(["kill $!; wait $!", "rm $FORMATION_DATA/net/certificates/*", START])
+    fingerprint = "sha256sum $FORMATION_DATA/net/certificates/*.pem"
+    first = run(fingerprint)
+    time.sleep(LIFETIME_S * 2 / 3)
+    # A running node looks at its certificates only every hour.
+    attic.type(["kill $!; wait $!", START])
     wait_for_ingress(reader, "ddns rejected the credentials")
     assert "run formation net domain add" in run("formation net ingress")
     assert "ddns rejected the credentials" in run("formation doctor")
+
+    # This provider takes the change, but the domain is not delegated to it.
+    write_credentials(reader, former.secret, former.address)
+    run(ADD)
+    wait_for_ingress(reader, f"did not reach the name servers of example.org ({ADDRESS})")
+    run("formation net ingress")
+    assert not former.records(CHALLENGE, "TXT")
+
     write_credentials(reader, host.secret)
     run(ADD)
-    wait_for_ingress(reader, "has a certificate until")
+    reader.wait_for(lambda: reader.run("attic", fingerprint) != first, "the certificate is renewed")
+    assert "Unhealthy" not in run("formation net ingress")
 
     run("cd ~ && formation bugreport")
     (report,) = attic.home.glob("*.tar.gz")

@@ -49,3 +49,21 @@ async def test_the_first_account_to_claim_a_name_owns_it(tmp_path: Path, autojum
         assert (shown["port"], shown["vm_count"], shown["well_count"]) == (80, 1, 1)
         assert await say(nodes, ClaimReleased(), "ingress/shop.example.org") == 202
         await until([])
+
+
+async def test_an_older_client_cannot_open_a_private_name(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with running(tmp_path, voters=1) as nodes:
+        assert await say(nodes, ClaimMade(ttl_ms=0, note="to=web:80 access=private"), "ingress/vault.example.org") == 202
+        opening = nodes.sign(ClaimMade(ttl_ms=0, note="to=web:80"), "ingress/vault.example.org").signed.raw
+        refused = await nodes.client().post("/v1/intents", opening, formation_version="0.3.0")
+        assert "this client would make it public" in str(refused.json())
+        assert (await nodes.client().post("/v1/intents", opening, formation_version="0.4.0")).status == 202
+
+
+async def test_only_an_owner_of_the_node_adds_a_domain(tmp_path: Path, autojump_clock: Clock) -> None:
+    body = b'{"name": "home.example.org", "provider": "none", "credentials": {}}'
+    async with running(tmp_path, voters=1) as nodes:
+        assert await say(nodes, ClaimMade(ttl_ms=0, note="to=web:80"), "ingress/shop.example.org", key=OTHER) == 202
+        refused = await nodes.client().post(f"/v1/net/domains/{OTHER.account_id}", body)
+        assert refused.status == 403
+        assert "only an owner" in str(refused.json())
