@@ -11,7 +11,7 @@ from tests.docs.documents import GUIDE, ROOT, fences, missing_lines, section
 WORD_COUNT_LIMIT = 8_000
 OPENING_SENTENCE_COUNT_MAX = 2
 PAGES = sorted(GUIDE.glob("*.md"))
-SCENARIOS = (ROOT / "tests/e2e/guide/test_pages.py").read_text()
+SCENARIOS = "".join(path.read_text() for path in sorted((ROOT / "tests/e2e/guide").glob("test_*.py")))
 
 
 def opening_sentence_count(text: str) -> int:

@@ -156,7 +156,7 @@ def list_published(cli: Cli) -> None:
     if not cli.out.is_for_people:
         return
     for domain in found.get("domains", ()):
-        cli.out.line(_describe(domain))
+        cli.out.hint(_describe(domain))
     if not found["is_ingress"] and not found.get("domains"):
         cli.out.hint("This node is not an ingress node. To list those: formation peer list --role ingress")
         return

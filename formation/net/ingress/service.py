@@ -105,6 +105,7 @@ class IngressService:
         self.devices = DeviceAccess(node_id=self.node_id, mesh=self.mesh, accounts=self._accounts)
         self.on_switch: Callable[[], None] = lambda: None
         """Called when a domain has changed `is_on`. The node sets it."""
+        self._was_on = self.is_on
         self._acme = AcmeService(self.settings, self, self.domains, p2p=p2p, owners=self.owners)
         self.served_certificates: tuple[plan.Certificate, ...] = ()
         self._drained: frozenset[str] = frozenset()
@@ -126,11 +127,8 @@ class IngressService:
 
     async def add_domain(self, domain: Domain, *, sets_address: bool | None) -> Domain:
         """See `Domains.add`."""
-        was_on = self.is_on
         added = await self.domains.add(domain, sets_address=sets_address)
         self._acme.prompt(added.name)
-        if not was_on:
-            self.on_switch()
         return added
 
     async def remove_domain(self, name: str, *, account: str) -> str:
@@ -138,8 +136,6 @@ class IngressService:
         names = [each for each in self._certificates.pems if (found := self.domains.covering(each)) and found.name == name]
         error = await self.domains.remove(name, account=account)
         self._acme.discard(each for each in names if each.startswith("*.") or each == name)
-        if not self.is_on:
-            self.on_switch()
         return error
 
     def domain_of(self, key: str, owner: str) -> Domain | None:
@@ -348,10 +344,14 @@ class IngressService:
             assert not self.is_on
             return
         while True:
-            if not self.is_on:
+            if self._was_on != self.is_on:
+                self._was_on = self.is_on
+                self.on_switch()
+            if self.is_on:
+                await self._serve(data_dir)
+            else:
                 stop_all(data_dir)
                 await self._wait_until_on()
-            await self._serve(data_dir)
 
     async def _wait_until_on(self) -> None:
         """Meanwhile, keep the operator's certificates current for `certificate_for`."""

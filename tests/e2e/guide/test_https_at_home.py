@@ -107,6 +107,8 @@ def test_a_private_hostname_gets_https_on_the_lan_and_the_mesh(reader: Reader, m
 
     attic.set_address(f"{LAN}.12")
     reader.wait_for(lambda: host.records(HOST, "A") == [f"{LAN}.12"], "the record follows the machine")
+    # Without the node's relay, HAProxy must get through the mesh firewall.
+    reader.machines["attic"].type(["kill -KILL $!; wait $! || true"])
     assert "<title>Guestbook</title>" in reader.run("phone", page)
 
 
@@ -152,7 +154,8 @@ def test_failures_are_explained_and_leave_nothing_behind(reader: Reader, monkeyp
     attic.type(["kill $!; wait $!", START])
     wait_for_ingress(reader, "ddns rejected the credentials")
     assert "run formation net domain add" in run("formation net ingress")
-    assert "ddns rejected the credentials" in run("formation doctor")
+    assert "ddns rejected the credentials" in (findings := run("formation doctor"))
+    assert re.search(r"firewall .*443/tcp", findings)
 
     # This provider takes the change, but the domain is not delegated to it.
     write_credentials(reader, former.secret, former.address)

@@ -4,9 +4,12 @@ from pathlib import Path
 from unittest.mock import Mock, patch
 
 import pytest
+import trio
 
-from formation.net.ingress.acme_service import AcmeService
+from formation.net.ingress.acme_service import POLL_S, AcmeService
+from formation.net.ingress.certificates import certificate_path
 from formation.net.ingress.domains.service import Domains
+from formation.net.ingress.domains.store import FILE_NAME, Domain, Stored, write_stored
 from formation.net.ingress.settings import IngressSettings
 
 
@@ -24,3 +27,19 @@ async def test_a_restart_keeps_the_pause_that_the_authority_asked_for(tmp_path: 
             with pytest.raises(KeyError):
                 await service.run()
     assert authority.order.call_count == 1
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_certificates_that_are_no_longer_renewed_do_not_stay_in_use(tmp_path: Path) -> None:
+    """A hostname's own one would hide the wildcard, and that of a removed domain could serve another account."""
+    domain = Domain(name="home.test", account="ada", zone="", provider="ddns", credentials={})
+    write_stored(tmp_path / FILE_NAME, Stored(domains=(domain,)))
+    names = ("*.home.test", "vault.home.test", "*.removed.test", "shop.test")
+    for name in names:
+        certificate_path(tmp_path, name).touch()
+    proxy = Mock(certifiable=lambda: {"vault.home.test": "ada"}, report=Mock(certificates=names))
+    settings = IngressSettings(certificates=tmp_path, data_dir=tmp_path)
+    service = AcmeService(settings, proxy, Domains(tmp_path, (), str), p2p=Mock(), owners=None)
+    with patch("formation.net.ingress.acme_client.Acme.reconcile"), trio.move_on_after(2 * POLL_S):
+        await service.run()
+    assert [name for name in names if certificate_path(tmp_path, name).exists()] == ["*.home.test", "shop.test"]
