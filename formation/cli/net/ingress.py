@@ -1,22 +1,24 @@
-"""`formation net publish|unpublish|ingress`: expose VMs and services through the cluster's ingress nodes."""
+"""`formation net publish|unpublish|ingress|domain`: expose VMs and services through the cluster's ingress nodes."""
 
 from __future__ import annotations
 
 import time
 from dataclasses import replace
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from formation.api.accounts import LIST_CLAIMS
-from formation.api.dns import GET_INGRESS, IngressStatus, ShownDomain, ShownPublication
+from formation.api.dns import ADD_DOMAIN, GET_INGRESS, REMOVE_DOMAIN, IngressStatus, ShownDomain, ShownPublication
 from formation.api.node import LIST_NODES
 from formation.cli.actions.lookup import own_id
-from formation.cli.framework.command import command
+from formation.cli.actions.ownership import claim_node
+from formation.cli.framework.command import command, new_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.cli.net import domains  # noqa: F401 - registers `net domain`
 from formation.cli.net.check import group
+from formation.cli.net.dns_credentials import read_credentials
 from formation.client.vm_request import nodes_older_than
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.model.ingress import Publication, choose_private, choose_redirect, publication_in, why_not_published
@@ -28,6 +30,11 @@ _LOOPBACK_ONLY = (
     "This node's ingress listens only on loopback, so other machines cannot reach it. "
     'Set node.public_address = "auto", and restart the node.'
 )
+
+domain_group = new_group("Serve a domain over HTTPS without an open port.")
+group.add_typer(domain_group, name="domain")
+
+DomainName = Annotated[str, typer.Argument(metavar="DOMAIN", help="Your domain, or a part of it: home.example.org.")]
 
 COLUMNS: tuple[Column[ShownPublication], ...] = (
     Column("NAME", lambda each: each["name"], whole=True),
@@ -167,6 +174,70 @@ def list_published(cli: Cli) -> None:
         cli.out.hint(_LOOPBACK_ONLY)
     for what, why in sorted(found["lacks"].items()):
         cli.out.hint(f"Unhealthy: {what}: {why}.")
+
+
+@command(
+    domain_group,
+    "add",
+    examples=(
+        "formation net domain add home.example.org --provider cloudflare     asks for the API token",
+        "formation net domain add home.example.org --provider porkbun --credentials keys.txt",
+    ),
+)
+def add_domain(
+    cli: Cli,
+    domain: DomainName,
+    provider: Annotated[
+        str, typer.Option("--provider", metavar="NAME", help="Its DNS provider: cloudflare, desec, duckdns, …")
+    ],
+    credentials: Annotated[
+        Path | None,
+        typer.Option("--credentials", metavar="FILE", help="Read OPTION=VALUE lines; - reads stdin. Default: ask for a token."),
+    ] = None,
+    record: Annotated[
+        bool | None,
+        typer.Option("--record/--no-record", help="Keep *.DOMAIN pointed at this machine. Default: if it has no address yet."),
+    ] = None,
+) -> None:
+    """Add a domain to this node.
+
+    The node serves your hostnames in the domain, with a certificate for *.DOMAIN that it obtains by the DNS challenge. This
+    accepts the terms of Let's Encrypt, or of the authority in node.ingress_acme. The credentials stay on this node, and are
+    never shown. Repeat the command to replace them.
+    """
+    body = {
+        "name": _domain_name(domain),
+        "provider": provider.lower(),
+        "credentials": read_credentials(cli, credentials),
+        "sets_address": record,
+    }
+    added = cli.client.post(ADD_DOMAIN, claim_node(cli), body=body)
+    name = added["name"]
+    cli.out.result(f"This node serves {name}, and keeps a certificate for *.{name}.", added, name="name")
+    if not cli.out.is_for_people:
+        return
+    if added["address"]:
+        cli.out.line(f"*.{name} points to {added['address']}, and follows this machine's address.")
+    elif record is None:
+        cli.out.warn(f"the address record of *.{name} was left as it is. To point it at this machine, add --record")
+    cli.out.hint(f"Next: formation net publish NAME --host NAME.{name} --private")
+    cli.out.hint("      formation net ingress      (shows the certificate, which takes a minute or more)")
+
+
+@command(domain_group, "remove", examples=("formation net domain remove home.example.org",))
+def remove_domain(cli: Cli, domain: DomainName) -> None:
+    """Remove a domain from this node.
+
+    This deletes its credentials, its certificates, and the DNS records that the node has created.
+    """
+    removed = cli.client.post(REMOVE_DOMAIN, claim_node(cli), body={"name": _domain_name(domain)})
+    cli.out.result(f"{removed['name']} is removed.", removed, name="name")
+    if removed["error"]:
+        cli.out.warn(f"{removed['error']}; delete *.{removed['name']} at the provider")
+
+
+def _domain_name(domain: str) -> str:
+    return domain.lower().removeprefix("*.").rstrip(".")
 
 
 def _describe(domain: ShownDomain) -> str:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from formation.cli.net.domains import parse_credentials
+from formation.cli.net.dns_credentials import parse_credentials
 from formation.core.errors import UsageError
 
 
