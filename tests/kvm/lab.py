@@ -18,6 +18,7 @@ from formation.cli.main import run_command_line
 from formation.client.cloud import Vm
 from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.core.errors import FormationError
+from formation.core.linux.architecture import ARM64, NATIVE
 from formation.core.manifest import Draft
 from tests.kvm.forked_node import ForkedNode
 
@@ -25,15 +26,18 @@ from tests.kvm.forked_node import ForkedNode
 TIMEOUT_S = 300.0
 _POLL_S = 1.0
 _ANY_PORT = "/ip4/127.0.0.1/tcp/0"
+_VENDORS = {"qemu": "QEMU", "cloud-hypervisor": "Cloud Hypervisor"}
 ONE_VOTER = Draft(name="kvm", voters=(("n1", (_ANY_PORT,)),))
 
 
-def command(*arguments: str) -> None:
-    """Run a `formation` command, which must succeed."""
+def command(*arguments: str, status: int = 0) -> str:
+    """Run a `formation` command, which must exit with this status, and return its output."""
     output = io.TextIOWrapper(io.BytesIO(), write_through=True)
     with redirect_stdout(output), redirect_stderr(output):
-        status = run_command_line(arguments)
-    assert status == 0, f"formation {' '.join(arguments)} exited with {status}: {output.buffer.getvalue().decode().strip()}"
+        actual = run_command_line(arguments)
+    text = output.buffer.getvalue().decode().strip()
+    assert actual == status, f"formation {' '.join(arguments)} exited with {actual}: {text}"
+    return text
 
 
 def eventually(check: Callable[[], object], *, timeout_s: float = TIMEOUT_S, pause_s: float = _POLL_S) -> None:
@@ -61,6 +65,18 @@ def fetch(vm: Vm, path: str, *, timeout_s: float = 30.0) -> str:
     """Request a path through the VM's published port."""
     with build_opener(ProxyHandler({})).open(f"http://{vm.address}:{vm.ports[0].host_port}/{path}", timeout=timeout_s) as page:
         return page.read().decode().strip()
+
+
+def check_kvm(vm: Vm, hypervisor: str) -> None:
+    """Ask the guest, because the node's report is under test. Linux offers kvm-clock only if it runs on KVM."""
+    if NATIVE is ARM64:
+        # It has neither that clock nor a vendor.
+        assert "KVM: hypervisor services detected" in shell(vm, "dmesg"), "the guest does not run on KVM"
+        return
+    sources = shell(vm, "cat /sys/devices/system/clocksource/clocksource0/available_clocksource")
+    assert "kvm-clock" in sources.split(), f"the guest does not run on KVM: its clock sources are {sources}"
+    vendor = shell(vm, "cat /sys/class/dmi/id/sys_vendor")
+    assert vendor == _VENDORS[hypervisor], f"{vm.name} runs on {vendor}, not on {_VENDORS[hypervisor]}"
 
 
 class Lab:

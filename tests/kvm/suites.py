@@ -11,8 +11,8 @@ from functools import partial
 from formation.client.cloud import Vm
 from formation.core.linux.architecture import ARM64, NATIVE
 from formation.vmm.guest.console import CHUNK_SIZE_MAX_BYTES
-from tests.kvm.app import run_app
-from tests.kvm.lab import Lab, command, eventually, fetch, shell
+from tests.kvm import app
+from tests.kvm.lab import Lab, check_kvm, command, eventually, fetch, shell
 
 # Much longer than the tolerance and than an `exec` under emulation, so that a clock that stood still is noticed.
 PAUSE_S = 20.0
@@ -20,7 +20,6 @@ PAUSE_S = 20.0
 CLOCK_TOLERANCE_S = 3.0
 # For what a node does in the background, such as setting a clock or catching up on a log.
 SETTLE_S = 60.0
-_VENDORS = {"qemu": "QEMU", "cloud-hypervisor": "Cloud Hypervisor"}
 _BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 
 Step = Callable[[Lab], str | None]
@@ -38,18 +37,6 @@ def import_image(lab: Lab) -> None:
 
 def create(lab: Lab) -> None:
     lab.create("web")
-
-
-def check_kvm(vm: Vm, hypervisor: str) -> None:
-    """Ask the guest, because the node's report is under test. Linux offers kvm-clock only if it runs on KVM."""
-    if NATIVE is ARM64:
-        # It has neither that clock nor a vendor.
-        assert "KVM: hypervisor services detected" in shell(vm, "dmesg"), "the guest does not run on KVM"
-        return
-    sources = shell(vm, "cat /sys/devices/system/clocksource/clocksource0/available_clocksource")
-    assert "kvm-clock" in sources.split(), f"the guest does not run on KVM: its clock sources are {sources}"
-    vendor = shell(vm, "cat /sys/class/dmi/id/sys_vendor")
-    assert vendor == _VENDORS[hypervisor], f"{vm.name} runs on {vendor}, not on {_VENDORS[hypervisor]}"
 
 
 def runs_on_kvm(lab: Lab) -> None:
@@ -266,11 +253,16 @@ LIFE_CYCLE: Sequence[tuple[str, Step]] = (
     ("pause and resume", pause),
     ("snapshot", snapshot),
     ("restore", restore),
+    ("app: deploy", app.deploy),
     ("node restart by SIGTERM", partial(restart_node, how=signal.SIGTERM)),
     ("node restart by SIGKILL", partial(restart_node, how=signal.SIGKILL)),
-    ("an app in one VM", run_app),
+    ("app: update", app.update),
+    ("app: backup and restore", app.back_up_and_restore),
+    ("app: early start", app.start_early),
     ("start a second node", start_second_node),
     ("move", move),
+    ("app: move", app.move),
+    ("app: down", app.take_down),
     ("kernel panic", panic),
     ("delete", delete),
 )

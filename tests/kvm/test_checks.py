@@ -13,8 +13,9 @@ from formation.client.facts import Finished
 from tests.kvm import outer
 from tests.kvm.__main__ import build_image, follow_suite, verdict
 from tests.kvm.control import run_control
+from tests.kvm.lab import check_kvm
 from tests.kvm.run import CONTROL_BEGINS, run_steps
-from tests.kvm.suites import check_kvm, check_log
+from tests.kvm.suites import check_log
 
 LOG = b"".join(f"A {number:090}\n".encode() for number in range(1, 11))
 
