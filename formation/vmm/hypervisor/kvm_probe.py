@@ -23,7 +23,7 @@ from formation.core.errors import HostError
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file
 from formation.core.linux.architecture import AMD64, ARM64, NATIVE
 from formation.vmm.hypervisor.arm64_image import printing_image
-from formation.vmm.hypervisor.cloud_hypervisor.wire import describe_causes, printed_causes
+from formation.vmm.hypervisor.cloud_hypervisor.wire import printed_errors
 from formation.vmm.hypervisor.process.handle import boot_id
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 from formation.vmm.hypervisor.pvh import PROBE_TEXT, probe_payload
@@ -120,7 +120,7 @@ def _watch(child: subprocess.Popen[bytes]) -> str:
             data = os.read(child.stdout.fileno(), _OUTPUT_SIZE_MAX_BYTES)
             if not data:
                 text = output.decode(errors="replace").strip()
-                cause = describe_causes(printed_causes(text)) or text.rpartition("\n")[2] or "no output"
+                cause = printed_errors(text).strip().rpartition("\n")[2] or "no output"
                 return f"KVM did not run a test guest: {cause[-_CAUSE_LENGTH_MAX:]}"
             output = (output + data)[-_OUTPUT_SIZE_MAX_BYTES:]
     return ""

@@ -66,13 +66,7 @@ from formation.vmm.hypervisor.cloud_hypervisor.snapshot import (
     finish_snapshot,
     take_memory,
 )
-from formation.vmm.hypervisor.cloud_hypervisor.wire import (
-    EventDecoder,
-    VmInfo,
-    VmmEvent,
-    describe_causes,
-    printed_causes,
-)
+from formation.vmm.hypervisor.cloud_hypervisor.wire import EventDecoder, VmInfo, VmmEvent, printed_errors
 from formation.vmm.hypervisor.hardware import Size, Volume, is_layer_serial
 from formation.vmm.hypervisor.interface import Capabilities, OpenChannel
 from formation.vmm.hypervisor.process.disk_copy import copy_disks
@@ -392,11 +386,12 @@ class CloudHypervisorVm(MutableVm):
         helpers.start_soon(supervise, "guest agent", self._keep_agent, folder_fd)
         helpers.start_soon(supervise, "disk space check", self._watch_space)
 
+    def _error_output(self) -> str:
+        return printed_errors(super()._error_output())
+
     def _start_error(self, text: str, error: HostError) -> HostError:
-        if self._was_rejected:
-            # The API's error is more specific than the log.
-            return super()._start_error("", error)
-        return super()._start_error(describe_causes(printed_causes(text)) or text, error)
+        # The API's error is more specific than the log.
+        return super()._start_error("" if self._was_rejected else text, error)
 
     def _serial_input(self) -> trio.abc.SendStream:
         stream = self._input or self._serial

@@ -39,6 +39,8 @@ _EVENT_END = b"\n}"
 _FIRST_CAUSE = "Error from API"
 # A line of the numbered chain that a failing process prints (cloud-hypervisor/src/lib.rs).
 _PRINTED_CAUSE = re.compile(r"^  \d+: (.*)$", re.MULTILINE)
+# A healthy process prints these too, such as one for each read-only disk (cloud-hypervisor/src/logger.rs).
+_PRINTED_WARNING = re.compile(r"^cloud-hypervisor: .{,64}> WARN:.*\n?", re.MULTILINE)
 LAYER_IDS = frozenset(map(layer_serial, range(LAYER_COUNT_MAX)))
 """Ids of the disks that hold image layers."""
 WORLD_ID = "world.0"
@@ -231,6 +233,11 @@ def causes_of(body: bytes) -> tuple[str, ...]:
 def printed_causes(stderr: str) -> tuple[str, ...]:
     """Return the printable causes in the output of a process that failed, the root cause last."""
     return tuple(printable(cause.encode()) for cause in _PRINTED_CAUSE.findall(stderr)[-_CAUSE_COUNT_MAX:])
+
+
+def printed_errors(stderr: str) -> str:
+    """Return the chain of causes that a process has printed, or else its output without the warnings."""
+    return describe_causes(printed_causes(stderr)) or _PRINTED_WARNING.sub("", stderr)
 
 
 def describe_causes(causes: Sequence[str]) -> str:

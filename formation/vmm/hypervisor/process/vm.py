@@ -144,6 +144,10 @@ class VmProcess:
     def _close_control(self) -> None:
         """Close what `_connect` opened besides `_serial` and `_agent`."""
 
+    def _error_output(self) -> str:
+        """Return the part of the hypervisor's stderr whose last line may explain a failure."""
+        return self._stderr.decode(errors="replace")
+
     def _start_error(self, text: str, error: HostError) -> HostError:
         """Build the error for a failed start from the hypervisor's stderr `text`."""
         return HostError(f"{self.program_name} did not start: {last_line(text) or error.message}", hint="see the node's log")
@@ -268,7 +272,7 @@ class VmProcess:
         with trio.move_on_after(DRAIN_DEADLINE_S):
             await self._process.wait()
             await self._stderr_ended.wait()
-        return self._start_error(self._stderr.decode(errors="replace"), error)
+        return self._start_error(self._error_output(), error)
 
     async def _open(self, folder_fd: int, name: str) -> trio.SocketStream:
         """Connect to one of the process's sockets, waiting for it to appear."""
@@ -295,7 +299,10 @@ class VmProcess:
                     # One VM's directory must not crash the node. The next boot or removal clears the leftovers.
                     log.warning("vm.folder_failed", vm_id=self.vm_id, error=exc.strerror)
             self._exit_reason = self._kill_reason or describe_exit(
-                shutdown_reason=self._shutdown_reason, status=status, stderr=self._stderr, console_tail=self._serial_tail
+                shutdown_reason=self._shutdown_reason,
+                status=status,
+                stderr=self._error_output().encode(),
+                console_tail=self._serial_tail,
             )
             if was_asked:
                 self._exit_reason = "the VM was shut down because its lease was about to expire"
@@ -316,7 +323,7 @@ class VmProcess:
             was_ready=self.boot_ms is not None,
             kernel=kernel_lines(self._serial_tail),
             hypervisor=self.capabilities.name,
-            hypervisor_error=last_line(self._stderr.decode(errors="replace")),
+            hypervisor_error=last_line(self._error_output()),
         )
 
     async def _read_stderr(self, stream: trio.lowlevel.FdStream) -> None:

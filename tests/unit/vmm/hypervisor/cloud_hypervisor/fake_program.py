@@ -257,6 +257,12 @@ class Vmm:
         except OSError:
             pass  # The real one also drops events if the reader is missing or slow.
 
+    def warn(self, location: str, text: str) -> None:
+        since_s = time.monotonic() - self.started_s
+        # Nobody reads it once the node has restarted.
+        with contextlib.suppress(OSError):
+            os.write(2, f"cloud-hypervisor: {since_s:10.6f}s: <vmm> WARN:{location} -- {text}\n".encode())
+
     async def vmm_ping(self, _: Any) -> Any:
         features = ["io_uring", "kvm"]
         return {"build_version": f"v{VERSION}", "version": f"{VERSION}.0", "pid": os.getpid(), "features": features}
@@ -396,10 +402,9 @@ class Vmm:
             raise RefusedError(500, "Failed to validate config", f"Identifier {disk['id']} is not unique")
         if disk["id"] in self.devices:
             raise RefusedError(500, "Error from device manager", f"Invalid identifier as it is not unique: {disk['id']}")
-        if self.state:
-            self.plug(disk)
+        address = self.plug(disk) if self.state else ""
         self.config["disks"].append(disk)
-        return {"id": disk["id"], "bdf": f"0000:00:{len(self.devices) + 1:02x}.0"} if self.state else None
+        return {"id": disk["id"], "bdf": address} if address else None
 
     async def vm_add_net(self, net: Any) -> None:
         """Add a network device to a VM that has not booted yet."""
@@ -450,7 +455,7 @@ class Vmm:
         try:
             self.config = json.loads((folder / "config.json").read_bytes())
             json.loads((folder / "state.json").read_bytes())
-            memory = json.loads(read(str(folder / "memory-ranges"), "Cannot restore VM", MIB).partition(b"\0")[0])
+            memory = json.loads(read(str(folder / "memory-ranges"), "Cannot restore VM", size=MIB).partition(b"\0")[0])
         except OSError as exc:
             raise RefusedError(500, "Cannot restore VM", said(exc)) from exc
         given = {net["id"]: fd for net, fd in zip(wanted.get("net_fds") or (), self.fds, strict=True)}
@@ -528,18 +533,25 @@ class Vmm:
             assert len(server.recv(20, socket.MSG_WAITALL)) == 20
             self.devices[f"_fs{len(self.devices)}"] = {"server": server}
 
-    def plug(self, disk: dict[str, Any]) -> None:
-        if len(read(disk["path"], "Error from device manager", size=SECTOR_SIZE)) < SECTOR_SIZE:
-            causes = ("Cannot open disk path", "I/O error (op=detect_image_type)", "failed to fill whole buffer")
-            raise RefusedError(500, "Error from device manager", *causes)
+    def plug(self, disk: dict[str, Any]) -> str:
+        """Give the guest a disk, and return its PCI address."""
+        cannot_open = ("Error from device manager", "Cannot open disk path")
+        if len(read(disk["path"], *cannot_open, f"I/O error (path={disk['path']} op=open)", size=SECTOR_SIZE)) < SECTOR_SIZE:
+            raise RefusedError(500, *cannot_open, "I/O error (op=detect_image_type)", "failed to fill whole buffer")
         segment = disk.get("pci_segment", 0)
         if segment >= self.config.get("platform", {}).get("num_pci_segments", 1):
             raise RefusedError(500, "Failed to validate config", f"Invalid PCI segment id: {segment}")
+        if disk.get("readonly"):
+            self.warn("virtio-devices/src/block.rs:859", "sparse=on requested but backend does not support sparse operations")
         taken_count = sum(device.get("pci_segment", 0) == segment for device in self.devices.values())
-        if (0 if segment else FIXED_DEVICE_COUNT) + taken_count >= PCI_SLOT_COUNT:
+        slot = (0 if segment else FIXED_DEVICE_COUNT) + taken_count + 1
+        if slot > PCI_SLOT_COUNT:
+            # The id stays in use, on no segment.
+            self.devices[disk["id"]] = {"pci_segment": None}
             causes = ("Failed to find an available PCI device ID", "Could not find an available device slot on the PCI bus")
             raise RefusedError(500, "Error from device manager", *causes)
         self.devices[disk["id"]] = disk
+        return f"{segment:04x}:00:{slot:02x}.0"
 
     async def drop_machine(self) -> None:
         if self.running is not None:
@@ -670,12 +682,12 @@ def response(status: int, value: Any = None) -> bytes:
     return head + b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
 
 
-def read(path: str, what: str, size: int = -1) -> bytes:
+def read(path: str, *causes: str, size: int = -1) -> bytes:
     try:
         with open(path, "rb") as file:
             return file.read(size)
     except OSError as exc:
-        raise RefusedError(500, what, said(exc)) from exc
+        raise RefusedError(500, *causes, said(exc)) from exc
 
 
 def write_new(path: Path, value: Any) -> None:

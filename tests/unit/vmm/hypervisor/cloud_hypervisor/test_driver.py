@@ -95,7 +95,7 @@ async def test_guest_without_an_agent_is_stopped_by_acpi(bench: Bench, monkeypat
 
 
 async def test_exit_status_0_without_a_shutdown_is_unexpected(bench: Bench) -> None:
-    """Cloud Hypervisor also exits with 0 when it fails."""
+    """Cloud Hypervisor also exits with 0 when it fails. Its warning about each image layer is not the cause."""
     bench.orders["fail"] = "vm.pause"
     async with bench.run() as hypervisor:
         vm = await hypervisor.boot_vm(bench.request())

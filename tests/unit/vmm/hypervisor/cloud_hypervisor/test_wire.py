@@ -14,6 +14,7 @@ from formation.vmm.hypervisor.cloud_hypervisor.wire import (
     describe_causes,
     is_supported,
     printed_causes,
+    printed_errors,
     refusal,
 )
 
@@ -102,3 +103,10 @@ def test_causes_are_read_from_the_output_of_a_failed_process() -> None:
     stderr = "Error: Cloud Hypervisor exited with the following chain of errors:\n  0: No KVM\n  1: No\x1bfile\n"
     assert printed_causes(stderr) == ("No KVM", "No file")
     assert printed_causes("thread 'vmm' panicked") == ()
+
+
+def test_warnings_are_not_given_as_the_cause_of_a_failure() -> None:
+    warning = "cloud-hypervisor:   5.900446s: <vcpu0> WARN:vmm/src/cpu.rs:268 -- Kernel lacks CONFIG_SCHED_CORE support\n"
+    error = "cloud-hypervisor:   9.103703s: <vmm> ERROR:virtio-devices/src/block.rs:1032 -- Can't get Write lock for a\n"
+    assert printed_errors(warning + error + warning) == error
+    assert printed_errors(f"{warning}Error: …\n  0: No KVM\n  1: No file\n") == "No KVM: No file"
