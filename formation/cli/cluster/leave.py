@@ -50,6 +50,8 @@ _NODE_ENTRIES = (
     "net",
     "peers.cbor",
     "api.pem",
+    "dashboard.json",
+    "dashboard.pem",
     "owner.json",
     "owner-settings.json",
     INVITERS_FILE_NAME,

@@ -84,7 +84,7 @@ class Listeners:
     async def refresh(self) -> None:
         """Open and close listeners, and tell each owner's nodes where notifications should lead."""
         async with self._lock:
-            wanted = {urlsplit(grant.address).port or 0 for grant in self._sessions.paired()}
+            wanted = self._sessions.ports()
             self._failures = {}
             for port in self._open.keys() - wanted:
                 self._open.pop(port).cancel()

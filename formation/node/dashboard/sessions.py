@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from urllib.parse import urlsplit
 from weakref import WeakSet
 
 import msgspec
@@ -141,6 +142,10 @@ class Sessions:
         """Return the grants of the valid pairing tickets, followed by those of the paired sessions."""
         both = filter(self._is_valid, (*self._tickets.values(), *self._sessions.values()))
         return [each.grant for each in both if each.grant.is_paired]
+
+    def ports(self) -> set[int]:
+        """Return the ports that those grants need."""
+        return {urlsplit(grant.address).port or 0 for grant in self.paired()}
 
     def issue(self, ticket: Session) -> tuple[str, float]:
         """Store a ticket, and return its secret and its lifetime. Raises UsageError or HostError."""

@@ -22,6 +22,7 @@ import trio
 from formation.api.dashboard import Action, Assignment, Message, Reading
 from formation.core.errors import DeniedError, HostError, UnavailableError, error_from_code
 from formation.node.dashboard.sessions import Identity
+from formation.supervision import contained
 
 log = structlog.get_logger(__name__)
 
@@ -124,11 +125,13 @@ async def _log_errors(process: trio.Process) -> None:
     """Log the end of a worker's standard error, which has the traceback of a fault."""
     assert process.stderr is not None
     text = b""
-    async with process.stderr:
-        async for data in process.stderr:
-            text = (text + data)[-ERROR_SIZE_MAX_BYTES:]
-    if text:
-        log.warning("dashboard.worker_failed", output=text.decode(errors="replace"))
+    # An error in a system task would end the node.
+    with contained("a dashboard worker's errors"):
+        async with process.stderr:
+            async for data in process.stderr:
+                text = (text + data)[-ERROR_SIZE_MAX_BYTES:]
+        if text:
+            log.warning("dashboard.worker_failed", output=text.decode(errors="replace"))
 
 
 def _options_for(identity: Identity) -> dict[str, Any]:

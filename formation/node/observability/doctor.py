@@ -400,7 +400,7 @@ def _keys(host: Host) -> Finding:
         if not path.exists():
             return Finding(Mark.WARN, f"there is no node key at {path} yet", fix="formation init")
         read_key_file(path)
-        settings, own = host.settings, [host.settings.data_dir / name for name in ("api.token", "api.pem")]
+        settings, own = host.settings, [host.settings.data_dir / name for name in ("api.token", "api.pem", "dashboard.pem")]
         for secret in filter(None, (settings.network_key, settings.api_certificate, *own)):
             mode = stat.S_IMODE(secret.stat().st_mode) if secret.exists() else 0
             if mode & 0o077:

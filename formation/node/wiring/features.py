@@ -43,7 +43,7 @@ def list_features(node: Node) -> list[Feature]:
     zone, mesh, net, ingress, routed = network.dns.zone, network.mesh, network.net, network.ingress, network.routed
     imports = PointImports(local, vmm.copies, pack, submitter)
     ingress_api, ports_api = IngressApi(ingress), PortsApi(local, net, routed, network.local_names)
-    port_tests = PortTests(local, vm_views, zone, net, mesh, routed, survey, node.dial_backs)
+    port_tests = PortTests(local, vm_views, zone, net, mesh, routed, survey, node.dial_backs, node.dashboard.sessions.ports)
     overview = OverviewApi(local, vm_views, vmm.folders, node.status, ingress_api, ports_api, node.targets)
     readers = Readers(local, net, vmm, pack, owners)
     reports = DiagnosticsApi(node.diagnostics, node.status, lambda: examine_host(node.settings, vmm.capabilities))

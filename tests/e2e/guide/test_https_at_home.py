@@ -98,6 +98,11 @@ def test_a_private_hostname_gets_https_on_the_lan_and_the_mesh(reader: Reader, m
     assert "308" in reader.run("phone", f"curl -sI http://{HOST}/")
     assert not host.records(CHALLENGE, "TXT")
 
+    link = reader.json("attic", f"dashboard pair --address formation.{DOMAIN}")
+    assert link["fingerprint"] == ""
+    assert "<title>Formation</title>" in reader.run("phone", f"curl -sS -m 20 {link['address']}/")
+    assert re.search(r"firewall .*4791/tcp", reader.run("attic", "formation doctor"))
+
     home.forward(443, attic)
     forged = f"curl -sS -m 20 --resolve {HOST}:443:{ROUTER} -H 'X-Forwarded-For: {LAN}.50' https://{HOST}/"
     assert "403 Forbidden" in reader.run("visitor", forged)

@@ -78,14 +78,14 @@ export function finding(name, { tone, text, hint }) {
 function serviceRows(app, vms) {
   return vms.filter((vm) => !vm.app_vm).flatMap((vm) => {
     const containers = vms.filter((each) => each.app_vm?.vm_id === vm.vm_id);
-    const remark = containers.length && vm.use ? " in total" : "";
-    return [serviceRow(vm, app.vms[vm.vm_id], remark), ...containers.map((each) => serviceRow(each, app.vms[each.vm_id], ""))];
+    return [serviceRow(vm, app.vms[vm.vm_id], containers.length > 0), ...containers.map((each) => serviceRow(each, app.vms[each.vm_id], false))];
   });
 }
 
-function serviceRow(vm, { tone, text, hint }, remark) {
+function serviceRow(vm, { tone, text, hint }, isAppVm) {
+  const remark = isAppVm && vm.use ? " in total" : "";
   return h(vm.app_vm ? "li.container" : "li", { key: vm.vm_id }, [
-    h("a.name", { href: `#/vm/${vm.vm_id}` }, vm.spec.name),
+    h("a.name", { href: `#/vm/${vm.vm_id}` }, isAppVm ? "App VM" : vm.spec.name),
     h("span", null, pill(tone, text)),
     h("small", null, !vm.app_vm && vm.node && `on ${vm.node}`),
     h("small", null, hint || useText(vm.use) + remark),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import zip_longest
@@ -52,6 +52,7 @@ class Purpose(StrEnum):
     MESH = "mesh"
     MDNS = "mDNS"
     INGRESS = "ingress"
+    DASHBOARD = "dashboard"
     PUBLISHED = "published"
 
 
@@ -100,6 +101,7 @@ class PortTests:
     routed: RoutedPorts
     survey: Survey
     dial_backs: DialBacks
+    dashboard_ports: Callable[[], Iterable[int]]
 
     async def gather(self) -> Evidence:
         """Run the tests, which takes at most about five seconds."""
@@ -173,6 +175,7 @@ class PortTests:
         claimed = [int(key) for key in self.zone.names.published if key.isdecimal()]
         for port in filter(self.net.is_of_ingress, filter(None, (ingress.http_port, ingress.https_port, *claimed))):
             yield Listener(purpose=Purpose.INGRESS, port=Port(port, "tcp"), hosts=self.net.listen_addresses)
+        yield from (Listener(purpose=Purpose.DASHBOARD, port=Port(port, "tcp")) for port in self.dashboard_ports())
         yield from self._published()
 
     def _published(self) -> Iterator[Listener]:
