@@ -136,8 +136,10 @@ class Acme:
     def prompt(self, hostname: str) -> None:
         """Look at a name again, and retry a failed order as soon as the authority's limits allow."""
         self._schedule.prompt(hostname)
-        if hostname in self._turns and not self._turns[hostname].lack:
-            self._turns[hostname] = _OrderState()
+        turn = self._turns.get(hostname)
+        # A pause after an error stays, because the authority may have asked for it.
+        if turn is not None and (not turn.lack or turn.due_s <= trio.current_time()):
+            turn.due_s, turn.lack, turn.was_covered = float("-inf"), "", None
 
     async def reconcile(self, owners: Mapping[str, str], *, covered: Collection[str]) -> None:
         """Order missing certificates and renew old ones.

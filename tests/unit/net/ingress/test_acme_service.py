@@ -6,8 +6,10 @@ from unittest.mock import Mock, patch
 import pytest
 import trio
 
+from formation.net.ingress.acme_client import Acme
 from formation.net.ingress.acme_service import POLL_S, AcmeService
 from formation.net.ingress.certificates import certificate_path
+from formation.net.ingress.domains.provider import ProviderError
 from formation.net.ingress.domains.service import Domains
 from formation.net.ingress.domains.store import FILE_NAME, Domain, Stored, write_stored
 from formation.net.ingress.settings import IngressSettings
@@ -43,3 +45,17 @@ async def test_certificates_that_are_no_longer_renewed_do_not_stay_in_use(tmp_pa
     with patch("formation.net.ingress.acme_client.Acme.reconcile"), trio.move_on_after(2 * POLL_S):
         await service.run()
     assert [name for name in names if certificate_path(tmp_path, name).exists()] == ["*.home.test", "shop.test"]
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_new_credentials_clear_the_error_and_repeat_the_order(tmp_path: Path) -> None:
+    failing = Mock(side_effect=ProviderError("rejected", hint="add it again"))
+    authority = Mock(retry_after_s=0, has_ordered=True, is_delay_global=False, order=failing)
+    with patch("formation.net.ingress.acme_client.Authority", return_value=authority):
+        acme = Acme("https://authority.invalid", folder=tmp_path, key_path=tmp_path / "key", show=Mock())
+    for order_count in (1, 2):
+        for _ in range(2):
+            await acme.reconcile({"*.home.test": "ada"}, covered=())
+        assert (acme.errors(), failing.call_count) == ({"certificate of *.home.test": "rejected; add it again"}, order_count)
+        acme.prompt("*.home.test")
+        assert acme.errors() == {}
