@@ -24,7 +24,7 @@ def check_project(project: Project) -> None:
 
 
 def check_definition(app: AppDefinition) -> None:
-    """Raise `ComposeError` for the mounts that lead to the host. Those of its clock and its Docker socket do not."""
+    """Raise `ComposeError` for the mounts and devices of the host. Mounts of its clock and its Docker socket are allowed."""
     report = Report(root=app.directory)
     folders = {folder_share_name(each.source) for service in app.services for each in service.folders}
     for service in filter(None, (*app.services, app.app_vm)):
@@ -35,3 +35,5 @@ def check_definition(app: AppDefinition) -> None:
             report.check_path(source, service.location)
         if {share.name for share in service.fields.get("shares", ())} - folders:
             raise report.fatal(service.location, f"{service.name} would mount a share of its node", CONFINED_HINT)
+        if service.fields.get("gpus"):
+            raise report.fatal(service.location, f"{service.name} would get a GPU of its node", CONFINED_HINT)

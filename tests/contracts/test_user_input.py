@@ -24,7 +24,6 @@ MAY_READ = {
     "cli/compose/copy.py": "a tar archive on standard input",
     "cli/compose/group.py": "a Compose file on standard input, which it saves unchanged for the loader",
     "cli/actions/setup.py": "the bytes of a file that it would replace, to compare them",
-    "cli/apps/web/pasted.py": "the bytes of a file that it replaces, to keep them",
     "cli/apps/web/worker.py": "its assignment from the node",
     "cli/cluster/leave.py": "its own progress file, and the bytes of files that it copies",
     "cli/framework/passphrase.py": "the terminal",

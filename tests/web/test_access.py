@@ -96,6 +96,7 @@ def test_only_a_link_that_allows_actions_acts_and_only_until_it_is_revoked(forma
     with closing(sign_in(link)) as phone:
         task = outcome_of(phone, kind="deploy", app="shop", compose=WEB, variables="PASSWORD=hunter2")
         assert (task["question"]["title"], "hunter2" in json.dumps(task)) == ("Deploy shop?", False)
+        assert list((tmp_path / "formation-apps").iterdir()) == []
         assert phone.post("/v1/intents", content=b"").status_code == 403
         listed = [(row["name"], row["is_paired"], row["may_act"]) for row in formation.json("dashboard", "sessions")]
         assert listed == [("", False, False), ("tablet", True, False), ("phone", True, True)]
@@ -121,7 +122,7 @@ def test_only_a_link_that_allows_actions_acts_and_only_until_it_is_revoked(forma
         ("    volumes: ['/var/run/docker.sock:/var/run/docker.sock']\n", "docker-api"),
         ("    devices: ['/dev/ttyS0:/dev/ttyS0']\n", "/dev/ttyS0"),
         ("    environment: {BROKER: 'mqtt://192.168.1.20:1883'}\n", ""),
-        ("name: other\n", "names the app other"),
+        ("name: other\n", "another name than shop"),
     ],
 )
 def test_a_pasted_file_is_granted_no_access_to_the_host(formation, lines, refusal):
@@ -189,7 +190,8 @@ def test_no_other_page_in_a_signed_in_browser_can_read_or_act(formation, tmp_pat
             assert set(window.run_async(ATTEMPTS, link["address"])) == {""}
         server.shutdown()
         assert secret not in "".join(server.headers)
-        assert [path.name for path in (tmp_path / "formation-apps").iterdir()] == ["markup"]
+        with closing(sign_in(formation.json("dashboard", "--allow-actions"))) as owner:
+            assert "planted" not in owner.get("/tasks").text
         window.open(link["address"])
         see(window, "main", "Deploy an app")
         formation("dashboard", "revoke", "--all")

@@ -185,6 +185,7 @@ def test_a_phone_stops_edits_updates_and_rolls_back_an_app(home):
         choose(window, "Details of notes")
 
         choose(window, "Edit")
+        see(window, "h1", "Edit notes")
         fill(window, "variables", "TITLE=Chores")
         act(window, "Show the plan", confirm="Deploy", expected="notes is up: release 2")
         assert page_of(url) == "one Chores\nmilk\neggs\n"

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, MutableMapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -24,7 +25,7 @@ import trio
 
 from formation import __version__
 from formation.api.dashboard import Action, Reading
-from formation.core.errors import DeniedError, FormationError, HostError, UsageError
+from formation.core.errors import DeniedError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.intent import LIFETIME_MS
 from formation.core.model.guest_exec import Frame, Kind
 from formation.node.dashboard.responses import send_file, send_guarded, send_json
@@ -61,7 +62,7 @@ ROUTES = tuple(
 """Paths that a session may GET."""
 _CONSOLE = re.compile(rf"/v1/vms/(?P<vm>{_REF})/console(/input)?")
 _APP = re.compile(r"/apps/(?P<app>[a-z0-9-]{1,63})")
-_ANSWER = re.compile(r"/tasks/(?P<id>[0-9a-f]{16})/(?P<answer>confirm|cancel)")
+_ANSWER = re.compile(r"/tasks/(?P<id>[0-9a-f]{16})/(?P<answer>confirm|cancel|dismiss)")
 
 Listen = Callable[["Dashboard", str], Awaitable[str]]
 """Starts serving the dashboard at `HOST:PORT` (port 0 picks a free one) and returns its URL."""
@@ -141,7 +142,10 @@ class Dashboard:
             action = parse_body(await _read_body(receive, ACTION_SIZE_MAX_BYTES), Action, what="action", hint="reload the page")
             await send_json(send, self.tasks.start(session, identity, action).shown())
         elif method == "POST" and (answer := _ANSWER.fullmatch(path)):
-            self.tasks.answer(_actor(session), answer["id"], is_confirmed=answer["answer"] == "confirm")
+            if answer["answer"] == "dismiss":
+                self.tasks.dismiss(_actor(session), answer["id"])
+            else:
+                self.tasks.answer(_actor(session), answer["id"], is_confirmed=answer["answer"] == "confirm")
             await send_json(send, {})
         elif method == "GET" and (app := _APP.fullmatch(path)) and (reader := session.grant.identity):
             reading = Reading(kind="watch", subject=app["app"], shows_files=session.grant.may_act)
@@ -159,8 +163,9 @@ class Dashboard:
         headers += [(b"formation-consistency", b"local"), (b"formation-version", __version__.encode())]
         if permit:
             headers.append((b"formation-permit", permit.encode()))
-        # A session has neither operator nor account rights in the API.
-        inner = with_caller({**scope, "headers": headers}, Caller())
+        # A session has no operator rights in the API. On loopback, it still reads this node's guests, as its operator can.
+        identity = session.grant.identity if session.grant.is_paired and path.endswith(("/logs", "/use")) else None
+        inner = with_caller({**scope, "headers": headers}, Caller(account_id=identity.account if identity else ""))
         if path.endswith("/use"):
             inner["method"] = "POST"
             receive = _SampleRequests(receive)
@@ -188,15 +193,19 @@ class Dashboard:
         return session.permits.get(vm_id, ("", 0))[0]
 
     async def _renew_permit(self, session: Session, vm_id: str) -> None:
-        """A session lasts much longer than a permit."""
+        """A session lasts much longer than a permit. Only a VM on another node needs one."""
         identity, vm = session.grant.identity, self._local.state.view.vm(vm_id)
-        if identity is None or vm is None or vm.owner != identity.account:
-            return
         async with self._signing:
             now_ms = self.now_ms()
             session.permits = {key: each for key, each in session.permits.items() if now_ms - each[1] < PERMIT_USE_MS_MAX}
-            if vm_id not in session.permits:
-                session.permits[vm_id] = await self.workers.read(identity, {"kind": "permit", "subject": vm_id}), now_ms
+            if identity is None or vm is None or vm.owner != identity.account or vm_id in session.permits:
+                return
+            if vm.placement is not None and vm.placement.node_id != self._local.node_id:
+                # A key that does not open is not tried again at each request. The VM's node then gives the error.
+                permit = ""
+                with suppress(DeniedError, NotFoundError, UsageError):
+                    permit = await self.workers.read(identity, {"kind": "permit", "subject": vm_id})
+                session.permits[vm_id] = permit, now_ms
 
 
 class _SampleRequests:

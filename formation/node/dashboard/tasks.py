@@ -29,7 +29,7 @@ TASK_TIMEOUT_S = 7 * 24 * 3600.0
 APP_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, eq=False)
 class Task:
     """One action."""
 
@@ -80,7 +80,7 @@ class Tasks:
         return [task for task in self._tasks if task.identity == identity]
 
     def start(self, session: Session, identity: Identity, action: Action) -> Task:
-        """Start an action. An unanswered question about the same app counts as declined."""
+        """Start an action. It replaces the results for the same app, and declines its unanswered questions."""
         kind, app = action["kind"], action["app"]
         if not APP_NAME.fullmatch(app):
             raise UsageError(f"{app[:64]!r} cannot be the name of an app", hint="use lower-case letters, digits and hyphens")
@@ -90,8 +90,9 @@ class Tasks:
             raise ConflictError(f"this action on {app} is in progress already", hint="wait for its result")
         if self._nursery is None or len(running) >= RUNNING_COUNT_MAX:
             raise UnavailableError("the node cannot start another action now", hint="wait for those that are in progress")
-        for task in (each for each in own if each.question is not None):
+        for task in (each for each in self.of(identity) if each.app == app and (each.question or not each.is_running)):
             task.answered.set()
+            self._tasks.remove(task)
         if len(self._tasks) >= KEPT_COUNT_MAX:
             self._tasks.remove(next(task for task in self._tasks if not task.is_running))
         self._tasks.append(task := Task(identity=identity, kind=kind, app=app))
@@ -106,6 +107,10 @@ class Tasks:
             raise NotFoundError("this question is no longer open", hint="start the action again")
         task.is_confirmed, task.question = is_confirmed, None
         task.answered.set()
+
+    def dismiss(self, identity: Identity, task_id: str) -> None:
+        """Forget a task that has ended."""
+        self._tasks = [task for task in self._tasks if task.is_running or (task.identity, task.id) != (identity, task_id)]
 
     async def _carry_out(self, task: Task, action: Action) -> None:
         error: FormationError = UnavailableError(f"the {task.kind} did not finish", hint=f"formation app show {task.app}")

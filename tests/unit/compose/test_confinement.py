@@ -27,6 +27,7 @@ ESCAPES = {
     "a host folder": f"{WEB}    volumes: ['OUT:/out']\n    x-formation: {{mounts: {{/out: host}}}}\n",
     "a bound volume": f"{WEB}    volumes: ['v:/out']\nvolumes:\n  v: {{driver_opts: {{type: none, o: bind, device: OUT}}}}\n",
     "a share": f"{WEB}    volumes: ['v:/out']\nvolumes:\n  v: {{x-formation: {{share: media}}}}\n",
+    "a GPU": f"{WEB}    x-formation: {{gpus: RTX5090}}\n",
     "a build": f"{WEB}    build: {{context: ., dockerfile_inline: 'FROM scratch'}}\n",
     "a build from Git": f"{WEB}    build: https://git.invalid/app.git\n",
 }

@@ -10,19 +10,20 @@ from dataclasses import replace
 from formation.api.dashboard import Action, Link, Result
 from formation.cli.apps.plan_output import plan_lines
 from formation.cli.apps.web.channel import Channel
-from formation.cli.apps.web.pasted import command_for, describe_finding, is_pasted, store_and_load
+from formation.cli.apps.web.pasted import PastedProject, may_paste
 from formation.client.apps.api import Deployment
+from formation.client.apps.backups.listing import ListedBackup
 from formation.client.apps.clones.record import describe_expiry
 from formation.client.apps.data.origins import origins_of_services
 from formation.client.apps.progress import AppProgress
 from formation.client.apps.proposal import AppPlan
+from formation.client.apps.updates.control import OTHER_DATA
 from formation.client.apps.updates.status import UpdateStatus
-from formation.client.backup_sets.lookup import parse_time_ms
 from formation.client.cloud import Cloud
 from formation.client.intents import now_ms
 from formation.compose.names import app_label
-from formation.core.app import is_clone
-from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError, UsageError
+from formation.core.app import is_clone, release_in_use
+from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError
 from formation.core.model.workload.update_policy import UpdatePolicy
 from formation.core.units import format_duration, format_size
 
@@ -99,13 +100,15 @@ class Actions:
 
     def _update(self) -> Result:
         before = self._apps.updates(self._name)
+        cautions = (
+            ["from now on, you are notified of new images; none is applied unless you ask"] if before.policy is None else []
+        )
+        if any(each.spec.outside_paths for each in release_in_use(self._apps.history(self._name)).services):
+            cautions.append(OTHER_DATA)
+        if cautions:
+            plan = ["New images are first rehearsed on a clone. If the update fails, it is undone with the data in volumes."]
+            self._channel.confirm(f"Update {self._name}?", verb="Update", plan=plan, cautions=cautions)
         if before.policy is None:
-            self._channel.confirm(
-                f"Update {self._name}?",
-                verb="Update",
-                plan=["New images are first rehearsed on a clone. An update that fails is undone with its data."],
-                cautions=["from now on, you are notified of new images; none is applied unless you ask for it"],
-            )
             self._apps.set_updates(self._name, UpdatePolicy(mode="notify"), on_progress=self._channel.report)
             before = self._apps.updates(self._name)
         after = self._apps.run_updates(self._name, on_progress=self._channel.report)
@@ -118,71 +121,81 @@ class Actions:
         return {"text": after.last.text}
 
     def _roll_back(self) -> Result:
-        plan = self._apps.plan_rollback(self._name, to=self._action.get("release"))
-        title = f"Go back to release {plan.rollback_of} of {self._name}? Its data stays as it is."
-        return self._apply(plan, title, verb="Roll back", command=f"formation app rollback {self._name}")
+        plan = self._without_access(self._apps.plan_rollback(self._name, to=self._action.get("release")), "app rollback")
+        self._confirm(plan, f"Go back to release {plan.rollback_of} of {self._name}? Its data stays as it is.", "Roll back")
+        return self._apply(plan)
 
     def _deploy(self) -> Result:
         with suppress(NotFoundError):
-            if not is_pasted(self._apps.get(self._name)):
+            if not may_paste(self._apps.get(self._name)):
                 hint = "choose another name, or run formation up in that app's directory"
                 raise ConflictError(f"{self._name} exists, and was deployed from other files", hint=hint)
-        definition = store_and_load(self._name, self._action.get("compose", ""), self._action.get("variables", ""))
-        for each in definition.warnings:
-            self._channel.warn(describe_finding(each))
-        plan = replace(self._apps.plan(definition), command=command_for(self._name))
-        return self._apply(plan, f"Deploy {self._name}?", verb="Deploy", command=plan.command)
+        project = PastedProject(self._name, self._action.get("compose", ""), self._action.get("variables", ""))
+        with project.on_trial() as definition:
+            for each in definition.warnings:
+                self._channel.warn(project.describe(each))
+            plan = self._without_access(replace(self._apps.plan(definition), command=project.command), "up")
+        self._confirm(plan, f"Deploy {self._name}?", "Deploy")
+        project.save()
+        return self._apply(plan)
 
-    def _apply(self, plan: AppPlan, title: str, *, verb: str, command: str) -> Result:
-        # This drops the optional permissions, and turns empty host folders into volumes.
+    def _without_access(self, plan: AppPlan, command: str) -> AppPlan:
+        """Drop the optional permissions, turn empty host folders into volumes, and raise if the plan still needs access."""
         plan = plan.unconfirmed()
         self._channel.names.add(plan.origins)
         paths = [*(each.source for each in (plan.folders.offers if plan.folders else ())), *plan.outside_paths]
         permissions = [need.permission for need in plan.access.granted] if plan.access else []
         _refuse_access(self._name, [*map(str, paths), *permissions], command)
+        return plan
+
+    def _confirm(self, plan: AppPlan, title: str, verb: str) -> None:
         plan.check(can_confirm=True)
         shown = plan.as_dict(can_confirm=True)
         for warning in plan.access.warnings if plan.access else ():
             self._channel.warn(warning)
-        if plan.has_changes or plan.questions:
-            lines = list(plan_lines(shown | {"questions": []}, color=False, reword=self._channel.names.reword))
-            self._channel.confirm(title, verb=verb, plan=lines, cautions=shown["questions"])
+        lines = list(plan_lines(shown | {"questions": []}, color=False, reword=self._channel.names.reword))
+        self._channel.confirm(title, verb=verb, plan=lines, cautions=shown["questions"])
+
+    def _apply(self, plan: AppPlan) -> Result:
         done = self._apps.apply(replace(plan, questions=()), on_progress=self._channel.report)
         outcome = f"is up: release {done.release}" if done.has_changed else "is up to date: nothing has changed"
         return {"text": f"{self._name} {outcome}."}
 
+    def _chosen_backup(self) -> ListedBackup:
+        """A time also selects any earlier backup, and the one that the page has listed may have been pruned since."""
+        for row in self._apps.list_backups(self._name):
+            if row["at"] == self._action.get("at"):
+                return row
+        raise NotFoundError("that backup is no longer there; nothing was changed", hint="choose another one")
+
     def _restore(self) -> Result:
-        plan = self._apps.plan_restore(self._name, at=self._action.get("at"))
+        plan = self._apps.plan_restore(self._name, at=self._chosen_backup()["at"])
         self._channel.names.add(origins_of_services(self._name, plan.found.backup.release.services))
         needs = [*(each.share for each in plan.folders.offers), *(need.permission for need in plan.access.granted)]
-        _refuse_access(self._name, needs, f"formation app restore {self._name}")
-        age = format_duration((now_ms() - plan.taken_ms) / 1000)
+        _refuse_access(self._name, needs, "app restore")
+        when = f"{_local_time('%F %T %Z', plan.taken_ms)}, {format_duration((now_ms() - plan.taken_ms) / 1000)} ago"
+        title = f"Restore {self._name} as it was at {when}? It loses what it has written since."
         self._channel.confirm(
-            f"Restore {self._name} as it was {age} ago? It loses what it has written since.",
+            f"Finish the interrupted restore of {self._name}? It keeps its present data." if plan.keeps_data else title,
             verb="Restore",
             plan=[f"The backup is from {plan.source}, and holds {plan.found.contents}.", *plan.folders.notes, *plan.notes],
             cautions=plan.questions,
         )
         done = self._apps.apply_restore(plan, yes=True, on_progress=self._channel.report)
-        if plan.keeps_data:
-            self._channel.warn(f"{self._name} has kept what it wrote since an interrupted restore; restore again to replace it")
         if done.waiting:
             self._channel.warn(f"{', '.join(done.waiting)} will start when you deploy the app again")
+        if plan.keeps_data:
+            return {"text": f"The interrupted restore is finished. To replace what {self._name} wrote since, restore again."}
         return {"text": f"{self._name} is restored: release {done.release}."}
 
     def _open(self) -> Result:
-        at = self._action.get("at", "")
-        if (at_ms := parse_time_ms(at, now_ms())) is None:
-            raise UsageError(f"{at[:40]!r} is not a time", hint="choose one of the app's backups")
-        name = app_label(f"{self._name}-{time.strftime('%m%d-%H%M', time.localtime(at_ms // 1000))}")
-        done = self._apps.clone(self._name, name, at=at, on_progress=self._channel.report)
+        backup = self._chosen_backup()
+        name = app_label(f"{self._name}-{_local_time('%m%d-%H%M', backup['taken_ms'])}")
+        done = self._apps.clone(self._name, name, at=backup["at"], on_progress=self._channel.report)
         if done.urls:
             self._channel.warn(f"its links and redirects may lead to the live {self._name}; check the address before you edit")
-        return {
-            "text": f"{name} is up as a sealed clone, and {describe_expiry(done.clone)}.",
-            "urls": _links(done),
-            "app": name,
-        }
+        text = f"{name} is up as a sealed clone, and {describe_expiry(done.clone)}."
+        return {"text": text, "urls": _links(done), "app": name}
 
     def _remove(self) -> Result:
         if not is_clone(self._apps.get(self._name)):
@@ -195,7 +208,11 @@ class Actions:
 def _refuse_access(app: str, needs: Sequence[str], command: str) -> None:
     if needs:
         message = f"{app} needs access to the host ({', '.join(needs)}), which a browser cannot grant; nothing was changed"
-        raise DeniedError(message, hint=f"run this on the node: {command}")
+        raise DeniedError(message, hint=f"use formation {command} on the node")
+
+
+def _local_time(pattern: str, at_ms: int) -> str:
+    return time.strftime(pattern, time.localtime(at_ms // 1000))
 
 
 def _checked(status: UpdateStatus) -> Result:

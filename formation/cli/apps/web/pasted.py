@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from formation.client.apps.data.renaming import origin_of
@@ -20,69 +21,89 @@ from formation.core.files.user_file import read_user_text
 PROJECTS_NAME = "formation-apps"
 COMPOSE_NAME, VARIABLES_NAME = "compose.yaml", ".env"
 PREVIOUS_SUFFIX = ".previous"
-SHOWN_SIZE_MAX_BYTES = 256 * 1024
+FILE_SIZE_MAX_BYTES = 512 * 1024
 
 
-def project_directory(app: str) -> Path:
-    """Return where an app's pasted files are kept."""
-    return Path.home() / PROJECTS_NAME / app
+def may_paste(record: AppRecord) -> bool:
+    """Whether an app has no files elsewhere: it was pasted, or a restore has brought it to a new cluster."""
+    directory = _directory(record.name)
+    return record.releases[-1].origin.partition("/")[0] in ("", origin_of(directory)) or (directory / COMPOSE_NAME).exists()
 
 
-def command_for(app: str) -> str:
-    """Return the command that deploys an app's pasted files."""
-    return f"formation up -f {shlex.quote(str(project_directory(app) / COMPOSE_NAME))}"
-
-
-def is_pasted(record: AppRecord) -> bool:
-    """Whether an app was last deployed from its directory of pasted files."""
-    return record.releases[-1].origin.partition("/")[0] == origin_of(project_directory(record.name))
-
-
-def stored_compose(record: AppRecord) -> str:
-    """Return the Compose file of a pasted app, or "". Its variables are never shown again."""
-    path = project_directory(record.name) / COMPOSE_NAME
+def stored_compose(app: str) -> str:
+    """Return the Compose file of a pasted app, or ""."""
     with suppress(UsageError):
-        if is_pasted(record):
-            return read_user_text(path, size_max_bytes=SHOWN_SIZE_MAX_BYTES, hint="")
+        return _read(_directory(app) / COMPOSE_NAME) or ""
     return ""
 
 
-def store_and_load(app: str, compose: str, variables: str) -> AppDefinition:
-    """Save the texts, and read them as `up` does, except that they may use nothing else of this machine.
+class PastedProject:
+    """The texts of the form. Its variables follow the stored ones, which the form does not show, and so override them."""
 
-    Args:
-      variables: the content of `.env`; empty: it stays as it is.
-    """
-    if app_label(app) != app:
-        raise UsageError(f"{app!r} cannot be the name of an app", hint=f"name it {app_label(app)}")
-    directory = project_directory(app)
-    with host_errors(f"cannot write in {directory}", hint="check the directory's owner, and the free space"):
-        directory.parent.mkdir(mode=0o700, exist_ok=True)
-        directory.mkdir(mode=0o700, exist_ok=True)
-        _replace(directory / COMPOSE_NAME, compose)
-        if variables.strip():
-            _replace(directory / VARIABLES_NAME, variables)
-    try:
-        definition = load_app(directory=directory, environ={"PWD": str(directory)}, is_confined=True)
-    except ComposeError as exc:
-        lines = map(describe_finding, exc.findings[:SHOWN_ERROR_COUNT_MAX])
-        raise UsageError("\n".join(lines), hint=f"correct the text, or its copy in {directory}") from None
-    if definition.name != app:
-        hint = f"enter {definition.name} as the name, or remove the name from the file and its variables"
-        raise UsageError(f"the file names the app {definition.name}, and not {app}", hint=hint)
-    return definition
+    def __init__(self, app: str, compose: str, variables: str) -> None:
+        if app_label(app) != app:
+            raise UsageError(f"{app!r} cannot be the name of an app", hint=f"name it {app_label(app)}")
+        self._app, self._directory = app, _directory(app)
+        self.command = f"formation up -f {shlex.quote(str(self._directory / COMPOSE_NAME))}"
+        self._before = {name: _read(self._directory / name) for name in (COMPOSE_NAME, VARIABLES_NAME)}
+        stored = _with_newline(self._before[VARIABLES_NAME] or "")
+        self._stored_line_count = stored.count("\n")
+        self._texts = {COMPOSE_NAME: compose, VARIABLES_NAME: stored + _with_newline(variables)}
+
+    @contextmanager
+    def on_trial(self) -> Iterator[AppDefinition]:
+        """Put the files in place only while a plan is made. Unlike in `up`, they may use nothing else of this machine."""
+        try:
+            self._write(self._texts)
+            yield self._load()
+        finally:
+            self._write(self._before)
+            with suppress(OSError):
+                self._directory.rmdir()
+
+    def save(self) -> None:
+        """Store the files, and keep those that they replace."""
+        replaced = {name: text for name, text in self._before.items() if text not in (None, self._texts[name])}
+        self._write({name + PREVIOUS_SUFFIX: text for name, text in replaced.items()} | self._texts)
+
+    def describe(self, finding: Finding) -> str:
+        """Word a warning or an error by the fields of the form."""
+        field, line = "Compose file", finding.location.line
+        if finding.location.path.name == VARIABLES_NAME:
+            is_new = line > self._stored_line_count
+            field, line = ("Variables", line - self._stored_line_count) if is_new else (str(finding.location.path), line)
+        return f"{field}{f', line {line}' if line else ''}: {finding.message}" + (f" ({finding.hint})" if finding.hint else "")
+
+    def _load(self) -> AppDefinition:
+        try:
+            definition = load_app(directory=self._directory, environ={"PWD": str(self._directory)}, is_confined=True)
+        except ComposeError as exc:
+            raise UsageError("\n".join(map(self.describe, exc.findings[:SHOWN_ERROR_COUNT_MAX])), hint="") from None
+        if definition.name != self._app:
+            hint = "enter that name, or remove `name` and COMPOSE_PROJECT_NAME"
+            raise UsageError(f"the file or its variables give the app another name than {self._app}", hint=hint)
+        return definition
+
+    def _write(self, texts: Mapping[str, str | None]) -> None:
+        with host_errors(f"cannot write in {self._directory}", hint="check the directory's owner, and the free space"):
+            self._directory.parent.mkdir(mode=0o700, exist_ok=True)
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            for name, text in texts.items():
+                if text is None:
+                    (self._directory / name).unlink(missing_ok=True)
+                else:
+                    replace_durably(self._directory / name, text.encode(errors="surrogateescape"), mode=0o600)
 
 
-def describe_finding(finding: Finding) -> str:
-    """Word a warning or an error by the fields of the form."""
-    field = "Variables" if finding.location.path.name == VARIABLES_NAME else "Compose file"
-    line = f", line {finding.location.line}" if finding.location.line else ""
-    return f"{field}{line}: {finding.message}" + (f" ({finding.hint})" if finding.hint else "")
+def _directory(app: str) -> Path:
+    return Path.home() / PROJECTS_NAME / app
 
 
-def _replace(path: Path, text: str) -> None:
-    data = text.encode(errors="replace")
-    with suppress(FileNotFoundError):
-        if (previous := path.read_bytes()) != data:
-            replace_durably(path.with_name(path.name + PREVIOUS_SUFFIX), previous, mode=0o600)
-    replace_durably(path, data, mode=0o600)
+def _read(path: Path) -> str | None:
+    if not path.exists():
+        return None
+    return read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="use formation up", errors="surrogateescape")
+
+
+def _with_newline(text: str) -> str:
+    return text if not text or text.endswith("\n") else f"{text}\n"

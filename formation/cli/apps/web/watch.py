@@ -13,6 +13,7 @@ import msgspec
 from formation.api.node import GET_STATUS
 from formation.cli.apps.web.channel import Channel, shortened
 from formation.cli.apps.web.pasted import stored_compose
+from formation.client.apps.backups.catalog import CLUSTER
 from formation.client.apps.engine.heartbeat import resume_command
 from formation.client.apps.status import app_history
 from formation.client.cloud import Cloud
@@ -38,8 +39,9 @@ class Watch:
         Thread(target=lambda: self._channel.send({"backups": self._or_error(self._backups)}), daemon=True).start()
         sent = None
         while True:
-            if (details := self._or_error(self._details)) != sent:
-                self._channel.send({"details": (sent := details)})
+            details = self._or_error(self._details)
+            # Only a write makes the node notice a phone that has left the network.
+            self._channel.send({} if details == sent else {"details": (sent := details)})
             time.sleep(POLL_S)
 
     def _details(self) -> dict[str, Any]:
@@ -55,7 +57,7 @@ class Watch:
             "releases": [each | {"reason": reword(each["reason"])} for each in releases],
             "drills": [row for row in drills if (row["owner"], row["app"]) == (record.owner, record.name)],
             "updates": msgspec.to_builtins(updates) | {"policy": str(updates.policy or "")},
-            "compose": stored_compose(record) if self._shows_files else "",
+            "compose": stored_compose(record.name) if self._shows_files else "",
         }
 
     def _backups(self) -> dict[str, Any]:
@@ -64,7 +66,7 @@ class Watch:
         reword, shown = self._channel.names.reword, []
         for row in rows[:BACKUP_COUNT_MAX]:
             summary = reword("; ".join(filter(None, (row["contents"], *row["warnings"]))))
-            shown.append({"at": row["at"], "taken_ms": row["taken_ms"], "source": row["source"], "summary": summary})
+            shown.append({**row, "summary": summary, "is_at_target": row["source"] != CLUSTER})
         return {"rows": shown, "warnings": list(map(reword, warnings))}
 
     def _follow_log(self) -> None:

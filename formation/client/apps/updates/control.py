@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from formation.compose.definition import AppDefinition
 
 _DEVICE = "a rehearsal gets no serial device, so an app that cannot start without one is updated only with `unrehearsed`"
-_OTHER_DATA = "undoing an update cannot put back what it has written to the app's host folders or shares"
+OTHER_DATA = "undoing an update cannot put back what it has written to the app's host folders or shares"
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,7 +194,7 @@ def _send_logins(session: Session, logins: dict[str, Credentials]) -> None:
 
 
 def _cautions(policy: UpdatePolicy, *, has_other_data: bool, has_device: bool) -> tuple[str, ...]:
-    cautions = {_OTHER_DATA: has_other_data, _DEVICE: has_device and not policy.allows_unrehearsed}
+    cautions = {OTHER_DATA: has_other_data, _DEVICE: has_device and not policy.allows_unrehearsed}
     return tuple(text for text, applies in cautions.items() if applies and policy.mode == "apply")
 
 

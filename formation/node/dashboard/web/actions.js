@@ -4,8 +4,6 @@ import { get, post } from "./wire.js";
 
 const BUSY_POLL_MS = 700;
 const IDLE_POLL_MS = 5000;
-// An older success says nothing about the app as it is now.
-const SUCCESS_SHOWN_S = 60;
 // A section appears only once its data has arrived.
 const REVEAL_POLL_MS = 100;
 const REVEAL_POLL_COUNT_MAX = 100;
@@ -18,8 +16,8 @@ export class Actions {
   /** The texts of the deployment form. They stay in memory only, because they may have secrets. */
   draft = { app: "", compose: "", variables: "", isEdit: false };
   #tasks = [];
-  /** The ids of the tasks that this page has seen running, and has not dismissed. */
-  #shown = new Set();
+  /** Counts this page's own changes. The response to a poll from before one is out of date. */
+  #changeCount = 0;
   /** A request that the node has refused, in the form of a failed task. */
   #refusal = null;
   #paint;
@@ -34,17 +32,10 @@ export class Actions {
 
   /** The tasks to show for an app, newest first. A result stays until it is dismissed, or another action starts. */
   tasksOf(app) {
-    const tasks = [...this.#tasks.filter((task) => this.#shown.has(task.id)), this.#refusal];
-    return tasks.filter((task) => task?.app === app).reverse();
+    return [...this.#tasks, this.#refusal].filter((task) => task?.app === app).reverse();
   }
 
   async keepPolling() {
-    // The last results may have come while the phone had unloaded the page.
-    const known = await get("tasks").catch(() => []);
-    for (const task of new Map(known.map((each) => [each.app, each])).values()) {
-      const isNews = task.error ? task.error.code !== "interrupted" : task.ended_s_ago < SUCCESS_SHOWN_S;
-      if (isNews && task.id !== sessionStorage.getItem(`dismissed ${task.app}`)) this.#shown.add(task.id);
-    }
     while (!this.#isStopped) {
       if (!document.hidden) await this.#poll();
       await new Promise((resolve) => {
@@ -60,12 +51,13 @@ export class Actions {
   }
 
   async #poll() {
-    const tasks = await get("tasks").catch(() => this.#tasks);
+    const changeCount = this.#changeCount;
+    const tasks = await get("tasks").catch(() => null);
+    if (tasks === null || changeCount !== this.#changeCount) return;
     const ended = this.#tasks.filter((task) => isRunning(task) && !tasks.some((each) => each.id === task.id && isRunning(each)));
     const asking = tasks.find((task) => task.question && this.#tasks.some((each) => each.id === task.id && !each.question));
-    for (const task of tasks.filter(isRunning)) this.#shown.add(task.id);
-    for (const task of ended.filter(({ id }) => !tasks.some((each) => each.id === id))) {
-      this.#refuse(task, { message: "the node has restarted, so the result is unknown", hint: "check the app's state below" });
+    for (const task of ended.filter(({ app }) => !tasks.some((each) => each.app === app))) {
+      this.#refuse(task, { message: "the node no longer has this action, so its result is unknown", hint: "check the app's state" });
     }
     this.#tasks = tasks;
     if (ended.length) this.#onEnd();
@@ -80,11 +72,11 @@ export class Actions {
 
   async start(action) {
     if (action.kind !== "deploy") location.hash = `#/app/${action.app}`;
-    for (const task of this.tasksOf(action.app).filter((each) => !isRunning(each) || each.question)) this.dismiss(task);
+    this.#refusal = null;
     try {
       const task = await (await post("tasks", JSON.stringify(action))).json();
-      this.#tasks = [...this.#tasks.filter((each) => each.id !== task.id), task];
-      this.#shown.add(task.id);
+      this.#tasks = [...this.#tasks.filter((each) => each.app !== task.app || (isRunning(each) && !each.question && each.id !== task.id)), task];
+      this.#changeCount += 1;
       focus(`task-${task.id}`);
     } catch (error) {
       this.#refuse(action, error);
@@ -104,10 +96,11 @@ export class Actions {
     this.#pollSoon();
   }
 
-  dismiss(task) {
+  async dismiss(task) {
     if (task === this.#refusal) this.#refusal = null;
-    else sessionStorage.setItem(`dismissed ${task.app}`, task.id);
-    this.#shown.delete(task.id);
+    else await post(`tasks/${task.id}/dismiss`).catch(() => {});
+    this.#tasks = this.#tasks.filter((each) => each.id !== task.id);
+    this.#changeCount += 1;
     this.#paint();
   }
 

@@ -93,7 +93,7 @@ function logPanel({ feed, details }) {
   const names = details?.services ?? [];
   const row = (line) =>
     h("p", { key: line.key, class: line.is_notice ? "aside" : "" }, h("span.aside", null, `${clock(line.time_ms)} ${line.service} `), line.text);
-  const empty = feed.lines.length ? "No line matches." : details ? "The log is empty." : "Loading…";
+  const empty = feed.lines.length ? "No line matches." : "No line has arrived yet.";
   return section(
     "log",
     "Log",
@@ -119,7 +119,8 @@ function backupPanel({ app, feed, details, button }) {
   const { rows = [], warnings = [], error } = feed.backups ?? {};
   // Several targets may have the backup of one time.
   const times = new Map(rows.map((row) => [row.at, rows.filter((each) => each.at === row.at)]));
-  const at = times.has(feed.at) ? feed.at : rows[0]?.at;
+  // As in `app restore`, the default is no point in the cluster: the newest ones have the mistake that is to be undone.
+  const at = times.has(feed.at) ? feed.at : (rows.find((row) => row.is_at_target)?.at ?? "");
   const choices = [...times].map(([value, same]) => [value, `${dateTime(same[0].taken_ms)}, ${same.map((row) => row.source).join(", ")}`]);
   const drill = (each) =>
     h("li", { key: each.target }, [
@@ -132,14 +133,13 @@ function backupPanel({ app, feed, details, button }) {
     h("dl.facts", { key: "facts" }, finding("Copy", app.copy), finding("Backup", app.backup)),
     h("div.buttons", { key: "now" }, button("Back up now", "backup")),
     h("ul.rows", { key: "drills" }, details.drills.map(drill)),
-    at
+    rows.length
       ? h("div.buttons", { key: "past" }, [
-          select("Backup", choices, at, (value) => feed.choose({ at: value })),
-          button("Open a copy", "open", { at }),
-          button("Restore", "restore", { at }),
+          select("Backup", at ? choices : [["", "Choose a time"], ...choices], at, (value) => feed.choose({ at: value })),
+          at !== "" && [button("Open a copy", "open", { at }), button("Restore", "restore", { at })],
         ])
       : !error && h("p.aside", null, feed.backups ? "There is no backup to restore yet." : "Listing the backups…"),
-    at && h("small", null, times.get(at).find((row) => row.summary)?.summary),
+    at !== "" && h("small", null, times.get(at).find((row) => row.summary)?.summary),
     warnings.map((text) => h("p.caution", null, text)),
     error && errorText(error),
   );

@@ -21,7 +21,7 @@ export function deployPage(model, act) {
     h("form.panel", { key: "form", onsubmit: submit }, [
       field("Name", nameRule, h("input", { ...typed("app"), required: true, readonly: isEdit, pattern: "[a-z0-9][a-z0-9\\-]*", title: nameRule })),
       field("Compose file", "Builds and paths outside the project need the command line.", h("textarea", { ...typed("compose"), required: true, rows: 14, wrap: "off" })),
-      field("Variables", `NAME=value, as in .env.${isEdit ? " Leave this empty to keep the present ones." : ""}`, h("textarea", { ...typed("variables"), rows: 4, wrap: "off" })),
+      field("Variables", `NAME=value, as in .env.${isEdit ? " Those that you leave out keep their values." : ""}`, h("textarea", { ...typed("variables"), rows: 4, wrap: "off" })),
       h("div.buttons", null, h("button.button.primary", { type: "submit" }, "Show the plan")),
     ]),
     act.tasksOf(app).filter((task) => task.kind === "deploy" && !task.is_confirmed).map((task) => taskPanel(task, act)),

@@ -79,7 +79,7 @@ function route() {
 /** Stream what the present page shows, and nothing else. */
 function showFeeds() {
   const { kind, id } = isSignedIn ? route() : {};
-  vmFeed.show((kind === "vm" && model.vms.find((vm) => vm.vm_id === id)) || null);
+  vmFeed.show((kind === "vm" && !document.hidden && model.vms.find((vm) => vm.vm_id === id)) || null);
   appFeed.show(kind === "app" && model.rights.account ? id : "", !document.hidden);
 }
 
@@ -114,7 +114,7 @@ function signedOut() {
   return h("div.notice", { key: "signed-out" }, [
     h("h1", null, mark(), "Formation"),
     h("p", null, "You are not signed in. On this node's machine, run"),
-    h("pre", null, IS_PAIRED ? "formation dashboard pair" : "formation dashboard"),
+    h("pre", null, IS_PAIRED ? "formation dashboard pair --allow-actions" : "formation dashboard"),
     h("p", null, `and open the link that it prints. The link works once and expires after ${IS_PAIRED ? "ten" : "two"} minutes.`),
   ]);
 }
@@ -156,11 +156,15 @@ async function poll() {
 }
 
 async function followEvents() {
-  const reader = new EventReader();
+  let reader = new EventReader();
   while (isSignedIn) {
+    // Each notification opens a tab, and all of them share six connections.
+    if (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+    const hiding = new AbortController();
+    document.addEventListener("visibilitychange", () => hiding.abort(), { signal: hiding.signal });
     try {
       const since = encodeURIComponent(reader.cursor || EVENTS_SINCE);
-      for await (const bytes of pieces(`v1/events?since=${since}`)) {
+      for await (const bytes of pieces(`v1/events?since=${since}`, hiding.signal)) {
         const news = reader.feed(bytes).filter((event) => event.kind !== "gap");
         if (!news.length) continue;
         change({ events: withEvents(model.events, news.map((event) => event.data)) });
@@ -171,6 +175,8 @@ async function followEvents() {
       // After a restart the node has a new feed, which may reject this cursor.
       if (error.status === 400) reader.cursor = "";
     }
+    hiding.abort();
+    reader = new EventReader(reader.cursor);
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 }

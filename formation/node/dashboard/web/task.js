@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 import { urlRow, withCommands } from "./home.js";
 import { pill } from "./panels.js";
+import { duration } from "./text.js";
 
 const TITLES = {
   restart: "Restart",
@@ -18,14 +19,16 @@ const TITLES = {
   restore: "Restore",
   deploy: "Deployment",
 };
+const RECENT_S = 60;
 const MARKS = { done: "✓", failed: "✕", warning: "!" };
 
 export function taskPanel(task, act) {
   const { question, result, error } = task;
   const isCancelled = error?.code === "interrupted";
   const state = result ? pill("good", "done") : isCancelled ? pill("idle", "cancelled") : error ? pill("bad", "failed") : null;
+  const age = task.ended_s_ago >= RECENT_S && h("small", null, ` ${duration(task.ended_s_ago)} ago`);
   return h("section.panel.task", { key: task.id, id: `task-${task.id}`, tabindex: -1, "aria-label": TITLES[task.kind] }, [
-    h("h2", null, TITLES[task.kind], state ?? pill("busy", question ? "needs your answer" : "in progress")),
+    h("h2", null, h("span", null, TITLES[task.kind], age), state ?? pill("busy", question ? "needs your answer" : "in progress")),
     task.steps.length > 0 && h("ul.steps", { key: "steps" }, task.steps.map(stepRow)),
     h("div.outcome", { key: "outcome", role: "status" }, [
       !state && !question && h("p.aside", null, task.waiting ? `Waiting for ${task.waiting}` : "Working…"),

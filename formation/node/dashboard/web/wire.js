@@ -26,6 +26,8 @@ export async function signIn() {
       // The node would otherwise list a session that no browser has.
       if (storage.getItem(KEY) !== null) await post("sign-out").catch(() => {});
       storage.setItem(KEY, session);
+      // A browser may otherwise delete the storage of a site that is rarely visited.
+      if (IS_PAIRED) navigator.storage?.persist?.().catch(() => {});
       storage.setItem(RIGHTS_KEY, JSON.stringify(given));
     }
   }
@@ -95,7 +97,10 @@ export async function* batches(path, signal) {
 export class EventReader {
   #text = "";
   #decoder = new TextDecoder();
-  cursor = "";
+
+  constructor(cursor = "") {
+    this.cursor = cursor;
+  }
 
   feed(bytes) {
     const blocks = (this.#text + this.#decoder.decode(bytes, { stream: true })).split("\n\n");

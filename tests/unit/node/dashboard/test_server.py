@@ -16,11 +16,12 @@ from formation.core.errors import HostError
 from formation.core.intent import LIFETIME_MS
 from formation.node.dashboard.responses import web_files
 from formation.node.dashboard.server import PORT, USE_INTERVAL_S, Dashboard
-from formation.node.dashboard.sessions import SESSION_LIFETIME_S, TICKET_LIFETIME_S
+from formation.node.dashboard.sessions import SESSION_LIFETIME_S, TICKET_LIFETIME_S, Grant, Identity, Session
 from formation.node.proxy.attach import EXEC_VERB, USAGE_COMMAND
 from formation.testing.guest_agent import FakeProgram
 from tests.unit.node.asgi import Client, from_elsewhere
-from tests.unit.node.nodes import Nodes, eventually, running
+from tests.unit.node.dashboard.test_sessions import PLACE
+from tests.unit.node.nodes import OTHER, USER, Nodes, eventually, running
 
 Clock = trio.abc.Clock
 
@@ -150,6 +151,21 @@ async def test_the_log_of_a_remote_vm_needs_the_tickets_permit(tmp_path: Path, a
         outsider, owner = await at.sign_in(), await at.sign_in({vm_id: nodes.permit(vm_id)})
         assert (await at.browser.get(f"/v1/vms/{vm_id}/logs", "tail=9", **outsider)).error() == (403, "denied")
         assert (await at.browser.get(f"/v1/vms/{vm_id}/logs", "tail=9", **owner)).body == b"hello\n"
+
+
+@pytest.mark.parametrize(("key", "status"), [(USER, 200), (OTHER, 403)], ids=["owner", "other"])
+async def test_a_paired_device_reads_only_its_accounts_guests(tmp_path: Path, autojump_clock: Clock, key, status: int) -> None:
+    async with running(tmp_path) as nodes:
+        vm_id, _ = await nodes.boot()
+        dashboard = nodes[0].dashboard
+        identity = Identity(uid=0, place=PLACE | {"account": key.account_id}, public_key=key.public_key)
+        ticket, _ = dashboard.sessions.issue(Session(grant=Grant(address="https://192.0.2.1:4791", identity=identity)))
+        secret, _ = await dashboard.sessions.sign_in(ticket, is_tls=True)
+        phone = Client(lambda scope, receive, send: dashboard({**scope, "scheme": "https"}, receive, send))
+        for name in (vm_id, "web"):
+            assert (await phone.get(f"/v1/vms/{name}/logs", "tail=9", authorization=f"Bearer {secret}")).status == status
+        if key is OTHER:
+            assert (await phone.get(f"/v1/vms/{vm_id}/use", authorization=f"Bearer {secret}")).status == status
 
 
 async def test_usage_is_polled_until_the_browser_disconnects(tmp_path: Path, autojump_clock: Clock) -> None:
