@@ -27,7 +27,7 @@ from tests.kvm.run import CONTROL_BEGINS, CONTROL_FAILED_STATUS, CONTROL_PASSED_
 
 SUITES = ("qemu", "cloud-hypervisor", "auto")
 # Several times what a suite takes under emulation.
-SUITE_TIMEOUT_S = 3600.0
+SUITE_TIMEOUT_S = 7200.0
 # Only a frozen or crashed emulated machine gets another attempt. A failed step never does.
 ATTEMPT_COUNT_MAX = 2
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"

@@ -50,7 +50,8 @@ def _up(lab: Lab, *, release: str) -> tuple[Vm, Vm]:
     project = lab.cluster.folder / "pair"
     (project / "settings").mkdir(parents=True, exist_ok=True)
     (project / "settings" / "release").write_text(release)
-    service = {"image": "witness", "stop_grace_period": "1s"}
+    # The image's own service starts a process each second, which keeps a guest in an emulated machine busy.
+    service = {"image": "witness", "entrypoint": "httpd -f -p 80 -h /www", "stop_grace_period": "1s"}
     shared = "files:/www/files"
     services = {
         "front": service | {"ports": ["80"], "volumes": [shared]},
