@@ -32,7 +32,7 @@ const framed = new Promise((resolve) => {
   document.body.append(frame);
 });
 Promise.all([
-  ...["/v1/overview", "/tasks", "/apps/shop"].flatMap((path) => [read(path), read(path, { mode: "no-cors" })]),
+  ...["/v1/overview", "/tasks", "/apps/shop"].flatMap((path) => [read(path), read(path, { credentials: "omit" })]),
   read("/tasks", { method: "POST", body }),
   read("/tasks", { method: "POST", body, mode: "no-cors" }),
   read("/sign-out", { method: "POST", mode: "no-cors" }),
