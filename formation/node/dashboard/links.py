@@ -80,9 +80,9 @@ class LinksApi:
             if needs_key:
                 raise UsageError("this session needs an account key on the node's machine", hint=_VERSION_HINT)
             return None
-        if any("\0" in str(text) for text in place.values()):
-            raise UsageError("invalid path of the account key", hint=_VERSION_HINT)
         identity = Identity(uid=uid, place=place, public_key=self._dashboard.key_of(place["account"]))
+        if not identity.public_key or any("\0" in str(text) for text in place.values()):
+            raise UsageError("invalid account id, or invalid path of its key", hint=_VERSION_HINT)
         reading = Reading(kind="identify", subject="")
         if needs_key and await self._dashboard.workers.read(identity, reading) != identity.public_key.hex():
             raise DeniedError(f"{place['key_file']} is not the account's current key", hint="formation account show")

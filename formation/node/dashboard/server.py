@@ -90,8 +90,8 @@ class Dashboard:
         self._listen, self._address = listen, ""
 
     def key_of(self, account: str) -> bytes:
-        """Return an account's current public key."""
-        return self._local.state.view.account_keys(account)[0]
+        """Return an account's current public key; b"" if that is no account's id."""
+        return next(iter(self._local.state.view.account_keys(account)), b"")
 
     async def open(self) -> str:
         """Return the dashboard's URL on loopback, starting the listener on first use."""
