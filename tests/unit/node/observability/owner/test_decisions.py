@@ -91,7 +91,7 @@ def test_another_accounts_hostname_does_not_hide_the_expiry_of_a_shared_certific
     certificate = SimpleNamespace(pem=make_pem("*.home.test"), hosts=tuple(publishers))
     ingress = SimpleNamespace(served_certificates=[certificate], publisher_of=publishers.get, problems=dict)
     local = SimpleNamespace(clock=SimpleNamespace(now_ns=lambda: 2**63))
-    (source,) = ingress_feature(local, ingress, SimpleNamespace(routes=tuple), None).problems
+    (source,) = ingress_feature(local, ingress, SimpleNamespace(routes=tuple), None, None).problems
     assert [problem.account for problem in source()] == [account]
 
 
