@@ -1,6 +1,7 @@
 """Checks that a project uses nothing of its machine outside its own directory, as one that is pasted into a browser must.
 
-The loader checks the Compose and environment files before it reads them. These functions check the rest.
+The loader and the mapping check a path before they look at it, so that no error reveals what exists.
+These functions check the rest.
 """
 
 from __future__ import annotations

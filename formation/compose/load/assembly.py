@@ -92,6 +92,7 @@ class Assembler:
                 cycle = " -> ".join(path.name for path in (*chain, paths[0]))
                 raise self.report.fatal(item.location, f"files include each other: {cycle}")
             directory = Path(item.value_at("project_directory", default=paths[0].parent))
+            self.report.check_path(directory, item.location)
             env_files = [Path(path) for path in item.value_at("env_file", default=())] or default_env_files(
                 directory, variables
             )

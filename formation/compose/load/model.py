@@ -138,6 +138,12 @@ class Project:
     """The name is that of the directory, and nobody chose it."""
     named_paths: tuple[Path, ...] = ()
     """The paths that the files name, other than in mounts, and whose content can reach an active service."""
+    is_confined: bool = False
+    """It may use no path outside `directory`."""
+
+    def check_path(self, path: Path, location: Location) -> None:
+        """Raise `ComposeError` for a path that the project may not look at."""
+        Report(root=self.directory if self.is_confined else None).check_path(path, location)
 
     def section(self, name: str) -> dict[str, Node]:
         """Return the entries of one of `SECTIONS`."""

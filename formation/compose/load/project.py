@@ -88,6 +88,7 @@ def load_project(
         environment=variables,
         named_paths=tuple(sorted(named_paths)),
         warnings=_distinct(report.warnings),
+        is_confined=is_confined,
     )
 
 

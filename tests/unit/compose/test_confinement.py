@@ -78,3 +78,13 @@ def test_what_home_servers_usually_write_is_accepted(project):
     resources = "volumes: {cache: {}}\nconfigs: {site: {content: hello}}\nsecrets: {key: {environment: KEY}}\n"
     text = f"{WEB}    env_file: .env\n    volumes: {mounts}\n    configs: [site]\n    secrets: [key]\n{resources}"
     assert load(project, text).services == load(project, text, is_confined=False).services
+
+
+@pytest.mark.parametrize("text", ESCAPES.values(), ids=ESCAPES)
+def test_the_error_does_not_reveal_what_exists_outside(project, text):
+    def error_for(name):
+        with pytest.raises(ComposeError) as refused:
+            load(project, text.replace("OUT", str(project.with_name(name))))
+        return refused.value.message.replace(f"/{name}", "")
+
+    assert error_for("outside") == error_for("missing")

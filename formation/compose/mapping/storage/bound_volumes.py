@@ -30,6 +30,7 @@ def as_bind_mount(mount: Mount, history: History) -> Mount:
         return mount
     directory, written = draft.project.directory, str(device.value)
     path = Path(os.path.normpath(directory / written / mount.node.value_at("volume", "subpath", default="")))
+    draft.project.check_path(path, device.location)
     if not mount.action and all(resolved(directory / each.source) != resolved(path) for each in history.bind_mounts):
         # Docker fills an empty directory from the image, which only a volume does here. That volume then has the data.
         has_volume = names.volume_name(volume.value_at("name") or f"{draft.app}_{key}") in history.volumes

@@ -61,8 +61,10 @@ class Storage:
         source = host_path(node, self._project)
         if not mount.action and map_system_mount(self.uses, mount, source):
             return None
-        content = Content.ABSENT if source.is_unset or mount.action == "volume" else content_of(source.path)
-        return Bind(mount=mount, source=source, content=content)
+        if source.is_unset or mount.action == "volume":
+            return Bind(mount=mount, source=source, content=Content.ABSENT)
+        self._project.check_path(source.path, node.location)
+        return Bind(mount=mount, source=source, content=content_of(source.path))
 
     def _map_other(self, mount: Mount) -> None:
         draft, kind, source = mount.draft, mount.node.value_at("type"), mount.node.get("source")
