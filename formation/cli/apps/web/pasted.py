@@ -1,10 +1,16 @@
-"""Keeps a pasted Compose file as an ordinary project, in which `formation up` works too."""
+"""Keeps a pasted Compose file as an ordinary project, in which `formation up` works too.
+
+A plan needs the new files in their real place, because a service may mount them. Until they are taken out again, a trial record
+beside the project has the texts that they replace, so that a crash loses nothing.
+"""
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from hashlib import sha256
 from pathlib import Path
 
 from formation.client.apps.data.renaming import origin_of
@@ -22,18 +28,18 @@ PROJECTS_NAME = "formation-apps"
 COMPOSE_NAME, VARIABLES_NAME = "compose.yaml", ".env"
 PREVIOUS_SUFFIX = ".previous"
 FILE_SIZE_MAX_BYTES = 512 * 1024
+_FILE_NAMES = (COMPOSE_NAME, VARIABLES_NAME)
 
 
 def may_paste(record: AppRecord) -> bool:
     """Whether an app has no files elsewhere: it was pasted, or a restore has brought it to a new cluster."""
-    directory = _directory(record.name)
-    return record.releases[-1].origin.partition("/")[0] in ("", origin_of(directory)) or (directory / COMPOSE_NAME).exists()
+    return record.releases[-1].origin.partition("/")[0] in ("", origin_of(_directory(record.name)))
 
 
 def stored_compose(app: str) -> str:
     """Return the Compose file of a pasted app, or ""."""
     with suppress(UsageError):
-        return _read(_directory(app) / COMPOSE_NAME) or ""
+        return _confirmed_texts(app)[COMPOSE_NAME] or ""
     return ""
 
 
@@ -45,25 +51,25 @@ class PastedProject:
             raise UsageError(f"{app!r} cannot be the name of an app", hint=f"name it {app_label(app)}")
         self._app, self._directory = app, _directory(app)
         self.command = f"formation up -f {shlex.quote(str(self._directory / COMPOSE_NAME))}"
-        self._before = {name: _read(self._directory / name) for name in (COMPOSE_NAME, VARIABLES_NAME)}
-        stored = _with_newline(self._before[VARIABLES_NAME] or "")
+        stored = _with_newline(_confirmed_texts(app)[VARIABLES_NAME] or "")
         self._stored_line_count = stored.count("\n")
         self._texts = {COMPOSE_NAME: compose, VARIABLES_NAME: stored + _with_newline(variables)}
 
     @contextmanager
     def on_trial(self) -> Iterator[AppDefinition]:
         """Put the files in place only while a plan is made. Unlike in `up`, they may use nothing else of this machine."""
+        self._end_trial()
+        record = {name: (text, _digest(_encoded(self._texts[name]))) for name, text in _confirmed_texts(self._app).items()}
         try:
+            _write(_trial_record(self._app), json.dumps(record))
             self._write(self._texts)
             yield self._load()
         finally:
-            self._write(self._before)
-            with suppress(OSError):
-                self._directory.rmdir()
+            self._end_trial()
 
     def save(self) -> None:
         """Store the files, and keep those that they replace."""
-        replaced = {name: text for name, text in self._before.items() if text not in (None, self._texts[name])}
+        replaced = {name: text for name, text in _confirmed_texts(self._app).items() if text not in (None, self._texts[name])}
         self._write({name + PREVIOUS_SUFFIX: text for name, text in replaced.items()} | self._texts)
 
     def describe(self, finding: Finding) -> str:
@@ -84,15 +90,40 @@ class PastedProject:
             raise UsageError(f"the file or its variables give the app another name than {self._app}", hint=hint)
         return definition
 
+    def _end_trial(self) -> None:
+        self._write(_replaced_by_trial(self._app))
+        _write(_trial_record(self._app), None)
+        with suppress(OSError):
+            self._directory.rmdir()
+
     def _write(self, texts: Mapping[str, str | None]) -> None:
-        with host_errors(f"cannot write in {self._directory}", hint="check the directory's owner, and the free space"):
-            self._directory.parent.mkdir(mode=0o700, exist_ok=True)
-            self._directory.mkdir(mode=0o700, exist_ok=True)
-            for name, text in texts.items():
-                if text is None:
-                    (self._directory / name).unlink(missing_ok=True)
-                else:
-                    replace_durably(self._directory / name, text.encode(errors="surrogateescape"), mode=0o600)
+        for name, text in texts.items():
+            _write(self._directory / name, text)
+
+
+def _confirmed_texts(app: str) -> dict[str, str | None]:
+    """Return the project's files as they are outside a trial. None stands for a missing file."""
+    replaced = _replaced_by_trial(app)
+    return {name: replaced[name] if name in replaced else _read(_directory(app) / name) for name in _FILE_NAMES}
+
+
+def _replaced_by_trial(app: str) -> dict[str, str | None]:
+    """Return the earlier texts of the files that are on trial. One that the owner has edited since is no longer on trial."""
+    replaced, path = {}, _trial_record(app)
+    try:
+        for name, (text, trial_digest) in json.loads(path.read_bytes()).items():
+            with suppress(FileNotFoundError):
+                if _digest((_directory(app) / name).read_bytes()) == trial_digest:
+                    replaced[name] = text
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError) as exc:
+        raise UsageError(f"cannot use {path}: {exc}", hint=f"check the files in {_directory(app)}, and remove it") from exc
+    return replaced
+
+
+def _trial_record(app: str) -> Path:
+    return _directory(app).with_name(f".{app}.trial")
 
 
 def _directory(app: str) -> Path:
@@ -103,6 +134,23 @@ def _read(path: Path) -> str | None:
     if not path.exists():
         return None
     return read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="use formation up", errors="surrogateescape")
+
+
+def _write(path: Path, text: str | None) -> None:
+    with host_errors(f"cannot write in {path.parent}", hint="check the directory's owner, and the free space"):
+        if text is None:
+            path.unlink(missing_ok=True)
+        else:
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            replace_durably(path, _encoded(text), mode=0o600)
+
+
+def _encoded(text: str) -> bytes:
+    return text.encode(errors="surrogateescape")
+
+
+def _digest(data: bytes) -> str:
+    return sha256(data).hexdigest()
 
 
 def _with_newline(text: str) -> str:

@@ -12,7 +12,7 @@ import msgspec
 
 from formation.api.node import GET_STATUS
 from formation.cli.apps.web.channel import Channel, shortened
-from formation.cli.apps.web.pasted import stored_compose
+from formation.cli.apps.web.pasted import may_paste, stored_compose
 from formation.client.apps.backups.catalog import CLUSTER
 from formation.client.apps.engine.heartbeat import resume_command
 from formation.client.apps.status import app_history
@@ -57,7 +57,7 @@ class Watch:
             "releases": [each | {"reason": reword(each["reason"])} for each in releases],
             "drills": [row for row in drills if (row["owner"], row["app"]) == (record.owner, record.name)],
             "updates": msgspec.to_builtins(updates) | {"policy": str(updates.policy or "")},
-            "compose": stored_compose(record.name) if self._shows_files else "",
+            "compose": stored_compose(record.name) if self._shows_files and may_paste(record) else "",
         }
 
     def _backups(self) -> dict[str, Any]:
