@@ -59,6 +59,10 @@ PAUSE_S = 0.1
 SWEEP_S = 20.0
 # The delay after a failure, which usually means a busy machine.
 RETRY_S = 2.0
+# A machine that lacks something fails at once. A slower failure is a timeout, as on a small machine that is still booting.
+SLOW_FAILURE_S_MIN = 4.0
+# The node's start waits for these attempts, because a VM that boots without the mesh stays without it.
+JOIN_ATTEMPT_COUNT_MAX = 6
 _REMOVE_DEADLINE_S = 4.0
 _KEY_FILE, _NEXT_KEY_FILE, _PORT_FILE = "tunnel.key", "tunnel-next.key", "tunnel.port"
 
@@ -333,7 +337,7 @@ class MeshService:
         for port in (first, *(() if self.port else range(PORT, PORT + PORT_COUNT))):
             try:
                 fabric = make_fabric(secret, port)
-                await fabric.start()
+                await _start_with_retries(fabric)
                 break
             except PortTakenError:
                 log.info("mesh.port_taken", port=port)
@@ -468,6 +472,23 @@ class MeshService:
                 await fabric.remove()
         except FormationError as exc:
             log.warning("mesh.not_removed", reason=exc.message, hint="formation net clean")
+
+
+async def _start_with_retries(fabric: Fabric) -> None:
+    """Start a fabric, and try again after a timeout. Raises HostError."""
+    for attempt in range(1, JOIN_ATTEMPT_COUNT_MAX + 1):
+        began_s = trio.current_time()
+        try:
+            with _host_errors():
+                await fabric.start()
+            break
+        except HostError as exc:
+            if isinstance(exc, PortTakenError) or trio.current_time() - began_s < SLOW_FAILURE_S_MIN:
+                raise
+            if attempt == JOIN_ATTEMPT_COUNT_MAX:
+                raise HostError(exc.message, hint=f"{exc.hint}; then restart the node") from exc
+            log.warning("mesh.join_retried", reason=exc.message)
+        await trio.sleep(RETRY_S)
 
 
 @contextmanager

@@ -21,7 +21,8 @@ from formation.net.config.deleted_vms import KEEP_S
 from formation.net.config.fabric import Fabric
 from formation.net.config.firewall import tap_of
 from formation.net.config.plan import SILENT_MS, SetPeers
-from formation.net.mesh import PORT, SWEEP_S, MeshService
+from formation.net.linux.netlink import ANSWER_DEADLINE_S
+from formation.net.mesh import JOIN_ATTEMPT_COUNT_MAX, PORT, SWEEP_S, MeshService
 from formation.net.wireguard.device import Device, Peer, PortTakenError
 from formation.supervision import Faults
 from formation.testing.fabric import FakeFabric
@@ -183,6 +184,26 @@ async def test_the_node_runs_without_the_mesh_if_the_host_lacks_support(tmp_path
     async with running(rig.service()) as mesh:
         assert str(mesh.lack) == "/proc/sys/net/ipv6: No such file or directory"
         assert await mesh.attach(vm_id("a")) is None
+
+
+@pytest.mark.parametrize("error", [HostError("the kernel did not respond"), TimeoutError("timed out")])
+@pytest.mark.parametrize(
+    ("failure_count", "failure_s", "has_joined"),
+    [(JOIN_ATTEMPT_COUNT_MAX - 1, ANSWER_DEADLINE_S, True), (JOIN_ATTEMPT_COUNT_MAX, ANSWER_DEADLINE_S, False), (1, 0, False)],
+)
+async def test_a_busy_machine_gets_several_attempts(tmp_path, autojump_clock, error, failure_count, failure_s, has_joined):
+    rig = Rig(tmp_path)
+    errors, start = [error] * failure_count, rig.fabric.start
+
+    async def start_late():
+        if errors:
+            await trio.sleep(failure_s)
+            raise errors.pop()
+        await start()
+
+    rig.fabric.start = start_late
+    async with running(rig.service()) as mesh:
+        assert (mesh.lack is None, await mesh.attach(vm_id("a")) is not None) == (has_joined, has_joined)
 
 
 async def test_a_node_without_wireguard_attaches_vms_and_advertises_no_tunnel(tmp_path: Path) -> None:
