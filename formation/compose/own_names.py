@@ -18,6 +18,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+
+from formation.core.errors import FormationError
 
 Origins = Mapping[str, str]
 """What the owner calls each volume and host folder, by its generated name."""
@@ -60,7 +63,9 @@ class OwnNames:
         # Reading may itself print a message.
         read, self._read_origins = self._read_origins, None
         if read is not None:
-            self._origins = {**read(), **self._origins}
+            # The message that needs them matters more.
+            with suppress(FormationError):
+                self._origins = {**read(), **self._origins}
 
     def keep(self, names: Iterable[str]) -> None:
         """Leave these names as they are, because the reader has typed them."""

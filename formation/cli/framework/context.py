@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from formation.cli.framework.output import Format, Printer, ProgressForm
 from formation.compose.own_names import Origins, OwnNames
-from formation.core.errors import FormationError, UsageError
+from formation.core.errors import UsageError
 
 if TYPE_CHECKING:
     from formation.client.intents import Account
@@ -137,11 +137,7 @@ class Cli:
     def _read_origins(self, client: Client) -> Origins:
         from formation.client.apps.data.origins import read_origins
 
-        try:
-            return read_origins(client, self.keystore.account_id())
-        except FormationError:
-            # The message that needs them matters more.
-            return {}
+        return read_origins(client, self.keystore.account_id())
 
     @cached_property
     def address(self) -> str:

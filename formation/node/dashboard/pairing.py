@@ -16,6 +16,8 @@ import trio
 from formation.api.dashboard import Pairing
 from formation.core.errors import FormationError, HostError, UsageError
 from formation.core.linux.host_addresses import has_address, host_addresses
+from formation.core.model.ingress import PORT_MAX
+from formation.net.dns.index import is_host_name
 from formation.node.dashboard.sessions import Sessions
 from formation.node.owner.links import set_dashboard_address
 from formation.node.owner.problem import Problem
@@ -25,8 +27,6 @@ from formation.supervision import TaskStatus, contained
 log = structlog.get_logger(__name__)
 
 POLL_S = 5.0
-_PORT_MAX = 65535
-_HOST_LENGTH_MAX = 253
 _AGAIN = "formation dashboard pair"
 
 Serve = Callable[[str, ssl.SSLContext, Callable[[], None]], Awaitable[None]]
@@ -71,9 +71,9 @@ class Listeners:
     async def open(self, pairing: Pairing) -> str:
         """Listen for a device that is about to pair, and return the address for it. Raises UsageError or HostError."""
         host, port = pairing["host"].lower().removesuffix(".") or _lan_address(), pairing["port"]
-        if not 0 < port <= _PORT_MAX:
-            raise UsageError(f"{port} is not a port", hint=f"choose one from 1 to {_PORT_MAX}")
-        if len(host) > _HOST_LENGTH_MAX or not all(_is_label(label) for label in host.split(".")):
+        if not 0 < port <= PORT_MAX:
+            raise UsageError(f"{port} is not a port", hint=f"choose one from 1 to {PORT_MAX}")
+        if not is_host_name(host):
             raise UsageError(
                 f"{host[:80]!r} is neither a hostname nor an IPv4 address", hint="leave out the scheme and the port"
             )
@@ -168,10 +168,6 @@ def _lan_address() -> str:
         if address.interface.version == 4:
             return address.host
     raise HostError("this machine has no IPv4 address that another device could use", hint=f"{_AGAIN} --address HOSTNAME")
-
-
-def _is_label(text: str) -> bool:
-    return text.isascii() and text.replace("-", "").isalnum()
 
 
 def _is_private_address(host: str) -> bool:

@@ -15,7 +15,6 @@ from formation.client.apps.data.origins import read_origins
 from formation.client.cloud import Cloud
 from formation.client.keystore import Keystore
 from formation.client.node import Client
-from formation.compose.own_names import Origins
 from formation.core.errors import DeniedError, FormationError
 
 
@@ -26,7 +25,7 @@ def carry_out(assignment: Assignment, channel: Channel) -> Result:
     if signer.account_id != place["account"]:
         raise DeniedError(f"{place['key_file']} is now the key of another account", hint="sign in again: formation dashboard")
     cloud = Cloud(Client(assignment["socket"]), lambda: signer)
-    channel.names.read_from(partial(_origins, cloud))
+    channel.names.read_from(partial(read_origins, cloud.api, signer.account_id))
     if action := assignment.get("action"):
         from formation.cli.apps.web.actions import Actions
 
@@ -39,14 +38,6 @@ def carry_out(assignment: Assignment, channel: Channel) -> Result:
     if reading["kind"] == "permit":
         return {"text": urlsafe_b64encode(cloud.permit("vm.attach", reading["subject"])).decode()}
     return {"text": signer.key.public_key.hex()}
-
-
-def _origins(cloud: Cloud) -> Origins:
-    try:
-        return read_origins(cloud.api, cloud.account_id)
-    except FormationError:
-        # The message that needs them matters more.
-        return {}
 
 
 def main() -> None:

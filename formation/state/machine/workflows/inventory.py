@@ -113,4 +113,4 @@ class Inventory:
 
 def app_of(spec: VmSpec | None) -> str:
     """Return the name of a VM's app, or ""."""
-    return spec.app.app if spec and spec.app else ""
+    return spec.app_name if spec else ""
