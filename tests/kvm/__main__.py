@@ -25,7 +25,7 @@ from tests.kvm.app import CACHE_FOLDER, export_cache
 from tests.kvm.lab import ONE_VOTER
 from tests.kvm.run import CONTROL_BEGINS, CONTROL_FAILED_STATUS, CONTROL_PASSED_STATUS, IMAGE_FILE
 
-SUITES = ("qemu", "cloud-hypervisor", "auto")
+SUITES = ("qemu", "cloud-hypervisor", "auto", "driver")
 # Several times what a suite takes under emulation.
 SUITE_TIMEOUT_S = 7200.0
 # Only a frozen or crashed emulated machine gets another attempt. A failed step never does.

@@ -8,6 +8,7 @@ The machine has no network. It runs one command, prints that command's output, a
 from __future__ import annotations
 
 import os
+import re
 import select
 import shlex
 import shutil
@@ -30,6 +31,8 @@ DISK_SIZE_BYTES = 16 * GIB
 SILENCE_MAX_S = 180.0
 _APT_TIMEOUT_S = 600
 _HEARTBEAT = "outer: alive"
+# It may arrive in the middle of one of the command's lines.
+_HEARTBEAT_LINE = re.compile(rf"{_HEARTBEAT}\r*\n".encode())
 _EXIT = "outer: exit "
 # Increment this when `prepare` should give different output.
 _CACHE_VERSION = 1
@@ -169,12 +172,11 @@ def follow(output_fd: int, *, timeout_s: float, report: Callable[[str], None]) -
             raise OuterFailed(f"the emulated machine was silent for {SILENCE_MAX_S:.0f} s")
         if not (data := os.read(output_fd, 65536)):
             raise OuterFailed("the emulated machine ended early")
-        *lines, rest = (rest + data).split(b"\n")
+        *lines, rest = _HEARTBEAT_LINE.sub(b"", rest + data).split(b"\n")
         for line in (raw.decode(errors="replace").rstrip("\r") for raw in lines):
             if line.startswith(_EXIT):
                 return int(line.removeprefix(_EXIT))
-            if line != _HEARTBEAT:
-                report(line)
+            report(line)
     raise OuterFailed(f"the emulated machine did not finish within {timeout_s:.0f} s")
 
 

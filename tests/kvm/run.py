@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import signal
+import subprocess
 import sys
 import time
 import traceback
@@ -18,6 +19,8 @@ IMAGE_FILE = "witness.tar"
 CONTROL_FAILED_STATUS, CONTROL_PASSED_STATUS = 3, 4
 """The exit statuses after a failed suite."""
 CONTROL_BEGINS = "control: running the same kernel under plain QEMU"
+DRIVER_TESTS = ("tests/unit/vmm/hypervisor", "-k", "cloud-hypervisor and not fake and not test_mixed")
+"""The cases for the real Cloud Hypervisor, which the tiers skip on a host without it."""
 
 
 def run_steps(lab: Lab, suite: str, *, setup: Sequence[tuple[str, Step]], steps: Sequence[tuple[str, Step]]) -> bool:
@@ -56,6 +59,10 @@ def main() -> int:
 
 
 def _run_suite(options: argparse.Namespace) -> bool:
+    if options.suite == "driver":
+        # An emulated machine cannot write to the checkout.
+        command = (sys.executable, "-m", "pytest", "-q", "--color=no", "-p", "no:cacheprovider", *DRIVER_TESTS)
+        return subprocess.run(command, check=False).returncode == 0
     is_auto = options.suite == "auto"
     with open_lab(
         hypervisor="qemu" if is_auto else options.suite,

@@ -64,6 +64,7 @@ def test_every_step_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     ("outputs", "expected"),
     [
         ([b"outer: alive\r\nouter: exit 0\r\n"], "passed"),
+        ([b"outer: outer: alive\r\nexit 0\r\n"], "passed"),
         ([b"outer: exit 1\r\n"], "FAILED"),
         ([b"", b"outer: exit 0\r\n"], "passed"),
         ([b"outer: exit 4\r\n"], "FAILED; .* suspect Formation"),
