@@ -404,13 +404,16 @@ class View:
     def _one(self, kind: RecordKind, object_id: str, level: Level, build: Callable[[str, ObjectState], R | None]) -> R | None:
         cell = self._cell(kind, object_id, level)
         if cell is None:
+            self._cache.pop((kind, object_id), None)
             return None
         lease = self._state.placement(object_id) if kind is RecordKind.VM else None
         made_of = (cell.version, 0 if lease is None else lease.expires_ms)
         cached = self._cache.get((kind, object_id))
         if cached is not None and cached[:2] == made_of:
             return cached[2]  # type: ignore[return-value] # the key holds the kind, hence the type
-        record = build(object_id, cell)
+        if (record := build(object_id, cell)) is None:
+            self._cache.pop((kind, object_id), None)
+            return None
         if len(self._cache) >= CACHE_COUNT_MAX:
             self._cache.clear()
         self._cache[kind, object_id] = (*made_of, record)

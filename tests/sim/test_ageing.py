@@ -55,6 +55,24 @@ def test_consensus_forgets_closed_lanes_and_final_views():
     play_story(story, node_count=2)
 
 
+def test_a_node_forgets_deleted_records_and_the_reports_of_replaced_workflows(monkeypatch):
+    samples = []
+
+    async def story(world, user):
+        await move_in(world, user, 0)
+        for version in range(5):
+            await deploy(world, user, "app", version)
+            await user._terminal.run(lambda cloud: cloud.apps.down("app", yes=True), 0)
+            await trio.sleep(10)
+            sizes = container_sizes(world[0])
+            samples.append((sizes["View._cache"], sizes["WorkflowRunner.logs"]))
+
+    monkeypatch.setattr("formation.node.apps.workflows.runner.REPLACED_LOG_COUNT_MAX", 1)
+    play_story(story, node_count=1)
+    assert all(samples[2])
+    assert samples[2] == samples[-1]
+
+
 @pytest.mark.deep("seeds")
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("app_count", "day_count"), [(20, 90)])

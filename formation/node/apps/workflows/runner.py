@@ -41,6 +41,8 @@ log = structlog.get_logger(__name__)
 # For each account. A thread mostly waits, but polls the node while it does.
 CHANGE_COUNT_MAX = 16
 LOG_COUNT_MAX = 128
+# A command may still be reading the result of a workflow that the next one has just replaced.
+REPLACED_LOG_COUNT_MAX = CHANGE_COUNT_MAX
 # The turns after `RETRY_COUNT_MAX` are for going back.
 TRY_COUNT_MAX = 2 * RETRY_COUNT_MAX
 RETRY_PAUSE_S = 5.0
@@ -298,7 +300,10 @@ class WorkflowRunner:
         if reports is None or reports.has_ended:
             reports = ReportLog(workflow)
         self.logs[_identity(workflow)] = reports
-        for identity in [each for each in self.logs if each not in self._running][:-LOG_COUNT_MAX]:
+        current = set(map(_identity, self._local.state.view.workflows()))
+        idle = [each for each in self.logs if each not in self._running]
+        replaced = [each for each in idle if each not in current]
+        for identity in {*idle[:-LOG_COUNT_MAX], *replaced[:-REPLACED_LOG_COUNT_MAX]}:
             del self.logs[identity]
         return reports
 
