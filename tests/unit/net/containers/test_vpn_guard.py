@@ -52,7 +52,7 @@ def guarded(vm, keeper, image_name, sysctls):
     vm.apply(owner, MEMBER)
     for each in (owner, MEMBER):
         vm.run("install", "-D", "/dev/null", f"/run/formation/containers/{each.record.vm_id}/runtime/formation/words")
-    own = f"/run/cgroups/formation-test-{os.getpid()}"
+    own = f"/run/cgroups/formation-test-vpn-{os.getpid()}"
     with ExitStack() as stack:
         vm.run("sh", "-ec", f"mkdir /run/cgroups; mount -t cgroup2 none /run/cgroups; mkdir {own}")
         stack.callback(vm.run, "rmdir", own)
