@@ -279,6 +279,22 @@ def test_a_script_works_with_either_layout(monkeypatch, name, layout):
     play(SCRIPTS[name], layout, monkeypatch, node_count=2 if name in ("moves", "grants on all") else 1)
 
 
+@pytest.mark.parametrize("layout", ["shared", "own"])
+def test_up_of_one_service_keeps_what_was_set_for_another(monkeypatch, layout):
+    spec = 'db.record["spec"]'
+    read = f'py {spec}["failover_s"], {spec}["sleep_after_s"], len({spec}["only_on"]), {spec}["copies"]["daily"] == 30'
+    script = f"""
+        vm update shop-db --failover 90s --keep-daily 30 --sleep-after 2h --only-on n0
+        vm update shop-web --env A=b --no-revert
+        up web
+        up web --force-recreate --yes
+        {read} => (90, 7200, 1, True)
+        up --yes
+        {read} => (0, 0, 0, False)
+    """
+    play(script, layout, monkeypatch)
+
+
 def test_replicas_in_an_app_vm_are_scaled(monkeypatch):
     script = """
         vm scale shop-web --replicas 3

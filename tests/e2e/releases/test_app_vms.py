@@ -178,8 +178,9 @@ def test_a_release_reaches_the_whole_vm_through_a_service(grouped):
 @with_compose
 def test_the_same_scripts_work_with_today(grouped):
     manage_one_service(grouped, grouped.new)
-    play(grouped, grouped.new, WHOLE_VM, COMPOSE_VERBS, READ)
     assert [each["name"] for each in grouped.new.json("app", "show")["services"]] == ["db", "web"]
+    # As in 0.3.0, `compose run` rejects a running service that differs from its file.
+    play(grouped, grouped.new, WHOLE_VM, "up web", COMPOSE_VERBS, READ, "vm show shop--vm => 30 daily")
     assert "formation down" in grouped.new("vm", "delete", "shop--vm", "--yes", status=6).stderr
     play(grouped, grouped.new, "vm delete shop--vm shop-db shop-web --yes")
 

@@ -5,8 +5,12 @@ A record never enters or leaves an app VM. It is deleted before the services' ow
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
+from operator import attrgetter
+
+from msgspec.structs import asdict, replace
 
 from formation.client.apps.planning.changes import needs_restart
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of
@@ -18,6 +22,8 @@ from formation.core.model.restriction import permits
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.spec import VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
+
+_WHOLE_VM_SETTINGS = (("failover_s", "when_cut_off"), ("copies",), ("only_on",), ("sleep_after_s",))
 
 
 @dataclass(eq=False)
@@ -149,3 +155,26 @@ def _scattered_volumes(app_vm: VmSpec, observed: Observed) -> Iterator[Problem]:
     if away:
         message = f"{app_vm.name} needs all of its volumes on one node, but {node} lacks {', '.join(away)}"
         yield Problem(message, f"move the data first: {' && '.join(dict.fromkeys(commands))}")
+
+
+def with_settings_of_others(target: Target, observed: Observed) -> Target:
+    """Keep what `vm update` has set on an app VM, if it may have been for a service that the target leaves alone.
+
+    A setting that this release or an unfinished one changes is still applied.
+    """
+    app_vm, applied = observed.app_vm, observed.applied
+    others = [vm.spec for vm in observed.members() if vm.spec.runs_in and service_of(vm.spec) in target.untouched]
+    wanted = next((each for each in target.services if each.spec.is_app_vm), None)
+    if app_vm is None or applied is None or wanted is None or all(spec.job for spec in others):
+        return target
+    recent = [each.spec for release in observed.releases if release.number >= applied.number for each in release.services]
+    has = replace(app_vm.spec, **asdict(policy)) if (policy := app_vm.spec.next_failover) else app_vm.spec
+    kept: dict[str, object] = {}
+    for fields in _WHOLE_VM_SETTINGS:
+        setting = attrgetter(*fields)
+        if {setting(spec) for spec in recent if spec.is_app_vm} == {setting(wanted.spec)}:
+            kept |= {field: getattr(has, field) for field in fields}
+    if wanted.spec.shares or any(each.spec.has_attachments for each in target.services):
+        kept.pop("sleep_after_s", None)
+    changed = replace(wanted, spec=replace(wanted.spec, **kept))
+    return dataclasses.replace(target, services=tuple(changed if each is wanted else each for each in target.services))

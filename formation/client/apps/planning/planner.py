@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from formation.client.apps.planning.changes import fixed_ports
 from formation.client.apps.planning.conditions import with_conditions
 from formation.client.apps.planning.conflicts import find_conflicts, own_targets
-from formation.client.apps.planning.containers import ContainerPlanner, detach_volumes
+from formation.client.apps.planning.containers import ContainerPlanner, detach_volumes, with_settings_of_others
 from formation.client.apps.planning.grouping import namespace_owners
 from formation.client.apps.planning.observed import Observed, ObservedVm, ObservedVolume, service_of, target_of
 from formation.client.apps.planning.service_planner import ServicePlanner, lost_with, retire
@@ -60,7 +60,7 @@ def plan_release(
       removes_first: VMs that the target lacks are deleted first, because their capacity is needed.
       is_revert: a service goes before the running ones that it depends on, the reverse of a deployment.
     """
-    adopted, target, observed = _adopt(target, observed)
+    adopted, target, observed = _adopt(with_settings_of_others(target, observed), observed)
     services = [service for service in target.services if service.name not in target.untouched]
     problems = list(find_conflicts(target, services, observed))
     wanted = {spec.name: spec for service in services for spec in replicas_of(service.spec)}

@@ -48,6 +48,18 @@ def containers(project):
     return {vm.spec.app.service for vm in project.world.vms.values() if vm.spec.runs_in}
 
 
+def test_a_selection_changes_only_those_settings_of_the_app_vm_that_the_file_changes(tmp_path):
+    def changes(*selected):
+        return {change for each in plan_of(project, *selected).services for change in each.changes}
+
+    project = deployed(tmp_path, db=["v:/data"], web=["w:/files"])
+    outer = project.world.vms[VM].spec
+    project.world.set(VM, replace(outer, failover_s=90, copies=replace(outer.copies, daily=30)))
+    assert (changes("web"), changes()) == (set(), {"copies", "failover off"})
+    project.extension["failover"] = "2m"
+    assert changes("web") == {"failover after 120 s"}
+
+
 def test_an_app_is_created_once_and_removed(tmp_path):
     project = deployed(tmp_path, db=["v:/data"], web=["w:/files"], worker=["w:/files"])
     outer = project.world.vms[VM].spec
