@@ -23,6 +23,27 @@ def sshd_prefix() -> Path:
     return prefix_once("sshd", "usr/sbin/sshd", lambda into: unpack(suite, *packages, into=into, has_dependencies=False))
 
 
+def sshd_command(prefix: Path, directory: Path, *arguments: str) -> list[str]:
+    """Return the command that runs that server. As root, it has a /run of its own, which holds 1 MiB."""
+    libraries = ":".join(str(path.parent) for path in prefix.rglob("libwrap.so.0"))
+    command = ["env", f"LD_LIBRARY_PATH={libraries}", str(prefix / "usr/sbin/sshd"), *arguments]
+    if (session := prefix / "usr/lib/openssh/sshd-session").exists():
+        command += (
+            f"-oSshdSessionPath={session}",
+            f"-oSshdAuthPath={session.with_name('sshd-auth')}",
+            "-oPerSourcePenalties=no",
+        )
+    if os.geteuid() != 0:
+        return command
+    # As root, sshd needs a user and a directory, which exist only in its own mount namespace.
+    (directory / "passwd").write_text(Path("/etc/passwd").read_text() + "sshd:x:65533:65534::/run/sshd:/bin/false\n")
+    script = (
+        f"mount -t tmpfs -o mode=755,size=1M none /run && mkdir /run/sshd && mount --bind {directory}/passwd /etc/passwd && "
+        '{ [ ! -d /etc/formation ] || mount -t tmpfs none /etc/formation; } && exec "$@"'
+    )
+    return [str(shutil.which("unshare")), "--mount", "sh", "-c", script, "sh", *command]
+
+
 def wait_until(condition: Callable[[], object], what: str) -> None:
     deadline_s = time.monotonic() + 60
     while not condition():
@@ -46,14 +67,11 @@ class SshServer:
         """What the login's shell runs first."""
         self.start_up.write_text("printf 'Welcome!\\nno newline'; echo grumble >&2\n")
         home = f"HOME={self.home} XDG_CONFIG_HOME={self.home}/.config XDG_RUNTIME_DIR={self.home}/run"
-        session = next(prefix.glob("usr/lib/openssh/sshd-session"), None)
         (directory / "sshd_config").write_text(
             f"ListenAddress 127.0.0.1:{self.port}\nHostKey {directory}/host\nAuthorizedKeysFile {directory}/user.pub\n"
             f"PidFile none\nStrictModes no\nPasswordAuthentication no\nKbdInteractiveAuthentication no\nDisableForwarding yes\n"
             f"Banner {directory}/banner\nPermitUserRC no\nSetEnv {home}\n"
             f'ForceCommand . {self.start_up}; eval "$SSH_ORIGINAL_COMMAND"\n'
-            + (f"SshdSessionPath {session}\nSshdAuthPath {session.with_name('sshd-auth')}\n" if session else "")
-            + ("PerSourcePenalties no\n" if session else "")
         )
         (directory / "known_hosts").write_text(f"pi {(directory / 'host.pub').read_text()}")
         (directory / "ssh_config").write_text(
@@ -68,18 +86,9 @@ class SshServer:
         (directory / "bin/ssh").chmod(0o755)
         self.path = f"{directory}/bin:{os.environ['PATH']}"
         """A PATH with that `ssh`."""
-        command = [str(prefix / "usr/sbin/sshd"), "-D", "-f", str(directory / "sshd_config"), "-E", str(self.log)]
-        if os.geteuid() == 0:
-            # As root, sshd needs a user and a directory, which exist only in its own mount namespace.
-            (directory / "passwd").write_text(Path("/etc/passwd").read_text() + "sshd:x:65533:65534::/run/sshd:/bin/false\n")
-            script = (
-                f"mount -t tmpfs -o mode=755 none /run && mkdir /run/sshd && mount --bind {directory}/passwd /etc/passwd && "
-                '{ [ ! -d /etc/formation ] || mount -t tmpfs none /etc/formation; } && exec "$@"'
-            )
-            command = [str(shutil.which("unshare")), "--mount", "sh", "-c", script, "sh", *command]
-        libraries = ":".join(str(path.parent) for path in prefix.rglob("libwrap.so.0"))
+        command = sshd_command(prefix, directory, "-D", "-f", str(directory / "sshd_config"), "-E", str(self.log))
         self.log.touch()
-        self._process = subprocess.Popen(command, env={**os.environ, "LD_LIBRARY_PATH": libraries}, stdin=subprocess.DEVNULL)
+        self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
         wait_until(lambda: "Server listening" in self.log.read_text() or self._process.poll() is not None, "sshd listens")
         assert self._process.poll() is None, self.log.read_text()
 

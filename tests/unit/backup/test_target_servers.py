@@ -23,6 +23,7 @@ from formation.client.backups.credentials import find_access
 from formation.core.errors import NotFoundError
 from formation.core.units import MIB
 from tests.e2e.conftest import wait_for
+from tests.ssh_server import sshd_command, sshd_prefix
 from tests.unit.backup.test_targets import Site
 from tests.unit.net.ingress.world import free_port
 
@@ -151,20 +152,20 @@ def test_a_key_needs_only_to_list_read_and_write(minio, tmp_path, monkeypatch):
 
 
 @pytest.mark.deep("backups")
-@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("sshd"), reason="needs root and OpenSSH's server")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 @pytest.mark.parametrize("is_known", [True, False])
 def test_openssh_needs_few_logins_and_any_one_host_key_and_can_be_full(tmp_path, monkeypatch, is_known):
     monkeypatch.setenv("HOME", str(tmp_path))
     for name, kind in {"first": "ed25519", "second": "ecdsa", "user": "ed25519"}.items():
         subprocess.run(["ssh-keygen", "-q", "-t", kind, "-N", "", "-f", tmp_path / name], check=True)
     (tmp_path / "config").write_text(f"AuthorizedKeysFile {tmp_path}/user.pub\nStrictModes no\nSubsystem sftp internal-sftp\n")
+    sshd = sshd_command(sshd_prefix(), tmp_path, "-i", "-f", "config", "-h", "first", "-h", "second")
     logins = []
 
     def log_in(client, *_):
         """Each login has its own, small /run."""
         logins.append(client)
-        script = f"mount -t tmpfs -o size=1M run /run; mkdir /run/sshd; {shutil.which('sshd')} -i -f config -h first -h second"
-        subprocess.run(["unshare", "-m", "sh", "-ec", script], stdin=client, stdout=client, cwd=tmp_path, check=False)
+        subprocess.run(sshd, stdin=client, stdout=client, cwd=tmp_path, check=False)
 
     with serving(socketserver.ThreadingTCPServer(("127.0.0.1", 0), log_in)) as port:
         if is_known:
