@@ -36,6 +36,7 @@ Promise.all([
   read("/tasks", { method: "POST", body }),
   read("/tasks", { method: "POST", body, mode: "no-cors" }),
   read("/sign-out", { method: "POST", mode: "no-cors" }),
+  read("/resume", { method: "POST" }),
   framed,
   document.cookie + Object.values(localStorage) + Object.values(sessionStorage),
 ]).then(done);
@@ -154,6 +155,39 @@ def test_a_key_that_cannot_act_is_refused_at_once_and_a_rotation_signs_its_devic
             with_passphrase("account", "rotate")
             assert (phone.get("/v1/overview").status_code, other.get("/v1/overview").status_code) == (401, 200)
     formation("dashboard", "revoke", "--all")
+
+
+@needs(DRIVER)
+def test_a_bookmark_restores_a_deleted_session_only_in_the_paired_browser(formation):
+    link = formation.json("dashboard", "pair", "--address", "127.0.0.1", "--allow-actions")
+    with browser(wait_s=120) as window:
+        window.open(link["url"])
+        see(window, "main", "Deploy an app")
+        # As from a notification.
+        window.open(f"{link['address']}/#/cluster")
+        wait_for(lambda: window.run("return location.search"), what="the address for a bookmark")
+        bookmark, secret = window.run("return [location.href, localStorage['formation-session']]")
+        window.run("localStorage.clear()")
+        window.open(link["address"])
+        see(window, "body", "try your bookmark")
+        window.open(bookmark)
+        choose(window, "Apps")
+        see(window, "main", "Deploy an app")
+        assert window.run("return document.cookie") == ""
+
+    address, half = f"{link['address']}/resume", urlsplit(bookmark).query.removeprefix("device=")
+
+    def resume(body="", **headers):
+        return httpx.post(address, content=body, headers=headers, verify=False, trust_env=False)
+
+    cookie = resume(authorization=f"Bearer {secret}").headers["set-cookie"].partition(";")[0]
+    assert (resume(half).status_code, resume(cookie=cookie).status_code) == (401, 401)
+    assert min(len(half), len(cookie.partition("=")[2])) > 20
+    assert resume(half, cookie=f"app=1; {cookie}").json()["session"] == secret
+    # It keeps the port open.
+    formation("dashboard", "pair", "other")
+    formation("dashboard", "revoke", "phone")
+    assert resume(half, cookie=cookie).status_code == 401
 
 
 class OtherSite(BaseHTTPRequestHandler):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Mapping, MutableMapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 from formation.core.errors import NotFoundError
 from formation.node.http.caller import Send
+
+_Headers = Sequence[tuple[bytes, bytes]]
 
 _WEB_DIR = Path(__file__).parent / "web"
 _MEDIA_TYPES = {
@@ -50,13 +52,15 @@ async def send_file(send: Send, method: str, path: str) -> None:
     await _send(send, 200, media_type, data)
 
 
-async def send_json(send: Send, value: object, *, status: int = 200, media_type: str = "application/json") -> None:
+async def send_json(
+    send: Send, value: object, *, status: int = 200, media_type: str = "application/json", headers: _Headers = ()
+) -> None:
     """Send a complete response."""
-    await _send(send, status, media_type.encode(), json.dumps(value).encode())
+    await _send(send, status, media_type.encode(), json.dumps(value).encode(), headers)
 
 
-async def _send(send: Send, status: int, media_type: bytes, data: bytes) -> None:
-    headers = [(b"content-type", media_type), (b"content-length", b"%d" % len(data))]
+async def _send(send: Send, status: int, media_type: bytes, data: bytes, headers: _Headers = ()) -> None:
+    headers = [(b"content-type", media_type), (b"content-length", b"%d" % len(data)), *headers]
     await send_guarded(send, {"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": data, "more_body": False})
 

@@ -1,8 +1,8 @@
 """The web dashboard's HTTP application.
 
 `formation dashboard` gets a single-use ticket over the operator's unix socket. The ticket travels in the URL fragment, which
-browsers never send. The page exchanges it for a session token and sends that in a header. Cookies are not used, because
-browsers share them among all ports of a host, where apps publish ports too. Other pages therefore cannot make authenticated
+browsers never send. The page exchanges it for a session token and sends that in a header. A cookie never suffices, because
+browsers share cookies among all ports of a host, where apps publish ports too. Other pages therefore cannot make authenticated
 requests, even through DNS rebinding.
 
 Rules: (1) without a session, only static files are served; (2) of the API, a session may read only `ROUTES`; (3) it changes
@@ -28,6 +28,7 @@ from formation.api.dashboard import Action, Reading
 from formation.core.errors import DeniedError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.intent import LIFETIME_MS
 from formation.core.model.guest_exec import Frame, Kind
+from formation.node.dashboard.bookmarks import RESUME_PATH, joined_secret, split_secret
 from formation.node.dashboard.responses import send_file, send_guarded, send_json
 from formation.node.dashboard.sessions import Identity, Session, Sessions, SignedOutError
 from formation.node.dashboard.tasks import Tasks
@@ -119,7 +120,12 @@ class Dashboard:
         try:
             if (method, path) == ("POST", "/sign-in"):
                 ticket = await _read_body(receive, SIGN_IN_SIZE_MAX_BYTES)
-                await send_json(send, _welcome(*await self.sessions.sign_in(ticket.decode("ascii", "replace"), is_tls=is_tls)))
+                await _welcome(send, *await self.sessions.sign_in(ticket.decode("ascii", "replace"), is_tls=is_tls))
+            elif (method, path) == ("POST", RESUME_PATH):
+                bookmark = await _read_body(receive, SIGN_IN_SIZE_MAX_BYTES)
+                secret = _bearer(scope) or joined_secret(scope, bookmark.decode("ascii", "replace"))
+                with self.sessions.serving(secret, is_tls=is_tls) as session:
+                    await _welcome(send, secret, session)
             elif path.startswith(("/v1/", "/apps/", "/tasks", "/sign-out")):
                 with self.sessions.serving(_bearer(scope), is_tls=is_tls) as session:
                     await self._serve(session, scope, receive, send)
@@ -233,9 +239,14 @@ def _actor(session: Session) -> Identity:
     return session.grant.identity
 
 
-def _welcome(secret: str, session: Session) -> dict[str, object]:
+async def _welcome(send: Send, secret: str, session: Session) -> None:
     shown = session.shown()
-    return {"session": secret, "consoles": list(session.consoles), "account": shown["account"], "may_act": shown["may_act"]}
+    welcome = {"session": secret, "consoles": list(session.consoles), "account": shown["account"], "may_act": shown["may_act"]}
+    if session.grant.is_paired:
+        cookie, bookmark = split_secret(secret)
+        await send_json(send, welcome | {"bookmark": bookmark}, headers=[cookie])
+    else:
+        await send_json(send, welcome)
 
 
 def _bearer(scope: Scope) -> str:

@@ -116,6 +116,7 @@ function signedOut() {
     h("p", null, "You are not signed in. On this node's machine, run"),
     h("pre", null, IS_PAIRED ? "formation dashboard pair --allow-actions" : "formation dashboard"),
     h("p", null, `and open the link that it prints. The link works once and expires after ${IS_PAIRED ? "ten" : "two"} minutes.`),
+    IS_PAIRED && h("p", null, "If you have paired this browser before, try your bookmark of the dashboard first. It signs you in again."),
   ]);
 }
 

@@ -4,6 +4,8 @@
 
 const KEY = "formation-session";
 const RIGHTS_KEY = "formation-rights";
+// With a cookie, this part of the address restores a session that the browser has deleted. See bookmarks.py.
+const BOOKMARK_KEY = "device";
 // A paired device stays signed in, also in the tab that a notification opens. On loopback, a link signs in one window.
 export const IS_PAIRED = globalThis.location?.protocol === "https:";
 const storage = IS_PAIRED ? globalThis.localStorage : globalThis.sessionStorage;
@@ -20,18 +22,28 @@ export async function signIn() {
   const ticket = /^#sign-in=([\w-]+)$/u.exec(location.hash)?.[1];
   if (ticket) {
     history.replaceState(null, "", "#/");
-    const response = await fetch("sign-in", { method: "POST", body: ticket }).catch(() => null);
-    if (response?.ok) {
-      const { session, ...given } = await response.json();
-      // The node would otherwise list a session that no browser has.
-      if (storage.getItem(KEY) !== null) await post("sign-out").catch(() => {});
-      storage.setItem(KEY, session);
-      // A browser may otherwise delete the storage of a site that is rarely visited.
-      if (IS_PAIRED) navigator.storage?.persist?.().catch(() => {});
-      storage.setItem(RIGHTS_KEY, JSON.stringify(given));
-    }
+    await takeSession("sign-in", { body: ticket });
+  } else if (IS_PAIRED && storage.getItem(KEY) === null) {
+    await takeSession("resume", { body: new URLSearchParams(location.search).get(BOOKMARK_KEY) });
+  } else if (IS_PAIRED) {
+    // This renews the cookie and the address. The page need not wait for it.
+    takeSession("resume", { headers: authorization() });
   }
   return storage.getItem(KEY) !== null;
+}
+
+async function takeSession(path, options) {
+  const response = await fetch(path, { method: "POST", ...options }).catch(() => null);
+  if (!response?.ok) return;
+  const { session, bookmark, ...given } = await response.json();
+  if (bookmark) history.replaceState(null, "", `?${BOOKMARK_KEY}=${bookmark}${location.hash}`);
+  if (session === storage.getItem(KEY)) return;
+  // The node would otherwise list a session that no browser has.
+  if (storage.getItem(KEY) !== null) await post("sign-out").catch(() => {});
+  storage.setItem(KEY, session);
+  storage.setItem(RIGHTS_KEY, JSON.stringify(given));
+  // A browser may otherwise delete the storage when its disk is nearly full.
+  if (IS_PAIRED) navigator.storage?.persist?.().catch(() => {});
 }
 
 export function signOut() {
@@ -47,11 +59,14 @@ export function dropConsoles() {
   storage.setItem(RIGHTS_KEY, JSON.stringify({ ...rights(), consoles: [] }));
 }
 
+function authorization() {
+  return { authorization: `Bearer ${storage.getItem(KEY)}` };
+}
+
 async function request(path, signal, more = {}) {
-  const headers = { authorization: `Bearer ${storage.getItem(KEY)}` };
   let response;
   try {
-    response = await fetch(path, { headers, signal, cache: "no-store", ...more });
+    response = await fetch(path, { headers: authorization(), signal, cache: "no-store", ...more });
   } catch (error) {
     if (signal?.aborted) throw error;
     throw new ApiError(0, { code: "unavailable", detail: "cannot reach the node", hint: "check it with formation status" });
