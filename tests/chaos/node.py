@@ -12,6 +12,7 @@ import sys
 import time
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 CLOCK_SHIFT_NS, ATTACK, LIE_COUNT = range(3)
 """Indexes of the dials. The value of ATTACK is an index into `attacks.ATTACKS`."""
@@ -33,10 +34,10 @@ def main() -> None:
     from formation.cli.main import main as formation
 
     if role:
-        from formation.node import wiring
+        from formation.node.wiring import assembly
         from tests.chaos.attacks import Liar
 
-        vars(wiring)["StateService"] = partial(Liar, dials)
+        patch.object(assembly, "StateService", partial(Liar, dials)).start()
     sys.argv = ["formation", "node", "--config", config]
     formation()
 

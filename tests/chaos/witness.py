@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from formation.vmm.hypervisor.process.vm_directory import ARRIVING_FILE
 from tests.chaos.history import Beat, Booted, Found, Ledger, Recorder
 from tests.chaos.lab import WITNESS_ADDRESS, WITNESS_PORT, Lab, Machine
 from tests.e2e.conftest import paths_under
@@ -33,21 +34,24 @@ _VM_ID = re.compile(r"\0(vm-[a-z0-9]+)\0")
 class Hypervisor:
     pid: int
     vm_id: str
-    has_booted: bool
-    """False if the process is a migration target."""
+
+    @property
+    def is_arriving(self) -> bool:
+        """Whether it is waiting for a migrating guest. Its command line would be the same for a start from a template."""
+        return os.path.exists(f"/proc/{self.pid}/cwd/{ARRIVING_FILE}")
 
 
-def hypervisors(machine: Machine | None = None) -> set[Hypervisor]:
-    """Return the hypervisor processes of one machine, or of all."""
+def hypervisors(*machines: Machine) -> set[Hypervisor]:
+    """Return the hypervisor processes of these machines."""
     found = set()
     for pid in filter(str.isdigit, os.listdir("/proc")):
         try:
             line = Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
         except OSError:
             continue
-        is_here = machine is None or f"{machine.node.folder}/" in line
+        is_here = any(f"{machine.node.folder}/" in line for machine in machines)
         if is_here and "qemu-system" in line.partition("\0")[0] and (named := _VM_ID.search(line)):
-            found.add(Hypervisor(pid=int(pid), vm_id=named[1], has_booted="\0-incoming\0" not in line))
+            found.add(Hypervisor(pid=int(pid), vm_id=named[1]))
     return found
 
 
@@ -82,6 +86,8 @@ class Witness:
         self._recorder = recorder
         self._boots: set[str] = set()
         self._ears = {machine.host.inside(_listen): machine.name for machine in lab.correct}
+        self._machines = lab.correct
+        self._migrated: set[Hypervisor] = set()
         self._seen: set[Hypervisor] = set()
         self._noted: set[Hypervisor] = set()
 
@@ -106,8 +112,10 @@ class Witness:
             self._recorder.note(beat)
 
     def _look(self) -> None:
+        found = hypervisors(*self._machines)
+        self._migrated |= {each for each in found if each.is_arriving}
         # A scan takes time, but processes found by two consecutive scans were all alive between them.
-        before, self._seen = self._seen, {each for each in hypervisors() if each.has_booted}
+        before, self._seen = self._seen, found - self._migrated
         alive = before & self._seen
         for vm_id in {each.vm_id for each in alive ^ self._noted}:
             pids = tuple(sorted(each.pid for each in alive if each.vm_id == vm_id))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -18,12 +19,13 @@ from tests.e2e.nat_lab import why_not
 pytestmark = [pytest.mark.deep("clusters"), pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
-def test_all_rules_hold_under_every_fault(tmp_path: Path) -> None:
+def test_all_rules_hold_under_every_fault(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """Every rule also had data to check. The VM's lease is long, so that a busy machine cannot make it expire."""
     if reason := why_not():
         pytest.skip(reason)
     options = ("--duration=45s", "--seed=1", "--vms=1", "--failover=2m", f"--out={tmp_path}")
     assert subprocess.call([sys.executable, "-m", "tests.chaos", *options], cwd=ROOT) == 0
+    assert re.search(r"lies: [1-9]", capfd.readouterr().out)
     ((check,),) = (block.lines for block in blocks_for("chaos"))
     real = {"python": sys.executable, HISTORY_FILE: str(tmp_path / HISTORY_FILE)}
     assert subprocess.call([real.get(word, word) for word in check.split()], cwd=ROOT) == 0
