@@ -10,6 +10,7 @@ import json
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -22,12 +23,14 @@ from formation.core.app import AppRecord
 from formation.core.errors import UsageError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.os_errors import host_errors
-from formation.core.files.user_file import read_user_text
+from formation.core.files.user_file import MissingFileError, read_user_bytes, read_user_text
 
 PROJECTS_NAME = "formation-apps"
 COMPOSE_NAME, VARIABLES_NAME = "compose.yaml", ".env"
 PREVIOUS_SUFFIX = ".previous"
 FILE_SIZE_MAX_BYTES = 512 * 1024
+# A trial record has both files as JSON, in which one byte can take six.
+TRIAL_SIZE_MAX_BYTES = 16 * FILE_SIZE_MAX_BYTES
 _FILE_NAMES = (COMPOSE_NAME, VARIABLES_NAME)
 
 
@@ -110,15 +113,17 @@ def _confirmed_texts(app: str) -> dict[str, str | None]:
 def _replaced_by_trial(app: str) -> dict[str, str | None]:
     """Return the earlier texts of the files that are on trial. One that the owner has edited since is no longer on trial."""
     replaced, path = {}, _trial_record(app)
+    hint = f"check the files in {_directory(app)}, and remove {path}"
+    read = partial(read_user_bytes, size_max_bytes=TRIAL_SIZE_MAX_BYTES, hint=hint)
     try:
-        for name, (text, trial_digest) in json.loads(path.read_bytes()).items():
-            with suppress(FileNotFoundError):
-                if _digest((_directory(app) / name).read_bytes()) == trial_digest:
+        for name, (text, trial_digest) in json.loads(read(path)).items():
+            with suppress(MissingFileError):
+                if _digest(read(_directory(app) / name)) == trial_digest:
                     replaced[name] = text
-    except FileNotFoundError:
+    except MissingFileError:
         return {}
-    except (OSError, ValueError) as exc:
-        raise UsageError(f"cannot use {path}: {exc}", hint=f"check the files in {_directory(app)}, and remove it") from exc
+    except ValueError as exc:
+        raise UsageError(f"cannot use {path}: {exc}", hint=hint) from exc
     return replaced
 
 
