@@ -34,10 +34,9 @@ def needs(program: str) -> pytest.MarkDecorator:
 
 
 @needs("node")
-def test_the_pure_functions_pass_their_javascript_tests() -> None:
-    """The tests are in pure.test.mjs."""
+def test_the_javascript_tests_pass() -> None:
     result = subprocess.run(
-        ["node", "--test", str(Path(__file__).parent / "pure.test.mjs")],
+        ["node", "--test", *map(str, Path(__file__).parent.glob("*.test.mjs"))],
         capture_output=True,
         text=True,
         check=False,

@@ -22,24 +22,35 @@ export async function signIn() {
   const ticket = /^#sign-in=([\w-]+)$/u.exec(location.hash)?.[1];
   if (ticket) {
     history.replaceState(null, "", "#/");
-    await takeSession("sign-in", { body: ticket });
-  } else if (IS_PAIRED && storage.getItem(KEY) === null) {
-    await takeSession("resume", { body: new URLSearchParams(location.search).get(BOOKMARK_KEY) });
+    const answer = await askForSession("sign-in", { body: ticket });
+    // The node would otherwise list a session that no browser has.
+    if (answer && hasSession()) await post("sign-out").catch(() => {});
+    if (answer) keepSession(answer);
+  } else if (IS_PAIRED && !hasSession()) {
+    const answer = await askForSession("resume", { body: new URLSearchParams(location.search).get(BOOKMARK_KEY) });
+    // Another tab may have paired meanwhile.
+    if (answer && !hasSession()) keepSession(answer);
   } else if (IS_PAIRED) {
     // This renews the cookie and the address. The page need not wait for it.
-    takeSession("resume", { headers: authorization() });
+    askForSession("resume", { headers: authorization() });
   }
+  return hasSession();
+}
+
+function hasSession() {
   return storage.getItem(KEY) !== null;
 }
 
-async function takeSession(path, options) {
+/** Return a session and its rights, or null if the node gives none. Its bookmark goes into the page's address. */
+async function askForSession(path, options) {
   const response = await fetch(path, { method: "POST", ...options }).catch(() => null);
-  if (!response?.ok) return;
-  const { session, bookmark, ...given } = await response.json();
+  if (!response?.ok) return null;
+  const { bookmark, ...answer } = await response.json();
   if (bookmark) history.replaceState(null, "", `?${BOOKMARK_KEY}=${bookmark}${location.hash}`);
-  if (session === storage.getItem(KEY)) return;
-  // The node would otherwise list a session that no browser has.
-  if (storage.getItem(KEY) !== null) await post("sign-out").catch(() => {});
+  return answer;
+}
+
+function keepSession({ session, ...given }) {
   storage.setItem(KEY, session);
   storage.setItem(RIGHTS_KEY, JSON.stringify(given));
   // A browser may otherwise delete the storage when its disk is nearly full.
