@@ -442,7 +442,6 @@ class BackupSetJson(TypedDict):
     former_volumes: NotRequired[dict[str, int]]
     containers: NotRequired[list[SavedContainerJson]]
     needed: NotRequired[dict[str, list[int]]]
-    growing_disks: NotRequired[list[str]]
 
 
 class BlobRefJson(TypedDict):

@@ -1,5 +1,6 @@
 """Backups of services that share an app VM, with the real client on whole nodes in virtual time."""
 
+import dataclasses
 import io
 import itertools
 import json
@@ -7,6 +8,8 @@ import math
 
 import pytest
 import trio
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from formation.client.backups.files import VerifiedFile
 from formation.client.vm_request import desire_of, request_like
@@ -379,6 +382,27 @@ def test_an_export_has_one_service_and_up_adopts_what_is_restored_from_it(node_c
 
     play(old, node_count=node_count)
     play(new, seed=2)
+
+
+def test_an_import_keeps_its_growing_disks_if_the_client_cannot_request_them():
+    def restore_like_0_2(cloud):
+        pieces = []
+        cloud.backups.export(DB, pieces.append, has_image=False)
+        cloud.backups.import_file(io.BytesIO(b"".join(pieces)), name="saved")
+        backups, point = cloud.backups.point("saved", None)
+        plan = cloud.backups.plan(backups, point, name="copy")
+        volumes = tuple(replace(each, is_growing=UNSET) for each in plan.request.volumes)
+        request = replace(plan.request, sizing=UNSET, is_root_growing=UNSET, volumes=volumes)
+        return cloud.vms.get(cloud.backups.create_vm(dataclasses.replace(plan, request=request), backups)).start().wait_ready()
+
+    async def story(shop):
+        await shop.up(vm="own")
+        shop.write()
+        await shop.back_up(DB)
+        await shop.do(restore_like_0_2)
+        assert spec_of(await shop.record("copy")).growing_disks == ("root", f"{APP}-data")
+
+    play(story)
 
 
 def test_the_clone_of_a_service_is_a_vm_with_its_volumes():

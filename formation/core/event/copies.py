@@ -150,6 +150,14 @@ class DiskReturned(BackupEvent, frozen=True, kw_only=True):
     point: PointRef
 
 
+class GrowthInherited(BackupEvent, frozen=True, kw_only=True):
+    """The runner has found growing disks in the point that a client of version 0.2.0 restores. The object is the new VM."""
+
+    verb, writer, since = "growth.inherited", Writer.NODE, "0.4.0"
+
+    disks: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=_DISK_COUNT_MAX)]
+
+
 class CopyReported(HolderEvent, frozen=True, kw_only=True):
     """The runner reports that copies are late or in progress, or that they no longer are. The phase is unchanged."""
 

@@ -154,8 +154,6 @@ class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The services in the points of an app VM, oldest first."""
     needed: dict[str, tuple[int, ...]] | msgspec.UnsetType = msgspec.UNSET
     """For each NodeId, the numbers of the points from which it is still restoring disks. From feature level 0.4.0."""
-    growing_disks: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
-    """The names of the growing disks that the VM had when it was deleted. From feature level 0.4.0."""
 
     @property
     def expires_ms(self) -> int:

@@ -9,11 +9,14 @@ Those clients reject unknown fields, but they repeat earlier releases. So the ne
 
 No node has that label. An older planner therefore replaces a VM that is to become a container, and a cluster that does not
 know this form never starts such a service without its data. An older `app restore` drops the label, but not the variable.
+
+Version 0.2.0 also drops which disks grow. `lost_growth` finds that out from the VM whose disks the new one starts with.
 """
 
 from __future__ import annotations
 
-from typing import TypeVar
+from collections.abc import Collection
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec import UNSET
@@ -22,7 +25,7 @@ from msgspec.structs import replace
 from formation.core.errors import UsageError
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
-from formation.core.spec.records import Definition, VmSpec
+from formation.core.spec.records import ROOT_DISK, Definition, VmSpec
 
 APP_VM_LABEL = "formation-app-vm"
 APP_VM_VARIABLE = "FORMATION_APP_VM"
@@ -66,6 +69,22 @@ def unmarked(defined: _Defined, *, is_container: bool) -> _Defined:
             raise UsageError(f"env: {OPTIONS_VARIABLE} is invalid", hint="leave that variable as the node has set it") from exc
         guest = replace(guest or GuestOptions(), container=options)
     return replace(defined, env=env, require=require, guest=guest)
+
+
+def lost_growth(spec: VmSpec, growing_disks: Collection[str]) -> tuple[str, ...]:
+    """Return those of its source's growing disks that a VM's client could not request as such.
+
+    The VM gets their large, sparse files, which must count by their data as before. A later client keeps that, like `sizing`.
+    """
+    if spec.growing_disks or spec.sizing is not UNSET or spec.is_app_vm or spec.runs_in:
+        return ()
+    return tuple(name for name in spec.disk_sizes_gib if name in growing_disks and name not in spec.named_volumes)
+
+
+def growth_fields(spec: VmSpec, names: Collection[str]) -> dict[str, Any]:
+    """Return the fields of a spec or request in which these disks grow."""
+    volumes = tuple(replace(each, is_growing=True) if each.name in names else each for each in spec.volumes)
+    return {"volumes": volumes, "is_root_growing": ROOT_DISK in names or spec.is_root_growing}
 
 
 def options_text(options: ContainerOptions) -> str:

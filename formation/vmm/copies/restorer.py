@@ -47,8 +47,10 @@ from formation.core.model.workload.reasons import CANNOT_RESTORE
 from formation.core.spec import DISK_GIB_MAX, ROOT_DISK, VmRecord
 from formation.core.spec.architectures import running_architecture
 from formation.core.spec.containers import containers_of, enclosing_vm_id
+from formation.core.spec.older_form import lost_growth
 from formation.core.units import GIB, format_size
 from formation.p2p.router.handlers import run_while
+from formation.releases import Capability
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.point_source import PointSource, source_of
@@ -98,6 +100,7 @@ class _Job:
     volume: str = ""
     """The named volume that is restored on its own, if any."""
     may_start_early: bool = False
+    may_inherit_growth: bool = False
     stalled_since_s: dict[float, float] = field(default_factory=dict)
     """Limit -> the time of the first failure to which it applies. Points share it, so that many take no longer than one."""
     progress_s: dict[bytes, float] = field(default_factory=dict)
@@ -111,6 +114,14 @@ class _Job:
     is_cancelled: bool = False
     """Read by the thread that writes the disks."""
     reported: CopyStatus = field(default_factory=CopyStatus)
+
+
+class LostGrowthError(Exception):
+    """These disks grow in the point, and the VM's spec must say so before they are restored."""
+
+    def __init__(self, disks: tuple[str, ...]) -> None:
+        super().__init__(*disks)
+        self.disks = disks
 
 
 class _DamagedPointError(ConflictError):
@@ -192,6 +203,7 @@ class Restorer:
 
         Raises:
           FormationError: no point can be restored now.
+          LostGrowthError: the VM's spec must change first.
         """
         assert record.placement is not None
         job = self._jobs.get(record.vm_id)
@@ -199,6 +211,8 @@ class Restorer:
             # The source of a move deletes its originals when this node has the disks.
             may_start_early = not is_handed_over(record.placement)
             job = self._jobs[record.vm_id] = _Job(fence=record.placement.fence, may_start_early=may_start_early)
+        has_level = self._context.state.view.has_level(Capability.INHERITED_GROWTH.since)
+        job.may_inherit_growth = has_level and head.set_id != record.vm_id
         try:
             attempt = partial(self._first_usable, record, head, job, reserve)
             return await _watched(job, attempt, partial(self._report_progress, record, job))
@@ -295,6 +309,8 @@ class Restorer:
             keyring, manifest, attachment = await self._open(record, source, point, root, job)
             if (wrote := running_architecture(attachment.spec)) != (runs := running_architecture(record.spec)):
                 raise _DamagedPointError(f"it was taken on {wrote}, and the VM is {runs}")
+            if job.may_inherit_growth and (growing := lost_growth(record.spec, attachment.spec.growing_disks)):
+                raise LostGrowthError(growing)
             sizes = dict(manifest.disks)
             if only and only not in sizes:
                 raise NotFoundError(f"point {point.number} has no disk {only}", hint="formation backup list")

@@ -10,13 +10,14 @@ import trio
 
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError
-from formation.core.event import VmScheduled, VmStopped
+from formation.core.event import GrowthInherited, VmScheduled, VmStopped
 from formation.core.failover import failover_source, is_handed_over
 from formation.core.model.workload.reasons import RESTORED
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration
+from formation.state.change_feed import Level
 from formation.vmm.allocator.scoring import NOTHING
-from formation.vmm.copies.restorer import Restored, Restorer
+from formation.vmm.copies.restorer import LostGrowthError, Restored, Restorer
 from formation.vmm.ledger import LedgerEntry
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.reporter import status_fields
@@ -45,7 +46,11 @@ class DiskRestore:
             name=spec.name, trace_id=record.trace_id, fence=record.placement.fence, restored=spec.boot_generation
         )
         await self._ledger.add(vm_id, held)
-        restored = await self._restorer.restore_head(record, head, reserve=partial(self._reserve, record))
+        try:
+            restored = await self._restorer.restore_head(record, head, reserve=partial(self._reserve, record))
+        except LostGrowthError as exc:
+            await self._reporter.report(GrowthInherited(disks=exc.disks), vm_id, level=Level.FINAL)
+            return
         notice = self._notice(record, restored, is_own=head.set_id == vm_id)
         with trio.CancelScope(shield=True):
             point = msgspec.structs.replace(head, number=restored.point.number)

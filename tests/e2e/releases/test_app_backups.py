@@ -43,6 +43,9 @@ NEW_VM = """
     backup restore shop-db nightly --as alone --yes
     vm exec alone -- cat /data/rows /in-root => rows
     vm delete alone --yes
+    backup restore saved --as imported --yes
+    vm exec imported -- cat /data/rows /in-root => rows
+    vm delete imported --yes
 """
 WITHOUT_VOLUMES = """
     volume detach shop-files

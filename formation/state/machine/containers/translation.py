@@ -19,10 +19,10 @@ from formation.core.model.copies import PointRef
 from formation.core.model.workload.container import SHARES_DIRECTORY
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.member import AppMember
-from formation.core.spec import ROOT_DISK, Definition, VmSpec, VolumeSpec, check_vm_spec, definition_of
+from formation.core.spec import Definition, VmSpec, VolumeSpec, check_vm_spec, definition_of
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.layout import contained_definition
-from formation.core.spec.older_form import from_older_form, marked_app_vm, unmarked
+from formation.core.spec.older_form import from_older_form, growth_fields, lost_growth, marked_app_vm, unmarked
 from formation.core.spec.service_backups import lone_spec, snapshot_point
 from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
@@ -30,6 +30,7 @@ from formation.state.machine.apps import Apps
 from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.object_table import VM, ObjectTable
 from formation.state.machine.specs.membership import Membership, app_vm_id_of
+from formation.state.machine.specs.vm_changes import read_spec
 
 
 @dataclass(eq=False)
@@ -60,18 +61,12 @@ class Translation:
         return event
 
     def _with_growth(self, request: VmRequested) -> VmRequested:
-        """A VM that starts from growing disks gets their large, sparse files, which must count by their data as before.
-
-        A client of version 0.2.0 drops that from the spec that it copies. A later one keeps it, as it keeps `sizing`.
-        """
-        spec = request.spec
-        source_id = spec.source.partition("/")[0] if spec.from_point is None else spec.from_point.set_id
-        if not source_id or spec.growing_disks or spec.sizing is not UNSET:
+        """Let a clone's disks grow like its source's. Those of a point are known only to the node that decrypts it."""
+        source = self.objects.find(VM, request.source.partition("/")[0])
+        if source is None or "" not in source.fields:
             return request
-        if not (growing := self.copies.growing_disks(source_id)):
-            return request
-        volumes = tuple(replace(each, is_growing=True) if each.name in growing else each for each in request.volumes)
-        return replace(request, volumes=volumes, is_root_growing=True if ROOT_DISK in growing else request.is_root_growing)
+        names = lost_growth(request.spec, read_spec(source.fields[""]).growing_disks)
+        return replace(request, **growth_fields(request.spec, names)) if names else request
 
     def _for_containers(self, event: Event, object_id: str, account: str) -> Event:
         match event:

@@ -22,6 +22,7 @@ from formation.core.event import (
     BackupSetRemoved,
     CopiesPlanned,
     DiskReturned,
+    GrowthInherited,
     HoldersChosen,
     KeysSealed,
     PointNamed,
@@ -37,6 +38,7 @@ from formation.core.model.copies import IMPORTED_POINT_NAME, NO_COPIES, BackupSe
 from formation.core.model.restriction import permits
 from formation.core.spec import VmSpec
 from formation.core.spec.containers import without_return
+from formation.core.spec.older_form import growth_fields, lost_growth
 from formation.core.spec.records import SnapshotPoint
 from formation.core.spec.service_backups import APP_BACKUP_NAME, ServiceBackups, find_saved_service, naming_service
 from formation.releases import Capability
@@ -101,6 +103,8 @@ class CopyRules:
             return self._save_snapshot(op, event)
         if isinstance(event, DiskReturned):
             return self._end_return(op, event)
+        if isinstance(event, GrowthInherited):
+            return self._inherit_growth(op, event)
         if (service := self.of_service(op.object_id)) is not None:
             return self._apply_for_service(op, event, service)
         backups = self.sets.get(op.object_id)
@@ -254,6 +258,19 @@ class CopyRules:
             added = backups.volumes_added if head == backups.head else dict.fromkeys(backups.volumes_added, 0)
             self.sets.force(replace(backups, head=head, volumes_added=added))
 
+    def _inherit_growth(self, op: ValidatedOp, event: GrowthInherited) -> str:
+        cell = self.objects.find(VM, op.object_id)
+        if cell is None or cell.is_deleted or not self._is_runner(op.object_id, op.node_id):
+            return NOT_THE_RUNNER
+        before, backups = read_spec(cell.fields[""]), self.sets.get(op.object_id)
+        if backups is None or backups.head is None or backups.head.set_id == op.object_id:
+            return "the VM does not start from another VM's point"
+        if not (names := lost_growth(before, event.disks)):
+            return "the VM has the disks that its owner requested"
+        write_spec(cell.fields[""], before, replace(before, **growth_fields(before, names)), op.stamp)
+        self.objects.touch(VM, op.object_id, cell)
+        return ""
+
     def follow_detachment(self, vm_id: str, volume_id: str) -> None:
         """Record that the points which a VM has so far belong to the history of a named volume."""
         if (backups := self.sets.get(vm_id)) is not None and self.has_level(Capability.VOLUME_HISTORY.since):
@@ -270,16 +287,8 @@ class CopyRules:
         """Start the time for which a set outlives its deleted VM."""
         if (backups := self.sets.get(vm_id)) is not None:
             head = backups.head if backups.head is not None and backups.head.set_id == vm_id else None
-            growing = self.growing_disks(vm_id) if self.has_level(Capability.INHERITED_GROWTH.since) else ()
-            self.sets.force(replace(backups, head=head, deleted_ms=max(1, self.time_ms()), growing_disks=growing or UNSET))
+            self.sets.force(replace(backups, head=head, deleted_ms=max(1, self.time_ms())))
             self.sets.expire(vm_id, self.time_ms())
-
-    def growing_disks(self, vm_id: str) -> tuple[str, ...]:
-        """Return the names of the growing disks that a VM has, or had when it was deleted. Those of an import are unknown."""
-        if (backups := self.sets.get(vm_id)) is not None and backups.deleted_ms:
-            return backups.growing_disks or ()
-        cell = self.objects.find(VM, vm_id)
-        return read_spec(cell.fields[""]).growing_disks if cell is not None and "" in cell.fields else ()
 
     def _of_vm(self, vm_id: str) -> BackupSet | None:
         """Return a VM's set, or a new one, with the VM's present settings; None if there is no such VM."""

@@ -222,7 +222,7 @@ def charge_of(backups: BackupSet | None) -> int:
         _SET_CHARGE_BYTES
         + _POINT_CHARGE_BYTES * len(backups.points)
         + (NODE_ID_LENGTH + 2) * node_count
-        + sum(len(name.encode()) for name in (*backups.newest_disks, *(backups.growing_disks or ())))
+        + sum(len(name.encode()) for name in backups.newest_disks)
         + _VOLUME_CHARGE_BYTES * len(backups.former_volumes or ())
         + sum(_CONTAINER_CHARGE_BYTES + _VOLUME_CHARGE_BYTES * len(each.volumes) for each in backups.containers or ())
         + sum(map(box_charge_of, backups.sealed_keys))
