@@ -8,12 +8,13 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from ipaddress import IPv6Address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address
 
 import pytest
 
 from formation.cli.demo.local_network import LocalCluster, LocalNode
 from formation.core.crypto.keys import KeyPair, write_key_file
+from formation.core.linux.private_ranges import DEFAULT_MESH_RANGE
 from formation.core.manifest import Draft
 from formation.net.config.firewall import TABLE
 from formation.net.config.ipam import vm_prefix
@@ -39,6 +40,7 @@ pytestmark = [
     pytest.mark.skipif(bool(reason := why_not()), reason=reason or "namespaces work"),
 ]
 SUFFIX = "formation.internal"
+MESH = IPv4Network(DEFAULT_MESH_RANGE)
 IPV4 = r"\b\d+\.\d+\.\d+\.\d+\b"
 
 
@@ -199,5 +201,6 @@ def kernel_knows(network: LocalCluster, node: LocalNode) -> dict[str, set[str]]:
     ):
         said = subprocess.run(("nsenter", f"--net=/run/netns/{end}", *command), capture_output=True, text=True, check=True)
         found[what] = {text for text in re.findall(r"\bfd\w\w:[0-9a-f:]+", said.stdout) if IPv6Address(text) in prefix}
-        found[what] |= set(re.findall(IPV4, said.stdout)) - node_addresses
+        hosts = {text for text in re.findall(IPV4, said.stdout) if IPv4Address(text) in MESH}
+        found[what] |= hosts - node_addresses - {str(MESH.network_address)}
     return found
