@@ -17,6 +17,8 @@ WRITE_S = 15
 # The disks of unknown VMs have been retained by then. Until that, the simulated hypervisor has no files to list.
 RETAINED_S = 60
 ATTEMPT_COUNT = 4
+# About those of a deployment.
+HEIGHT_COUNT_MAX = 14
 
 
 async def maybe_recover_from_stale_state(world, user):
@@ -25,14 +27,17 @@ async def maybe_recover_from_stale_state(world, user):
         await recover_from_stale_state(world, user, rng.choice((user.redeploy, user.update)), rng)
 
 
-async def recover_from_stale_state(world, user, action, rng):
+async def recover_from_stale_state(world, user, action, rng, *, height_count=0):
+    """The second machine sees `height_count` heights of the action, or a random number of them."""
+
     async def fall_behind(height):
         while world[1].state.status().height < height:  # noqa: ASYNC110 - no event says so
             await trio.sleep(0.005)
 
     async def lose_second():
+        drawn = rng.randint(1, HEIGHT_COUNT_MAX)
         with trio.move_on_after(WRITE_S):
-            await fall_behind(world[1].state.status().height + rng.randint(1, 14))
+            await fall_behind(world[1].state.status().height + (height_count or drawn))
         world.trace("FAULT n1 falls behind")
         await world.cut_power(1)
 
