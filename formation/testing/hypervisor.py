@@ -424,7 +424,8 @@ class FakeHypervisor:
             return False
         self._fault("keep")
         (await keep() / disk_file(name)).write_bytes(original)
-        data.remove(REPAIRABLE)
+        # The damage is that of all volumes, so the repair of another may have removed it.
+        data[:] = [each for each in data if each != REPAIRABLE]
         return True
 
     @asynccontextmanager
