@@ -19,6 +19,7 @@ from tests.web.test_page import HOSTILE, needs
 pytestmark = [pytest.mark.deep("dashboard"), pytest.mark.vm, pytest.mark.processes, needs(DRIVER), NEEDS_REGISTRY]
 
 PORT, PATIENCE_S = 18_062, 900
+BACKUP_COUNT = "[...document.querySelectorAll('#backups option')].filter((option) => option.innerText.includes('usb')).length"
 # It appends each POST to its file, and cannot start or go on once that has a line which it cannot parse.
 PROGRAM = """
 import http.server, os, pathlib, sys
@@ -117,9 +118,15 @@ def test_a_phone_deploys_an_app_hears_that_it_broke_and_restores_it(home, webhoo
     formation("notify", "add", f"json://127.0.0.1:{webhook.server_port}/")
     with browser(wait_s=PATIENCE_S) as window:
         url = deploy(formation, window)
-        act(window, "Back up now", expected="notes is backed up to usb")
         see(window, "#log", "serving notes")
+        assert "press Enter" not in window.run("return document.querySelector('#log').innerText")
+
+        # The open page gets a backup that it has not asked for.
         see(window, "#backups select", "usb")
+        listed_count = window.run(f"return {BACKUP_COUNT}")
+        formation("app", "backup", "notes")
+        window.wait(f"{BACKUP_COUNT} > {listed_count}")
+        act(window, "Back up now", expected="notes is backed up to usb")
         look(window, "app")
 
         # The app ends while it responds.

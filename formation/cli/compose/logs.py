@@ -17,7 +17,7 @@ from formation.cli.compose.project import Index, Project, Services, replica_of
 from formation.cli.compose.states import has_ended, is_auxiliary
 from formation.cli.framework.output import paint
 from formation.client.vms.condition import service_of
-from formation.client.vms.log_lines import TAIL_COUNT_MAX, format_time
+from formation.client.vms.log_lines import SHELL_OFFER, TAIL_COUNT_MAX, format_time
 from formation.core.errors import UsageError
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ NoPrefix = Annotated[bool, typer.Option("--no-log-prefix", help="Do not begin ea
 _UNIX_TIME = re.compile(r"[0-9]{1,11}(\.[0-9]*)?")
 # What a guest prints at each boot and shutdown. Its other messages explain a problem, and are shown.
 ROUTINE = re.compile(
-    r"formation: (\S+: press Enter for a shell|ready after .*|shutting down|the service ended with status [0-9]+)"
+    rf"{SHELL_OFFER.pattern}|formation: (ready after .*|shutting down|the service ended with status [0-9]+)"
     r"|\[ *[0-9.]+\] reboot: Power down"
 )
 

@@ -18,6 +18,8 @@ LINE_SIZE_MAX_BYTES = 64 * KIB
 # The most lines that a node returns.
 TAIL_COUNT_MAX = 10_000
 OVERLAP_MS = 2000
+# A guest prints this on its console at each boot.
+SHELL_OFFER = re.compile(r"formation: \S+: press Enter for a shell")
 _STAMP = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z) ")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)

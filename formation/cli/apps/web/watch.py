@@ -17,6 +17,7 @@ from formation.client.apps.backups.catalog import CLUSTER
 from formation.client.apps.engine.heartbeat import resume_command
 from formation.client.apps.status import app_history
 from formation.client.cloud import Cloud
+from formation.client.vms.log_lines import SHELL_OFFER
 from formation.core.errors import FormationError
 
 POLL_S = 4.0
@@ -35,8 +36,7 @@ class Watch:
     def run(self) -> NoReturn:
         """Send the details whenever they change."""
         Thread(target=self._follow_log, daemon=True).start()
-        # A target's provider may charge for each listing, so this is done once.
-        Thread(target=lambda: self._channel.send({"backups": self._or_error(self._backups)}), daemon=True).start()
+        Thread(target=self._follow_backups, daemon=True).start()
         sent = None
         while True:
             details = self._or_error(self._details)
@@ -60,6 +60,19 @@ class Watch:
             "compose": stored_compose(record.name) if self._shows_files and may_paste(record) else "",
         }
 
+    def _follow_backups(self) -> None:
+        """A target's provider may charge for each listing, so the list is read again only after a new backup."""
+        listed = None
+        while True:
+            if (newest := self._or_error(self._newest_backups)) != listed:
+                listed = newest
+                self._channel.send({"backups": self._or_error(self._backups)})
+            time.sleep(POLL_S)
+
+    def _newest_backups(self) -> dict[str, Any]:
+        targets = self._cloud.backups.targets.list()
+        return {each["name"]: each["apps"][self._app]["done_ms"] for each in targets if self._app in each["apps"]}
+
     def _backups(self) -> dict[str, Any]:
         warnings: list[str] = []
         rows = sorted(self._cloud.apps.list_backups(self._app, warn=warnings.append), key=lambda row: -row["taken_ms"])
@@ -79,7 +92,9 @@ class Watch:
         # An empty report makes the page start its log again.
         self._channel.send({"log": {}})
         for line in lines:
-            self._channel.send({"line": asdict(line) | {"text": shortened(line.text)}})
+            # The page has no shell.
+            if not SHELL_OFFER.fullmatch(line.text):
+                self._channel.send({"line": asdict(line) | {"text": shortened(line.text)}})
         return {}
 
     def _or_error(self, read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
