@@ -39,6 +39,8 @@ LISTING_SIZE_MAX_BYTES = 64 * MIB
 # Each concurrent request to an SFTP server is a login. `ufw limit` allows five in 30 s, and a Hetzner Storage Box ten at once.
 SFTP_REQUEST_COUNT_MAX = 2
 S3_REQUEST_COUNT_MAX = 8
+# rclone holds a file of this size in memory: a pack, which restic may end with a chunk of 8 MiB.
+BUFFERED_SIZE_MAX_BYTES = PACK_SIZE_BYTES + 9 * MIB
 _EXIT_NO_DIRECTORY = 3
 _LOG_LINE_COUNT_MAX = 64
 _LOG_LINE_SIZE_MAX_BYTES = 4096
@@ -53,10 +55,13 @@ _OPTIONS = (
     "--buffer-size=0",
     "--use-server-modtime",
     f"--checkers={SFTP_REQUEST_COUNT_MAX}",
-    f"--streaming-upload-cutoff={PACK_SIZE_BYTES + 2 * MIB}B",
-    # The server verifies Content-MD5. With some kinds of encryption, the ETag that rclone would compare is no checksum.
-    "--ignore-checksum",
+    f"--streaming-upload-cutoff={BUFFERED_SIZE_MAX_BYTES + 1}B",
+    # The server verifies Content-MD5. rclone would compare its times with ours, or an ETag that encryption makes no checksum.
+    "--size-only",
 )
+# Earlier versions compare the ETag unless they get `--ignore-checksum`. With that option, later ones send no Content-MD5.
+_SIZE_ONLY_SINCE = (1, 67)
+_VERSION = re.compile(rb"rclone v([0-9]{1,4})\.([0-9]{1,4})")
 # SFTP version 3, which OpenSSH speaks, has only its general failure for a full disk or quota.
 _FULL = re.compile(
     r"quota ?exceeded|StorageFull|storage cap exceeded|insufficient ?storage|status ?code: 507|no space left|SSH_FX_FAILURE",
@@ -121,8 +126,11 @@ class Rclone:
 
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
         """See `Storage`."""
-        # Only a file of unknown length is buffered and sent with Content-MD5, which a bucket with object lock demands.
-        headers = {} if self._location.kind == "s3" else {"Content-Length": str(sum(map(len, pieces)))}
+        # A bucket with object lock demands Content-MD5. rclone sends it for a file of unknown length, which it buffers, and
+        # for the parts of a larger file.
+        size_bytes = sum(map(len, pieces))
+        is_buffered = self._location.kind == "s3" and size_bytes <= BUFFERED_SIZE_MAX_BYTES
+        headers = {} if is_buffered else {"Content-Length": str(size_bytes)}
         with self._turns:
             self._request("POST", path, headers, 0, pieces)
 
@@ -148,9 +156,7 @@ class Rclone:
             if self._run("mkdir", f"target,no_check_bucket=false:{bucket}"):
                 raise self._failure(self._cause)
             notes.append(f"the bucket {bucket!r} did not exist, and was created")
-        with open(memfd_create("output"), "rb") as output:
-            self._run("backend", "versioning", f"target:{bucket}", stdout=output.fileno())
-            is_versioned = b"Enabled" in os.pread(output.fileno(), _LOG_LINE_SIZE_MAX_BYTES, 0)
+        is_versioned = b"Enabled" in self._output("backend", "versioning", f"target:{bucket}")
         if is_versioned or self._location.host.endswith(".backblazeb2.com"):
             notes.append(
                 "the bucket keeps deleted files, so pruning frees nothing unless a lifecycle rule expires old versions"
@@ -211,11 +217,22 @@ class Rclone:
     def _serve(self) -> None:
         try:
             # rclone 1.60 names the version of a cached upload in later requests. R2 rejects that, and so does object lock.
-            caching = f"--cache-objects={self._location.kind != 's3'}"
-            self._run("serve", "restic", caching, "--addr=127.0.0.1:0", f"target:{self._location.path}")
+            is_s3 = self._location.kind == "s3"
+            options = (f"--cache-objects={not is_s3}", f"--ignore-checksum={not is_s3 or self._compares_etags()}")
+            self._run("serve", "restic", *options, "--addr=127.0.0.1:0", f"target:{self._location.path}")
         finally:
             self._closed.set()
             self._started.set()
+
+    def _compares_etags(self) -> bool:
+        version = _VERSION.match(self._output("version"))
+        return version is not None and (int(version[1]), int(version[2])) < _SIZE_ONLY_SINCE
+
+    def _output(self, *arguments: str) -> bytes:
+        """Run rclone and return the start of its output."""
+        with open(memfd_create("output"), "rb") as output:
+            self._run(*arguments, stdout=output.fileno())
+            return os.pread(output.fileno(), _LOG_LINE_SIZE_MAX_BYTES, 0)
 
     def _run(self, *arguments: str, stdout: int = subprocess.DEVNULL) -> int:
         """Run rclone and return its status. The kernel kills it if this thread ends, and so also with the node."""
@@ -268,6 +285,8 @@ class Rclone:
                 "SECRET_ACCESS_KEY": access.secret,
                 "NO_HEAD": "true",
                 "NO_CHECK_BUCKET": "true",
+                "UPLOAD_CUTOFF": f"{BUFFERED_SIZE_MAX_BYTES + 1}B",
+                "USE_MULTIPART_ETAG": "false",
             }
 
         def memory_file(text: str) -> str:

@@ -6,29 +6,44 @@ import os
 import shutil
 import socketserver
 import subprocess
+import sys
 import threading
 from base64 import b64encode
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import urlsplit
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
 from formation.backup.parallel import map_in_threads
 from formation.backup.target import history
 from formation.backup.target.location import Access
-from formation.backup.target.rclone import open_storage
+from formation.backup.target.rclone import BUFFERED_SIZE_MAX_BYTES, open_storage
 from formation.backup.target.storage import DeletionDeniedError, TargetFullError, check_writable, read_marker
 from formation.client.backups.credentials import find_access
 from formation.core.errors import NotFoundError
 from formation.core.units import MIB
 from tests.e2e.conftest import wait_for
+from tests.runner.tiers import sweep
 from tests.ssh_server import sshd_command, sshd_prefix
 from tests.unit.backup.test_targets import Site
 from tests.unit.net.ingress.world import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("rclone"), reason="needs rclone")]
 SECRET = "only-for-this-test"
+# `./bootstrap test --deep` installs it.
+NEWEST_RCLONE = Path(sys.prefix, "rclone/bin/rclone")
+# The host folders of an app can have files of each size.
+SIZES_BYTES = (17 * MIB, BUFFERED_SIZE_MAX_BYTES, BUFFERED_SIZE_MAX_BYTES + 1, 40 * MIB)
+
+
+@pytest.fixture(autouse=True, params=sweep(["installed", "newest"], "backups"))
+def rclone(request, monkeypatch):
+    if request.param == "newest":
+        if not NEWEST_RCLONE.exists():
+            pytest.skip("needs the newest rclone")
+        monkeypatch.setenv("PATH", f"{NEWEST_RCLONE.parent}:{os.environ['PATH']}")
 
 
 @contextmanager
@@ -52,28 +67,34 @@ class StrictS3(BaseHTTPRequestHandler):
 
     def respond(self):
         body, files = self.rfile.read(int(self.headers["Content-Length"] or 0)), self.server.files
-        path, status = urlsplit(self.path).path, 200
-        if "versionId" in self.path:
+        url, status, content = urlsplit(self.path), 200, b""
+        path, query = url.path, parse_qs(url.query, keep_blank_values=True)
+        if "versionId" in query:
             status = 501
+        elif self.command == "POST":
+            content = b"<Result><UploadId>1</UploadId></Result>"
+            files[path] = b"".join(files.pop(part) for part in sorted(each for each in files if each[0] == path))
         elif self.command == "PUT":
-            files[path] = body
+            files[(path, int(query["partNumber"][0])) if "partNumber" in query else path] = body
             status = 200 if self.headers["Content-MD5"] == b64encode(hashlib.md5(body).digest()).decode() else 400
         elif path not in files:
             status = 404
         elif self.command == "DELETE":
             del files[path]
-        content = files[path] if status == 200 and self.command in ("GET", "HEAD") else b""
+        else:
+            content = files[path]
         self.send_response(status)
         for name, value in {"x-amz-version-id": "7e", "ETag": f'"{"0" * 32}"', "Content-Length": len(content)}.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(content if self.command == "GET" else b"")
+        self.wfile.write(b"" if self.command == "HEAD" else content)
 
-    do_GET = do_HEAD = do_PUT = do_DELETE = respond  # noqa: N815
+    do_GET = do_HEAD = do_POST = do_PUT = do_DELETE = respond  # noqa: N815
 
 
-def test_uploads_have_a_checksum_and_no_request_names_a_version():
-    server, pack = ThreadingHTTPServer(("127.0.0.1", 0), StrictS3), 17 * [os.urandom(MIB)]
+@pytest.mark.parametrize("size_bytes", SIZES_BYTES)
+def test_uploads_have_a_checksum_and_no_request_names_a_version(size_bytes):
+    server, pack = ThreadingHTTPServer(("127.0.0.1", 0), StrictS3), [b"x", os.urandom(size_bytes - 1)]
     server.files = {}
     with serving(server) as port, bucket(port, "home") as storage:
         assert check_writable(storage)
@@ -81,7 +102,7 @@ def test_uploads_have_a_checksum_and_no_request_names_a_version():
     assert server.files == {"/home/formation/pack": b"".join(pack)}
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def minio(tmp_path_factory):
     """Yield the server's port, and a function that runs its client."""
     if not (shutil.which("minio") and shutil.which("mc")):
@@ -107,6 +128,12 @@ def minio(tmp_path_factory):
             server.kill()
 
 
+def check_each_size(storage):
+    for size_bytes in SIZES_BYTES:
+        storage.write(f"sizes/{size_bytes}", [data := os.urandom(size_bytes)])
+        assert storage.read(f"sizes/{size_bytes}", 0, size_bytes) == data
+
+
 @pytest.mark.deep("backups")
 def test_a_locked_bucket_is_pruned(minio, tmp_path, monkeypatch):
     monkeypatch.setattr(history, "NEWEST_COUNT", 1)
@@ -117,6 +144,7 @@ def test_a_locked_bucket_is_pruned(minio, tmp_path, monkeypatch):
         assert "lifecycle rule" in storage.prepare(may_create=False)[0]
         site = Site(tmp_path, storage)
         assert ([site.back_up(version)[1] for version in (1, 2)], site.restorable()) == ([[], []], [2])
+        check_each_size(storage)
 
 
 @pytest.mark.deep("backups")
@@ -149,6 +177,7 @@ def test_a_key_needs_only_to_list_read_and_write(minio, tmp_path, monkeypatch):
         with pytest.raises(DeletionDeniedError):
             site.back_up(2)
         assert site.restorable() == [1, 2]
+        check_each_size(storage)
 
 
 @pytest.mark.deep("backups")
