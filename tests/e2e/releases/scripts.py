@@ -84,6 +84,7 @@ CHANGES = {
         backup restore web first --yes
         exec web -- cat /files/note.txt => a note
         vm create hello once --job --entrypoint echo -- worked
+        vm wait once --for completed
         job logs once => worked
         plan --check -f v1/compose.yaml
         plan -f v1/compose.yaml
