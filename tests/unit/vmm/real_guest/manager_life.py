@@ -41,7 +41,7 @@ def make_manager(folder: Path) -> Rig:
     """Create a restarted node whose view has no VMs. As in a real one, its ledger and its hypervisor share a directory."""
     rig = make_rig(folder, make_hypervisor(folder / "vms"))
     kernel = folder / "kernel.elf"
-    rig.pack.image = FakeImage(kernel_path=kernel, initrd_paths=(kernel,))
+    rig.pack.image = FakeImage(kernel_path=kernel, initrd_paths=(kernel,), layer_paths=())
     return rig
 
 
