@@ -1,6 +1,6 @@
 """The dashboard and `top` on two real nodes with the README's app, while it is healthy and after things break.
 
-To take docs/dashboard.png again, set FORMATION_SCREENSHOTS=DIRECTORY, and FORMATION_HISTORY_S=3600 to fill the graphs. Then
+To take docs/dashboard.png again, set FORMATION_SCREENSHOTS=DIRECTORY, and FORMATION_HISTORY_S=720 to fill the graphs. Then
 copy `readme.png` from that directory.
 """
 
@@ -47,8 +47,8 @@ def home(folder: Path) -> Iterator[Commands]:
     draft = Draft("home", tuple((name, ("/ip4/127.0.0.1/tcp/0",)) for name in ("attic", "cellar")))
     with hub_mirror(folder / "hub", "python:3.11-slim", "redis:7") as hub:
         settings = (f'registry_mirrors = ["docker.io={hub.host}", "docker.io=none"]', 'port_mapping = "off"')
-        # As `formation init` sets it.
-        settings += ('public_address = "lan"',)
+        # As `formation init` sets them.
+        settings += ('public_address = "lan"', 'route_ports = "on"')
         with local_network(draft, node_settings=settings) as network:
             # Only an owner's ports are open to the LAN.
             key = read_key_file(network.folder / "account.key")
@@ -90,7 +90,7 @@ def test_the_first_screen_follows_an_app(tmp_path: Path, monkeypatch: pytest.Mon
         see(window, ".graphs b", "MiB")
         see(window, ".services .container", "MiB")
         check_layout(window, "healthy")
-        window.resize(1100, 670)
+        window.resize(1100, 388)
         save_screenshot(window, os.environ.get("FORMATION_SCREENSHOTS", ""), "readme")
         monkeypatch.setenv("FORMATION_CONFIG", formation.network.env["FORMATION_CONFIG"])
         with terminal("top") as seen:
