@@ -1,3 +1,3 @@
 """Formation: a decentralised VM platform that runs on its users' machines."""
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"

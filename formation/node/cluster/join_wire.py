@@ -10,8 +10,8 @@ from formation.core.event import InvitationRedeemed
 from formation.core.event.state import PublicKey
 from formation.core.model.join_token import Member
 
-PROTOCOL = "/formation/join/3"
-LEVELS = {PROTOCOL: "0.4.0", "/formation/join/2": "0.3.0", "/formation/join/1": "0.2.0"}
+PROTOCOL = "/formation/join/4"
+LEVELS = {PROTOCOL: "0.5.0", "/formation/join/3": "0.4.0", "/formation/join/2": "0.3.0", "/formation/join/1": "0.2.0"}
 """The protocols, newest first, have the same messages. A machine uses the newest that it knows, which shows its level."""
 TOO_OLD = "the cluster needs Formation"
 """How the refusal of an older machine begins."""

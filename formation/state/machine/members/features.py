@@ -24,7 +24,7 @@ from formation.state.consensus.membership import CommitteeState
 from formation.state.machine.object_table import ObjectTable
 from formation.state.machine.writers import Writers
 
-RECORDED_LEVELS = ("0.3.0", "0.4.0")
+RECORDED_LEVELS = ("0.3.0", "0.4.0", "0.5.0")
 """The releases that added an event or changed a replicated rule, and that clusters record, oldest first."""
 FIRST_RECORDED_LEVEL, NEWEST_LEVEL = RECORDED_LEVELS[0], RECORDED_LEVELS[-1]
 UNRECORDED_LEVEL = "0.2.0"
