@@ -89,11 +89,16 @@ def write_key_text(path: Path, text: str) -> None:
     with host_errors(f"cannot write {path}", hint="check the directory's owner and mode"):
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         # Link the file into place only when it is complete, so that a crash cannot leave a truncated key.
-        with tempfile.NamedTemporaryFile("w", encoding="ascii", dir=path.parent, prefix=f".{path.name}.") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-            _link_new(file.name, path)
+        # From Python 3.12, a NamedTemporaryFile would stay if closing it failed, as it does on a full disk.
+        fd, partial = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+        try:
+            with open(fd, "w", encoding="ascii") as file:
+                file.write(text)
+                file.flush()
+                os.fsync(fd)
+            _link_new(partial, path)
+        finally:
+            os.unlink(partial)
         sync_directory(path.parent)
 
 
