@@ -129,6 +129,8 @@ def test_shared_directory_grants_no_other_access(machine: Machine, tmp_path: Pat
     """A share adds a server and a view of the sandbox's own processes."""
     alone = machine.try_all(machine.sandbox)
     readable = (Path(sys.base_prefix).resolve(), PROGRAM, machine.layer)
+    # The server runs as the VM's user, so a node shares only directories that other users can access.
+    tmp_path.chmod(0o777)
     shares = [Share(name="a", path=tmp_path), Share(name="b", path=tmp_path, is_read_only=False)]
     sandbox = make_sandbox(machine.folder.path, PYTHON, readable=readable, shares=shares)
     assert machine.try_all(sandbox) == alone
