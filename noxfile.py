@@ -9,6 +9,7 @@ nox -s bench                                run the benchmarks
 nox -s deb                                  build the Debian package into dist/ and test it in a clean Debian
 nox -s fuzz -- 600                          fuzz the decoders, a replica and the state machine for 600 s each
 nox -s chaos -- --duration 2h --seed 7      inject faults into real nodes and VMs
+nox -s debian13 -- COMMAND                  run a command on this checkout in a clean Debian 13
 nox -s kvm                                  run VMs on KVM with each hypervisor, if need be inside an emulated machine
 nox -s arm64                                run a node in an emulated Raspberry Pi, beside nodes of this machine
 nox -s audit                                audit dependencies, scan for secrets, write a bill of materials
@@ -160,6 +161,14 @@ def e2e(session: nox.Session) -> None:
 def chaos(session: nox.Session) -> None:
     """Inject faults into real nodes and VMs for ten minutes, or for `-- --duration`. See docs/internals/chaos.md."""
     session.run("python", "-m", "tests.chaos", *session.posargs)
+
+
+@nox.session
+def debian13(session: nox.Session) -> None:
+    """Run a command, or a shell, on this checkout in a clean Debian 13. Needs root."""
+    session.run(
+        "python", "-m", "tests.debian_root", *session.posargs, interrupt_timeout=CLEAN_UP_S, terminate_timeout=CLEAN_UP_S
+    )
 
 
 @nox.session
