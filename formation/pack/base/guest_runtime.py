@@ -25,7 +25,7 @@ from formation.pack.fs.cpio import CpioEntry, read_cpio, regular_file, write_cpi
 from formation.pack.store.caches import cache_of
 
 # Increment this when existing images should get a runtime change. Version 1 (Formation 0.1.0) has no version file.
-RUNTIME_VERSION = 11
+RUNTIME_VERSION = 12
 SCRIPTS = ("init", "mounts", "mounts.early", "net/lan/address")
 # A base initramfs has 5 MiB. A much larger one was not made by Formation, and is not read into memory.
 INITRAMFS_SIZE_MAX_BYTES = 64 * MIB

@@ -43,6 +43,7 @@ unpacks later:
 | `/init`, `/formation/agent` | image | the runtime; a newer node replaces it (`runtime_upgrade`) |
 | `/formation/image/{name,layers,entrypoint,env,workdir,user,expose,own_init}` | per VM | how the image runs |
 | `/formation/vm/{id,hostname,env,address,netmask,gateway,dns,expose,volumes,shares}` | per VM | this VM's configuration |
+| `/formation/vm/{share_parts,cached_files}` | per VM | see `share_layout_cpio` |
 | `/formation/vm/{mesh,mesh_ipv4,mesh_udp}` | per VM | IPv6 and IPv4 `ADDRESS PREFIX` on the mesh; the published UDP ports |
 | `/formation/vm/hostname_address` | per VM | the hostname's address in /etc/hosts, if it is the one on the mesh |
 | `/formation/vm/copied`, `/formation/copied/NAME` | per VM | the copied paths, and their private archives |
@@ -79,6 +80,7 @@ Two more messages are for the agent only: `note TEXT` adds a line to the log, an
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv4Interface, ip_address
@@ -240,6 +242,18 @@ def vm_config_cpio(config: VmGuestConfig, image: ImageManifest) -> bytes:
     """Return the per-VM archive to append to the initramfs. Raises UsageError for an invalid name or address."""
     serials = [layer_serial(index) for index in range(len(image.layers))]
     return write_cpio(with_parents(config_entries(config, image, layer_serials=serials)))
+
+
+def share_layout_cpio(parts: Sequence[tuple[str, str, str]], *, cached_file_count: int) -> bytes:
+    """Return an archive to append to that of a VM with shares.
+
+    Args:
+      parts: for each share without a device: its name, the share that contains it, and its path there.
+      cached_file_count: how many unused files of its shares the guest may remember.
+    """
+    listed = b"".join(os.fsencode(text) + b"\0" for part in parts for text in part)
+    values = {"share_parts": listed, "cached_files": b"%d\n" % cached_file_count}
+    return write_cpio(regular_file(f"formation/vm/{name}", data, 0o600) for name, data in values.items())
 
 
 def config_entries(config: VmGuestConfig, image: ImageManifest, *, layer_serials: Sequence[str]) -> list[CpioEntry]:

@@ -275,6 +275,10 @@ int prepare_root(void);
 int manage_copied(const char *verb);
 /* setup/shares.c: `agent shares HOME` mounts the host's directories. */
 int mount_shares(void);
+/* Mount what is now at a share's place in the VM's file systems at `path`. Returns false, with errno, on a failure. */
+bool bind_share(const char *name, const char *path);
+/* host/forget.c: `agent forget HOME` limits the number of the shares' files that the kernel remembers. */
+int forget_files(void);
 /* setup/options.c: `agent options HOME early|late` applies the options that come before or after the volumes. */
 int apply_options(const char *stage);
 /* net/backlog.c: scan the service's sockets if that is due or was requested. Returns the milliseconds until the next call. */

@@ -38,6 +38,7 @@ int main(int count, char **arguments) {
         if (!strcmp(command, "connect")) return connect_to(arguments[2], arguments[3], count > 4 ? arguments[4] : NULL);
         home = arguments[2];
         if (!strcmp(command, "cache")) return trim_cache();
+        if (!strcmp(command, "forget")) return forget_files();
         if (!strcmp(command, "template")) return wait_as_template();
         if (!strcmp(command, "prepare")) return prepare_root();
         if (!strcmp(command, "copied")) return count > 3 ? manage_copied(arguments[3]) : 2;

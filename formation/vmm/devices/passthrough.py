@@ -29,6 +29,7 @@ from formation.core.files.formats import encode_file, read_file
 from formation.core.model.gpu import gpus_text
 from formation.core.spec import VmSpec
 from formation.core.spec.sealing import host_shares
+from formation.vmm.devices.folders.layout import lay_out_shares
 from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.devices.shares import pick_shares, why_no_folders, why_not_shared
 from formation.vmm.host.cpus import bind_threads, read_cpus
@@ -178,7 +179,8 @@ class HostDevices:
         taken = await self.take(request.vm_id, spec)
         await self.spread(others)
         share = self._bound[request.vm_id] = self.share(request.vm_id)
-        return replace(request, gpus=taken.gpus, shares=shares, cpus=None if share == self._everywhere else share)
+        request = replace(request, gpus=taken.gpus, shares=shares, cpus=None if share == self._everywhere else share)
+        return await trio.to_thread.run_sync(lay_out_shares, request) if shares else request
 
     async def welcome(self, vm_id: str, spec: VmSpec, *, running: Iterable[BootedVm]) -> None:
         """Assign dedicated CPUs to a migrated VM that requests them. Its memory is not moved between NUMA nodes."""

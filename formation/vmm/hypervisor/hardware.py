@@ -106,6 +106,8 @@ class Share:
     is_read_only: bool = True
     owners: Owners | None = None
     """None: it is served as the VM's own host user."""
+    writable_parts: tuple[tuple[Path, Path], ...] = ()
+    """What is writable although the share is read-only: a relative path in it, and the offered path of the same files."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,14 +6,14 @@ Sources: mount_setattr(2), pivot_root(2).
 import ctypes
 import os
 
-from formation.core.linux.syscalls import MS_NODEV, MS_NOEXEC, MS_NOSUID, call, enter_root, syscall
+from formation.core.linux.syscalls import MS_NODEV, MS_NOEXEC, MS_NOSUID, OwnedFd, call, enter_root, open_real_path, syscall
 
 READ_ONLY, NO_SUID, NO_DEVICES, NO_PROGRAMS = 1, 2, 4, 8
 # These numbers are the same on all supported architectures. glibc has wrappers only since 2.36.
 _SYS_OPEN_TREE, _SYS_MOVE_MOUNT, _SYS_MOUNT_SETATTR = 428, 429, 442
 _AT_FDCWD, _AT_EMPTY_PATH, _AT_RECURSIVE = -100, 0x1000, 0x8000
 _OPEN_TREE_CLONE = 1
-_MOVE_MOUNT_F_EMPTY_PATH = 4
+_MOVE_MOUNT_F_EMPTY_PATH, _MOVE_MOUNT_T_EMPTY_PATH = 4, 0x40
 # S_IFMT and S_IFDIR, to avoid importing `stat`.
 _FORMAT, _FOLDER = 0o170000, 0o040000
 # The root holds only directories and mount points.
@@ -45,6 +45,12 @@ def begin_root(place: str, clones: list[tuple[str, int]], *, has_proc: bool) -> 
         _make_mount_point(path[1:], is_folder=os.fstat(fd).st_mode & _FORMAT == _FOLDER)
         syscall(_SYS_MOVE_MOUNT, fd, b"", _AT_FDCWD, os.fsencode(path[1:]), _MOVE_MOUNT_F_EMPTY_PATH, path)
         os.close(fd)
+
+
+def cover(path: str, clone_fd: int) -> None:
+    """Mount a clone over an existing file or directory, without following links, and close it."""
+    with OwnedFd(open_real_path(path)) as fd, OwnedFd(clone_fd):
+        syscall(_SYS_MOVE_MOUNT, clone_fd, b"", fd, b"", _MOVE_MOUNT_F_EMPTY_PATH | _MOVE_MOUNT_T_EMPTY_PATH, "mount")
 
 
 def finish_root() -> None:

@@ -8,6 +8,7 @@ virtiofsd must be root to chroot and to change its ids. It is root of a user nam
 reach and who owns new ones. Even if they map every id, a write from there clears a file's setuid and setgid bits.
 
 Two programs have that name, with different options: the one in C that QEMU included up to 7.2, and its successor in Rust.
+`preload` makes them behave alike.
 
 Sources: QEMU 7.2, tools/virtiofsd; virtiofsd 1.13; user_namespaces(7), capabilities(7).
 """
@@ -35,6 +36,12 @@ PROGRAM = _C_PROGRAM if os.path.exists(_C_PROGRAM) and not os.path.exists(_RUST_
 
 # The server keeps a descriptor for each file in the guest's cache. This is the kernel's default maximum.
 OPEN_FILE_COUNT = 1 << 20
+# The Rust program keeps 610 descriptors for itself.
+_RESERVED_COUNT = 640
+# Beyond this many files, or half of its descriptors, a server slows down its lookups. This also limits its memory.
+_PACED_FROM_COUNT_MAX = 32768
+LIBRARY_FILE = "node/virtiofsd.so"
+"""The library of `preload`, in the VM's directory. It is missing if the node cannot compile it."""
 _PLACE = "/share"
 # SHARED_FILE of `core.share`. Its directory is part of the read-only root, and has nothing else.
 _FILE_PLACE = f"{_PLACE}/file"
@@ -47,6 +54,9 @@ _READ_ONLY_PROC = 0x102F
 # CHOWN, DAC_OVERRIDE, FOWNER, FSETID, SETGID and SETUID; SETPCAP and SYS_CHROOT, which virtiofsd drops once it has started.
 _CAPABILITIES = frozenset({0, 1, 3, 4, 6, 7, 8, 18})
 _DROPPED = "modcaps=-MKNOD:-SETFCAP"
+# A guest has the user's attributes and ACLs. The C program insists on a rule for capabilities, which the library denies.
+_ATTRIBUTE_RULES = ":ok:all:user.:user.::ok:all:system.posix_acl_:system.posix_acl_::ok:client:security.capability:::bad:all:::"
+_NO_SUBMOUNTS = "--no-announce-submounts"
 _PR_SET_SECUREBITS, _SECBIT_NO_SETUID_FIXUP = 28, 4
 # LANDLOCK_ACCESS_FS_REMOVE_DIR to _MAKE_SYM; of those, REMOVE_DIR, REMOVE_FILE, MAKE_DIR and MAKE_REG; REFER, since version 2.
 _LANDLOCK_NAMES, _LANDLOCK_FILES, _LANDLOCK_MOVES = 0x1FF0, 1 << 4 | 1 << 5 | 1 << 7 | 1 << 8, 1 << 13
@@ -57,13 +67,69 @@ def share_socket(run: str, name: str) -> str:
     return f"{run}/share-{name}.sock"
 
 
-def server_arguments(program: str, directory: str) -> list[str]:
-    """Return the command that serves a directory on the inherited socket."""
+def cached_file_count() -> int:
+    """Return how many unused files a guest may remember, so that its servers stay well below their limits."""
+    return _paced_from_count() // 4
+
+
+def _descriptor_count() -> int:
+    return max(resource.getrlimit(resource.RLIMIT_NOFILE)[1] - _RESERVED_COUNT, _RESERVED_COUNT // 2)
+
+
+def _paced_from_count() -> int:
+    return min(_descriptor_count() // 2, _PACED_FROM_COUNT_MAX)
+
+
+def server_arguments(program: str, directory: str, *, has_attributes: bool = False, usage: str = "") -> list[str]:
+    """Return the command that serves a directory on the inherited socket. `usage` is the program's help text."""
     # Keep the inherited open file limit; virtiofsd would otherwise try to raise it, which is not permitted.
     common = [program, f"--fd={_SOCKET_FD}", "--rlimit-nofile=0"]
+    # Without killpriv_v2, a guest that has attributes asks for a file's capabilities before each write.
     if program == _C_PROGRAM:
-        return [*common, "-o", f"source={directory},sandbox=chroot,cache=auto,log_level=err,{_DROPPED}"]
-    return [*common, f"--shared-dir={directory}", "--sandbox=chroot", "--cache=auto", "--log-level=error", f"--{_DROPPED}"]
+        attributes = f",xattr,posix_acl,killpriv_v2,xattrmap={_ATTRIBUTE_RULES}" if has_attributes else ""
+        return [*common, "-o", f"source={directory},sandbox=chroot,cache=auto,log_level=err,{_DROPPED}{attributes}"]
+    arguments = [f"--shared-dir={directory}", "--sandbox=chroot", "--cache=auto", "--log-level=error", f"--{_DROPPED}"]
+    # File handles, the default since 1.14, need a capability with which a server could open files outside its directory.
+    arguments.append("--inode-file-handles=never")
+    # The versions that lack this option announce none.
+    if _NO_SUBMOUNTS in usage:
+        arguments.append(_NO_SUBMOUNTS)
+    if has_attributes:
+        arguments += ("--xattr", "--posix-acl", "--killpriv-v2", f"--xattrmap={_ATTRIBUTE_RULES}")
+    return [*common, *arguments]
+
+
+def _read_usage() -> str:
+    if PROGRAM == _C_PROGRAM:
+        return ""
+    read_fd, write_fd = os.pipe()
+    with open(read_fd, errors="replace") as output:
+        with syscalls.OwnedFd(write_fd):
+            pid = os.posix_spawn(PROGRAM, [PROGRAM, "--help"], {}, file_actions=[(os.POSIX_SPAWN_DUP2, write_fd, 1)])
+        usage = output.read()
+    os.waitpid(pid, 0)
+    return usage
+
+
+def _read_library() -> bytes:
+    try:
+        with open(LIBRARY_FILE, "rb") as file:
+            return file.read()
+    except FileNotFoundError:
+        return b""
+
+
+def _preload(library: bytes, served: str) -> dict[str, str]:
+    """Return the environment that preloads the library. It is in memory, because the node's disk may forbid programs."""
+    fd = syscalls.memfd_create("preload")
+    os.set_inheritable(fd, True)
+    os.write(fd, library)
+    return {
+        "LD_PRELOAD": f"/proc/self/fd/{fd}",
+        "FORMATION_DEVICE": str(os.stat(served).st_dev),
+        "FORMATION_PACED_FROM": str(_paced_from_count()),
+        "FORMATION_DESCRIPTORS": str(_descriptor_count()),
+    }
 
 
 def serve(argument: str, *, run: str, vm_user: int, place: str, read: list[str], apply_limits: "Callable[[], None]") -> int:
@@ -71,12 +137,13 @@ def serve(argument: str, *, run: str, vm_user: int, place: str, read: list[str],
 
     Args:
       argument: `NAME:READ_ONLY:USER:GROUPS:UID_MAP:GID_MAP:PATH`. Only a host folder has a user. Commas separate a map's lines.
+        Each writable part of a read-only folder adds two lines: its path in the folder, and its offered path.
       run: the directory for its socket.
       vm_user: who connects to the socket; -1 for the caller.
       place: the VM's cgroup; empty for none.
       read: what the hypervisor may read, including the server's libraries.
     """
-    server = Server(argument)
+    server, usage, library = Server(argument), _read_usage(), _read_library()
     path = share_socket(run, server.name)
     if os.path.lexists(path):
         os.unlink(path)
@@ -93,7 +160,7 @@ def serve(argument: str, *, run: str, vm_user: int, place: str, read: list[str],
                     cgroup.join(place)
                 _keep_only(listener.fileno(), failed_fd)
                 server.enter_sandbox([PROGRAM, *(path for path in read if path.startswith(_LIBRARIES))])
-                server.run(listener.fileno(), failed_fd)
+                server.run(listener.fileno(), failed_fd, usage=usage, library=library)
             except OSError as exc:
                 os.write(failed_fd, str(exc.strerror).encode())
             finally:
@@ -108,7 +175,10 @@ class Server:
     """The sandbox of a process that works in one directory. See `serve` for the argument."""
 
     def __init__(self, argument: str) -> None:
-        self.name, is_read_only, user, groups, self._uid_map, self._gid_map, self._path = argument.split(":", 6)
+        self.name, is_read_only, user, groups, self._uid_map, self._gid_map, paths = argument.split(":", 6)
+        self._path, *parts = paths.split("\n")
+        self._writable_parts = dict(zip(parts[::2], parts[1::2], strict=True))
+        self._place = _PLACE
         self._is_read_only, self._is_folder = is_read_only == "1", bool(user)
         self._user, self._groups = int(user or 0), tuple(map(int, groups.split()))
         self.is_root = os.geteuid() == 0
@@ -142,30 +212,37 @@ class Server:
         except ValueError:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         call("mount", None, b"/", None, syscalls.MS_REC | syscalls.MS_PRIVATE, None)
-        with syscalls.reaching_as(self._user if self.is_root else 0, self._groups):
-            fd = syscalls.open_real_path(self._path)
-        source = f"/proc/self/fd/{fd}"
+        inert = mounts.NO_SUID | mounts.NO_DEVICES
+        attributes = inert | restrictions | mounts.NO_PROGRAMS
+        folder_fd = self._clone(self._path, attributes | (mounts.READ_ONLY if self._is_read_only else 0))
+        parts = {place: self._clone(path, attributes) for place, path in self._writable_parts.items()}
         # A change of ids clears this.
         syscalls.die_with_parent()
-        inert = mounts.NO_SUID | mounts.NO_DEVICES
-        attributes = inert | restrictions | mounts.NO_PROGRAMS | (mounts.READ_ONLY if self._is_read_only else 0)
+        self._place = _FILE_PLACE if os.path.isfile(folder_fd) else _PLACE
         clones = [(path, mounts.clone(path, inert | mounts.READ_ONLY)) for path in read]
-        clones.append((_FILE_PLACE if os.path.isfile(source) else _PLACE, mounts.clone(source, attributes)))
-        os.close(fd)
+        clones.append((self._place, folder_fd))
         if scratch:
             clones.append(("/scratch", mounts.clone(scratch, inert | mounts.NO_PROGRAMS)))
         mounts.begin_root("/usr", clones, has_proc=True)
         mounts.finish_root()
+        for place, fd in parts.items():
+            mounts.cover(f"{_PLACE}/{place}", fd)
         if self.is_root:
             os.setgroups(self._groups)
         call("prctl", syscalls.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
 
-    def run(self, socket_fd: int, failed_fd: int) -> None:
-        """Start virtiofsd, and return when it has exited."""
+    def _clone(self, path: str, attributes: int) -> int:
+        with syscalls.reaching_as(self._user if self.is_root else 0, self._groups):
+            fd = syscalls.open_real_path(path)
+        with syscalls.OwnedFd(fd):
+            return mounts.clone(f"/proc/self/fd/{fd}", attributes)
+
+    def run(self, socket_fd: int, failed_fd: int, *, usage: str, library: bytes) -> None:
+        """Start virtiofsd, which has this help text, with the library of `preload`, and return when it has exited."""
         modes_fd = file_modes.restrict() if self._is_folder else -1
         pid = self.fork(0, has_own_users=self.is_root)
         if pid == 0:
-            self._become_server(socket_fd)
+            self._become_server(socket_fd, usage=usage, library=library)
         ended_fd, events = syscalls.pidfd_open(pid), select.poll()
         os.close(socket_fd)
         os.close(failed_fd)
@@ -174,7 +251,7 @@ class Server:
         while ended_fd not in dict(events.poll()):
             file_modes.answer(modes_fd)
 
-    def _become_server(self, socket_fd: int) -> None:
+    def _become_server(self, socket_fd: int, *, usage: str, library: bytes) -> None:
         os.setresgid(0, 0, 0)
         os.setresuid(0, 0, 0)
         if self._is_folder and not os.access(_PLACE, os.R_OK | os.X_OK):
@@ -188,7 +265,8 @@ class Server:
         syscalls.drop_bounding_set(kept=_CAPABILITIES)
         os.dup2(socket_fd, _SOCKET_FD)
         os.set_inheritable(_SOCKET_FD, True)
-        os.execve(PROGRAM, server_arguments(PROGRAM, _PLACE), {})
+        arguments = server_arguments(PROGRAM, _PLACE, has_attributes=self._is_folder and bool(library), usage=usage)
+        os.execve(PROGRAM, arguments, _preload(library, self._place) if library else {})
 
     def _write_map(self, pid: int, kind: str, lines: str) -> None:
         if not lines:

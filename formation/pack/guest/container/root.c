@@ -55,9 +55,15 @@ static const char *take_sources(void) {
     for (char *list = read_file(home, "/container/sources", &size), *end = list + size; list < end;) {
         struct stat own, parent;
         const char *source = next_string(&list);
-        if (stat(source, &own) || stat(strndup(source, strrchr(source, '/') - source), &parent) || own.st_dev == parent.st_dev)
-            return formatted("%s is not attached to the app VM", strrchr(source, '/') + 1);
+        const char *name = strrchr(source, '/') + 1, *directory = strndup(source, name - 1 - source);
         make_directories(source + 1);
+        /* A share inside another one is looked up again, because it may have been replaced since the app VM started. */
+        if (!strcmp(directory, SHARES)) {
+            if (!bind_share(name, source + 1)) return failure_of("cannot mount the shared directory", name);
+            continue;
+        }
+        if (stat(source, &own) || stat(directory, &parent) || own.st_dev == parent.st_dev)
+            return formatted("%s is not attached to the app VM", name);
         if (!bind_mount(source, source + 1)) return failure_of("cannot mount", source);
     }
     for (const char *const *path = (const char *[]){EXPORTS, SHARES, VOLUME_STAGING, NULL}; *path; path++) umount2(*path, MNT_DETACH);

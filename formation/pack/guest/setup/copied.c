@@ -65,7 +65,7 @@ static int find_inner(const char *directory, char **paths) {
     return count;
 }
 
-const char *cover(const char *path, const char *source, bool is_file) {
+const char *cover(const char *path, const char *source, bool is_file, int flags) {
     char real[PATH_MAX], link[32], *inner[INNER_COUNT_MAX];
     int fds[INNER_COUNT_MAX];
     struct stat status;
@@ -75,7 +75,7 @@ const char *cover(const char *path, const char *source, bool is_file) {
     if (S_ISDIR(status.st_mode) == is_file) return is_file ? "the source is a file, but this is a directory" : "this is a file";
     int count = find_inner(real, inner);
     for (int i = 0; i < count; i++) fds[i] = inner[i] ? open(inner[i], O_PATH | O_CLOEXEC) : -1;
-    if (mount(source, real, NULL, MS_BIND, NULL)) return strerror(errno);
+    if (mount(source, real, NULL, MS_BIND | flags, NULL)) return strerror(errno);
     for (int i = 0; i < count; i++) {
         if (fds[i] < 0 || fstat(fds[i], &status)) continue;
         make_mount_point(inner[i], !S_ISDIR(status.st_mode));
@@ -125,7 +125,7 @@ static int mount_bound(const struct entry *entry) {
     if (state == SOURCE_AWAITED && !access(in_home("vm/maintenance"), F_OK)) return 0;
     if (state != SOURCE_AWAITED && is_sub_guest() && !is_on_disk(source)) return refuse(entry, "a link leads out of their volume");
     const char *reason = state == SOURCE_AWAITED ? "its files have not arrived; run formation up in the project's directory"
-                                                 : cover(entry->path, source, state == SOURCE_FILE);
+                                                 : cover(entry->path, source, state == SOURCE_FILE, 0);
     return reason ? printf("cannot mount %s: %s\n", entry->path, reason), 1 : 0;
 }
 
@@ -154,7 +154,7 @@ static int mount_entry(const struct entry *entry) {
     close(root);
     if (reason) note_refusal(entry, reason);
     if (content.header.is_file) strcat(path, "/" SINGLE_FILE);
-    return (reason = cover(entry->path, path, content.header.is_file)) ? refuse(entry, reason) : 0;
+    return (reason = cover(entry->path, path, content.header.is_file, 0)) ? refuse(entry, reason) : 0;
 }
 
 static int seal_entry(const struct entry *entry) {

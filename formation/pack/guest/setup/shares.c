@@ -3,23 +3,82 @@
  * Volumes are mounted first, so that new ones are filled from the image. Those inside a share are then moved on top of it.
  * Device files and setuid bits in a share have no effect.
  *
+ * Shares that overlap on the host are parts of one file system, so that they have the same locks and pages. `vm/share_parts` has
+ * three strings for each share without a device of its own: its name, the share that contains it, and its path in that one.
+ *
  * With `vm/overlay_shares`, the host refuses all writes. A writable share then gets an upper layer on the root disk, for this boot.
  */
 #define _GNU_SOURCE
 #include <errno.h>
+#include <fcntl.h>
 #include <limits.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/mount.h>
 #include <sys/stat.h>
+#include <sys/xattr.h>
 #include <unistd.h>
 
 #include "../agent.h"
 #include "../container/container.h"
 #include "copied.h"
 
-#define STAGING RUNTIME "/formation/share"
+/* The VM's own, also while one of its containers is being set up. */
+#define VM_HOME RUNTIME "/formation"
+#define STAGING VM_HOME "/share"
 #define SHARE_LAYERS RUNTIME "/disk/shares"
+
+enum {
+    INERT = MS_NOSUID | MS_NODEV,
+    /* The same on every architecture. Older C libraries lack their names. */
+    SYS_OPENAT2 = 437,
+    STAYS_BENEATH = 8,
+    FOLLOWS_NO_LINKS = 4,
+    SYS_MOUNT_SETATTR = 442,
+    WITH_INNER_MOUNTS = 0x8000,
+    MOUNT_READ_ONLY = 1,
+    /* The limit of Linux for an extended attribute, and for the list of their names. */
+    ATTRIBUTE_SIZE_MAX = 64 * 1024,
+};
+
+struct share {
+    char name[40], path[PATH_MAX];
+    bool is_read_only;
+};
+
+/* Where a share's files are: below `subpath` in the file system with the tag `device`. */
+struct origin {
+    const char *device, *subpath;
+};
+
+static bool read_share(FILE *list, struct share *share) {
+    char access[3];
+    if (!list || fscanf(list, "%39s %4095s %2s", share->name, share->path, access) != 3) return false;
+    share->is_read_only = !strcmp(access, "ro");
+    return true;
+}
+
+static struct origin origin_of(const char *name) {
+    size_t size = 0;
+    for (char *list = read_file(VM_HOME, "/vm/share_parts", &size), *end = list + size; list < end;) {
+        const char *part = next_string(&list), *device = next_string(&list), *subpath = next_string(&list);
+        if (!strcmp(part, name)) return (struct origin){device, subpath};
+    }
+    return (struct origin){name, "."};
+}
+
+static const char *device_path(const char *device) { return formatted(STAGING "-%s", device); }
+
+/* ---- the file systems */
+
+static void copy_attributes(const char *source, const char *path) {
+    static char names[ATTRIBUTE_SIZE_MAX], value[ATTRIBUTE_SIZE_MAX];
+    ssize_t names_size = listxattr(source, names, sizeof names);
+    for (const char *name = names; name < names + names_size; name += strlen(name) + 1) {
+        ssize_t size = getxattr(source, name, value, sizeof value);
+        if (size >= 0) setxattr(path, name, value, size, 0);
+    }
+}
 
 bool mount_scratch_overlay(const char *name, const char *lower, const char *path, int flags) {
     struct stat root;
@@ -31,36 +90,79 @@ bool mount_scratch_overlay(const char *name, const char *lower, const char *path
     make_directories(work);
     /* The overlay's root has the attributes of the upper layer. */
     if (chown(upper, root.st_uid, root.st_gid) || chmod(upper, root.st_mode & 07777)) return false;
+    copy_attributes(lower, upper);
     /* With these options, neither a recursive chown nor a renamed directory copies any data. */
     const char *options = formatted("lowerdir=%s,upperdir=%s,workdir=%s,redirect_dir=on,metacopy=on", lower, upper, work);
     return !mount("overlay", path, "overlay", flags, options);
 }
 
-static bool stage_overlay(const char *name, int flags) {
-    const char *lower = formatted(STAGING "-%s", name);
+static bool has_writable_part(const char *device) {
+    bool is_found = false;
+    FILE *list = fopen(in_home("vm/shares"), "re");
+    for (struct share share; read_share(list, &share);)
+        is_found |= !share.is_read_only && !strcmp(origin_of(share.name).device, device);
+    if (list) fclose(list);
+    return is_found;
+}
+
+/* Mount a file system at its `device_path`, unless it is there already. */
+static bool mount_device(const char *device) {
+    const char *path = device_path(device);
+    if (mkdir(path, 0700)) return errno == EEXIST;
+    bool is_writable = has_writable_part(device);
+    if (!is_writable || access(in_home("vm/overlay_shares"), F_OK))
+        return !mount(device, path, "virtiofs", INERT | (is_writable ? 0 : MS_RDONLY), NULL);
+    const char *lower = formatted("%s.lower", path);
     mkdir(lower, 0700);
-    return !mount(name, lower, "virtiofs", flags | MS_RDONLY, NULL) && mount_scratch_overlay(name, lower, STAGING, flags)
+    return !mount(device, lower, "virtiofs", INERT | MS_RDONLY, NULL) && mount_scratch_overlay(device, lower, path, INERT)
            && !umount2(lower, MNT_DETACH);
 }
 
-/* A container takes the share from its app VM. */
-static bool stage(const char *name, int flags) {
-    bool is_overlaid = !(flags & MS_RDONLY) && !access(in_home("vm/overlay_shares"), F_OK);
-    if (!is_sub_guest()) return is_overlaid ? stage_overlay(name, flags) : !mount(name, STAGING, "virtiofs", flags, NULL);
-    return !mount(formatted(RUNTIME SHARES "/%s", name), STAGING, NULL, MS_BIND, NULL)
-           && !mount(NULL, STAGING, NULL, MS_REMOUNT | MS_BIND | flags, NULL);
+/* ---- the shares */
+
+/* A share of a single file is a directory with only that file. */
+static bool bind_file(const char *source, const char *path) {
+    const char *file = formatted("%s/" SINGLE_FILE, path);
+    if (mount("tmpfs", path, "tmpfs", INERT, "mode=755,size=4k")) return false;
+    make_mount_point(file, true);
+    return !mount(source, file, NULL, MS_BIND, NULL);
+}
+
+bool bind_share(const char *name, const char *path) {
+    struct stat status;
+    struct origin origin = origin_of(name);
+    /* A service that can write to the outer share may have put a link in this one's place. */
+    uint64_t how[] = {O_PATH | O_CLOEXEC, 0, STAYS_BENEATH | FOLLOWS_NO_LINKS};
+    int device = open(device_path(origin.device), O_PATH | O_CLOEXEC);
+    int part = device < 0 ? -1 : syscall(SYS_OPENAT2, device, origin.subpath, how, sizeof how);
+    const char *source = formatted("/proc/self/fd/%d", part);
+    bool is_bound = part >= 0 && !fstat(part, &status)
+                    && (S_ISDIR(status.st_mode) ? !mount(source, path, NULL, MS_BIND, NULL) : bind_file(source, path));
+    shut(&part), shut(&device);
+    return is_bound;
+}
+
+/* A container has taken the share from its app VM already. */
+static bool stage(const struct share *share) {
+    bool is_staged = is_sub_guest() ? !mount(formatted(RUNTIME SHARES "/%s", share->name), STAGING, NULL, MS_BIND | MS_REC, NULL)
+                                    : mount_device(origin_of(share->name).device) && bind_share(share->name, STAGING);
+    /* struct mount_attr: attr_set, attr_clr, propagation, userns_fd. */
+    uint64_t attributes[4] = {share->is_read_only ? MOUNT_READ_ONLY : 0};
+    return is_staged && !syscall(SYS_MOUNT_SETATTR, AT_FDCWD, STAGING, WITH_INNER_MOUNTS, attributes, sizeof attributes);
 }
 
 int mount_shares(void) {
-    char name[40], path[PATH_MAX], access[3];
+    struct share share;
     FILE *list = fopen(in_home("vm/shares"), "re");
+    if (!list) return 0;
     mkdir(STAGING, 0700);
-    while (list && fscanf(list, "%39s %4095s %2s", name, path, access) == 3) {
-        int flags = MS_NOSUID | MS_NODEV | (strcmp(access, "ro") ? 0 : MS_RDONLY);
-        const char *failure = stage(name, flags) ? cover(path, STAGING, false) : strerror(errno);
+    while (read_share(list, &share)) {
+        const char *failure = stage(&share) ? cover(share.path, STAGING, false, MS_REC) : strerror(errno);
         umount2(STAGING, MNT_DETACH);
-        if (failure) return printf("cannot mount the shared directory at %s: %s\n", path, failure), 1;
+        if (failure) return printf("cannot mount the shared directory at %s: %s\n", share.path, failure), 1;
     }
-    if (list) fclose(list);
+    /* An app VM keeps the file systems for its containers. Any other guest's service would find them there. */
+    for (rewind(list); !is_sub_guest() && !is_app_vm() && read_share(list, &share);) umount2(device_path(share.name), MNT_DETACH);
+    fclose(list);
     return 0;
 }

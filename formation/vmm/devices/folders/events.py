@@ -34,6 +34,7 @@ from formation.pack.guest import AGENT_PROGRAM
 from formation.vmm.guest.agent import GuestProgram
 from formation.vmm.hypervisor.hardware import Share
 from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.sandbox.preload import is_same_inode
 
 log = structlog.get_logger(__name__)
 
@@ -113,7 +114,8 @@ class Watches:
                 with OwnedFd(open_real_path(str(share.path))) as root_fd:
                     fd = os.dup(root_fd) if os.path.isfile(root_fd) else open_beneath(root_fd, request.path)
                 try:
-                    return self._watch(request, f"/proc/self/fd/{fd}") if os.fstat(fd).st_ino == request.inode else b""
+                    is_same = is_same_inode(os.fstat(fd).st_ino, seen=request.inode)
+                    return self._watch(request, f"/proc/self/fd/{fd}") if is_same else b""
                 finally:
                     os.close(fd)
         except OSError as exc:

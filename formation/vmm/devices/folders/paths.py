@@ -37,6 +37,7 @@ class Mount:
     device: str
     root: Path
     """The directory of the file system that appears at `point`."""
+    is_read_only: bool = False
 
 
 def read_mounts() -> tuple[Mount, ...]:
@@ -44,8 +45,8 @@ def read_mounts() -> tuple[Mount, ...]:
     by_point = {}
     for fields in map(bytes.split, Path("/proc/self/mountinfo").read_bytes().splitlines()):
         if fields[fields.index(b"-") + 1] != b"autofs":
-            mount = Mount(point=_unescaped(fields[4]), device=fields[2].decode(), root=_unescaped(fields[3]))
-            by_point[mount.point] = mount
+            point, root, is_read_only = _unescaped(fields[4]), _unescaped(fields[3]), b"ro" in fields[5].split(b",")
+            by_point[point] = Mount(point=point, device=fields[2].decode(), root=root, is_read_only=is_read_only)
     return tuple(by_point.values())
 
 
@@ -85,6 +86,26 @@ def find_overlap(path: Path, protected: Iterable[Path], mounts: Sequence[Mount])
         if any(one == device and (root.is_relative_to(inner) or inner.is_relative_to(root)) for one, root in places):
             return other
     return None
+
+
+def path_within(outer: Path, inner: Path, mounts: Sequence[Mount]) -> Path | None:
+    """Return the relative path under which one real path shows the files of another, directly or through a bind mount."""
+    if inner.is_relative_to(outer):
+        return inner.relative_to(outer)
+    device, wanted = _place(inner, mounts)
+    for start in (outer, *(mount.point for mount in mounts if outer in mount.point.parents)):
+        found_device, root = _place(start, mounts)
+        if found_device == device and wanted.is_relative_to(root):
+            path = start / wanted.relative_to(root)
+            # Another mount may cover it, and a bind mount need not have the mounts inside its source.
+            if _places(path, mounts) == _places(inner, mounts) and str(path).isprintable():
+                return path.relative_to(outer)
+    return None
+
+
+def _places(path: Path, mounts: Sequence[Mount]) -> dict[Path, tuple[str, Path]]:
+    starts = (path, *(mount.point for mount in mounts if path in mount.point.parents))
+    return {start.relative_to(path): _place(start, mounts) for start in starts}
 
 
 def _place(path: Path, mounts: Sequence[Mount]) -> tuple[str, Path]:

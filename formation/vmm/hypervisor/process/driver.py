@@ -55,6 +55,8 @@ from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.sandbox.confine import Sandbox
 from formation.vmm.sandbox.egress import OFFLINE, FileServers, read_servers
 from formation.vmm.sandbox.limits import end_group, end_orphans, limits_of
+from formation.vmm.sandbox.preload import preloaded_library
+from formation.vmm.sandbox.virtiofsd import LIBRARY_FILE
 
 log = structlog.get_logger(__name__)
 
@@ -463,6 +465,9 @@ class ProcessHypervisor(Generic[V]):
         """Start the guard, and return it with the read end of the hypervisor's stderr."""
         arguments = (str(self._runner(request.architecture)[0]), *self._arguments(folder, request))
         folder.write_spec(arguments)
+        if request.shares and (library := preloaded_library()) is not None:
+            with disk_errors(folder.path):
+                (folder.path / LIBRARY_FILE).write_bytes(library)
         read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         try:
             sandbox = self._sandbox(folder, request)

@@ -227,7 +227,8 @@ def _share_argument(share: Share, *, vm_user: int) -> str:
     rights = (str(owners.user), " ".join(map(str, owners.groups))) if owners else ("", "")
     maps = (owners.uid_map, owners.gid_map) if owners else (own, own)
     texts = (",".join(" ".join(map(str, line)) for line in lines) for lines in maps)
-    return ":".join((share.name, f"{share.is_read_only:d}", *rights, *texts, str(share.path)))
+    paths = (share.path, *(path for part in share.writable_parts for path in part))
+    return ":".join((share.name, f"{share.is_read_only:d}", *rights, *texts, "\n".join(map(str, paths))))
 
 
 def show_prefix(sandbox: Sandbox | None, program: Path) -> Sandbox | None:

@@ -3,6 +3,7 @@
 import base64
 import hashlib
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import trio
 
@@ -12,6 +13,7 @@ from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions,
 from formation.pack.guest import AGENT_PROGRAM, VmGuestConfig, vm_config_cpio
 from formation.pack.guest.container import container_cpio
 from formation.pack.service import PackService
+from formation.vmm.devices.folders.layout import lay_out_shares
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.guest.containers import GuestContainers
 from formation.vmm.hypervisor.hardware import Volume
@@ -78,11 +80,13 @@ class AppVm:
     def __init__(self, hypervisor, own_image, images, nursery):
         self._hypervisor, self._own_image, self.images, self._nursery = hypervisor, own_image, images, nursery
 
-    async def boot(self, shares=()):
+    async def boot(self, shares=(), *, is_sealed=False):
         image = self._own_image
         volumes = tuple((name, f"{EXPORTS_DIRECTORY}/{name}", False) for name in VOLUMES)
-        places = tuple((share.name, f"{SHARES_DIRECTORY}/{share.name}", False) for share in shares)
-        config = VmGuestConfig(vm_id=VM, hostname="app--vm", is_app_vm=True, volumes=volumes, shares=places)
+        places = tuple((share.name, f"{SHARES_DIRECTORY}/{share.name}", share.is_read_only) for share in shares)
+        config = VmGuestConfig(
+            vm_id=VM, hostname="app--vm", is_app_vm=True, volumes=volumes, shares=places, overlays_shares=is_sealed
+        )
         request = BootRequest(
             vm_id=VM,
             generation=1,
@@ -95,11 +99,11 @@ class AppVm:
             config_cpio=vm_config_cpio(config, image.manifest),
             layer_paths=image.layer_paths,
             volumes=tuple(Volume(name=name, size_gib=1) for name in VOLUMES),
-            shares=shares,
+            shares=tuple(replace(share, is_read_only=share.is_read_only or is_sealed) for share in shares),
             nic=None,
             is_app_vm=True,
         )
-        self.vm = await self._hypervisor.boot_vm(request)
+        self.vm = await self._hypervisor.boot_vm(lay_out_shares(request) if shares else request)
         with trio.fail_after(2 * TIMEOUT_S):
             await self.vm.wait_ready()
         self.containers, self._numbers = GuestContainers(self.vm.agent), {}
@@ -146,7 +150,7 @@ def _context(directory, lines):
 
 
 @asynccontextmanager
-async def app_vm(directory, *, shares=()):
+async def app_vm(directory, *, shares=(), is_sealed=False):
     """Boot an app VM. Each of the three images for containers has its name in /www/index.html."""
     pack = PackService(data_dir=directory / "services", cache_dir=CACHE, p2p=NoPeers())
     context = _context(directory / "app", "ENV FORMATION_CONTAINERS=1")
@@ -159,7 +163,7 @@ async def app_vm(directory, *, shares=()):
             images.append(await pack.resolve_image(built.digest, holders=(), progress=lambda _: None))
         app = AppVm(hypervisor, own_image, images, nursery)
         try:
-            await app.boot(shares)
+            await app.boot(shares, is_sealed=is_sealed)
             yield app
         finally:
             with trio.CancelScope(shield=True):

@@ -1,0 +1,229 @@
+/* Preloaded into virtiofsd: corrects what none of its options can. See preload.py.
+ *
+ * 1. Files of different file systems get different inode numbers, because the guest sees one device.
+ * 2. A write is appended only if the guest appends. The C program would also append the pages of a mapped file.
+ * 3. Lookups slow down while descriptors are running out, so that the guest has time to forget files.
+ * 4. A guest gets only ACLs that it can parse. Any other response would fail its permission checks.
+ *
+ * It is linked without a C library, and uses the one of the process. It makes only the system calls that the seccomp filters of
+ * both programs permit. Sources: QEMU 7.2, tools/virtiofsd; virtiofsd 1.13; Linux 6.1, fs/fuse/acl.c and include/uapi/linux/fuse.h.
+ */
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <stdbool.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+#include <sys/sysmacros.h>
+#include <sys/uio.h>
+#include <time.h>
+
+/* Gives a function the name of the one that it replaces, whatever this C library's headers declare for that name. */
+#define EXPORT(function, name) __typeof__(function) exported_##name __asm__(#name) __attribute__((alias(#function)))
+
+/* Set by virtiofsd.py. */
+static dev_t own_device;
+static long paced_from_count, descriptor_count_max;
+
+static unsigned long long setting(const char *name) {
+    unsigned long long value = 0;
+    for (const char *digit = getenv(name); digit && *digit; digit++) value = 10 * value + *digit - '0';
+    return value;
+}
+
+__attribute__((constructor)) static void read_settings(void) {
+    own_device = setting("FORMATION_DEVICE");
+    paced_from_count = setting("FORMATION_PACED_FROM");
+    descriptor_count_max = setting("FORMATION_DESCRIPTORS");
+}
+
+static long call(long number, long a, long b, long c, long d, long e, long f) {
+    static long (*next)(long, ...);
+    if (!next) next = dlsym(RTLD_NEXT, "syscall");
+    return next(number, a, b, c, d, e, f);
+}
+
+static long fail(int error) {
+    errno = error;
+    return -1;
+}
+
+/* ---- inode numbers */
+
+/* The fields of struct statx that are needed here. Older C libraries lack it. */
+struct extended_status {
+    char before_inode[32];
+    uint64_t inode;
+    char before_device[96];
+    uint32_t major, minor;
+};
+
+/* The device goes into bits 32 to 52, so that the number stays exact in JavaScript. Most have either no major or a small minor. */
+static uint64_t unique_inode(uint64_t inode, dev_t device) {
+    if (device == own_device) return inode;
+    uint64_t tag = major(device) ? 1 << 20 | major(device) % 512 << 11 | minor(device) % 2048 : minor(device);
+    return inode ^ tag << 32;
+}
+
+static int get_extended_status(int directory, const char *path, int flags, unsigned mask, struct extended_status *status) {
+    int result = call(SYS_statx, directory, (long)path, flags, mask, (long)status, 0);
+    if (!result) status->inode = unique_inode(status->inode, makedev(status->major, status->minor));
+    return result;
+}
+EXPORT(get_extended_status, statx);
+
+static int get_status(int directory, const char *path, struct stat *status, int flags) {
+    int result = call(SYS_newfstatat, directory, (long)path, (long)status, flags, 0, 0);
+    if (!result) status->st_ino = unique_inode(status->st_ino, status->st_dev);
+    return result;
+}
+EXPORT(get_status, fstatat64);
+
+/* ---- descriptors */
+
+enum {
+    /* The guest's `agent forget` looks once a second. Using up half of the remaining descriptors takes longer than this. */
+    PACE_US = 2 * 1000 * 1000,
+    PAUSE_US_MAX = 20 * 1000,
+    FUTEX_WAIT_PRIVATE = 128,
+    SYS_OPENAT2 = 437,
+};
+
+/* A new descriptor has the lowest free number, so at least that many are open. */
+static long paced(long fd) {
+    if (!paced_from_count || fd < paced_from_count) return fd;
+    long left_count = descriptor_count_max - fd;
+    long pause_us = left_count < PACE_US / PAUSE_US_MAX ? PAUSE_US_MAX : PACE_US / left_count;
+    if (pause_us < PACE_US / paced_from_count) pause_us = PACE_US / paced_from_count;
+    /* The filters permit no other way to sleep. */
+    call(SYS_futex, (long)&(int){0}, FUTEX_WAIT_PRIVATE, 0, (long)&(struct timespec){.tv_nsec = 1000 * pause_us}, 0, 0);
+    return fd;
+}
+
+static int open_at(int directory, const char *path, int flags, mode_t mode) {
+    bool has_mode = flags & O_CREAT || (flags & O_TMPFILE) == O_TMPFILE;
+    long fd = call(SYS_openat, directory, (long)path, flags, has_mode ? mode : 0, 0, 0);
+    return flags & O_PATH ? paced(fd) : fd;
+}
+EXPORT(open_at, openat);
+EXPORT(open_at, openat64);
+
+/* The Rust program uses no wrappers for these two. */
+static long make_system_call(long number, long a, long b, long c, long d, long e, long f) {
+    if (number == SYS_statx) return get_extended_status(a, (const char *)b, c, d, (struct extended_status *)e);
+    long result = call(number, a, b, c, d, e, f);
+    return number == SYS_OPENAT2 ? paced(result) : result;
+}
+EXPORT(make_system_call, syscall);
+
+/* ---- appending, in the C program */
+
+enum { FUSE_WRITE = 16, FUSE_WRITE_CACHE = 1, REQUEST_BUFFER_SIZE_MIN = 8192 };
+
+/* struct fuse_in_header, and struct fuse_write_in. */
+struct write_request {
+    uint32_t length, opcode;
+    char rest_of_header[32];
+    uint64_t handle, offset;
+    uint32_t size, write_flags;
+    uint64_t lock_owner;
+    uint32_t open_flags;
+};
+
+static __thread __attribute__((tls_model("initial-exec"))) const struct write_request *request;
+
+/* The program passes no flags down to its write. But it begins each request by allocating the buffer that it copies them to. */
+static void *allocate(size_t size) {
+    static void *(*next)(size_t);
+    if (!next) next = dlsym(RTLD_NEXT, "g_malloc");
+    void *memory = next(size);
+    if (size >= REQUEST_BUFFER_SIZE_MIN) request = memory;
+    return memory;
+}
+EXPORT(allocate, g_malloc);
+
+/* Appends stay the host's, so that those of the host and of other VMs are not overwritten. One thread serves all writes. */
+static bool follow_append_flag(int fd, off_t offset) {
+    if (!request || request->opcode != FUSE_WRITE || request->offset != (uint64_t)offset) return true;
+    int wanted = request->write_flags & FUSE_WRITE_CACHE ? 0 : request->open_flags & O_APPEND;
+    int flags = fcntl(fd, F_GETFL);
+    return flags >= 0 && ((flags & O_APPEND) == wanted || !fcntl(fd, F_SETFL, flags ^ O_APPEND));
+}
+
+static ssize_t write_parts(int fd, const struct iovec *parts, int count, off_t offset) {
+    return follow_append_flag(fd, offset) ? call(SYS_pwritev, fd, (long)parts, count, offset, 0, 0) : -1;
+}
+EXPORT(write_parts, pwritev64);
+
+static ssize_t write_whole(int fd, const void *data, size_t size, off_t offset) {
+    return follow_append_flag(fd, offset) ? call(SYS_pwrite64, fd, (long)data, size, offset, 0, 0) : -1;
+}
+EXPORT(write_whole, pwrite64);
+
+/* ---- extended attributes */
+
+#define CAPABILITIES "security.capability"
+#define ANY_ACL "system.posix_acl_"
+
+enum { ACL_USER = 2, ACL_GROUP = 8, ACL_HEADER_SIZE = 4, ACL_SIZE_MAX = 4096 };
+
+struct acl_entry {
+    uint16_t tag, permissions;
+    uint32_t id;
+};
+
+static bool is_acl(const char *name) { return !strncmp(name, ANY_ACL, strlen(ANY_ACL)); }
+
+/* Remove the entries of ids that this user namespace lacks, and return the new size. */
+static long drop_unmapped(char *acl, long size) {
+    long kept_size = ACL_HEADER_SIZE;
+    struct acl_entry entry;
+    for (long at = ACL_HEADER_SIZE; at + (long)sizeof entry <= size; at += sizeof entry) {
+        memcpy(&entry, acl + at, sizeof entry);
+        if ((entry.tag == ACL_USER || entry.tag == ACL_GROUP) && entry.id == UINT32_MAX) continue;
+        memcpy(acl + kept_size, &entry, sizeof entry);
+        kept_size += sizeof entry;
+    }
+    return kept_size < size ? kept_size : size;
+}
+
+static ssize_t get_attribute(long number, long file, const char *name, char *value, size_t size) {
+    /* A guest that sees capabilities removes them before it writes, and fails if it cannot. The host removes them anyway. */
+    if (!strcmp(name, CAPABILITIES)) return fail(ENODATA);
+    long result = call(number, file, (long)name, (long)value, size, 0, 0);
+    if (!is_acl(name)) return result;
+    /* FAT, most file servers, and ZFS by default have no POSIX ACLs. */
+    if (result < 0) return fail(errno == EOPNOTSUPP ? ENODATA : errno);
+    return size ? drop_unmapped(value, result) : result;
+}
+
+static ssize_t get_attribute_by_fd(int fd, const char *name, char *value, size_t size) {
+    return get_attribute(SYS_fgetxattr, fd, name, value, size);
+}
+EXPORT(get_attribute_by_fd, fgetxattr);
+
+static ssize_t get_attribute_by_path(const char *path, const char *name, char *value, size_t size) {
+    return get_attribute(SYS_getxattr, (long)path, name, value, size);
+}
+EXPORT(get_attribute_by_path, getxattr);
+
+static bool may_replace_acl(int fd, const char *name) {
+    char acl[ACL_SIZE_MAX];
+    struct stat status;
+    /* Like `chmod`, an ACL must not let more users run a setuid program. */
+    if (get_status(fd, "", &status, AT_EMPTY_PATH) || (S_ISREG(status.st_mode) && status.st_mode & (S_ISUID | S_ISGID))) return false;
+    /* The guest would delete the entries that it has not seen. */
+    long size = call(SYS_fgetxattr, fd, (long)name, (long)acl, sizeof acl, 0, 0);
+    return size < 0 || drop_unmapped(acl, size) == size;
+}
+
+/* Both programs use this call for regular files and directories. */
+static int set_attribute(int fd, const char *name, const void *value, size_t size, int flags) {
+    if (!strcmp(name, CAPABILITIES) || (is_acl(name) && !may_replace_acl(fd, name))) return fail(EPERM);
+    return call(SYS_fsetxattr, fd, (long)name, (long)value, size, flags, 0);
+}
+EXPORT(set_attribute, fsetxattr);
