@@ -29,7 +29,9 @@ _CAUSE_LENGTH_MAX = 300
 _CONNECTION_COUNT = 2
 _DAMAGE = re.compile(
     r"not found in (the )?(repository|index)|blob .* not found|unknown blob|verification failed|nonce is invalid|invalid data"
-    r"|wrong data|invalid hash|decrypting|no matching ID|not contained in the index|unexpected EOF|integrity check failed",
+    r"|wrong data|invalid hash|decrypting|no matching ID|not contained in the index|unexpected EOF|integrity check failed"
+    # From 0.17 to 0.18.1, a lost directory listing makes `ls` panic in this function.
+    r"|restic/internal/walker\.walk\(",
     re.IGNORECASE,
 )
 # Version 0.14 prints a stack trace after most errors.

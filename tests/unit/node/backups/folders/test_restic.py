@@ -24,6 +24,7 @@ from formation.core.errors import ConflictError, DeniedError, FormationError, No
 from formation.core.share import folder_share_name
 from formation.core.units import MIB
 from formation.node.backups.folders.upkeep import folder_failure
+from tests.debian_packages import prefix_once, unpack
 from tests.unit.node.backups.folders.home import Home, contents, flip, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")]
@@ -293,7 +294,12 @@ async def test_files_that_come_and_go_do_not_fail_a_backup(home):
 
 
 @deep
-async def test_a_lost_directory_listing_costs_only_its_directory(home, tmp_path):
+@pytest.mark.parametrize("suite", [None, "trixie"])
+async def test_a_lost_directory_listing_costs_only_its_directory(home, tmp_path, monkeypatch, suite):
+    """Debian 13's restic panics where the others report an error."""
+    if suite is not None:
+        fill = lambda prefix: unpack(suite, "restic", into=prefix, has_dependencies=False)  # noqa: E731
+        monkeypatch.setenv("PATH", f"{prefix_once(f'restic-{suite}', 'usr/bin/restic', fill)}/usr/bin", prepend=os.pathsep)
     write(home.photos, {"2024/video": os.urandom(MIB)})
     await home.back_up()
     listings = home.stored("data")[-1]
