@@ -8,7 +8,13 @@ from dataclasses import replace
 from formation.core.clock import COUNTER_BITS
 from formation.core.failover import EMPTY_DISKS, failover_source, reports_empty_disks
 from formation.core.model.copies import CopyState, CopySummary
-from formation.core.model.workload.reasons import Reason, parse_reason, reports_kill_for_memory
+from formation.core.model.workload.reasons import (
+    FOLDER_FAILED,
+    Reason,
+    parse_reason,
+    reports_folder_fault,
+    reports_kill_for_memory,
+)
 from formation.core.model.workload.runs import JobRun, RunOutcome, has_completed
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.core.units import format_duration, format_names
@@ -33,7 +39,7 @@ def vm_problems(
 ) -> Iterator[Problem]:
     """Return a VM's problems, given its reported phase and reason, and the name of its node."""
     found = (_service(vm, phase, reason), _memory(vm, reason), _job(vm, now_ms), _failover(vm, node_name, now_ms))
-    for one in (*found, _copies(vm, copies)):
+    for one in (*found, _folder(vm, reason), _copies(vm, copies)):
         if one is not None:
             yield replace(one, subject=vm.vm_id + one.subject, account=vm.owner, app=vm.spec.app_name, is_shared=True)
 
@@ -76,6 +82,14 @@ def _memory(vm: VmRecord, reason: str) -> Problem | None:
         delay_s=0,
         is_event=True,
     )
+
+
+def _folder(vm: VmRecord, reason: str) -> Problem | None:
+    if not reports_folder_fault(reason):
+        return None
+    fix = "repair what formation folder list shows" if FOLDER_FAILED in reason else "offer both folders as the same user"
+    hint = f"on its node, {fix}; then run formation vm restart {vm.spec.runs_in or vm.spec.name}"
+    return Problem(kind="folder", text=f"{vm.spec.name}: {reason}", hint=hint)
 
 
 def _last_failure(vm: VmRecord) -> JobRun | None:

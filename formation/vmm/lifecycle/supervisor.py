@@ -13,13 +13,16 @@ from formation.core.clock import NS_PER_MS
 from formation.core.errors import FormationError, HostError
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_move_with_restart
 from formation.core.model.workload.runs import TIMEOUT_EXIT_STATUS
-from formation.core.share import is_folder
+from formation.core.share import ShareSpec, is_folder
 from formation.core.spec import Desired, VmPhase, VmRecord
+from formation.core.spec.sealing import host_shares
 from formation.pack.guest import OVERDUE_PROGRAM
 from formation.state.change_feed import Level
 from formation.supervision import contain, supervise
 from formation.vmm.containers.handle import Container
 from formation.vmm.devices.folders.events import forward_events
+from formation.vmm.devices.folders.faults import CHECK_INTERVAL_S, find_division, find_fault
+from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.exit_reason import TIMED_OUT, ServiceExit, printable
 from formation.vmm.hypervisor.interface import BootedVm, lacks_service
@@ -34,7 +37,7 @@ from formation.vmm.lifecycle.observer import is_outdated
 from formation.vmm.lifecycle.problem_monitor import watch_problems
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import Booting, End, Running, Service
-from formation.vmm.machine.status import adopted_service
+from formation.vmm.machine.status import Notice, adopted_service
 from formation.vmm.machine.transition import Exited, Failed, ProblemChanged, Saved, Signal, Started
 from formation.vmm.plan import ReportedStatus
 from formation.vmm.secret_uses import digests_of
@@ -184,7 +187,7 @@ class ProcessSupervisor:
             nursery.cancel_scope.cancel()
 
     async def _watch_folders(self, vm: BootedVm) -> None:
-        """Forward the changes in a guest's host folders, and end the guest once one of them is withdrawn."""
+        """Forward the changes in a guest's host folders, report their faults, and end the guest once one is withdrawn."""
         record, folders = self._state.view.vm(vm.vm_id), self._folders
         if record is None or folders is None or not (specs := tuple(filter(is_folder, record.spec.shares))):
             return
@@ -192,6 +195,7 @@ class ProcessSupervisor:
             # Each container has its own watches.
             if not record.spec.is_app_vm:
                 nursery.start_soon(forward_events, vm, partial(folders.resolve, record.owner, specs))
+            nursery.start_soon(self._report_folder_faults, vm, record, folders, specs)
             while not (gone := [spec for spec in specs if folders.find(self._owner(record), spec) is None]):
                 with trio.move_on_after(OWNER_POLL_S):
                     await folders.changed.wait()
@@ -200,6 +204,26 @@ class ProcessSupervisor:
             # Like an unhealthy guest, it may shut down in order. A save ignores the event.
             self._context.post(vm, Failed(End(Cause.UNHEALTHY, f"the host folder at {gone[0].path} is no longer offered")))
             await trio.sleep(POLL_S)
+
+    async def _report_folder_faults(
+        self, vm: BootedVm, record: VmRecord, folders: FolderOffers, specs: tuple[ShareSpec, ...]
+    ) -> None:
+        runtime = self._observer.runtime(vm.vm_id)
+
+        def report(fault: str) -> None:
+            if isinstance(runtime.guest, Booting | Running) and fault != runtime.notices.get(Notice.FOLDER, ""):
+                runtime.notices[Notice.FOLDER] = fault
+                self._context.workers.schedule(vm.vm_id)
+
+        # The servers were laid out at the boot, so a new offer changes nothing.
+        division = "" if isinstance(vm, Container) else await find_division(folders, record.owner, specs)
+        while True:
+            await trio.sleep(CHECK_INTERVAL_S)
+            if record.spec.is_app_vm:
+                report(division)
+            elif isinstance(runtime.guest, Booting | Running):
+                wanted = tuple(filter(is_folder, host_shares(record.spec)))
+                report(await find_fault(folders, self._owner(record), wanted, vm.agent, on_silence=report) or division)
 
     async def _watch_attachments(self, container: Container, record: VmRecord) -> None:
         """Serve a container's NAS volumes and serial devices, and end it once it has lost one."""

@@ -17,11 +17,15 @@ class Notice(Enum):
     """The subjects of the notices in a running VM's reason. A notice lasts until the next generation, or the guest's end."""
 
     DEPENDENCIES = auto()
+    FOLDER = auto()
     KERNEL = auto()
     MEMORY = auto()
     MIGRATION = auto()
     PRESSURE = auto()
     SLEEP = auto()
+
+
+_SHOWN_WHILE_BOOTING = (Notice.FOLDER, Notice.MIGRATION, Notice.PRESSURE)
 
 
 class Status(NamedTuple):
@@ -41,7 +45,7 @@ def derive_status(guest: Present, notices: Mapping[Notice, str]) -> Status:
     troubles = (service.problem, service.check_error) if is_crashing else (service.check_error, service.problem)
     parts = [stall and STALLED + stall, *troubles]
     is_up = not isinstance(guest, Booting) and (service.health is Health.HEALTHY or service.has_passed)
-    parts += [notices.get(subject, "") for subject in Notice if is_up or subject in (Notice.MIGRATION, Notice.PRESSURE)]
+    parts += [notices.get(subject, "") for subject in Notice if is_up or subject in _SHOWN_WHILE_BOOTING]
     return Status(VmPhase.RUNNING if is_up else VmPhase.BOOTING, "; ".join(filter(None, parts)))
 
 

@@ -32,6 +32,8 @@ DISPLACED = "the clone was stopped, because other apps need its node's "
 FETCHING = "fetching its image: "
 NO_TARGET_YET = "it leaves as soon as another node can take it: "
 WITH_RESTART = " with a restart: "
+FOLDER_FAILED = "cannot use the host folder at "
+FOLDERS_DIVIDED = "two of its host folders overlap without sharing locks, because different users have offered them"
 IN_MAINTENANCE = "in maintenance: the service is not running"
 
 
@@ -129,6 +131,11 @@ def reports_refused_mount(text: str) -> bool:
 def reports_kill_for_memory(text: str) -> bool:
     """Whether any part of a status reason says that the VM's node has killed something in it to free memory."""
     return OVER_RESERVATION in text
+
+
+def reports_folder_fault(text: str) -> bool:
+    """Whether any part of a status reason says that a running guest's host folders do not work as they should."""
+    return FOLDER_FAILED in text or FOLDERS_DIVIDED in text
 
 
 def reports_displacement(text: str) -> bool:

@@ -8,6 +8,7 @@
  *   trim                     after a minute, give the free space of every file system back to the host
  *   sync                     write out every file system on the VM's own disks
  *   flush                    the same, and the host's directories
+ *   check PATH…              open each host directory, and print its error number and, unless it is overlaid, its inode
  *   tree PATH read|write     transfer files for a client (tree.c)
  *   seal                     stop all writes before power-off
  *
@@ -233,6 +234,20 @@ void sync_guest(void) {
         if ((is_server_gone = now_ms() > until_ms)) return;
 }
 
+/* Opening always reaches the host, and takes one of its descriptors. */
+static int check_shares(char **paths) {
+    enum { FUSE_MAGIC = 0x65735546 };
+    for (; *paths; paths++) {
+        struct stat status = {0};
+        struct statfs system = {0};
+        int fd = open(*paths, O_RDONLY | O_CLOEXEC);
+        int error = fd < 0 || fstat(fd, &status) || fstatfs(fd, &system) ? errno : 0;
+        printf("%d %llu\n", error, system.f_type == FUSE_MAGIC ? (unsigned long long)status.st_ino : 0);
+        shut(&fd);
+    }
+    return 0;
+}
+
 int manage_volumes(int count, char **arguments) {
     const char *verb = count ? arguments[0] : "";
     if (!strcmp(verb, "mount")) return add_listed();
@@ -243,6 +258,7 @@ int manage_volumes(int count, char **arguments) {
     if (!strcmp(verb, "trim")) return sleep(TRIM_DELAY_S), for_each(trim);
     if (!strcmp(verb, "sync")) return for_each(sync_disk);
     if (!strcmp(verb, "flush")) return flush();
+    if (!strcmp(verb, "check")) return check_shares(arguments + 1);
     if (!strcmp(verb, "seal")) return for_each(seal);
     return !strcmp(verb, "remove") && count == 2 ? remove_disk(arguments[1]) : 2;
 }
