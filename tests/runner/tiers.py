@@ -31,6 +31,7 @@ DEEP_PARTS = (
     "docker",
     "dashboard",
     "homelab",
+    "reference",
     "lan",
     "modules",
 )

@@ -25,7 +25,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, chdir, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, chdir, contextmanager, suppress
 from multiprocessing import forkserver
 from pathlib import Path
 from textwrap import dedent
@@ -87,6 +87,10 @@ class Device:
         """Call `work` in the namespace, such as to open a socket there."""
         return self._thread.submit(work).result()
 
+    def entered(self) -> AbstractContextManager[None]:
+        """Move the calling thread into the namespace meanwhile."""
+        return within(Path(f"/proc/{self.thread_id}/ns/net"))
+
     def run(self, script: str, *, root: Path | None = None, cwd: Path | None = None, check: bool = True) -> str:
         """Run a shell script, and return its standard output. `root` is the result of `Image.extract`."""
         streams = {"stdin": subprocess.DEVNULL, "capture_output": True, "errors": "replace"}
@@ -144,10 +148,10 @@ class Node(Device):
         self.launcher: Sequence[str] = ()
         """A command prefix for the node's process."""
 
-    def formation(self, *arguments: str | Path, cwd: Path | None = None, status: int | None = 0):
+    def formation(self, *arguments: str | Path, cwd: Path | None = None, status: int | None = 0, timeout_s: float = TIMEOUT_S):
         """Run a command, print it with its output, and return the completed process. A `status` of None accepts any."""
-        with chdir(cwd or self.directory), within(Path(f"/proc/{self.thread_id}/ns/net")):
-            done = run_forked(arguments, env=self.env, timeout_s=TIMEOUT_S)
+        with chdir(cwd or self.directory), self.entered():
+            done = run_forked(arguments, env=self.env, timeout_s=timeout_s)
         if "json" not in arguments:
             print(f"{time.strftime('%X')} {self.name}$ formation", *arguments, f"\n{done.stderr}{done.stdout}", flush=True)
         assert status in (None, done.returncode), f"{arguments}\n{done.stdout}{done.stderr}"

@@ -1,0 +1,3 @@
+tls:
+  certificates:
+    - {certFile: /config/home.pem, keyFile: /config/home.key}

@@ -1,0 +1,92 @@
+"""Ann's laptop, which uses the reference home's apps through Traefik, and writes to them all the time."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import ssl
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import httpx
+
+from tests.e2e.homelab.lan import Device
+
+DOMAIN = "home.example"
+LOGIN = ("ann", "sesame")
+FEEDS_TOKEN = "the-laptop"
+REQUEST_TIMEOUT_S = 30
+WRITE_PAUSE_S = 0.3
+
+
+class Visitor:
+    """Calls the apps' own HTTP interfaces. An unreachable app or a failed request raises `httpx.HTTPError`."""
+
+    def __init__(self, device: Device, *, server: str, certificate: Path) -> None:
+        self.device = device
+        self.server = server
+        """The address to which the home's names lead."""
+        trusted = ssl.create_default_context(cafile=certificate)
+        self._client = device.lan.stack.enter_context(httpx.Client(verify=trusted, timeout=REQUEST_TIMEOUT_S, trust_env=False))
+
+    def request(self, method: str, place: str, *, auth=LOGIN, headers=(), **options) -> httpx.Response:
+        """Request `APP/PATH`, and return the response whatever its status."""
+        app, _, path = place.partition("/")
+        host = f"{app}.{DOMAIN}"
+        headers = {"Host": host, "Referer": f"https://{host}/", **dict(headers)}
+        url, extensions = f"https://{self.server}/{path}", {"sni_hostname": host}
+        with self.device.entered():
+            return self._client.request(method, url, auth=auth, headers=headers, extensions=extensions, **options)
+
+    def add_page(self, name: str) -> None:
+        page = {"page": name, "content": f"Notes on {name}", "isnew": "true"}
+        assert self.request("POST", "wiki/wikiajax/save", data=page).raise_for_status().json()["name"] == name
+
+    def pages(self) -> set[str]:
+        return set(self.request("GET", "wiki/wikiajax/list").raise_for_status().json())
+
+    def add_category(self, title: str) -> None:
+        self._call_feeds("POST", json={"title": title})
+
+    def categories(self) -> set[str]:
+        return {row["title"] for row in self._call_feeds("GET").json()}
+
+    def downloads(self) -> set[str]:
+        """Return the names of Transmission's complete torrents."""
+        place, header = "downloads/transmission/rpc", "X-Transmission-Session-Id"
+        session = {header: self.request("POST", place).headers.get(header, "")}
+        call = {"method": "torrent-get", "arguments": {"fields": ["name", "percentDone"]}}
+        torrents = self.request("POST", place, headers=session, json=call).raise_for_status().json()["arguments"]["torrents"]
+        return {torrent["name"] for torrent in torrents if torrent["percentDone"] == 1}
+
+    def song_count(self) -> int:
+        """Return the number of audio files in MiniDLNA's index."""
+        return int(re.search(r"Audio files</td><td>(\d+)", self.request("GET", "media/").raise_for_status().text)[1])
+
+    def _call_feeds(self, method: str, **options) -> httpx.Response:
+        return self.request(method, "feeds/v1/categories", headers={"X-Auth-Token": FEEDS_TOKEN}, **options).raise_for_status()
+
+
+class Writer:
+    """Adds entries to one app, and records those that the app has acknowledged."""
+
+    def __init__(self, add: Callable[[str], None], read: Callable[[], set[str]]) -> None:
+        self._add, self._read = add, read
+        self.acknowledged: list[str] = []
+
+    def write(self, name: str) -> None:
+        self._add(name)
+        self.acknowledged.append(name)
+
+    def lost(self) -> set[str]:
+        """Return the acknowledged entries that the live app lacks."""
+        expected = set(self.acknowledged)
+        return expected - self._read()
+
+    def write_until(self, stopped: threading.Event) -> None:
+        while not stopped.wait(WRITE_PAUSE_S):
+            # Random names spread the writes over the database's indexes.
+            with suppress(httpx.HTTPError):
+                self.write(secrets.token_hex(8))
