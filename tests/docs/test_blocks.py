@@ -26,6 +26,8 @@ _NOT_TYPED = {
     "README.md: ./bootstrap install": "it sets up and starts these tests; e2e/test_demo.py runs the demo",
     "docs/guide/update.md: formation kernel": "the guide's machines cannot reach Debian; e2e/test_kernel_update.py runs it",
     "docs/internals/contributing.md: ./bootstrap setup": "it starts these tests",
+    "docs/internals/contributing.md: ./bootstrap test": "it starts these tests",
+    "docs/internals/contributing.md: ./bootstrap debian13": "it starts tests; e2e/test_debian13.py uses such a root",
     "docs/internals/contributing.md: ./bootstrap kvm": "too slow without KVM; kvm/test_checks.py tests its checks",
     "docs/internals/contributing.md: FORMATION_REWRITE_SCRIPTS=1 pytest": "it rewrites what tests compare with",
     "docs/internals/contributing.md: FORMATION_REWRITE_DOCS=1 pytest": "it rewrites what tests compare with",
