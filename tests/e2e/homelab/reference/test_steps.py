@@ -104,19 +104,18 @@ def test_an_update_that_damages_a_database_is_undone(home: Home) -> None:
 
 @lacks_state_folders("the drill's outcome is passed")
 def test_a_drill_detects_a_backup_whose_folder_does_not_start(home: Home) -> None:
-    server, settings = home.server, home.appdata / "postgres/postgresql.conf"
-    # The running server does not notice the mistake, and only the backup keeps it.
-    correct = settings.read_text()
-    settings.write_text(f"{correct}shared_buffers = plenty\n")
-    server.formation("app", "backup", "database")
-    settings.write_text(correct)
-    drill = server.formation("app", "drill", "database", "-o", "json", status=None, timeout_s=TRIAL_TIMEOUT_S)
+    server, settings = home.server, home.appdata / "minidlna/minidlna.conf"
+    # The running server does not notice that its settings are away, and only the backup lacks them.
+    away = settings.rename(settings.with_suffix(".old"))
+    server.formation("app", "backup", "media")
+    away.rename(settings)
+    drill = server.formation("app", "drill", "media", "-o", "json", status=None, timeout_s=TRIAL_TIMEOUT_S)
     (row,) = json.loads(drill.stdout)
     assert row["outcome"] == "failed", f"the drill's outcome is {row['outcome']}: {row}"
-    assert "shared_buffers" in drill.stderr
+    assert "Error reading configuration file" in drill.stderr
 
-    server.formation("app", "backup", "database")
-    assert [row["outcome"] for row in server.json("app", "drill", "database")] == ["passed"]
+    server.formation("app", "backup", "media")
+    assert [row["outcome"] for row in server.json("app", "drill", "media")] == ["passed"]
     home.check()
 
 
