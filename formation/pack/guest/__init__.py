@@ -29,7 +29,7 @@
 | `net/resolver.c`, `net/answers.c` | the guest's name server on 127.0.0.11 |
 | `net/redirect.c` | gives packets to sockets that are bound to another port or address |
 | `setup/volumes.c`, `setup/volume_fill.c` | `agent volumes`: mounts, fills, grows and trims the VM's disks |
-| `setup/tree.c`, `setup/tree_change.c`, `setup/sha256.c` | `agent volumes tree`: reads and writes a volume for `client/trees` |
+| `setup/tree*.c`, `setup/sha256.c` | `agent volumes tree`: reads and writes a volume for a client or its node |
 | `setup/modules.c` | loads the kernel's optional modules on demand |
 | `net/vpn/` | the network of a service that may change it, and of the services behind it |
 | `attached/nfs_*.c` | `agent export`, the service of an app's file server; the mounts of its volumes |

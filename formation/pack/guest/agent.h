@@ -277,6 +277,8 @@ int manage_copied(const char *verb);
 int mount_shares(void);
 /* Mount what is now at a share's place in the VM's file systems at `path`. Returns false, with errno, on a failure. */
 bool bind_share(const char *name, const char *path);
+/* Show later containers a directory in place of a share, except for these paths in it. Returns the exit status. */
+int cover_share(const char *name, const char *directory, char **kept, int kept_count);
 /* host/forget.c: `agent forget HOME` limits the number of the shares' files that the kernel remembers. */
 int forget_files(void);
 /* setup/options.c: `agent options HOME early|late` applies the options that come before or after the volumes. */

@@ -128,18 +128,39 @@ static bool bind_file(const char *source, const char *path) {
     return !mount(source, file, NULL, MS_BIND, NULL);
 }
 
-bool bind_share(const char *name, const char *path) {
-    struct stat status;
+/* Open what is now at a path in a share. A service that can write to an outer share may have put a link in its place. */
+static int open_in_share(const char *name, const char *path) {
     struct origin origin = origin_of(name);
-    /* A service that can write to the outer share may have put a link in this one's place. */
     uint64_t how[] = {O_PATH | O_CLOEXEC, 0, STAYS_BENEATH | FOLLOWS_NO_LINKS};
     int device = open(device_path(origin.device), O_PATH | O_CLOEXEC);
-    int part = device < 0 ? -1 : syscall(SYS_OPENAT2, device, origin.subpath, how, sizeof how);
-    const char *source = formatted("/proc/self/fd/%d", part);
+    const char *subpath = *path ? formatted("%s/%s", origin.subpath, path) : origin.subpath;
+    int part = device < 0 ? -1 : syscall(SYS_OPENAT2, device, subpath, how, sizeof how);
+    shut(&device);
+    return part;
+}
+
+static const char *path_of(int fd) { return formatted("/proc/self/fd/%d", fd); }
+
+bool bind_share(const char *name, const char *path) {
+    struct stat status;
+    int part = open_in_share(name, "");
+    const char *source = path_of(part);
     bool is_bound = part >= 0 && !fstat(part, &status)
-                    && (S_ISDIR(status.st_mode) ? !mount(source, path, NULL, MS_BIND, NULL) : bind_file(source, path));
-    shut(&part), shut(&device);
+                    && (S_ISDIR(status.st_mode) ? !mount(source, path, NULL, MS_BIND | MS_REC, NULL) : bind_file(source, path));
+    shut(&part);
     return is_bound;
+}
+
+int cover_share(const char *name, const char *directory, char **kept, int kept_count) {
+    int part = open_in_share(name, ""), originals[kept_count + 1];
+    for (int i = 0; i < kept_count; i++) originals[i] = open_in_share(name, kept[i]);
+    if (part < 0 || mount(directory, path_of(part), NULL, MS_BIND, NULL)) return puts(failure_of("cannot cover", name)), 1;
+    for (int i = 0; i < kept_count; i++) {
+        int place = originals[i] < 0 ? -1 : open_in_share(name, kept[i]);
+        if (place >= 0 && mount(path_of(originals[i]), path_of(place), NULL, MS_BIND | MS_REC, NULL))
+            return puts(failure_of("cannot keep a part of", name)), 1;
+    }
+    return 0;
 }
 
 /* A container has taken the share from its app VM already. */

@@ -56,22 +56,28 @@ static struct head head_of(const struct stat *status) {
     };
 }
 
-static void describe(int directory, const char *name) {
-    char target[PATH_MAX];
+/* With a `parent`, which is the path of `directory`, the description includes the extended attributes. */
+static void describe(int directory, const char *name, const char *parent) {
+    static char data[BLOCK_SIZE_MAX], path[2 * PATH_MAX];
     struct stat status;
     ssize_t size = 0;
-    if (fstatat(directory, name, &status, AT_SYMLINK_NOFOLLOW) ||
-        (S_ISLNK(status.st_mode) && (size = readlinkat(directory, name, target, sizeof target)) < 0))
-        return fail_unless_gone(name);
-    respond(head_of(&status), name, target, size);
+    if (fstatat(directory, name, &status, AT_SYMLINK_NOFOLLOW)) return fail_unless_gone(name);
+    if (S_ISLNK(status.st_mode)) {
+        size = readlinkat(directory, name, data, PATH_MAX);
+    } else if (parent) {
+        snprintf(path, sizeof path, "%s/%s", parent, name);
+        size = encode_attributes(path, data);
+    }
+    if (size < 0) return fail_unless_gone(name);
+    respond(head_of(&status), name, data, size);
 }
 
-static void list(const char *name, uint64_t count) {
+static void list(const char *name, uint64_t count, bool has_attributes) {
     int fd = open(name, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
     DIR *directory = fd < 0 ? NULL : fdopendir(fd);
     if (!directory) return fail_unless_gone(name);
     for (struct dirent *entry; errno = 0, count && (entry = readdir(directory));)
-        if (strcmp(entry->d_name, ".") && strcmp(entry->d_name, "..")) describe(fd, entry->d_name), count--;
+        if (strcmp(entry->d_name, ".") && strcmp(entry->d_name, "..")) describe(fd, entry->d_name, has_attributes ? name : NULL), count--;
     if (errno) fail_unless_gone(name);
     closedir(directory);
 }
@@ -172,8 +178,9 @@ int serve_tree(const char *root, bool may_write) {
         int kind = request.head.kind;
         if (kind == OPEN) strcpy(opened, request.name);
         if (kind == COMMIT) signal(SIGHUP, SIG_IGN);
-        if (kind == STAT) describe(AT_FDCWD, request.name);
-        else if (kind == LIST) list(request.name, request.head.size);
+        bool has_attributes = request.head.mode == WITH_ATTRIBUTES;
+        if (kind == STAT) describe(AT_FDCWD, request.name, has_attributes ? "." : NULL);
+        else if (kind == LIST) list(request.name, request.head.size, has_attributes);
         else if (kind == READ || kind == HASH) read_content(request.name, kind == HASH);
         else if (kind != END && (errno = EPERM, !may_write || !apply_change(&request))) fail(*request.name ? request.name : opened);
         if (kind <= HASH || kind == END) respond((struct head){.kind = END}, "", "", 0), fflush(stdout);

@@ -6,9 +6,13 @@
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <sys/types.h>
 
 enum { STAT = 1, LIST, READ, HASH, OPEN, BLOCK, CLOSE, MAKE, LINK, SET, REMOVE, MOVE, SYNC, COMMIT, ENTRY, END, FAILURE };
 enum { BLOCK_SIZE_MAX = 64 * 1024, SHA256_SIZE = 32 };
+
+/* The mode of a STAT or LIST that asks for extended attributes. */
+enum { WITH_ATTRIBUTES = 1 };
 
 #define NO_TIME INT64_MIN
 #define STATE_DIRECTORY ".formation-sent"
@@ -36,6 +40,13 @@ bool apply_change(const struct message *message);
 bool has_journal(void);
 /* Carry out the journal if there is one, and remove what the transaction has left. */
 bool finish_transaction(void);
+
+/* ---- tree_attributes.c */
+
+/* Encode the extended attributes of a path, without following a link. Returns their size, or -1. */
+ssize_t encode_attributes(const char *name, char data[BLOCK_SIZE_MAX]);
+/* Make the encoded ones the path's only extended attributes. */
+bool replace_attributes(const char *name, const char *data, size_t size);
 
 /* ---- sha256.c */
 

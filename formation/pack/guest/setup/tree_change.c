@@ -49,6 +49,12 @@ static bool set_attributes(const char *name, const struct head *head) {
            !utimensat(AT_FDCWD, name, times_of(head), AT_SYMLINK_NOFOLLOW);
 }
 
+/* An ACL comes first, because it changes the mode. */
+static bool set_metadata(const struct message *message) {
+    if (message->head.data_size && !replace_attributes(message->name, message->data, message->head.data_size)) return false;
+    return set_attributes(message->name, &message->head);
+}
+
 static bool open_file(const char *name, uint64_t size) {
     if (file >= 0) close(file);
     file = open(name, O_WRONLY | O_NOFOLLOW | O_CLOEXEC | (size ? 0 : O_CREAT | O_TRUNC), 0600);
@@ -102,7 +108,7 @@ bool apply_change(const struct message *message) {
     case CLOSE: return close_file(&message->head);
     case MAKE: return make(message);
     case LINK: return !link(message->data, name);
-    case SET: return set_attributes(name, &message->head) || errno == ENOENT;
+    case SET: return set_metadata(message) || errno == ENOENT;
     case REMOVE: return remove_tree(name);
     case MOVE: return exists(message->data) || !rename(name, message->data) || errno == ENOENT;
     case SYNC: return sync_volume();
