@@ -64,6 +64,7 @@ class Capability(Enum):
     VISITORS = "0.4.0", "A node shows guests the addresses of forwarded visitors, and checks the ports of a plan."
     VOLUME_HISTORY = "0.4.0", "A volume's points keep their retention after it has left its VM."
     WORKFLOWS = "0.4.0", "Nodes carry out releases and other changes that an owner has signed once."
+    MIRRORS = "0.5.0", "A node keeps the state in an app's host folders in a volume."
 
     def __init__(self, since: str, _meaning: str) -> None:
         self.since = since

@@ -73,6 +73,16 @@ class Routing(TypedDict):
     """Those that are not connected to this node."""
 
 
+class DataPlace(TypedDict):
+    """A place where an app keeps data."""
+
+    place: str
+    kind: str
+    """`volume`, `state folder`, `library`, `host file`, `share` or `NAS volume`."""
+    protection: str
+    """Which promises hold for it, in one line for people."""
+
+
 class OfferResult(TypedDict):
     """An offer that was made, or can be made."""
 

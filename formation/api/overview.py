@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Literal, NotRequired, TypedDict
 
 from formation.api import Operation
+from formation.api.apps import DataPlace
 from formation.api.node import Trouble
 
 Tone = Literal["good", "busy", "bad", "idle"]
@@ -52,6 +53,7 @@ class AppOverview(TypedDict):
     restore: NotRequired[Finding]
     """What its restore drills have shown. It is absent without a target."""
     use: UseSeries
+    data: NotRequired[list[DataPlace]]
     """Of all its VMs together."""
 
 

@@ -1,6 +1,6 @@
 """The job that takes points of all of an app's VMs at one moment."""
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from formation.api import Operation
 from formation.api.backups import BackupProgress
@@ -11,6 +11,8 @@ class TakenPoints(TypedDict):
 
     numbers: dict[str, int]
     """By the VM's id."""
+    lacks_state: NotRequired[bool]
+    """Some of the state in the app's host folders could not be copied. A warning says why."""
     warnings: list[str]
     """Each guarantee that the points do not give."""
 

@@ -51,7 +51,12 @@ def folder_share_name(path: PurePath) -> str:
 
 def is_folder(share: ShareSpec) -> bool:
     """Whether a share is a host folder, and not one of `node.shares`."""
-    return _FOLDER_NAME.fullmatch(share.name) is not None
+    return is_folder_name(share.name)
+
+
+def is_folder_name(name: str) -> bool:
+    """Whether `folder_share_name` may have made this name."""
+    return _FOLDER_NAME.fullmatch(name) is not None
 
 
 def file_share_path(name: str) -> str:

@@ -108,7 +108,7 @@ IMPORTERS = {
     "apprise": ("node/owner/send_worker",),
     "lexicon": ("net/ingress/domains/provider_worker",),
     "tldextract": ("net/ingress/domains/provider_worker",),
-    "blake3": ("backup/cipher",),
+    "blake3": ("backup/cipher", "vmm/disks/mirrors/updating"),
     "zstandard": ("backup/cipher", "pack/oci/blob", "pack/pull/protocol"),
     "prometheus_client": ("node/observability/prometheus",),
     "pathspec": ("core/files/ignore_pattern",),

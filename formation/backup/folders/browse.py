@@ -22,7 +22,7 @@ def find_folder(backup: AppBackup, path: str) -> tuple[SavedFolder, str] | None:
     """Return the folder that contains a path of the host, and the path within it."""
     path = posixpath.normpath(path)
     around = (folder for folder in backup.folders if f"{path}/".startswith(f"{folder.path}/"))
-    folder = max(around, key=lambda each: (bool(each.snapshots), len(each.path)), default=None)
+    folder = max(around, key=lambda each: (bool(each.snapshots) or each.is_mirrored, len(each.path)), default=None)
     return None if folder is None else (folder, path[len(folder.path) + 1 :])
 
 

@@ -20,10 +20,10 @@ class FolderTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What to do in a folder.
 
     A restore has three steps: `compare` changes nothing, `stage` fetches files into a hidden directory, and `place` moves them
-    to their paths after it has fetched what is still missing.
+    to their paths after it has fetched what is still missing. A drill has a `sample` restored and compared.
     """
 
-    action: Literal["measure", "save", "compare", "stage", "place"]
+    action: Literal["measure", "save", "sample", "compare", "stage", "place"]
     node_id: str
     account: str
     share: str
@@ -34,6 +34,12 @@ class FolderTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Those to restore, or those of the previous backup."""
     overwrites: bool = False
     salvages: bool = False
+    skipped: tuple[str, ...] = ()
+    """The paths that the app's mirror brings back, so that the snapshots do not."""
+    has_mirror: bool = False
+    """The restore replaces the app's mirror. Without snapshots, `place` only creates the folder if it is missing."""
+    keeps_folder: bool = False
+    """The mirror must not be written back to this folder."""
 
     @property
     def digest(self) -> str:
@@ -90,6 +96,8 @@ class FolderResult(msgspec.Struct, frozen=True, kw_only=True):
     failed: tuple[str, ...] = ()
     """The first paths that could not be read or restored, relative to the folder."""
     failed_count: int = 0
+    is_mirrored: bool = False
+    """No file was restored, because that is left to the app's mirror."""
     replaced_into: str = ""
     """The directory in the folder that has the replaced files."""
 

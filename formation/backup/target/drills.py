@@ -53,7 +53,7 @@ class Drill(msgspec.Struct, frozen=True, kw_only=True):
     cause: str = ""
     hint: str = ""
     lacks_folders: bool = False
-    """The app has host folders or shares, which no drill restores."""
+    """The app has shares or host folders that the drill has neither started from nor sampled as a library."""
 
 
 class AppDrills(msgspec.Struct, frozen=True, kw_only=True):
@@ -116,6 +116,8 @@ class Fetched(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     volumes: tuple[RestoredVolume, ...]
     transfer_id: str
     """Names the transfer of the data that has yet to arrive."""
+    tested_shares: tuple[str, ...] = ()
+    """The host folders that the clone gets from the backup, and the libraries whose samples were right."""
 
 
 class NotFetched(msgspec.Struct, frozen=True, kw_only=True, tag=True):

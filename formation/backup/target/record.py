@@ -119,7 +119,7 @@ class FolderRepository(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SavedFolder(msgspec.Struct, frozen=True, kw_only=True):
-    """A host folder of the app. With neither `snapshots` nor an `error`, its owner has left it out."""
+    """A host folder of the app. Without `snapshots`, `mirrored` and an `error`, its owner has left it out."""
 
     path: str
     share: str
@@ -133,6 +133,17 @@ class SavedFolder(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     hint: str = ""
     is_target_full: bool = False
+    kind: str = ""
+    """Its `FolderKind`, if it had one."""
+    mirrored: tuple[str, ...] = ()
+    """The paths in it that the app's mirror has, at the moment of the volumes. An empty one is the whole folder."""
+    mirror_directory: str = ""
+    """Where its root is in the mirror."""
+
+    @property
+    def is_mirrored(self) -> bool:
+        """Whether the mirror has all of it, so that it needs no snapshot."""
+        return self.mirrored == ("",)
 
 
 class AppBackup(msgspec.Struct, frozen=True, kw_only=True):

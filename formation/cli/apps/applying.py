@@ -104,7 +104,7 @@ def apply_plan(
     if not (yes or _may_read_outside(cli, plan)):
         return 1
     if plan.asks_only_for_optional_access and not (yes or plan.cautions):
-        if not typer.confirm(f"Allow this? Otherwise {plan.name} is deployed without that access.", err=True):
+        if not typer.confirm(f"Allow this? Otherwise {plan.name} is deployed without it.", err=True):
             plan = plan.unconfirmed()
             cli.names.add(plan.origins)
     elif plan.questions and not yes:

@@ -28,6 +28,7 @@ from formation.client.apps.urls import Endpoint
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 
 if TYPE_CHECKING:
+    from formation.api.apps import DataPlace
     from formation.api.records import CopySummaryJson
     from formation.api.volumes import ShownVolume
     from formation.client.apps.status import AppStatus, AppSummary, MemberStatus, ReleaseStatus
@@ -190,6 +191,11 @@ _FOLDER_COLUMNS: tuple[Column[AppFolder], ...] = (
     Column("ACCESS", lambda row: "read-only" if row["is_read_only"] else "writable"),
     Column("BACKUPS", _folder_backups),
 )
+_DATA_COLUMNS: tuple[Column[DataPlace], ...] = (
+    Column("DATA", lambda row: row["place"], whole=True),
+    Column("KIND", lambda row: row["kind"]),
+    Column("PROTECTION", lambda row: row["protection"], whole=True),
+)
 _VM_COLUMNS: tuple[Column[_VmRow], ...] = (
     Column("SERVICE", lambda row: row["service"]),
     Column("VM", lambda row: row.get("name", ""), whole=True),
@@ -276,9 +282,13 @@ def show_app(cli: Cli, app: App = None) -> None:
     if volumes and not cli.out.has_chosen_columns:
         cli.out.line("")
         cli.out.rows(volumes, _VOLUME_COLUMNS, name="name")
-    if status["folders"] and not cli.out.has_chosen_columns:
+    # Scripts may read this table. The next one says all of it to people.
+    if status["folders"] and not (cli.out.has_chosen_columns or cli.out.is_terminal):
         cli.out.line("")
         cli.out.rows(status["folders"], _FOLDER_COLUMNS, name="path")
+    if status["data"] and not cli.out.has_chosen_columns:
+        cli.out.line("")
+        cli.out.rows(status["data"], _DATA_COLUMNS, name="place")
     print_warnings(cli.out, members)
     if status["state"] == "degraded":
         start = f"formation compose -p {status['name']} start" if status["clone"] else "formation up"

@@ -7,9 +7,12 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from formation.cli.actions.progress import Progress
+from formation.cli.cluster.stranded_apps import AppRecovery
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
+from formation.cli.image.session import image_session
+from formation.client.apps.api import Apps
 from formation.client.apps.status import app_vms
 from formation.client.apps.urls import app_urls
 from formation.client.vms.stranded import Stranded, StrandedRecovery
@@ -26,10 +29,12 @@ _COLUMNS: tuple[Column[Row], ...] = (
 
 def recover_all(cli: Cli, *, yes: bool, no_wait: bool, timeout_s: float) -> int:
     """Show the plan, ask, and carry it out. Raises FormationError if anything is not back at the end."""
-    recovery = StrandedRecovery(cli.client, cli.signer())
+    recovery = AppRecovery(cli.client, cli.signer(), Apps(cli.client, cli.signer, image_session(cli)))
     items = recovery.plan()
     if cli.out.is_for_people:
         _print(cli, items)
+    for text in recovery.consequences():
+        cli.out.warn(text)
     if not yes and any(not item.problem for item in items):
         refusal = UsageError("the recovery was not confirmed; nothing was changed", hint="confirm it: --yes")
         if not is_confirmed(cli, "\nWhat is not in a copy stays behind on the old node. Continue?", refusal=refusal):
@@ -77,7 +82,7 @@ def _print(cli: Cli, items: Sequence[Stranded]) -> None:
 
 def _source(row: Row) -> str:
     if row["problem"]:
-        return "NO: it has no usable copy"
+        return "NO: it lacks a usable copy or a host folder"
     if not row["taken_ms"]:
         return "from its image, with a new root disk"
     return f"from a copy that is {format_duration(max(0, int(time.time()) - row['taken_ms'] // 1000))} old"

@@ -100,36 +100,52 @@ def withdraw_folder(
 @command(
     group,
     "backup",
-    examples=("formation folder backup /mnt/photos", "formation folder backup /mnt/films --off    leave it out"),
+    examples=(
+        "formation folder backup /mnt/photos",
+        "formation folder backup /mnt/films --off    leave it out",
+        "formation folder backup /srv/notes --state",
+    ),
 )
 def back_up_folder(
     cli: Cli,
     path: Directory,
     off: Annotated[bool, typer.Option("--off", help="Leave it out. Earlier backups keep it until they expire.")] = False,
+    state: Annotated[bool, typer.Option("--state", help="Back it up, undo it and copy it with the volumes.")] = False,
+    library: Annotated[bool, typer.Option("--library", help="Back it up file by file, and never take it back.")] = False,
 ) -> None:
     """Include a host folder in your backups.
 
     From their next backup on, it is part of all your apps that mount it.
     """
-    from formation.client.backups.folders import choose_folder
+    from formation.client.backups.folders import choose_folder, choose_kind
     from formation.client.intents import Account
     from formation.core.share import folder_share_name
+    from formation.core.spec.mirrors import FolderKind
 
+    if off + state + library > 1:
+        raise UsageError("--off, --state and --library exclude each other", hint="give one of them")
+    kind = FolderKind.STATE if state else FolderKind.LIBRARY if library else None
     mounted, real = _app_folders(cli, ""), os.path.abspath(path)
     # This machine's links mean nothing for a folder on another node.
     if all(row["share"] != folder_share_name(Path(real)) for row in mounted):
         real = _node_path(cli, path)
     share = folder_share_name(Path(real))
     apps = sorted({row["app"] for row in mounted if row["share"] == share})
-    if not apps and not off:
+    if not (apps or off or kind):
         raise NotFoundError(
             f"none of your apps mounts {real!r} as a host folder", hint="formation app show APP lists its folders"
         )
     choose_folder(Account(cli.client, cli.signer), share, is_included=not off)
+    if kind is not None:
+        choose_kind(Account(cli.client, cli.signer), share, kind)
     if not cli.out.is_for_people:
         cli.out.record({"path": real, "is_included": not off, "apps": apps}, (), name="path")
     elif not apps:
-        cli.out.warn(f"none of your apps mounts exactly {real}; if one does later, it will be left out of backups")
+        outcome = "left out of backups" if off else "state" if state else "a library"
+        cli.out.warn(f"none of your apps mounts exactly {real}; if one does later, it will be {outcome}")
+    elif kind is not None:
+        cli.out.line(f"{real} is {'state' if state else 'a library'} from the next backup of {', '.join(apps)} on")
+        cli.out.hint(f"See what holds for it: formation app show {apps[0]}")
     else:
         cli.out.line(f"{real} is {'left out of' if off else 'included in'} the next backups of {', '.join(apps)}")
 

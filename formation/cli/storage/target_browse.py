@@ -149,7 +149,8 @@ def _app_with(cli: Cli, name: str, path: PurePosixPath) -> tuple[str, bool]:
             if disk := locate(mounts_of(spec, [*volumes, *folders]), path)[0]:
                 return app.name, disk in (*spec.named_volumes, *mounted_volumes(spec))
         if name in (app.name, *volumes):
-            return app.name, True
+            # Only a backup at a target knows the paths of the host folders.
+            return app.name, name != app.name
     return "", True
 
 

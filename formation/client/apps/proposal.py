@@ -34,6 +34,7 @@ from formation.core.model.workload.sizing import MILLIS_PER_CPU, format_vcpus
 from formation.core.spec import PortMap, VmSpec, VolumeSpec
 from formation.core.spec.architectures import images_of
 from formation.core.spec.definition import replicas_of
+from formation.core.spec.mirrors import MIRROR_ORIGIN, mirror_name
 from formation.core.spec.mounts import seen_at
 from formation.core.spec.size_text import describe_size
 from formation.core.spec.visitors import relayed_ranges
@@ -102,7 +103,7 @@ class AppPlan:
 
     @property
     def asks_only_for_optional_access(self) -> bool:
-        """Whether `unconfirmed` differs only in its permissions, and has no questions."""
+        """Whether `unconfirmed` differs only in its permissions and its mirror, and has no questions."""
         return bool(self.questions) and self.questions == self._optional_questions
 
     @property
@@ -132,11 +133,13 @@ class AppPlan:
         steps = self.plan.steps
         created = {step.name for step in steps if isinstance(step, CreateVolume)}
         origins = {volume.name: volume.origin for volume in self.definition.volumes} if self.definition else {}
+        origins[mirror_name(self.name)] = MIRROR_ORIGIN
         specs = [spec for service in self.target.services for spec in _running(service.spec)]
         mounted = {each.name: f"{service_of(spec)}:{seen_at(spec, each)}" for spec in specs for each in spec.volumes}
         for spec in (each for each in reversed(specs) if each.runs_in):
             inner = (VolumeSpec(name=name, size_gib=1, path=path) for name, path in volume_paths(spec).items())
             mounted |= {each.name: f"{service_of(spec)}:{seen_at(spec, each)}" for each in inner}
+        mounted.pop(mirror_name(self.name), None)
         paths = path_volumes(self.observed)
         actions = dict.fromkeys(self.observed.own_volumes, "unused") | dict.fromkeys(self.target.external_volumes, "external")
         actions |= {name: "create" if name in created else "keep" for name in self.target.volumes}
@@ -198,9 +201,10 @@ class AppPlan:
 
     @property
     def _optional_questions(self) -> tuple[str, ...]:
-        if self.access is None or self.access.has_required or self.plan_unconfirmed is None:
+        if self.plan_unconfirmed is None:
             return ()
-        return self.access.questions
+        access = () if self.access is None or self.access.has_required else self.access.questions
+        return (*access, *filter(None, [self.folders.kinds.question if self.folders else ""]))
 
     @property
     def _sources(self) -> Mapping[str, Source]:

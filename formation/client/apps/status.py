@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import msgspec
 
+from formation.api.apps import DataPlace
+from formation.api.node import LIST_NODES
 from formation.api.records import CopySummaryJson, VmUseJson
 from formation.api.vms import LIST_VMS, FullDisk, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
@@ -27,7 +29,7 @@ from formation.client.vms.condition import (
 )
 from formation.client.vms.containers import app_vm_name, is_app_vm
 from formation.compose.own_names import OwnNames
-from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
+from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, is_clone, release_in_use
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.sleep import SLEEPING
 from formation.core.model.workload.workflow import update_name
@@ -116,10 +118,32 @@ class AppStatus(AppSummary):
     urls: list[dict[str, str]]
     volumes: list[ShownVolume]
     folders: list[AppFolder]
+    data: list[DataPlace]
+    """Each place where it keeps data, and how that is protected."""
     access: list[NodeAccess]
     """Its permissions and its blocked connections, on each of its nodes."""
     last_update: dict[str, Any] | None
     """The last result of its unattended updates, with the fields of a `Message`."""
+
+
+def _data_places(api: Client, record: AppRecord) -> list[DataPlace]:
+    from formation.client.apps.data.protection import Circumstances, data_places
+    from formation.client.backups.folders import folder_choices, folder_kinds, has_folder_target, offered_paths
+    from formation.client.vms.networks import read_docker_names
+
+    if not record.releases or is_clone(record):
+        return []
+    release = release_in_use(record.releases)
+    has_folders = any(service.spec.shares for service in release.services)
+    given = Circumstances(
+        has_target=has_folder_target(api, record.owner),
+        has_other_node=len(api.fetch(LIST_NODES)) > 1,
+        included=folder_choices(api, record.owner) if has_folders else {},
+        kinds=folder_kinds(api, record.owner) if has_folders else {},
+        paths=offered_paths(api) if has_folders else {},
+        names=read_docker_names(api, record.owner)[1].get(record.name),
+    )
+    return data_places(record.name, release, given)
 
 
 def find_app(api: Client, owner: str, name: str) -> AppRecord:
@@ -169,6 +193,7 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
         "urls": urls,
         "volumes": sorted(volumes, key=lambda v: v["name"]),
         "folders": app_folders(api, owner, [record]),
+        "data": _data_places(api, record),
         "access": app_access(api, owner, name),
         "last_update": None if last_update is None else dataclasses.asdict(last_update),
     }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypedDict
 
@@ -19,6 +19,8 @@ from formation.client.node import Client
 from formation.client.vm_request import nodes_older_than
 from formation.core.app import AppRecord, is_clone, release_in_use
 from formation.core.errors import NotFoundError
+from formation.core.spec import VmSpec
+from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind, mirror_of, written_folders
 from formation.releases import Capability
 
 if TYPE_CHECKING:
@@ -44,6 +46,21 @@ def folder_choices(api: Client, owner: str) -> dict[str, bool]:
     return {row["key"].removeprefix(KEY_PREFIX): row["text"] == INCLUDED.decode() for row in rows if row["text"]}
 
 
+def folder_kinds(api: Client, owner: str) -> dict[str, FolderKind]:
+    """Return the kind of each of an account's folders that has one, by its share."""
+    rows = api.fetch(LIST_VALUES, query={"account": owner, "prefix": KIND_KEY_PREFIX, "level": "certified"})
+    return {row["key"].removeprefix(KIND_KEY_PREFIX): kind for row in rows if (kind := FolderKind.parse(row["text"]))}
+
+
+def state_folders(api: Client, owner: str, specs: Sequence[VmSpec]) -> set[str]:
+    """Return the shares of the folders that go back with the volumes of an app with these VMs."""
+    if not any(map(mirror_of, specs)):
+        return set()
+    kinds, choices = folder_kinds(api, owner), folder_choices(api, owner)
+    mirrored = written_folders(spec for spec in specs if spec.runs_in)
+    return {share for share in mirrored if kinds.get(share, FolderKind.LIBRARY).is_state and choices.get(share, True)}
+
+
 def has_folder_target(api: Client, owner: str) -> bool:
     """Whether an account has a target on a node whose version backs up folders."""
     rows = api.fetch(LIST_VALUES, query={"account": owner, "prefix": entries.KEY_PREFIX, "level": "certified"})
@@ -59,13 +76,18 @@ def choose_folder(account: Account, share: str, *, is_included: bool) -> None:
     account.put(KEY_PREFIX + share, INCLUDED if is_included else LEFT_OUT)
 
 
+def choose_kind(account: Account, share: str, kind: FolderKind) -> None:
+    """Record what a folder holds, for all of the account's apps that write to it."""
+    account.put(KIND_KEY_PREFIX + share, kind.encode())
+
+
 def app_folders(api: Client, owner: str, apps: Iterable[AppRecord]) -> list[AppFolder]:
     """Return the host folders of some of an account's apps. Those that a clone sees are its original's."""
     originals = (app for app in apps if app.releases and not is_clone(app))
     mounted = [(app.name, each) for app in originals for each in mounted_folders(release_in_use(app.releases))]
     if not mounted:
         return []
-    choices, paths, has_target = folder_choices(api, owner), _offered_paths(api), has_folder_target(api, owner)
+    choices, paths, has_target = folder_choices(api, owner), offered_paths(api), has_folder_target(api, owner)
     return [
         AppFolder(
             app=app,
@@ -88,7 +110,8 @@ def run_folder_task(account: Account, request: FolderRequest, on_progress: OnPro
     return msgspec.convert(await_line(lines, "result", on_progress)["result"], FolderResult)
 
 
-def _offered_paths(api: Client) -> Mapping[str, str]:
+def offered_paths(api: Client) -> Mapping[str, str]:
+    """Return the paths of the connected node's folders, by share."""
     with suppress(NotFoundError):
         return {row["share"]: row["path"] for row in api.fetch(LIST_FOLDERS)["folders"]}
     return {}

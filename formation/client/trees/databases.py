@@ -69,6 +69,11 @@ def journal_owner(path: bytes) -> bytes | None:
     return owner if owner.rpartition(b"/")[2] else None
 
 
+def with_journals(path: bytes) -> set[bytes]:
+    """Return a file, and all that could be its journal."""
+    return {path, *(path + suffix for suffix in _JOURNAL_SUFFIXES)}
+
+
 def find_databases(tree: Tree) -> list[bytes]:
     """Return the directories and files that look like databases."""
     directories = database_directories(tree)

@@ -20,6 +20,9 @@ A message is a header of 48 bytes, a name and data. Names are relative to the vo
 | SYNC | | writes the volume out |
 | COMMIT | | carries out the journal (pack/guest/setup/tree_change.c) |
 
+With the mode 1, STAT and LIST give each entry but a link its extended attributes as data, and a SET with such data replaces
+them (pack/guest/setup/tree_attributes.c). Guests before 0.5.0 ignore both.
+
 Only the first five have a response. If a request fails, the guest sends FAILURE (name, mode: errno, data: its text) and exits.
 """
 

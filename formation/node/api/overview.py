@@ -8,9 +8,11 @@ from functools import partial
 
 import trio
 
+from formation.api.apps import DataPlace
 from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
-from formation.backup.folders.choice import include_command, mounted_folders
+from formation.backup.folders.choice import INCLUDED, KEY_PREFIX, include_command, mounted_folders
 from formation.backup.target.drills import gets_drills
+from formation.client.apps.data.protection import Circumstances, data_places
 from formation.client.apps.engine.heartbeat import has_runner, resume_command_from
 from formation.client.apps.status import members_of, summarise
 from formation.client.apps.urls import NodeUrls
@@ -19,6 +21,7 @@ from formation.core.clock import NS_PER_MS
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.clone import original_of
 from formation.core.spec import VmRecord
+from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind
 from formation.node.apps.ingress import IngressApi
 from formation.node.apps.ports import PortsApi
 from formation.node.backups.folders.peers import is_included
@@ -143,7 +146,27 @@ class OverviewApi:
             "copy": copy_finding(vms, now_ms),
             "backup": self._with_left_out(app, self._backup(app, targets, now_ms)),
             "use": self.history.series(app_key(app.owner, app.name), now_ms // 1000),
+            "data": self._data_places(app, targets),
         }
+
+    def _data_places(self, app: AppRecord, targets: _Targets) -> list[DataPlace]:
+        if not app.releases or is_clone(app):
+            return []
+        view, release = self._local.state.view, release_in_use(app.releases)
+        folders = mounted_folders(release, with_files=True)
+
+        def values(prefix: str) -> dict[str, bytes]:
+            found = {each.share: view.value(app.owner, prefix + each.share) for each in folders}
+            return {share: each.value for share, each in found.items() if each is not None and each.value}
+
+        given = Circumstances(
+            has_target=bool(targets),
+            has_other_node=len(view.nodes()) > 1,
+            included={share: value == INCLUDED for share, value in values(KEY_PREFIX).items()},
+            kinds={share: kind for share, value in values(KIND_KEY_PREFIX).items() if (kind := FolderKind.parse(value))},
+            paths={each.share: known_path(self._host_folders, app.owner, each) for each in folders},
+        )
+        return data_places(app.name, release, given)
 
     def _with_left_out(self, app: AppRecord, backup: Finding) -> Finding:
         local, folders = self._local, mounted_folders(release_in_use(app.releases)) if app.releases else []

@@ -122,7 +122,10 @@ class PointRequests:
             )
             await local.state.catch_up()
             numbers = {vm_id: results[subject].point_number for vm_id, subject in subjects.items()}
-            return {"numbers": numbers, "warnings": [*warnings, *warnings_of(local, results)]}
+            taken: TakenPoints = {"numbers": numbers, "warnings": [*warnings, *warnings_of(local, results)]}
+            if any(result.lacks_state for result in results.values()):
+                taken["lacks_state"] = True
+            return taken
 
         async def job(send: SendLine[TakenPointsLine]) -> None:
             await send({"result": await with_heartbeat(partial(with_retries, take), lambda: send({"activity": "copying"}))})

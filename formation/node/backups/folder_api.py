@@ -89,7 +89,8 @@ class FolderTaskApi:
         check_task_permit(self._local, task, request.permit, caller=request.account_id)
         if task.action != "measure":
             check_admin(request, "restore from a backup target")
-            if task.action == "save" or not (task.snapshots and body.source and body.repository):
+            has_source = body.source and body.repository if task.snapshots else task.has_mirror
+            if task.action in ("save", "sample") or not has_source:
                 raise UsageError("the task names no backup to restore", hint="use formation app backup or app restore")
 
 

@@ -82,7 +82,11 @@ class FolderTasks:
     async def run(self, request: FolderRequest, status: BackupProgress, *, permit: bytes, operator: int | None) -> FolderResult:
         """Do a task on any node. `status` receives the progress."""
         async with AsyncExitStack() as stack:
-            respond = _refuse if request.task.action == "measure" else await self._open(request, status, stack)
+            respond = (
+                _refuse
+                if request.task.action == "measure" or request.repository is None
+                else await self._open(request, status, stack)
+            )
             return await run_task(self._local, self._host_folders, request.task, respond, permit=permit, operator=operator)
 
     async def defer(self, deferred: DeferredRequest, *, operator: int | None) -> None:

@@ -44,7 +44,7 @@ def backup_targets_feature(
             *TargetApi(local, targets).routes(),
             *RestoreApi(local, copies, disk_sets, pack, imports, targets).routes(),
             *FolderTaskApi(local, folder_tasks).routes(),
-            *DrillApi(local, targets, DrillDisks(local, copies, disk_sets, targets.transfers)).routes(),
+            *DrillApi(local, targets, DrillDisks(local, copies, disk_sets, targets.transfers), host_folders).routes(),
         ],
         problems=[targets.problems, partial(drill_problems, local, targets)],
     )

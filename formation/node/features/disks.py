@@ -14,18 +14,19 @@ from formation.node.observability.findings import grouped, some_names
 from formation.node.owner.problem import Problem
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
+from formation.vmm.disks.mirrors.service import Mirrors
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.service.use import Uses
 
 
-def disks_feature(local: LocalNode, disk_sets: DiskSets, vm_views: VmViews, uses: Uses) -> Feature:
+def disks_feature(local: LocalNode, disk_sets: DiskSets, vm_views: VmViews, uses: Uses, mirrors: Mirrors) -> Feature:
     """Declare the feature."""
     api = DiskApi(local, disk_sets)
     api.serve()
     return Feature(
         name="disks",
         routes=[*api.routes(), *VolumeRecords(local, vm_views, uses).routes()],
-        problems=[partial(_stuck_volumes, disk_sets)],
+        problems=[partial(_stuck_volumes, disk_sets), partial(_unprotected_folders, mirrors)],
         probes=[partial(_probe, disk_sets)],
         checks=[partial(_detached_volumes, local), partial(_full_disks, local, vm_views, uses)],
     )
@@ -43,6 +44,19 @@ def _stuck_volumes(disks: DiskSets) -> Iterator[Problem]:
                 hint="if that cannot be fixed, give up the new writes and restore a backup: formation backup list",
                 account=volume.owner,
             )
+
+
+def _unprotected_folders(mirrors: Mirrors) -> Iterator[Problem]:
+    for record, finding in mirrors.findings():
+        app = record.spec.app.app if record.spec.app else ""
+        yield Problem(
+            kind="folder-copy",
+            subject=f"{record.vm_id}/{finding.path}",
+            text=f"the host folder {finding.path} of {app} {finding.text}",
+            hint=finding.hint,
+            account=record.owner,
+            app=app,
+        )
 
 
 async def _probe(disk_sets: DiskSets) -> Findings:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 
 from formation.core.model.copies import RESTORING, BackupSet, CopyState, CopySummary, Point
 from formation.core.spec import VmRecord
+from formation.core.spec.mirrors import recover_command
 
 # A copy is late after this many intervals, as in `CopyStatus.behind_since_ms`.
 LATE_INTERVAL_COUNT = 2
@@ -66,7 +67,7 @@ def summarise_copies(
         fix = f"wait for the transfer, or run on another node: formation image pull {sole_image(held[-1])[:19]}"
     if is_runner_away:
         cause = f"its node {name_of(runner)} cannot be reached"
-        fix = f"bring {name_of(runner)} back" + (f", or run formation vm recover {name}" if held else "")
+        fix = f"bring {name_of(runner)} back" + (f", or run {recover_command(vm.spec)}" if held else "")
 
     if status.is_restore_stuck and not is_runner_away:
         state, cause = CopyState.MISSING, status.problem

@@ -60,7 +60,7 @@ def list_features(node: Node) -> list[Feature]:
         guests_feature(local, key, node.attach, vmm.secrets),
         sleep_feature(local, vm_views, vmm.guests),
         scaling_feature(vmm.scaler),
-        disks_feature(local, vmm.disks, vm_views, vmm.uses),
+        disks_feature(local, vmm.disks, vm_views, vmm.uses, vmm.copies.context.mirrors),
         copies_feature(local, vmm.copies, vmm.disks, pack, imports, vm_views),
         backup_targets_feature(local, node.targets, vmm.copies, vmm.disks, vmm.folders, pack, imports, advertiser),
         membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks),

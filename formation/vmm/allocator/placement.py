@@ -28,6 +28,7 @@ from formation.core.spec import Cordon, Desired, NodeRecord, PortMap, Resources,
 from formation.core.spec.architectures import architectures_of, running_architecture, why_cannot_run
 from formation.core.spec.containers import without_containers
 from formation.core.spec.kept_data import is_disposable, keeps_data
+from formation.core.spec.mirrors import recover_command
 from formation.core.units import MIB
 from formation.net.config.ports import routed_conflict
 from formation.vmm.allocator.absence import Absence
@@ -315,7 +316,7 @@ class Placer:
     def _data_blocker(self, record: VmRecord) -> str:
         """Return why no other node could restore a VM whose disks are out of reach; empty if one could, or none has to."""
         if (node := self._awaited_node(record)) is not None and not self.is_up(node.node_id):
-            return f"it waits for {node.name}, which is unreachable; if that is lost: formation vm recover {record.spec.name}"
+            return f"it waits for {node.name}, which is unreachable; if that is lost: {recover_command(record.spec)}"
         if node is None and record.spec.recovery == UNKNOWN_PLACEMENT and self.state.view.claim(record.vm_id) is None:
             return (
                 "it may have run before the cluster was recovered, and waits for the node with its disks; "

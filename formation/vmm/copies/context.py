@@ -13,6 +13,7 @@ from formation.core.ids import NodeId
 from formation.core.spec import Cordon, Resources, VmRecord
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.disks.live_restore.service import LiveRestores
+from formation.vmm.disks.mirrors.service import Mirrors
 from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.ledger import Ledger
 from formation.vmm.runtime_state import RuntimeState
@@ -46,6 +47,7 @@ class CopyContext(StoreContext):
     hypervisor: Hypervisor
     ledger: Ledger
     live: LiveRestores
+    mirrors: Mirrors
     secrets: SecretStore
     runtimes: Mapping[str, RuntimeState]
     rng: random.Random

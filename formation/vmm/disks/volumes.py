@@ -33,6 +33,7 @@ from formation.state.change_feed import Level
 from formation.vmm.dependencies import State
 from formation.vmm.devices.hotplug import unmount_volume
 from formation.vmm.disks.live_restore.service import LiveRestores
+from formation.vmm.disks.mirrors.notes import MirrorNotes
 from formation.vmm.disks.retained import UNKNOWN_VM, Origin, describe, disk_id_of
 from formation.vmm.disks.retention import NOT_IN_SPEC, Retention
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
@@ -64,6 +65,7 @@ class NamedVolumes:
     data_dir: Path
     clock: Clock
     live: LiveRestores
+    mirror_notes: MirrorNotes
     uses_disks: Callable[[str], bool]
     """Whether a VM has, or is about to get, a process on this node."""
     restore: Callable[[VmRecord, PointRef, Path, str], Awaitable[None]]
@@ -151,6 +153,7 @@ class NamedVolumes:
             origin = Origin(
                 name=volume.name, owner=volume.owner, only_on=volume.only_on, reason=LEFT_BY_VOLUME, volume_id=volume.volume_id
             )
+            await self.mirror_notes.note(volume, "released", release.disk_id)
             if not self._has_file(release.disk_id, volume):
                 if volume.name in self.hypervisor.volumes(release.vm_id):
                     await self._move_out(release.vm_id, volume.name, release.disk_id, origin)
@@ -198,6 +201,7 @@ class NamedVolumes:
             # A recovered cluster may not know that the VM has taken the volume.
             was_taken = self.retention.catalog.get(vm_id).created.get(name) == volume.volume_id
             if not was_taken or self._has_file(volume.disk_id, volume):
+                await self._note_if_restored(volume)
                 await self.retention.forget_disk(vm_id, name)
                 if name in self.hypervisor.volumes(vm_id):
                     await self._set_aside(record, name, vm, reason=IN_THE_WAY)
@@ -207,6 +211,12 @@ class NamedVolumes:
         if name not in self.hypervisor.volumes(vm_id):
             await self._bring_file(record, volume)
         await self._give_back_point(volume)
+
+    async def _note_if_restored(self, volume: VolumeRecord) -> None:
+        """The disk of a VM that the cluster has forgotten is no restore: a mirror there is not newer than its folders."""
+        origin = self.retention.origins.get(volume.disk_id)
+        if self.mirror_notes.is_other_content(volume) and not (origin is not None and origin.vm_id):
+            await self.mirror_notes.note(volume, "restored")
 
     async def _give_back_point(self, volume: VolumeRecord) -> None:
         """Let the original's point expire once a clone's volume has all of its data."""

@@ -88,7 +88,7 @@ class Freezer:
     async def _freeze(self, stack: AsyncExitStack) -> GuestProgram | None:
         with self._attempt("freeze its volumes", FREEZE_S_MAX):
             program = await stack.enter_async_context(self._agent.start(Program(arguments=FREEZE_PROGRAM, folder="/")))
-            if (await _next_output(program)).data != FROZEN:
+            if (await next_output(program)).data != FROZEN:
                 raise FormationError("fsfreeze failed")
         if self.failure:
             await stack.aclose()
@@ -98,7 +98,7 @@ class Freezer:
     async def _thaw(self, program: GuestProgram) -> None:
         with self._attempt("keep its volumes frozen", FREEZE_S_MAX):
             await program.send(Frame(Kind.DATA, b"\n"))
-            if await _next_output(program) != Frame(Kind.EXIT, b"\0"):
+            if await next_output(program) != Frame(Kind.EXIT, b"\0"):
                 raise FormationError(f"the capture took more than {FREEZE_S_MAX} s")
 
     @contextmanager
@@ -112,7 +112,7 @@ class Freezer:
             self.failure = f"could not {action} ({exc.message})"
 
 
-async def _next_output(program: GuestProgram) -> Frame:
+async def next_output(program: GuestProgram) -> Frame:
     """Return the next standard output or the exit status."""
     while (frame := await program.receive()).kind is Kind.ERROR_DATA:
         await trio.lowlevel.checkpoint()

@@ -37,6 +37,8 @@ class Capture:
     """How long the guest was held up."""
     token: str
     """The `since` of a later capture that is to yield only the changes after this one. It survives a node restart."""
+    services_pause_ms: int = 0
+    """How long the guest's services were paused, which includes `pause_ms`. Only a mirror needs that."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

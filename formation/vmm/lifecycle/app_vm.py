@@ -12,6 +12,7 @@ import trio
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.spec import Desired, VmRecord
 from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.mirrors import uses_folders
 from formation.state.change_feed import Level
 from formation.supervision import supervise
 from formation.vmm.containers.app_guest import AppGuest
@@ -71,7 +72,10 @@ async def _retry_volumes(context: LifecycleContext, guest: AppGuest) -> None:
 def _is_volume_awaited(context: LifecycleContext, vm_id: str) -> bool:
     if (record := context.state.view.vm(vm_id)) is None or not record.status.rest:
         return False
-    users = (context.observer.runtimes.get(each.vm_id) for each in context.apps.records(vm_id) if mounted_volumes(each.spec))
+    records = context.apps.records(vm_id)
+    users = (
+        context.observer.runtimes.get(each.vm_id) for each in records if mounted_volumes(each.spec) or uses_folders(each.spec)
+    )
     return any(runtime is not None and runtime.dependency_wait for runtime in users)
 
 
@@ -91,11 +95,17 @@ async def holding_containers(context: LifecycleContext, vm_id: str, step: Step) 
             # The target has only the layers of the current images.
             await upkeep.tidy(partial(_is_stray, context, upkeep))
         elif step is Step.FIT and (record := context.state.view.vm(vm_id)) is not None:
-            usable = usable_volumes(context, record)
-            await _stop_in_order(context, [one for one in guest.containers.values() if not usable.issuperset(one.note.volumes)])
+            await _stop_in_order(context, _losing_data(context, record, guest))
         yield
     finally:
         guest.is_held, guest.mounted = False, set()
+
+
+def _losing_data(context: LifecycleContext, record: VmRecord, guest: AppGuest) -> list[Container]:
+    """Return the running containers whose volumes or host folders are about to leave, or to get other content."""
+    usable, records = usable_volumes(context, record), context.apps.records(record.vm_id)
+    restored = {each.vm_id for each in records if uses_folders(each.spec) and context.mirrors.is_being_restored(record)}
+    return [one for one in guest.containers.values() if one.vm_id in restored or not usable.issuperset(one.note.volumes)]
 
 
 def _is_settled(context: LifecycleContext, guest: AppGuest, step: Step) -> bool:
@@ -122,6 +132,8 @@ async def stop_containers(context: LifecycleContext, vm_id: str) -> None:
     if await _wait_until(lambda: guest.process.has_ended or (guest.is_listed and not guest.starting), LIST_WAIT_S_MAX):
         with suppress(UnavailableError):
             await _stop_in_order(context, tuple(guest.containers.values()))
+            if (record := context.state.view.vm(vm_id)) is not None and not guest.process.has_ended:
+                await context.mirrors.settle(record, guest.process)
 
 
 async def _stop_in_order(context: LifecycleContext, containers: Collection[Container]) -> None:

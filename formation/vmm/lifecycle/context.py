@@ -17,6 +17,7 @@ from formation.vmm.containers.app_vms import AppVms
 from formation.vmm.dependencies import State
 from formation.vmm.devices.kernels import GuestKernels
 from formation.vmm.devices.passthrough import HostDevices
+from formation.vmm.disks.mirrors.service import Mirrors
 from formation.vmm.hypervisor.interface import BootedVm, Hypervisor
 from formation.vmm.leases import Leases
 from formation.vmm.ledger import Ledger
@@ -59,6 +60,7 @@ class LifecycleContext:
     reservations: Reservations
     migration: Migration
     arrivals: MigrationTarget
+    mirrors: Mirrors
     secrets: SecretStore
     host_devices: HostDevices | None
     """None on a node without GPUs, dedicated CPUs and host folders."""

@@ -32,7 +32,7 @@ class DiskRestore:
     def __init__(self, context: LifecycleContext, restorer: Restorer) -> None:
         self._node_id, self._ledger = context.node_id, context.ledger
         self._admission, self._observer, self._reporter = context.admission, context.observer, context.reporter
-        self._clock = context.clock
+        self._clock, self._mirrors = context.clock, context.mirrors
         self._restorer = restorer
 
     async def run(self, record: VmRecord) -> None:
@@ -52,6 +52,9 @@ class DiskRestore:
             await self._reporter.report(GrowthInherited(disks=exc.disks), vm_id, level=Level.FINAL)
             return
         notice = self._notice(record, restored, is_own=head.set_id == vm_id)
+        # If only the disks were missing, the host folders have newer data than the point.
+        if record.status.has is None and (mirror := self._mirrors.volume_of(record)) is not None:
+            await self._mirrors.notes.note(mirror, "restored")
         with trio.CancelScope(shield=True):
             point = msgspec.structs.replace(head, number=restored.point.number)
             await retention.install(record, restored.folder, point, notice=notice)

@@ -70,7 +70,7 @@ class Provisioner:
         self._hypervisor, self._ledger, self._leases = context.hypervisor, context.ledger, context.leases
         self._admission, self._observer, self._reporter = context.admission, context.observer, context.reporter
         self._pack, self._host_devices, self._volumes, self._kernels = pack, context.host_devices, volumes, context.kernels
-        self._container_logs = context.apps.logs
+        self._container_logs, self._mirrors = context.apps.logs, context.mirrors
         self._secrets, self._supervisor, self._integrity = context.secrets, supervisor, integrity
 
     async def hold(self, record: VmRecord) -> None:
@@ -222,6 +222,7 @@ class Provisioner:
                 await self._volumes.take(record, volume.name)
         for name, point in (spec.returning or {}).items():
             await self._volumes.take_back(record, name, point)
+        await self._mirrors.note_boot(record)
         secrets = await self._secrets.find(record) if spec.secrets else None
         request = boot_request(
             record,

@@ -205,6 +205,7 @@ def _build_context(basis: Basis, storage: Storage, obstacles: Obstacles) -> Life
         reservations=storage.reservations,
         migration=migration,
         arrivals=arrivals,
+        mirrors=storage.mirrors,
         secrets=basis.secrets,
         host_devices=basis.host_devices,
         traffic=TrafficGate(state=state, names=names, announcer=announcer, runtimes=runtimes, spawn=workers.spawn),

@@ -7,6 +7,7 @@ import msgspec
 from formation.core.model.workload.reasons import LAPSED_REASON, NO_TARGET_YET, SPARE_REASON, STALLED
 from formation.core.spec import Cordon, Desired, VmRecord, VmSpec
 from formation.core.spec.containers import enclosing_vm_id
+from formation.core.spec.mirrors import recover_command
 from formation.core.units import format_duration
 from formation.state.change_feed import Level
 from formation.vmm.allocator.autoscaler import Scaler
@@ -103,7 +104,7 @@ class Explanations:
             cause = ""
             if self._places.is_pinned(record):
                 cause = "it may still run there, because no other node could take it over; "
-            return f"{cause}waiting for that node to return, or for: formation vm recover {record.spec.name}"
+            return f"{cause}waiting for that node to return, or for: {recover_command(record.spec)}"
         if not self._state.status().has_quorum:
             return "failover needs a quorum"
         if (left_s := self._places.failover_in_s(record)) > 0:

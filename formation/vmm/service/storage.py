@@ -19,6 +19,7 @@ from formation.vmm.copies.stores import Stores
 from formation.vmm.disks.catalog import disks_of
 from formation.vmm.disks.integrity import DiskIntegrity
 from formation.vmm.disks.live_restore.service import LiveRestores
+from formation.vmm.disks.mirrors.service import Mirrors
 from formation.vmm.disks.retention import Retention
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.disks.volumes import NamedVolumes
@@ -98,6 +99,8 @@ class Storage:
             live=self.live,
             on_retained=self.capacity.count_unused_disks,
         )
+        offers = basis.host_devices.folders if basis.host_devices else None
+        self.mirrors = Mirrors(node_id=node_id, state=state, offers=offers, data_dir=basis.data_dir)
         self.copies = Copies(self._copy_context(), stores)
         self.volumes = self._named_volumes()
 
@@ -112,6 +115,7 @@ class Storage:
             hypervisor=basis.hypervisor,
             ledger=basis.ledger,
             live=self.live,
+            mirrors=self.mirrors,
             secrets=basis.secrets,
             runtimes=basis.runtimes,
             clock=basis.clock,
@@ -134,6 +138,7 @@ class Storage:
             data_dir=basis.data_dir,
             clock=basis.clock,
             live=self.live,
+            mirror_notes=self.mirrors.notes,
             uses_disks=self.users.may_have_guest,
             restore=self._restore_volume,
             copy_now=self._copy_last,

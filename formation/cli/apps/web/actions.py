@@ -22,7 +22,7 @@ from formation.client.apps.updates.status import UpdateStatus
 from formation.client.cloud import Cloud
 from formation.client.intents import now_ms
 from formation.compose.names import app_label
-from formation.core.app import is_clone, release_in_use
+from formation.core.app import is_clone
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError
 from formation.core.model.workload.update_policy import UpdatePolicy
 from formation.core.units import format_duration, format_size
@@ -103,10 +103,10 @@ class Actions:
         cautions = (
             ["from now on, you are notified of new images; none is applied unless you ask"] if before.policy is None else []
         )
-        if any(each.spec.outside_paths for each in release_in_use(self._apps.history(self._name)).services):
+        if any(each["kind"] not in ("volume", "state folder") for each in self._apps.status(self._name)["data"]):
             cautions.append(OTHER_DATA)
         if cautions:
-            plan = ["New images are first rehearsed on a clone. If the update fails, it is undone with the data in volumes."]
+            plan = ["New images are first rehearsed on a clone. If the update fails, it is undone with the data."]
             self._channel.confirm(f"Update {self._name}?", verb="Update", plan=plan, cautions=cautions)
         if before.policy is None:
             self._apps.set_updates(self._name, UpdatePolicy(mode="notify"), on_progress=self._channel.report)

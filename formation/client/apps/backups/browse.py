@@ -16,6 +16,8 @@ from formation.client.backups.guest_files import GuestFiles, Mounts, StoredDisk,
 from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError
+from formation.core.spec import VmSpec
+from formation.core.spec.mirrors import mirror_name
 
 _TOP = PurePosixPath("/")
 
@@ -51,12 +53,34 @@ def mounts_in(backup: AppBackup, name: str, *, is_volume: bool) -> tuple[Mounts,
         return mounts_of(user, volumes) if (user := user_of(volume, specs)) else {}
 
     if not is_volume and (spec := next((each for each in specs if each.name == name), None)):
-        return mounts_of(spec, volumes), ""
+        return mounts_of(spec, volumes) | _mirrored_mounts(backup, spec), ""
     if name in volumes:
         return of_holder(name), name
     if is_volume:
         raise NotFoundError(f"the backup has no volume {name}", hint=f"it has {', '.join(volumes) or 'none'}")
-    return {_TOP / volume: (volume, volume_root(of_holder(volume), volume)[1]) for volume in volumes}, ""
+    return {_TOP / volume: (volume, volume_root(of_holder(volume), volume)[1]) for volume in volumes} | _mirrored_mounts(
+        backup, None
+    ), ""
+
+
+def _mirrored_mounts(backup: AppBackup, service: VmSpec | None) -> Mounts:
+    """Return what the mirror has of the host folders, at their paths in a service, or else on the host."""
+    mounts = {}
+    for folder in backup.folders:
+        points = {_TOP / folder.path: (folder.share, _TOP)} if service is None else mounts_of(service, [folder.share])
+        for point, (_, inner) in points.items():
+            for part in (_TOP / each for each in folder.mirrored):
+                if inner.is_relative_to(part) or part.is_relative_to(inner):
+                    deeper = max(inner, part)
+                    directory = _TOP / folder.mirror_directory / deeper.relative_to(_TOP)
+                    mounts[point / deeper.relative_to(inner)] = (mirror_name(backup.app), directory)
+    return mounts
+
+
+def is_in_mirror(backup: AppBackup, name: str, path: PurePosixPath) -> bool:
+    """Whether a path of an app or of one of its services is among the state in its host folders."""
+    service = next((each.spec for each in backup.release.services if each.spec.name == name), None)
+    return any(map(path.is_relative_to, _mirrored_mounts(backup, service)))
 
 
 @contextmanager

@@ -72,6 +72,8 @@ class Found:
 
 
 def _folder_text(folder: SavedFolder) -> str:
+    if folder.is_mirrored:
+        return folder.path
     if not folder.snapshots:
         return f"not {folder.path}"
     newest = folder.snapshots[0]

@@ -65,7 +65,7 @@ class Finder:
         if point := self._better_point(wanted, choice, has_doubts=bool(doubts)):
             questions = [f"a newer backup may exist, but {doubt.message}" for doubt in doubts]
             if choice and not wanted.volumes and any(each.snapshots for each in choice.found.backup.folders):
-                questions.append(f"the cluster's points have no host folders; --at {time_text(choice.found.until_ms)} has them")
+                questions.append(f"the cluster's points have no libraries; --at {time_text(choice.found.until_ms)} has them")
             for volume in point.backup.volumes:
                 if self._cluster and (not wanted.volumes or volume.name in wanted.full_names(self._session.name)):
                     questions += point_questions(volume, self._cluster.sizes_bytes(volume.name))

@@ -14,6 +14,7 @@ from formation.backup.folders.browse import copy_from_folder, find_folder, list_
 from formation.backup.keyring import Keyring
 from formation.backup.target.record import AppBackup, SavedFolder
 from formation.backup.target.storage import Storage
+from formation.client.apps.backups.browse import is_in_mirror
 from formation.client.backups.file_copy import Copied, check_target
 from formation.client.backups.files import read_chunks
 from formation.client.backups.guest_files import GuestFile, locate, mounts_of, scratch_folder
@@ -24,7 +25,18 @@ _TYPES = {"dir": stat.S_IFDIR, "file": stat.S_IFREG, "symlink": stat.S_IFLNK}
 
 
 def folder_at(backup: AppBackup, name: str, path: PurePosixPath) -> tuple[SavedFolder, str] | None:
-    """Return the folder that has a path, and the path within it. An app's paths are the host's, and a VM's the guest's."""
+    """Return the folder whose snapshot has a path, and the path within it.
+
+    An app's paths are the host's, and a VM's the guest's.
+    """
+    if (found := _folder_at(backup, name, path)) is None:
+        return None
+    # A library inside a state folder has a snapshot of its own.
+    is_library = found[0].snapshots and not any(f"{found[1]}/".startswith(f"{part}/") for part in found[0].mirrored)
+    return found if is_library or not is_in_mirror(backup, name, path) else None
+
+
+def _folder_at(backup: AppBackup, name: str, path: PurePosixPath) -> tuple[SavedFolder, str] | None:
     if name == backup.app:
         return find_folder(backup, str(path))
     folders = {each.share: each for each in backup.folders}

@@ -1,6 +1,7 @@
 """Plans and restores the host folders of an app's backup.
 
-By default, only missing files are put back. Replacing files is a mode of its own, which no confirmation implies.
+State goes back with the volumes: the app's mirror has it. Of a library, only missing files are put back by default. Replacing
+its files is a mode of its own, which no confirmation implies.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import posixpath
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 
@@ -34,12 +35,20 @@ from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.files import OnProgress
-from formation.client.backups.folders import choose_folder, folder_choices, run_folder_task
+from formation.client.backups.folders import (
+    choose_folder,
+    choose_kind,
+    folder_choices,
+    folder_kinds,
+    run_folder_task,
+    state_folders,
+)
 from formation.client.backups.jobs import await_line, start_job
 from formation.client.intents import Account
 from formation.core.app import ServiceRelease
 from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError
 from formation.core.share import access_label, folder_share_name, offer_command, share_label
+from formation.core.spec.mirrors import FolderKind, mirror_name, written_folders
 from formation.core.units import format_count, format_size
 
 MODES = ("missing", "overwrite", "keep")
@@ -64,7 +73,8 @@ class _Step:
     def covers(self, other: _Step) -> bool:
         """Whether the other folder lies in this one, whose snapshot has its files from the same backup."""
         is_inside = self.request.task.node_id == other.request.task.node_id and other.path.startswith(f"{self.path}/")
-        return is_inside and self.is_complete and other.is_complete
+        is_plain = self.request.task.snapshots and not other.request.task.has_mirror
+        return is_inside and bool(is_plain) and self.is_complete and other.is_complete
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,6 +89,8 @@ class FolderRestorePlan:
     """What the connected node would offer."""
     included: tuple[str, ...] = ()
     """The shares of the folders that were being backed up."""
+    kinds: Mapping[str, FolderKind] = field(default_factory=dict)
+    """Their kinds at that time, by share."""
     created: frozenset[str] = frozenset()
     """The paths of the folders that do not exist yet."""
 
@@ -115,11 +127,12 @@ def plan_folder_restore(
     planner = _Planner(session, found, observed, mode=mode, salvages=salvages)
     planner.created.update(created)
     folders = mounted_folders(replace(found.backup.release, services=tuple(services)), with_files=True)
-    if mode == "overwrite" and folders and not any(each.snapshots for each in found.backup.folders):
+    if mode == "overwrite" and folders and not planner.mirrored and not any(each.snapshots for each in found.backup.folders):
         message = f"the backup of {time_text(found.backup.taken_ms)} has no host folders; nothing was changed"
         raise ConflictError(message, hint="choose one at a target from --list, or omit --folders overwrite")
     for mounted in folders:
         planner.add(mounted)
+    planner.check_none_lacking()
     steps = [step for step in planner.steps if not any(other.covers(step) for other in planner.steps)]
     return FolderRestorePlan(
         owner=session.owner,
@@ -128,14 +141,15 @@ def plan_folder_restore(
         # A folder comes before those inside it.
         steps=tuple(sorted(steps, key=lambda step: step.path)),
         offers=tuple(planner.offers),
-        included=tuple(each.share for each in found.backup.folders if each.snapshots or each.error),
+        included=tuple(each.share for each in found.backup.folders if each.snapshots or each.error or each.is_mirrored),
+        kinds={each.share: kind for each in found.backup.folders if (kind := FolderKind.parse(each.kind))},
         created=frozenset(planner.created),
     )
 
 
 def stage_folders(session: Session, plan: FolderRestorePlan, report: Reporter) -> None:
     """Fetch the files into hidden directories of their folders, which are created if need be. The app may still be running."""
-    for step in plan.steps:
+    for step in (each for each in plan.steps if each.request.task.snapshots):
         with report.task("", f"fetched the files of {step.path}"):
             _run(session, step.path, step.request, "stage", _progress(report, step.path))
 
@@ -145,6 +159,9 @@ def include_folders(session: Session, plan: FolderRestorePlan) -> None:
     if plan.included:
         for share in sorted(set(plan.included) - folder_choices(session.api, session.owner).keys()):
             choose_folder(session, share, is_included=True)
+    if plan.kinds:
+        for share in sorted(plan.kinds.keys() - folder_kinds(session.api, session.owner).keys()):
+            choose_kind(session, share, plan.kinds[share])
 
 
 def defer_placing(session: Session, plan: FolderRestorePlan, node_id: str) -> tuple[Placing, ...]:
@@ -175,6 +192,8 @@ def _request(
 
 
 def _report_placed(result: FolderResult, report: Reporter, *, overwrites: bool, since_s: float) -> list[str]:
+    if result.is_mirrored:
+        return []
     count = result.missing_count + (result.changed_count if overwrites else 0)
     report("done", "", f"restored {format_count(count, 'file')} in {result.path}", since_s=since_s)
     if result.replaced_into:
@@ -197,6 +216,12 @@ class _Planner:
         self.steps: list[_Step] = []
         self.offers: list[MountedFolder] = []
         self.created: set[str] = set()
+        self.lacking: dict[MountedFolder, str] = {}
+        """The folders that the restore cannot provide, and why."""
+        backup = found.backup
+        has_mirror = any(volume.name == mirror_name(backup.app) for volume in backup.volumes)
+        self.mirrored = written_folders(each.spec for each in backup.release.services if each.spec.runs_in and has_mirror)
+        """The shares of the folders of which the restored mirror may have a copy."""
 
     def add(self, folder: MountedFolder) -> None:
         saved = self._saved(folder)
@@ -204,12 +229,16 @@ class _Planner:
             folder = dataclasses.replace(folder, path=saved.path)
         access = self._observed.node_labels.get(folder.node_id, {}).get(share_label(folder.share, self._session.owner))
         is_offered = access in (access_label(is_read_only=False), access_label(is_read_only=folder.is_read_only))
-        if saved is None or not saved.snapshots or self._mode == "keep":
+        is_whole = self._is_wholly_mirrored(folder, saved)
+        if self._mode == "keep" or not (is_whole or (saved is not None and saved.snapshots)):
             self._leave(folder, saved, is_offered=is_offered)
             return
         may_offer = self._may_offer(folder)
         if not (is_offered or may_offer):
             raise self._not_offered(folder, "its node does not offer it")
+        if is_whole or saved is None:
+            self._take_from_mirror(folder, saved, is_offered=is_offered)
+            return
         newest = saved.snapshots[0]
         amount = f"{format_count(newest.file_count, 'file')}, {format_size(newest.size_bytes)}"
         self.notes.append(f"host folder {folder.path}: {amount}, read at {time_text(newest.started_ms)}")
@@ -220,6 +249,54 @@ class _Planner:
             self.questions.append(f"{folder.path} would not be restored, because its node offers it read-only")
         if not is_offered:
             self._add_offer(folder)
+
+    def check_none_lacking(self) -> None:
+        if self.lacking:
+            first, why = next(iter(self.lacking.items()))
+            raise self._not_offered(first, f"it {why}, and its node does not offer it", others=list(self.lacking)[1:])
+
+    def _is_wholly_mirrored(self, folder: MountedFolder, saved: SavedFolder | None) -> bool:
+        """A point of the cluster does not say so, but the folder's kind does."""
+        if folder.share not in self.mirrored:
+            return False
+        if saved is not None:
+            return saved.is_mirrored
+        specs = [service.spec for service in self._found.backup.release.services]
+        return folder.share in state_folders(self._session.api, self._session.owner, specs)
+
+    def _take_from_mirror(self, folder: MountedFolder, saved: SavedFolder | None, *, is_offered: bool) -> None:
+        if not (is_offered or folder_share_name(PurePosixPath(folder.path)) == folder.share):
+            raise self._not_offered(folder, "its node does not offer it")
+        result = self._add_step(folder, FolderRequest(task=self._task(folder)))
+        if not result.exists:
+            self.questions.append(f"{folder.path} would be created, and get its files from the backup")
+        else:
+            self.questions.append(f"{folder.path} would go back too; what that replaces is kept in a hidden directory there")
+        self.questions += _mount_doubts(folder.path, saved, result)
+        if others := self._other_users(folder):
+            self.questions.append(f"{folder.path} is also used by {', '.join(others)}, which would keep running")
+        if not is_offered:
+            self._add_offer(folder)
+
+    def _task(self, folder: MountedFolder) -> FolderTask:
+        return FolderTask(
+            action="compare",
+            node_id=folder.node_id,
+            account=self._session.owner,
+            share=folder.share,
+            path=folder.path,
+            has_mirror=folder.share in self.mirrored,
+        )
+
+    def _add_step(self, folder: MountedFolder, request: FolderRequest, *, is_complete: bool = True) -> FolderResult:
+        result = _run(self._session, folder.path, request, "compare", None)
+        self.steps.append(_Step(path=folder.path, request=request, is_complete=is_complete))
+        return result
+
+    def _mirrored_paths(self, saved: SavedFolder) -> tuple[str, ...]:
+        """Return the databases and the state folders in a library."""
+        inner = (each.path for each in self._found.backup.folders if each.is_mirrored and each.node_id == saved.node_id)
+        return (*saved.mirrored, *(path.removeprefix(f"{saved.path}/") for path in inner if path.startswith(f"{saved.path}/")))
 
     def _saved(self, folder: MountedFolder) -> SavedFolder | None:
         same = [each for each in self._found.backup.folders if each.share == folder.share]
@@ -232,28 +309,30 @@ class _Planner:
         found, path = self._found, folder.path
         if saved.repository is None or found.keyring is None:
             raise DecodeError(f"the backup does not say where {path} is stored")
-        task = FolderTask(
-            action="compare",
-            node_id=folder.node_id,
-            account=self._session.owner,
-            share=folder.share,
-            path=path,
+        # State has a snapshot only if the mirror could not be updated, as while the app was stopped.
+        is_state = folder.share in self.mirrored and (FolderKind.parse(saved.kind) or FolderKind.LIBRARY).is_state
+        task = replace(
+            self._task(folder),
             password=folder_password(found.keyring, saved.repository.name),
             snapshots=saved.snapshots,
-            overwrites=self._mode == "overwrite",
+            overwrites=self._mode == "overwrite" or is_state,
             salvages=self._salvages,
+            skipped=self._mirrored_paths(saved) if self.mirrored else (),
+            keeps_folder=folder.share in self.mirrored and not saved.mirrored,
         )
         request = FolderRequest(task=task, source=found.source, repository=saved.repository)
-        result = _run(self._session, path, request, "compare", None)
-        self.steps.append(_Step(path=path, request=request, is_complete=not saved.error))
+        result = self._add_step(folder, request, is_complete=not saved.error)
+        if saved.mirrored and task.has_mirror:
+            self.questions.append(
+                f"the databases in {path} would go back; what that replaces is kept in a hidden directory there"
+            )
         if not result.exists:
             self.created.add(path)
         if path in self.created:
             self.questions.append(f"{path} would be created")
         elif result.missing_count:
             self.questions.append(f"{format_count(result.missing_count, 'missing file')} would be put back into {path}")
-        if PurePosixPath(result.mount_point) in PurePosixPath(saved.mount_point).parents:
-            self.questions.append(f"{path} was on a disk at {saved.mount_point}, where nothing is mounted now")
+        self.questions += _mount_doubts(path, saved, result)
         for point in sorted(set(saved.snapshots[0].mount_points).difference(result.mounted)):
             self.questions.append(f"nothing is mounted at {path}/{point} now, so its files would go to the disk of {path}")
         if task.overwrites and result.changed_count:
@@ -266,19 +345,28 @@ class _Planner:
 
     def _other_users(self, folder: MountedFolder) -> list[str]:
         others = (
-            vm for vm in self._observed.vms.values() if vm not in self._observed.members() and vm.node_id == folder.node_id
+            vm
+            for vm in self._observed.vms.values()
+            if vm not in self._observed.members() and vm.node_id == folder.node_id and not vm.spec.clone_of
         )
         return sorted(vm.spec.name for vm in others if any(share.name == folder.share for share in vm.spec.shares))
 
     def _leave(self, folder: MountedFolder, saved: SavedFolder | None, *, is_offered: bool) -> None:
-        why = "is not restored" if saved is not None and saved.snapshots else "is not in this backup"
+        why = (
+            "is not restored"
+            if self._is_wholly_mirrored(folder, saved) or (saved is not None and saved.snapshots)
+            else "is not in this backup"
+        )
         if saved is not None and saved.error and self._mode != "keep":
             self.questions.append(f"host folder {folder.path} {why}: {saved.error}")
         else:
-            self.notes.append(f"host folder {folder.path} {why}, and stays as it is")
+            but = ", except for its databases" if folder.share in self.mirrored and self._mode != "keep" else ""
+            self.notes.append(f"host folder {folder.path} {why}, and stays as it is{but}")
         if not is_offered:
             # Only the operator can know whether the directory at that path has the app's files.
-            raise self._not_offered(folder, f"it {why}, and its node does not offer it")
+            self.lacking[folder] = why
+        elif folder.share in self.mirrored and self._mode == "keep":
+            self._add_step(folder, FolderRequest(task=replace(self._task(folder), keeps_folder=True)))
 
     def _may_offer(self, folder: MountedFolder) -> bool:
         shown = self._session.api.fetch(LIST_FOLDERS)
@@ -288,9 +376,11 @@ class _Planner:
         self.offers.append(folder)
         self.questions.append(f"this gives the app {'read' if folder.is_read_only else 'write'} access to {folder.path}")
 
-    def _not_offered(self, folder: MountedFolder, why: str) -> ConflictError:
-        command = offer_command(folder.path, self._session.owner, is_read_only=folder.is_read_only)
+    def _not_offered(self, folder: MountedFolder, why: str, others: Sequence[MountedFolder] = ()) -> ConflictError:
+        owner = self._session.owner
+        command = " && ".join(offer_command(each.path, owner, is_read_only=each.is_read_only) for each in (folder, *others))
         message = f"cannot restore {self._session.name} without its host folder {folder.path}: {why}"
+        message += f"; the same holds for {', '.join(each.path for each in others)}" if others else ""
         return ConflictError(message, hint=f"mount or create it, and run this on its machine: {command}")
 
 
@@ -299,6 +389,11 @@ def _doubts(path: str, saved: SavedFolder) -> Iterator[str]:
         yield f"the backup of {path} failed ({saved.error}), so its files are from {time_text(saved.snapshots[0].started_ms)}"
     for earlier in saved.snapshots[1:]:
         yield f"the files of {path} that this backup lacks would come from {time_text(earlier.started_ms)}"
+
+
+def _mount_doubts(path: str, saved: SavedFolder | None, result: FolderResult) -> Iterator[str]:
+    if saved is not None and PurePosixPath(result.mount_point) in PurePosixPath(saved.mount_point).parents:
+        yield f"{path} was on a disk at {saved.mount_point}, where nothing is mounted now"
 
 
 def _kept_text(path: str, result: FolderResult) -> str:

@@ -20,6 +20,7 @@ from formation.core.errors import ConflictError, NotFoundError
 from formation.core.intent import TIME_MS_MAX
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.mirrors import mirror_name, uses_folders
 
 
 def find_volume(backup: AppBackup, given: str) -> SavedVolume:
@@ -121,4 +122,5 @@ def _is_reachable(vm: ObservedVm | None) -> bool:
 
 def _uses(spec: VmSpec, volumes: Collection[str]) -> bool:
     shared = [mount.volume for mount in spec.guest.shared] if spec.guest else []
-    return any(name in volumes for name in (*spec.named_volumes, *shared))
+    mirror = [mirror_name(spec.app.app)] if spec.app and uses_folders(spec) else []
+    return any(name in volumes for name in (*spec.named_volumes, *shared, *mirror))

@@ -264,7 +264,8 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
     found, key, observed, questions = plan.found, plan.key, plan.observed, list(plan.questions)
     backup, secrets = found.backup, dict[str, bytes]()
     recorded = open_services(open_services(backup.release.services, key), session.signer.key)
-    services = [fitted(service, restriction(service, recorded, observed), observed, here, questions) for service in recorded]
+    lost = {row["node_id"] for row in session.nodes() if not row["live"]}
+    services = [fitted(each, restriction(each, recorded, observed), observed, here, questions, lost=lost) for each in recorded]
     try:
         folders = plan_folder_restore(session, found, services, observed, mode=plan.folder_mode, salvages=plan.salvages)
     except TARGET_FAILURES as exc:
@@ -350,17 +351,27 @@ def restriction(service: ServiceRelease, services: Sequence[ServiceRelease], obs
 
 
 def fitted(
-    service: ServiceRelease, wanted: tuple[str, ...], observed: Observed, here: str, questions: list[str]
+    service: ServiceRelease,
+    wanted: tuple[str, ...],
+    observed: Observed,
+    here: str,
+    questions: list[str],
+    *,
+    lost: Collection[str] = (),
 ) -> ServiceRelease:
-    """Replace the constraints that named the machines of another cluster. `wanted` is the service's restriction."""
+    """Replace the constraints that named the machines of another cluster. `wanted` is the service's restriction.
+
+    Args:
+      lost: the members that are unreachable, so that their host folders cannot be used.
+    """
     spec, labels = replace(service.spec, runs_in_id=UNSET), observed.node_labels
     if not (only_on := tuple(node_id for node_id in wanted if node_id in labels)) and wanted:
         only_on = (here,)
         questions.append(f"service {service.name} was restricted to other nodes, and would be restricted to this one")
     require = {key: value for key, value in spec.require.items() if any(each.get(key) == value for each in labels.values())}
-    if NODE_ID_LABEL in spec.require.keys() - require.keys():
+    if NODE_ID_LABEL in spec.require.keys() - require.keys() or require.get(NODE_ID_LABEL) in lost:
         require[NODE_ID_LABEL] = here
-        questions.append(f"service {service.name} would use the host folders of this node")
+        questions += [] if spec.is_app_vm else [f"service {service.name} would use the host folders of this node"]
     questions += [
         f"service {service.name} would no longer require the label {key}" for key in spec.require if key not in require
     ]

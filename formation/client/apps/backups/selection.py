@@ -15,6 +15,7 @@ from formation.client.apps.backups.catalog import MACHINE_ID_LENGTH, Catalog, Fo
 from formation.client.backup_sets.lookup import parse_time_ms, time_text
 from formation.compose.names import volume_name
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError
+from formation.core.spec.mirrors import is_mirror_name
 from formation.core.units import KIB, format_size
 
 _DAY_MS = 86_400_000
@@ -223,6 +224,9 @@ class Selection:
     def _losses(self, earlier: AppBackup, later: AppBackup) -> Iterator[_Loss]:
         volumes, only = {each.name: each for each in later.volumes}, self._wanted.full_names(later.app)
         for old in (each for each in earlier.volumes if not only or each.name in only):
+            if is_mirror_name(old.name) and (old.name not in volumes or not any(each.is_mirrored for each in later.folders)):
+                # Its folders have snapshots instead.
+                continue
             if (new := volumes.get(old.name)) is None:
                 is_needed = old.name in (only or mounted_volumes(later))
                 yield _Loss(f"volume {old.name}", f"lacks volume {old.name}, which is in", is_empty=is_needed)
@@ -270,7 +274,7 @@ def _folder_losses(earlier: AppBackup, later: AppBackup) -> Iterator[_Loss]:
         if folder.snapshots:
             new_bytes = max(each.size_bytes for each in folder.snapshots)
             yield from _shrinkage(subject, sizes[folder.node_id, folder.path], new_bytes)
-        else:
+        elif not folder.is_mirrored:
             yield _Loss(subject, f"lacks {subject}, which is in")
 
 

@@ -10,7 +10,7 @@ from msgspec import UNSET
 
 from formation.api.volumes import ShownVolume
 from formation.client.apps.clones.target import unchanged_jobs
-from formation.client.apps.data.points import take_points
+from formation.client.apps.data.points import check_has_state, take_points
 from formation.client.apps.planning.observed import Observed, ObservedVm
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
@@ -48,12 +48,17 @@ def volumes_with_data(session: Session, services: Sequence[ServiceRelease]) -> l
 
 
 def present_data(
-    session: Session, report: Reporter, services: Sequence[ServiceRelease], *, beat: Callable[[], None] = lambda: None
+    session: Session,
+    report: Reporter,
+    services: Sequence[ServiceRelease],
+    *,
+    beat: Callable[[], None] = lambda: None,
+    needs_state: bool = False,
 ) -> CloneData:
     """Take points of the volumes that these services mount. They may be a newer version than the one that runs.
 
     Raises:
-      ConflictError: the present data of a volume is out of reach.
+      ConflictError: the present data of a volume is out of reach; with `needs_state`, also that of a host folder.
     """
     observed, rows, started_s = session.observe(), volumes_with_data(session, services), time.monotonic()
     taken_ms, succeeded = now_ms(), tuple[str, ...]()
@@ -69,6 +74,8 @@ def present_data(
     points = {row["name"]: _last_point(row, report) for row in rows if row["name"] not in attached}
     if attached:
         taken = take_points(session, sorted(set(attached.values())), on_progress)
+        if needs_state:
+            check_has_state(taken)
         points |= {name: PointRef(vm_id, taken["numbers"][vm_id]) for name, vm_id in attached.items()}
         for warning in taken["warnings"]:
             report("warning", "", warning)

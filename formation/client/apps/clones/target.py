@@ -125,7 +125,7 @@ def _differences(service: ServiceRelease) -> Iterator[str]:
     if spec.nas_mounts:
         yield f"{service.name} sees the files on its NAS as they are now"
     if spec.shares and not spec.is_app_vm:
-        yield f"{service.name} sees its host folders as they are now, and they keep its VM from sleeping"
+        yield f"{service.name} sees the libraries among its host folders as they are now, and they keep its VM from sleeping"
 
 
 class _Names:

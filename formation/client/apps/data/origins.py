@@ -13,6 +13,7 @@ from formation.core.app import AppRecord, ServiceRelease, is_clone, volume_paths
 from formation.core.model.workload.clone import clone_volume_name
 from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.share import is_folder
+from formation.core.spec.mirrors import MIRROR_ORIGIN, mirror_name, uses_folders
 
 if TYPE_CHECKING:
     from formation.client.node import Client
@@ -21,7 +22,9 @@ if TYPE_CHECKING:
 def origins_of_services(app: str, services: Iterable[ServiceRelease], names: ProjectNames | None = None) -> Origins:
     """Return the origins of what these services mount. Only `names` has the keys of the Compose file's named volumes."""
     origins, cloned, sources = dict[str, str](), set[str](), dict[str, dict[str, None]]()
+    has_folders = False
     for service in (each for each in services if not each.spec.is_app_vm):
+        has_folders |= uses_folders(service.spec)
         cloned.update(volume_paths(service.spec), service.spec.networks)
         for name, path in volume_paths(service.spec).items():
             if name == anonymous_volume_name(app, service.name, path):
@@ -31,6 +34,9 @@ def origins_of_services(app: str, services: Iterable[ServiceRelease], names: Pro
             sources.setdefault(mount.volume, {})[mount.source] = None
         origins |= {share.name: path_of(service, share) for share in service.spec.shares if is_folder(share)}
     origins |= {name: " + ".join(paths) for name, paths in sources.items()}
+    if has_folders:
+        origins[mirror_name(app)] = MIRROR_ORIGIN
+        cloned.add(mirror_name(app))
     origins |= names.volumes if names else {}
     # The names of a clone's networks end as those of its volumes do.
     return origins | {ending_in_clones(clone_volume_name(app, name)): origins.get(name, name) for name in cloned}

@@ -14,6 +14,7 @@ from formation.client.apps.session import Session
 from formation.client.backups.jobs import await_line, start_job
 from formation.client.intents import Account
 from formation.client.vm_request import nodes_older_than
+from formation.core.errors import ConflictError
 from formation.core.units import format_names
 from formation.releases import Capability
 
@@ -38,6 +39,15 @@ def take_points(session: Session, vm_ids: Sequence[str], on_progress: OnProgress
     body, permit = msgspec.json.encode({"vm_ids": vm_ids}), account.permit(APP_VERB, session.name)
     lines = start_job(session.api, TAKE_APP_POINTS, session.name, body=[body], permit=permit)
     return await_line(lines, "result", on_progress)["result"]
+
+
+def check_has_state(taken: TakenPoints) -> None:
+    """Raise `ConflictError` if going back to these points would not bring back the state in the app's host folders."""
+    if taken.get("lacks_state"):
+        # The cause of an update's result is public, and the warning names paths.
+        raise ConflictError(
+            "the state in its host folders cannot be backed up", hint="formation status on its machine says why"
+        )
 
 
 def _take_in_turn(session: Session, account: Account, vm_ids: Sequence[str], on_progress: OnProgress | None) -> TakenPoints:

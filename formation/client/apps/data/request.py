@@ -42,6 +42,9 @@ class Request:
     """The paths that become host folders, because those projects mount them too."""
     declines_access: bool = False
     """Nobody has confirmed the optional permissions, so the app goes without them."""
+    declines_mirror: bool = False
+    """The same for the mirror of an app that was deployed without one."""
+    has_mirror: bool = False
     obstacles: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Why services have turned out to need their own VMs."""
     is_move: bool = False
@@ -70,7 +73,7 @@ def wanted_by(
       yes: local deletions also apply where they show only once a stopped VM has booted.
     """
     services = [release_service(source.service, source.resolved()) for source in sources.by_service.values()]
-    target = target_of_files(app, services, observed, recreated=request.recreated)
+    target = target_of_files(app, services, observed, recreated=request.recreated, has_mirror=request.has_mirror)
     if request.files_only is not None:
         target = with_files_only(target, observed, request.files_only)
     target = dataclasses.replace(target, kept_roots=kept_roots(target, sources.by_service, observed))

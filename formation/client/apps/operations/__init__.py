@@ -25,6 +25,7 @@ from formation.client.apps.operations.waves import Waves
 from formation.client.apps.placement import plan_with_placement
 from formation.client.apps.placement.access import apply_access, needs_of_files, needs_of_release, plan_access
 from formation.client.apps.placement.docker_api import proxy_notes, updater_questions
+from formation.client.apps.placement.folder_kinds import plan_kinds
 from formation.client.apps.placement.folders import FolderPlan, offer_folders, plan_folders, replaceable_folders
 from formation.client.apps.placement.networks import plan_networks, prepare_networks
 from formation.client.apps.placement.ports import port_notes
@@ -82,8 +83,19 @@ def plan_files(
         folders = FolderPlan(app=folders.app)
     if refused := replaceable_folders(session, loaded, observed, folders.refused - request.unoffered):
         return with_volumes_for(refused)
+    kinds = plan_kinds(
+        session, folders.app, observed, request.other_uses or (), may_ask=not (request.declines_mirror or is_files_only)
+    )
+    folders, request = dataclasses.replace(folders, kinds=kinds), dataclasses.replace(request, has_mirror=kinds.has_mirror)
     optional = replaceable_folders(session, loaded, observed, (each.source for each in folders.offers))
-    app, notes = folders.app, [*folders.notes, *(each.message for each in app.warnings if each not in loaded.warnings)]
+    app, notes = (
+        folders.app,
+        [
+            *folders.notes,
+            *(() if is_files_only else kinds.notes),
+            *(each.message for each in app.warnings if each not in loaded.warnings),
+        ],
+    )
     notes += [f"{path} is empty, so without a terminal or --yes it becomes a volume instead" for path in sorted(optional)]
     notes += [f"{path} is empty and not offered as a host folder, so it becomes a volume" for path in sorted(request.unoffered)]
     notes += common_path_notes(app, request.other_uses or (), request.common)
@@ -152,7 +164,10 @@ def plan_files(
         is_other_project=is_other_project and not is_files_only,
     )
     plan = dataclasses.replace(plan, problems=(*plan.problems, *access.problems))
-    unconfirmed = dataclasses.replace(request, unoffered=request.unoffered | optional, declines_access=True)
+    unconfirmed = dataclasses.replace(
+        request, unoffered=request.unoffered | optional, declines_access=True, declines_mirror=True
+    )
+    is_optional = bool(optional or access.has_optional or kinds.question)
     signs += renaming.questions
     questions = (
         *signs,
@@ -162,6 +177,7 @@ def plan_files(
         *outside_file_questions(app),
         *networks.questions,
         *access.questions,
+        *filter(None, [kinds.question]),
         *wanted.questions,
         *(() if request.is_move else unfinished_move_questions(session, observed)),
         *orphan_questions(session, target, observed),
@@ -184,10 +200,10 @@ def plan_files(
         folders=folders,
         access=access,
         networks=networks,
-        updates=None if is_files_only else plan_policy(session, app),
+        updates=None if is_files_only else plan_policy(session, app, kinds.states),
         request=request,
         data_questions=wanted.questions,
-        plan_unconfirmed=partial(plan_files, session, images, loaded, unconfirmed) if optional or access.has_optional else None,
+        plan_unconfirmed=partial(plan_files, session, images, loaded, unconfirmed) if is_optional else None,
     )
 
 
@@ -276,7 +292,10 @@ def _final_target(session: Session, shown: AppPlan, observed: Observed, *, yes: 
     """Return a plan's target with its images. Raises if those bring a further problem or question."""
     if shown.definition is None or shown.sources is None:
         return shown.target
-    wanted = wanted_by(session, shown.definition, shown.sources, observed, shown.request, yes=yes)
+    # Like an optional permission, a mirror that needs a confirmation is no change until then.
+    is_confirmed = shown.folders is not None and bool(shown.folders.kinds.question)
+    request = dataclasses.replace(shown.request, has_mirror=shown.request.has_mirror or is_confirmed)
+    wanted = wanted_by(session, shown.definition, shown.sources, observed, request, yes=yes)
     dataclasses.replace(shown, plan=Plan(problems=tuple(wanted.transfers.problems))).check(can_confirm=yes)
     if not yes:
         _refuse([each for each in wanted.questions if each not in shown.data_questions])
@@ -289,7 +308,9 @@ def _prepare(session: Session, shown: AppPlan, observed: Observed, report: Repor
     """Set up a plan's networks, folders and permissions. Return the account then, and whether the permissions changed."""
     if shown.definition is not None and shown.networks is not None:
         observed = prepare_networks(session, shown.networks, shown.definition, observed)
-    if shown.folders is not None and (shown.folders.offers or shown.folders.backed_up):
+    if shown.folders is not None and (
+        shown.folders.offers or shown.folders.backed_up or shown.folders.kinds.kinds or shown.folders.kinds.included
+    ):
         offer_folders(session, shown.folders)
         observed = dataclasses.replace(observed, node_labels=session.observe().node_labels)
     return observed, shown.access is not None and apply_access(session, shown.access, report)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 from formation.backup.folders.choice import include_command, mounted_folders
 from formation.backup.folders.messages import FolderRequest, FolderResult, FolderTask
@@ -43,7 +44,7 @@ def plan_folder_backups(session: Session, app: AppDefinition, observed: Observed
             continue
         if folder.is_read_only and share in mounted:
             continue
-        found = _measure(session, FolderTask(action="measure", node_id=node_id, account=session.owner, share=share, path=path))
+        found = measure_folder(session, node_id, folder.source)
         subject = f"{path} ({size_text(found)})"
         if folder.is_read_only or share in written:
             notes.append(f"{subject} is not backed up; to include it: {include_command(path)}")
@@ -70,7 +71,9 @@ def _each_once(app: AppDefinition) -> Iterator[tuple[str, HostFolder]]:
     yield from {folder.source: (node_id, folder) for node_id, folder in uses if node_id}.values()
 
 
-def _measure(session: Session, task: FolderTask) -> FolderResult | None:
+def measure_folder(session: Session, node_id: str, path: Path) -> FolderResult | None:
+    """Have a folder's node add up its size, for a few seconds."""
+    task = FolderTask(action="measure", node_id=node_id, account=session.owner, share=folder_share_name(path), path=str(path))
     try:
         return run_folder_task(Account(session.api, lambda: session.signer), FolderRequest(task=task))
     except FormationError:

@@ -8,16 +8,17 @@ from __future__ import annotations
 import dataclasses
 import os
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, OfferResult, ShownFolders
 from formation.client.apps.data.history import as_deployed
 from formation.client.apps.placement.folder_backups import plan_folder_backups
+from formation.client.apps.placement.folder_kinds import KindPlan
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.planning.steps import Problem
 from formation.client.apps.session import Session
-from formation.client.backups.folders import choose_folder
+from formation.client.backups.folders import choose_folder, choose_kind
 from formation.client.intents import Account
 from formation.client.vms.restriction import resolve_only_on
 from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
@@ -40,6 +41,7 @@ class FolderPlan:
     """The directories that this user cannot have offered. One whose disk is only not mounted is not among them."""
     backed_up: tuple[str, ...] = ()
     """The shares that would be added to the backups."""
+    kinds: KindPlan = field(default_factory=KindPlan)
     questions: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     problems: tuple[Problem, ...] = ()
@@ -98,9 +100,12 @@ def _sources(app: AppDefinition) -> set[Path]:
 
 
 def offer_folders(session: Session, plan: FolderPlan) -> None:
-    """Make a confirmed plan's offers, add its folders to the backups, and return once placement can see the offers."""
-    for share in plan.backed_up:
-        choose_folder(Account(session.api, lambda: session.signer), share, is_included=True)
+    """Make a confirmed plan's offers, record its choices, and return once placement can see the offers."""
+    account = Account(session.api, lambda: session.signer)
+    for share in dict.fromkeys((*plan.backed_up, *plan.kinds.included)):
+        choose_folder(account, share, is_included=True)
+    for share, kind in plan.kinds.kinds.items():
+        choose_kind(account, share, kind)
     for folder in plan.offers:
         _offer(session, folder, is_preview=False)
 
@@ -125,7 +130,7 @@ class _Planner:
         name, paths = self._name(node_id), ", ".join(dict.fromkeys(str(each.source) for each in service.folders))
         if before not in ("", node_id):
             self.questions.append(f"{service.name} would use {paths} on {name}, no longer those on {self._name(before)}")
-        self.notes.append(f"{service.name} runs only on {name}, where it uses {paths} in place, without copies")
+        self.notes.append(f"{service.name} runs only on {name}, where it uses {paths} in place")
         for folder in service.folders:
             known = self._needed.get((node_id, folder.source))
             if not self._offers(node_id, (folder,)) and (known is None or known.is_read_only):

@@ -20,7 +20,9 @@ from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, v
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event.apps import AppReleased, release_event
+from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.spec.app_vm import named_disks, with_containers
+from formation.core.spec.mirrors import with_mirror
 
 
 def with_orphans_untouched(app: AppDefinition, observed: Observed) -> AppDefinition:
@@ -30,12 +32,17 @@ def with_orphans_untouched(app: AppDefinition, observed: Observed) -> AppDefinit
 
 
 def target_of_files(
-    app: AppDefinition, services: Sequence[ServiceRelease], observed: Observed, *, recreated: Collection[str] = ()
+    app: AppDefinition,
+    services: Sequence[ServiceRelease],
+    observed: Observed,
+    *,
+    recreated: Collection[str] = (),
+    has_mirror: bool = False,
 ) -> Target:
     """Return the target for an app's files. A service that is left out keeps its part of the current release."""
     newest = observed.releases[-1] if observed.releases else None
     current = observed.applied or (newest if newest and newest.outcome is not Outcome.REMOVED else None)
-    services, untouched = _grouped(app, services, observed, current.services if current else ())
+    services, untouched = _grouped(app, services, observed, current.services if current else (), has_mirror=has_mirror)
     services, notes = with_usable_sizes(services, observed, recreated=recreated)
     if observed.nodes_without_sizing:
         services = [replace(each, bind_mounts=UNSET, node_ports=UNSET) for each in services]
@@ -59,7 +66,12 @@ def target_of_files(
 
 
 def _grouped(
-    app: AppDefinition, services: Sequence[ServiceRelease], observed: Observed, current: Sequence[ServiceRelease]
+    app: AppDefinition,
+    services: Sequence[ServiceRelease],
+    observed: Observed,
+    current: Sequence[ServiceRelease],
+    *,
+    has_mirror: bool,
 ) -> tuple[list[ServiceRelease], set[str]]:
     """Return the services with their containers and app VM, and the names of those that stay as they are."""
     base = next((each for each in services if each.spec.is_app_vm), None)
@@ -83,6 +95,8 @@ def _grouped(
         return list(found.values()), untouched | {base.name}
     disks = named_disks([*before, *(each.spec for each in services)])
     spec = with_containers(base.spec, list(containers.values()), disks)
+    if has_mirror and len(spec.volumes) < APP_VM_VOLUME_COUNT_MAX:
+        spec = with_containers(with_mirror(base.spec), list(containers.values()), disks)
     has_data = spec.volumes or spec.shares or any(each.has_attachments for each in containers.values())
     if has_data and "failover_s" not in app.app_vm.fields:
         spec = replace(spec, failover_s=0, when_cut_off=None)

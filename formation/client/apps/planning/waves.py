@@ -14,6 +14,7 @@ from formation.compose.graph import reachable
 from formation.core.app import ServiceRelease, is_auxiliary, volume_paths
 from formation.core.model.workload.guest import GuestOptions, ServiceRestart
 from formation.core.spec import VmSpec
+from formation.core.spec.mirrors import mirror_of
 
 
 def startable(whole: Target, *, lacking: Collection[str], new_networks: Collection[str]) -> set[str]:
@@ -40,6 +41,7 @@ def part_of(whole: Target, names: Collection[str]) -> Target:
     """
     services = [each for each in whole.services if each.name in names]
     used = {name for each in services if not each.spec.is_app_vm for name in volume_paths(each.spec)}
+    used |= {mirror_of(each.spec) for each in services}
     return dataclasses.replace(
         whole,
         services=tuple(_with_volumes(each, used) if each.spec.is_app_vm else each for each in services),

@@ -7,6 +7,7 @@ came from a file.
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +25,7 @@ from formation.client.apps.records import get_workflow
 from formation.client.apps.session import Session
 from formation.client.apps.updates.outdated import tagged_services
 from formation.client.apps.updates.request import KIND, Asked, UpdateRequest
+from formation.client.backups.folders import state_folders
 from formation.client.images.login import find_login
 from formation.client.intents import claim_node
 from formation.compose.mapping.time_zone import local_zone
@@ -33,13 +35,14 @@ from formation.core.errors import ConflictError, DeniedError, FormationError, No
 from formation.core.model.workload.clone import rehearsal_name
 from formation.core.model.workload.update_policy import UpdatePolicy, check_policy
 from formation.core.model.workload.workflow import Scope, Workflow, update_name
+from formation.core.spec.mirrors import writes_outside
 from formation.releases import Capability
 
 if TYPE_CHECKING:
     from formation.compose.definition import AppDefinition
 
 _DEVICE = "a rehearsal gets no serial device, so an app that cannot start without one is updated only with `unrehearsed`"
-OTHER_DATA = "undoing an update cannot put back what it has written to the app's host folders or shares"
+OTHER_DATA = "undoing an update cannot put back what it has written to the app's libraries or shares"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +67,7 @@ def request_of(workflow: Workflow | None) -> UpdateRequest | None:
     return None if workflow is None or workflow.is_ended else replace(unpack(workflow.request, UpdateRequest), asked="")
 
 
-def plan_policy(session: Session, app: AppDefinition) -> PolicyPlan | None:
+def plan_policy(session: Session, app: AppDefinition, states: Collection[str] = ()) -> PolicyPlan | None:
     """Compare the files' policy with the app's. None: updates stay off. Raises ConflictError if the cluster is too old."""
     present = request_of(find_workflow(session))
     if not isinstance(app.updates, UpdatePolicy):
@@ -72,7 +75,7 @@ def plan_policy(session: Session, app: AppDefinition) -> PolicyPlan | None:
             return None
         return PolicyPlan("remove" if app.updates == "off" or present.is_from_file else "keep", present)
     wanted = UpdateRequest(policy=_with_zone(app.updates, present), is_from_file=True)
-    mounts = [share for each in app.services for share in each.fields.get("shares", ())]
+    mounts = [share for each in app.services for share in each.fields.get("shares", ()) if share.name not in states]
     mounts += [mount for each in app.services if each.container for mount in each.container.nas_mounts]
     has_device = any(each.container and each.container.serial_devices for each in app.services)
     remarks = _cautions(wanted.policy, has_other_data=not all(each.is_read_only for each in mounts), has_device=has_device)
@@ -113,7 +116,8 @@ def turn_on(session: Session, report: Reporter, policy: UpdatePolicy) -> None:
     if unknown := {*check_policy(policy).excluded, policy.check_service} - known:
         hint = f"its services: {', '.join(sorted(services))}"
         raise NotFoundError(f"app {app.name} has no service {min(unknown)[:64]!r}", hint=hint)
-    has_other_data = any(spec.outside_paths for spec in services.values())
+    specs = [each.spec for each in release_in_use(app.releases).services]
+    has_other_data = writes_outside(specs, state_folders(session.api, session.owner, specs))
     has_device = any(spec.serial_devices for spec in services.values())
     for text in _cautions(policy, has_other_data=has_other_data, has_device=has_device):
         report("warning", "", text)

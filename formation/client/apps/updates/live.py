@@ -15,7 +15,7 @@ from formation.client.apps.backups.partial import partial_target
 from formation.client.apps.backups.replacement import replace_volumes
 from formation.client.apps.clones.data import present_data
 from formation.client.apps.data.effects import Effects
-from formation.client.apps.data.points import take_points
+from formation.client.apps.data.points import check_has_state, take_points
 from formation.client.apps.data.release_backups import ReleaseBackups
 from formation.client.apps.engine.deployer import Deployer, SupersededError
 from formation.client.apps.engine.journal import Journal
@@ -81,7 +81,7 @@ class LiveApp:
     def take_first_points(self) -> None:
         """Save most of the data while the app still serves. This also shows whether there is space for a backup."""
         if vm_ids := [vm.record.vm_id for vm in self._observe().members() if vm.has_named_disks]:
-            take_points(self.turn.session, vm_ids, None)
+            check_has_state(take_points(self.turn.session, vm_ids, None))
 
     def stop(self) -> None:
         """Stop the services. A service such as Redis writes what it has acknowledged only then."""
@@ -96,7 +96,7 @@ class LiveApp:
         for vm in observed.members():
             if vm.node_id and not (vm.has_ended or is_auxiliary(vm.spec)):
                 raise UnavailableError(f"{vm.spec.name} has not stopped", hint="formation status")
-        volumes = present_data(session, self.turn.report, observed.applied.services).volumes
+        volumes = present_data(session, self.turn.report, observed.applied.services, needs_state=True).volumes
         backups = ReleaseBackups(session, self.turn.report, self.number, self.turn.beat, Effects())
         for point in dict.fromkeys(volume.point for volume in volumes if volume.point):
             backups.keep(point.set_id, point.number)

@@ -55,7 +55,7 @@ def describe(app: str, result: Result) -> Message:
     """Word a result."""
     ending, text = result.ending, _TEXTS[result.ending].format(app=app)
     if result.has_other_data and ending in (Ending.UNDONE, Ending.BROKEN):
-        text += ", but not in host folders, network shares and volumes that were added by hand"
+        text += ", but not in libraries, network shares and volumes that were added by hand"
     text += f" ({format_names(sorted(result.digests), count_max=_NAMED_COUNT_MAX)})"
     text += f": {result.cause}" if result.cause else ""
     text += f"; it was not rehearsed: {result.why_unrehearsed}" if result.why_unrehearsed else ""

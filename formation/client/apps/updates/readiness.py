@@ -13,6 +13,7 @@ from formation.client.apps.planning.targets import target_of_release
 from formation.core.app import AppRelease, Outcome, ServiceRelease
 from formation.core.errors import ConflictError
 from formation.core.spec import Desired
+from formation.core.spec.mirrors import writes_outside
 
 
 def stopped_services(observed: Observed) -> frozenset[str]:
@@ -51,12 +52,11 @@ def has_running_job(observed: Observed) -> bool:
     return any(vm.spec.job is not None and vm.has_booted for vm in observed.members())
 
 
-def has_other_data(release: AppRelease, observed: Observed) -> bool:
-    """Whether the app can write to anything but its release's volumes."""
+def has_other_data(release: AppRelease, observed: Observed, states: Collection[str] = ()) -> bool:
+    """Whether the app can write to anything but its release's volumes, and the state folders with these shares."""
     specs = [vm.spec for vm in observed.members()]
     released = {name for service in release.services for name in service.spec.named_volumes}
-    has_share = any(spec.outside_paths for spec in specs)
-    return has_share or any(volume.name not in released for spec in specs for volume in spec.volumes)
+    return writes_outside(specs, states) or any(volume.name not in released for spec in specs for volume in spec.volumes)
 
 
 def was_taken_back(services: Sequence[ServiceRelease], observed: Observed) -> bool:

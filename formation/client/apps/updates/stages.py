@@ -24,6 +24,7 @@ from formation.client.apps.updates.readiness import check_ready, has_other_data,
 from formation.client.apps.updates.rehearsal import cannot_start_sealed, spare_machines
 from formation.client.apps.updates.tags import MovedTag, TagWatch
 from formation.client.apps.waiting import ServiceError
+from formation.client.backups.folders import state_folders
 from formation.client.intents import now_ms
 from formation.core.app import AppRelease, Outcome, ServiceRelease
 from formation.core.errors import ConflictError, FormationError, UnavailableError
@@ -190,7 +191,10 @@ class Updater:
         self._turn.report("note", "", f"{observed.name} gets no traffic until it is healthy again")
         live.stop()
         homes, backup_ms = live.homes(), live.back_up()
-        result = replace(self._attempt.result, backup_ms=backup_ms, has_other_data=has_other_data(self._release(), observed))
+        states = state_folders(self._session.api, self._session.owner, [vm.spec for vm in observed.members()])
+        result = replace(
+            self._attempt.result, backup_ms=backup_ms, has_other_data=has_other_data(self._release(), observed, states)
+        )
         self._note(homes=homes, result=result)
         live.record(services)
         return PASSED

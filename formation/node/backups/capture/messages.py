@@ -14,8 +14,10 @@ import msgspec
 from formation.backup.objects import OBJECT_SIZE_MAX_BYTES
 from formation.core.codec import decode
 from formation.core.model.copies import ObjectId, SealedKeys
+from formation.core.model.workload.container import APP_VM_SHARE_COUNT_MAX
 from formation.p2p.wire.rpc import ERROR_TEXT_LENGTH_MAX
 from formation.vmm.copies.runner.captures import Step
+from formation.vmm.disks.mirrors.session import Mirrored
 
 # The blocks of one leaf page take 16 MiB.
 ID_COUNT_MAX = 64
@@ -98,12 +100,16 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True, tag="result"):
-    """What a task has done. `warning` and `pause_ms` are those of its `Participant`."""
+    """What a task has done. Most fields are those of its `Participant`."""
 
     warning: _Text = ""
     pause_ms: _Amount = 0
     tree: Tree | None = None
     point_number: _Amount = 0
+    lacks_state: bool | msgspec.UnsetType = msgspec.UNSET
+    mirrored: Annotated[tuple[Mirrored, ...], msgspec.Meta(max_length=APP_VM_SHARE_COUNT_MAX)] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True, tag="failure"):

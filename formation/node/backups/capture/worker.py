@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 
 import trio
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from formation.backup.target.entries import APP_VERB
 from formation.core.codec import decode
@@ -55,14 +57,20 @@ async def perform(
         return Result(warning=await copies.copier.captures.flush(task.subject))
     if task.kind in ("point", "single point"):
         point = await copies.copier.copy_now(task.subject, participant=participant)
-        return Result(warning=participant.warning, pause_ms=participant.pause_ms, point_number=point.number)
+        return replace(_result_of(participant), point_number=point.number)
     if (volume := _find_volume(local, task)) is not None:
         subject = detached_volume(local, copies, disk_sets, volume)
     else:
         subject = await disks_of_vm(copies, disk_sets, task.subject, participant)
     export = Export(copies=copies, task=task, subject=subject, coordinator=coordinator, reader=f"{caller}/{task.target}")
     tree = await (export.precopy() if task.kind == "precopy" else export.export())
-    return Result(warning=participant.warning, pause_ms=participant.pause_ms, tree=tree)
+    return replace(_result_of(participant), tree=tree, mirrored=participant.mirrored or UNSET)
+
+
+def _result_of(participant: Participant) -> Result:
+    return Result(
+        warning=printable(participant.warning), pause_ms=participant.pause_ms, lacks_state=participant.lacks_state or UNSET
+    )
 
 
 def serve_tasks(local: LocalNode, copies: Copies, disk_sets: DiskSets) -> None:

@@ -23,7 +23,9 @@ from formation.core.errors import DecodeError, FormationError, NotFoundError
 from formation.core.event.volumes import RestoredVolume
 from formation.core.ids import NodeId
 from formation.core.spec.architectures import architecture_field
+from formation.core.spec.mirrors import FolderKind
 from formation.node.backups.drills.disks import DrillDisks, NoDisk, WantedDisk, check_drill
+from formation.node.backups.drills.libraries import find_damaged_library
 from formation.node.backups.drills.reader import Read, TreeReader, with_reader
 from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.jobs import pieces, target_job
@@ -34,6 +36,7 @@ from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job
 from formation.node.images.context_store import scratch_directory
 from formation.node.queries.local import LocalNode
 from formation.p2p.wire.rpc import printable
+from formation.vmm.devices.folders.offers import FolderOffers
 
 log = structlog.get_logger(__name__)
 
@@ -41,8 +44,8 @@ log = structlog.get_logger(__name__)
 class DrillApi:
     """Handler for the route."""
 
-    def __init__(self, local: LocalNode, targets: BackupTargets, disks: DrillDisks) -> None:
-        self._local, self._targets, self._disks = local, targets, disks
+    def __init__(self, local: LocalNode, targets: BackupTargets, disks: DrillDisks, offers: FolderOffers | None) -> None:
+        self._local, self._targets, self._disks, self._offers = local, targets, disks, offers
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -59,7 +62,7 @@ class DrillApi:
         check_drill(self._local, owner=owner, node_id=self._local.node_id, target=body.target)
 
         async def fetch(send: SendLine[BackupTransferLine]) -> BackupTransferLine:
-            fetched = await _Fetch(self._local, self._targets, self._disks, owner, body, status).run()
+            fetched = await _Fetch(self._local, self._targets, self._disks, self._offers, owner, body, status).run()
             if isinstance(fetched, NotFetched):
                 log.info("drill.not_fetched", target=body.target, app=body.app, error=fetched.details)
             for piece in pieces(msgspec.json.encode(fetched)):
@@ -83,6 +86,7 @@ class _Fetch:
     local: LocalNode
     targets: BackupTargets
     disks: DrillDisks
+    offers: FolderOffers | None
     owner: str
     request: FetchForDrill
     status: BackupProgress
@@ -115,6 +119,8 @@ class _Fetch:
         specs = [service.spec for service in backup.release.services]
         if not all(backup.secrets.get(spec.secrets) for spec in specs if spec.secrets):
             raise self._damage("a service's secrets")
+        if damaged := await find_damaged_library(self.local, self.offers, connection, target, backup, self.owner):
+            raise self._damage("a host folder", printable(f"{damaged[0].path}/{damaged[1]} cannot be restored as it was"))
         async with (
             scratch_directory(self.local.settings.data_dir) as cache,
             connection.packs(backup.app, target.key.writer, cache) as packs,
@@ -135,6 +141,11 @@ class _Fetch:
             succeeded=backup.succeeded,
             volumes=tuple(volumes),
             transfer_id=transfer.transfer_id,
+            tested_shares=tuple(
+                each.share
+                for each in backup.folders
+                if each.is_mirrored or (each.snapshots and each.kind == FolderKind.LIBRARY)
+            ),
         )
 
     async def _read_newest(self, target: Target, connection: Connection) -> tuple[BackupName, AppBackup]:

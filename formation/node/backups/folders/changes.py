@@ -15,11 +15,8 @@ from pathlib import Path
 from formation.backup.folders.snapshot import Entry, as_listed
 from formation.client.trees.databases import database_directories, databases_among, journal_owner
 from formation.core.units import MIB
-from formation.vmm.devices.folders.offers import STAGING
+from formation.vmm.devices.folders.hidden import NOT_DATA, STAGING
 
-REPLACED = ".formation-replaced"
-NOT_DATA = (STAGING, REPLACED, "lost+found")
-"""These entries at the top of a folder are neither backed up nor replaced."""
 # A listing does not show hard links. Files of this size or more count once if they have the same size and time.
 LARGE_SIZE_BYTES = 4 * MIB
 _TYPES = {stat.S_IFREG: "file", stat.S_IFDIR: "dir", stat.S_IFLNK: "symlink", stat.S_IFIFO: "fifo"}
@@ -118,10 +115,14 @@ class _Directory:
 
 
 class Comparison:
-    """Takes the entries of a backup, depth first. `lost` has the paths that are not among them because they are damaged."""
+    """Takes the entries of a backup, depth first. `lost` has the paths that are not among them because they are damaged.
 
-    def __init__(self, folder: Path, *, overwrites: bool, lost: Iterable[str] = ()) -> None:
+    What is at or below the `skipped` paths is left as it is.
+    """
+
+    def __init__(self, folder: Path, *, overwrites: bool, lost: Iterable[str] = (), skipped: Iterable[str] = ()) -> None:
         self._folder, self._overwrites = folder, overwrites
+        self._skipped = tuple(f"{path}/" for path in skipped)
         self._open: list[_Directory] = []
         self._damaged: dict[str, set[str]] = {}
         """Maps each directory to the names that are lost in whole or in part."""
@@ -136,7 +137,7 @@ class Comparison:
         if not entry.path:
             self._open = [_Directory(entry, entry)]
             return
-        if entry.type not in _TYPES.values() or not _is_data(entry.path):
+        if entry.type not in _TYPES.values() or not _is_data(entry.path) or f"{entry.path}/".startswith(self._skipped):
             return
         parent = self._return_to(posixpath.dirname(entry.path))
         present = entry_at(self._folder, entry.path) if parent.exists else None

@@ -26,6 +26,7 @@ from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import printable
 from formation.vmm.devices.folders.offers import FolderOffers, Offer
+from formation.vmm.disks.mirrors.notes import MirrorNotes
 
 CACHE_FOLDER = "folder-backups"
 # A worker reports whenever it advances. Only a flush or the copy of one huge file takes minutes.
@@ -48,7 +49,8 @@ async def run_here(
     if offers is None:
         raise HostError("its node runs no VMs", hint="formation node list")
     offer = _choose_offer(offers, task, operator)
-    program = "" if task.action == "measure" else find_restic()
+    is_mirrored = task.has_mirror and not task.snapshots
+    program = "" if task.action == "measure" or is_mirrored else find_restic()
     try:
         owners, mount_point = await offers.examine(offer)
     except NotFoundError:
@@ -57,6 +59,10 @@ async def run_here(
         owners, mount_point = await offers.create(offer, is_preview=task.action == "compare")
         if task.action == "compare":
             return FolderResult(path=offer.path, mount_point=str(mount_point), exists=False)
+    if task.has_mirror and task.action == "place":
+        await MirrorNotes(data_dir / "vms").set_kept(task.account, task.share, is_kept=task.keeps_folder)
+    if is_mirrored:
+        return FolderResult(path=offer.path, mount_point=str(mount_point), is_mirrored=True)
     cache = data_dir / CACHE_FOLDER / f"{hashlib.sha256(task.account.encode()).hexdigest()[:16]}-{owners.user}"
     with storage_errors("create", cache):
         cache.parent.mkdir(mode=0o700, exist_ok=True)

@@ -107,7 +107,7 @@ async def _receive_task(local: LocalNode, caller: NodeId, stream: ByteStream) ->
     def authorize() -> None:
         if task.node_id != local.node_id or not local.state.view.may_write(caller):
             raise DeniedError("the task is for another node, or its sender is no member", hint="formation node list")
-        if task.action != "save":
+        if task.action not in ("save", "sample"):
             check_task_permit(local, task, permit)
         elif not has_target(local, caller, task.account):
             raise DeniedError("the cluster does not know this target", hint="run formation backup target add again")

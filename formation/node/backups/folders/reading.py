@@ -19,8 +19,9 @@ from formation.backup.target.record import FolderSnapshot
 from formation.core.errors import HostError
 from formation.core.linux.syscalls import OwnedFd
 from formation.core.units import MIB, format_count
-from formation.node.backups.folders.changes import NOT_DATA, is_empty
+from formation.node.backups.folders.changes import is_empty
 from formation.node.backups.folders.wire import NAMED_COUNT_MAX
+from formation.vmm.devices.folders.hidden import NOT_DATA
 from formation.vmm.devices.folders.paths import read_mounts
 
 # A plan waits for the size.

@@ -25,10 +25,10 @@ from formation.backup.folders.snapshot import Entry, Snapshot, as_listed, extrac
 from formation.core.errors import ConflictError, DecodeError, HostError
 from formation.core.linux.syscalls import OwnedFd, call
 from formation.core.units import format_names, format_size
-from formation.node.backups.folders.changes import NOT_DATA, REPLACED, Changes, Comparison, entries_below, entry_at, is_empty
+from formation.node.backups.folders.changes import Changes, Comparison, entries_below, entry_at, is_empty
 from formation.node.backups.folders.reading import inner_mount_points
 from formation.node.backups.folders.wire import NAMED_COUNT_MAX
-from formation.vmm.devices.folders.offers import STAGING
+from formation.vmm.devices.folders.hidden import NOT_DATA, REPLACED, STAGING
 
 # The node ends a worker that stays silent.
 REPORT_EVERY_S = 1.0
@@ -96,7 +96,7 @@ class FolderRestore:
                 self._staging.mkdir(mode=0o700)
 
     def _compare(self, snapshot: Snapshot, *, overwrites: bool) -> Changes:
-        comparison, self._set_id = Comparison(self._folder, overwrites=overwrites), []
+        comparison, self._set_id = Comparison(self._folder, overwrites=overwrites, skipped=self._task.skipped), []
 
         def visit(entry: Entry) -> None:
             comparison.add(entry)
@@ -142,7 +142,8 @@ class FolderRestore:
 
     def _place(self, lost: Sequence[str], *, overwrites: bool) -> Changes:
         """Move the fetched files to their paths."""
-        source, comparison = extracted(self._staging), Comparison(self._folder, overwrites=overwrites, lost=lost)
+        source = extracted(self._staging)
+        comparison = Comparison(self._folder, overwrites=overwrites, lost=lost, skipped=self._task.skipped)
         # A listing does not have the exact names, and the folder may have changed meanwhile.
         for entry in entries_below(source):
             comparison.add(entry)

@@ -7,7 +7,7 @@ so retention never drops the last good one.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -21,6 +21,7 @@ from formation.backup.target.repository import list_backups, read_record
 from formation.backup.target.storage import DeletionDeniedError, Storage, TargetFullError
 from formation.core.app import AppRecord, AppRelease
 from formation.core.errors import DecodeError, FormationError, NotFoundError
+from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind
 from formation.core.units import format_count
 from formation.node.backups.folders.peers import is_included, run_task
 from formation.node.backups.folders.serving import FileService, TargetConnection
@@ -28,6 +29,7 @@ from formation.node.backups.folders.upkeep import OwnTarget, open_repository
 from formation.node.queries.local import LocalNode
 from formation.p2p.wire.rpc import printable
 from formation.vmm.devices.folders.offers import PATH_SIZE_MAX_BYTES, FolderOffers
+from formation.vmm.disks.mirrors.session import Mirrored
 
 
 async def save_folders(
@@ -37,11 +39,18 @@ async def save_folders(
     target: OwnTarget,
     app: AppRecord,
     release: AppRelease,
+    mirrored: Sequence[Mirrored],
     report: Callable[..., None],
 ) -> tuple[tuple[SavedFolder, ...], tuple[str, ...]]:
-    """Back up a release's folders. Return them, and warnings. `report` takes an activity, the bytes done and their total."""
+    """Back up those of a release's folders that its mirror does not have whole. Return all of them, and warnings.
+
+    Args:
+      report: takes an activity, the bytes done and their total.
+    """
+    copies = {each.share: each for each in mirrored}
     mounted, saved, warnings = mounted_folders(release), [], list[str]()
-    included = [folder for folder in mounted if is_included(local, app.owner, folder.share)]
+    whole = {each.share for each in mirrored if each.parts == ("",)}
+    included = [folder for folder in mounted if is_included(local, app.owner, folder.share) and folder.share not in whole]
     earlier = await connection.run(_previous_folders, connection.storage, app.name, target.key) if included else {}
     for each in mounted:
         folder = SavedFolder(path=known_path(host_folders, app.owner, each), share=each.share, node_id=each.node_id)
@@ -57,8 +66,26 @@ async def save_folders(
             except FormationError as exc:
                 folder = _failed(previous, exc)
             warnings += _warnings(previous, folder)
-        saved.append(folder)
+        saved.append(_with_mirror(folder, local, app.owner, copies.get(each.share)))
     return tuple(saved), tuple(warnings)
+
+
+def _with_mirror(folder: SavedFolder, local: LocalNode, account: str, copy: Mirrored | None) -> SavedFolder:
+    value = local.state.view.value(account, KIND_KEY_PREFIX + folder.share)
+    folder = replace(
+        folder, kind=FolderKind.parse(None if value is None else value.value) or "", mirrored=(), mirror_directory=""
+    )
+    if copy is None:
+        return folder
+    return replace(
+        folder,
+        path=printable(copy.path, PATH_SIZE_MAX_BYTES),
+        mount_point=printable(copy.mount_point, PATH_SIZE_MAX_BYTES),
+        # State that has grown too large is restored as a library is.
+        kind=folder.kind if copy.parts == ("",) else FolderKind.LIBRARY,
+        mirrored=copy.parts,
+        mirror_directory=copy.directory,
+    )
 
 
 def known_path(host_folders: FolderOffers | None, account: str, folder: MountedFolder) -> str:

@@ -11,10 +11,12 @@ import msgspec
 from formation.backup.folders.messages import FolderResult
 from formation.backup.folders.restic import ROOT, Restic
 from formation.core.errors import DecodeError, DeniedError, FormationError, HostError, NotFoundError, UnavailableError
-from formation.node.backups.folders import sandbox, wire
+from formation.node.backups.folders import wire
 from formation.node.backups.folders.reading import measure, take_snapshot
 from formation.node.backups.folders.restoring import FolderRestore
+from formation.node.backups.folders.sampling import compare_sample
 from formation.p2p.wire.frames import LENGTH_SIZE_BYTES, encode_frame
+from formation.vmm.devices.folders import sandbox
 from formation.vmm.hypervisor.hardware import Share
 
 
@@ -76,6 +78,8 @@ def _work(job: wire.Job, node: _Node) -> FolderResult:
     restic = Restic(files=node, password=task.password, program=job.program, cache=sandbox.CACHE, is_sandboxed=True)
     if task.action == "save":
         return take_snapshot(restic, task, job.path, node.report)
+    if task.action == "sample":
+        return compare_sample(restic, task, sandbox.CACHE, node.report)
     try:
         return FolderRestore(restic, task, node.report).run()
     except DecodeError as exc:

@@ -41,6 +41,7 @@ from formation.node.queries.local import LocalNode
 from formation.releases import Capability
 from formation.vmm.copies.holder import POINT_SIZE_FACTOR_MAX, point_size_max_bytes
 from formation.vmm.copies.service import Copies
+from formation.vmm.disks.mirrors.session import Mirrored
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.hypervisor.capture import CaptureInterruptedError
 
@@ -62,6 +63,8 @@ class SentVolumes:
     taken_ms: int
     pause_ms: int
     warnings: tuple[str, ...]
+    mirrored: tuple[Mirrored, ...]
+    """What the volumes have of the app's host folders."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -126,6 +129,7 @@ class Volumes:
             taken_ms=taken_ms,
             pause_ms=max((result.pause_ms for result in results.values()), default=0),
             warnings=tuple(dict.fromkeys([*warnings, *warnings_of(local, results)])),
+            mirrored=tuple(each for result in results.values() for each in result.mirrored or ()),
         )
 
     async def _precopy(self, by_subject: Mapping[str, Sequence[VolumeRecord]]) -> None:

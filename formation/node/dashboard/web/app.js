@@ -115,6 +115,10 @@ function select(label, choices, chosen, onChoice) {
   return h("select", { key: label, "aria-label": label, onchange: (event) => onChoice(event.target.value) }, options);
 }
 
+function dataPlace({ place, kind, protection }) {
+  return [h("dt", null, kind), h("dd", null, place, h("small.line", null, protection))];
+}
+
 function backupPanel({ app, feed, details, button }) {
   const { rows = [], warnings = [], error } = feed.backups ?? {};
   // Several targets may have the backup of one time.
@@ -131,6 +135,7 @@ function backupPanel({ app, feed, details, button }) {
     "backups",
     "Backups",
     h("dl.facts", { key: "facts" }, finding("Copy", app.copy), finding("Backup", app.backup)),
+    h("dl.facts", { key: "data" }, (app.data ?? []).map(dataPlace)),
     h("div.buttons", { key: "now" }, button("Back up now", "backup")),
     h("ul.rows", { key: "drills" }, details.drills.map(drill)),
     rows.length

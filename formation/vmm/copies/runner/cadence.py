@@ -10,6 +10,8 @@ import math
 
 # The share of its time for which a guest may be paused.
 PAUSE_SHARE_MAX = 0.02
+# That of services which are paused for their mirror. With an hourly backup, whose two pauses take longer, it stays below 1 %.
+SERVICES_PAUSE_SHARE_MAX = 0.009
 # This much pause is allowed at once, so that one slow capture does not stretch the interval.
 PAUSE_BURST_S = 1.0
 # 1, 2, 4, … 60 s after failures.
@@ -45,10 +47,10 @@ class Cadence:
         """Record that a capture starts."""
         self._started_s, self._is_hurried = now_s, False
 
-    def note_pause(self, pause_s: float) -> None:
+    def note_pause(self, pause_s: float, *, share_max: float = PAUSE_SHARE_MAX) -> None:
         """Record how long the last capture paused the guest."""
         earliest_s = self._started_s - PAUSE_BURST_S / PAUSE_SHARE_MAX
-        self._paid_until_s = max(self._paid_until_s, earliest_s) + pause_s / PAUSE_SHARE_MAX
+        self._paid_until_s = max(self._paid_until_s, earliest_s) + pause_s / share_max
 
     def note_failure(self, now_s: float) -> None:
         """Back off."""

@@ -2,13 +2,15 @@
 
 The VMs of one backup go through the steps of `Step` together. Each is captured while it is frozen, and only after all are
 frozen. The captures therefore show the moment of the last freeze, whatever the clocks of their nodes say.
+
+An app VM with a mirror has its services paused for every capture, so that the mirror shows its host folders at that moment.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from weakref import WeakValueDictionary
 
@@ -20,6 +22,8 @@ from formation.core.spec import Desired
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.pack.guest import SYNC_PROGRAM
 from formation.vmm.copies.context import CopyContext
+from formation.vmm.disks.mirrors.connection import GuestLostError
+from formation.vmm.disks.mirrors.session import Mirrored, Session
 from formation.vmm.guest.freeze import Freezer
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
 from formation.vmm.hypervisor.interface import BootedVm
@@ -36,6 +40,7 @@ SYNC_TIMEOUT_S = 600.0
 FLUSH_AGE_S_MAX = 1.0
 # A VM gets no copies while it waits for the other VMs of a backup.
 STEP_WAIT_S_MAX = 300.0
+_STALE_MIRROR = "was not running, so the backup may lack the last changes to the state in its host folders"
 
 
 class Step(IntEnum):
@@ -58,6 +63,10 @@ class Participant:
     """The guarantee that the capture does not give, as a phrase that follows the VM's name."""
     pause_ms: int = 0
     """How long the VM's writes waited."""
+    mirrored: tuple[Mirrored, ...] = ()
+    """What the capture has of the VM's host folders."""
+    lacks_state: bool = False
+    """Some of the state in those could not be copied."""
 
     async def reach(self, step: Step) -> None:
         """Wait for the other VMs, or raise `CaptureInterruptedError`."""
@@ -83,15 +92,13 @@ class Captures:
         """Capture a VM after a brief wait for its flush. A slow flush continues in `nursery`."""
         async with self._turn(vm_id), AsyncExitStack() as stack:
             guest = self._guest(vm_id)
-            if guest is not None and not guest.is_paused and vm_id not in self._syncing:
-                self._syncing.add(vm_id)
-                synced = trio.Event()
-                nursery.start_soon(self._sync, guest, synced)
-                with trio.move_on_after(SYNC_WAIT_S):
-                    await synced.wait()
-            async with self._starting:
-                capture = await stack.enter_async_context(self._context.hypervisor.capture(vm_id, since=since))
-            yield capture
+            if self._is_mirror_stale(vm_id, guest):
+                raise CaptureInterruptedError(f"{vm_id} must run before its host folders can be copied")
+            async with self._mirror(vm_id, guest) as mirror:
+                await self._sync_briefly(guest, nursery)
+                async with self._starting, mirror.finished(flushes=False):
+                    capture = await stack.enter_async_context(self._context.hypervisor.capture(vm_id, since=since))
+            yield replace(capture, services_pause_ms=round(mirror.pause.duration_s * 1000))
 
     @asynccontextmanager
     async def for_backup(self, vm_id: str, participant: Participant, since: str) -> AsyncIterator[Capture]:
@@ -102,22 +109,52 @@ class Captures:
         async with self._turn(vm_id), AsyncExitStack() as stack:
             await participant.reach(Step.RESERVED)
             self._check_same(vm_id, guest)
-            if freezer is not None and trio.current_time() > flushed_s + FLUSH_AGE_S_MAX:
-                await freezer.flush()
-            await participant.reach(Step.FLUSHED)
-            async with nullcontext() if freezer is None else freezer.frozen():
-                await participant.reach(Step.FROZEN)
-                capture = await stack.enter_async_context(self._context.hypervisor.capture(vm_id, since=since))
+            responding = None if freezer is None or freezer.failure else guest
+            async with self._mirror(vm_id, responding) as mirror:
+                if freezer is not None and trio.current_time() > flushed_s + FLUSH_AGE_S_MAX:
+                    await freezer.flush()
+                await participant.reach(Step.FLUSHED)
+                async with mirror.finished(flushes=True), nullcontext() if freezer is None else freezer.frozen():
+                    await participant.reach(Step.FROZEN)
+                    capture = await stack.enter_async_context(self._context.hypervisor.capture(vm_id, since=since))
             self._check_same(vm_id, guest)
-            participant.warning = _warning(freezer)
-            participant.pause_ms = capture.pause_ms
-            if freezer is not None:
-                participant.pause_ms = max(capture.pause_ms, round(freezer.frozen_s * 1000))
-            yield capture
+            warnings = [_warning(freezer), *(f"has a host folder {each.path} that {each.text}" for each in mirror.findings)]
+            warnings += [_STALE_MIRROR] if self._is_mirror_stale(vm_id, responding) else []
+            participant.warning, participant.mirrored = "; it ".join(filter(None, warnings)), mirror.mirrored()
+            participant.lacks_state = _STALE_MIRROR in warnings or any(each.is_missing for each in mirror.findings)
+            paused_ms, frozen_ms = round(mirror.pause.duration_s * 1000), round(freezer.frozen_s * 1000) if freezer else 0
+            participant.pause_ms = max(capture.pause_ms, frozen_ms, paused_ms)
+            yield replace(capture, services_pause_ms=paused_ms)
 
     async def flush(self, vm_id: str) -> str:
         """Flush a guest that writes to another VM's volume or to a host folder. Return a `Participant.warning`."""
         return _warning(await self._flushed(self._guest(vm_id)))
+
+    @asynccontextmanager
+    async def _mirror(self, vm_id: str, guest: BootedVm | None) -> AsyncIterator[Session]:
+        """Provide the update of a VM's mirror, which does nothing unless the guest runs and has one."""
+        record = self._context.state.view.vm(vm_id)
+        if record is None or not _is_running(guest):
+            yield Session()
+            return
+        assert guest is not None
+        try:
+            async with self._context.mirrors.updating(record, guest) as session:
+                yield session
+        except GuestLostError as exc:
+            raise CaptureInterruptedError(f"{record.spec.name} stopped responding while its host folders were copied") from exc
+
+    def _is_mirror_stale(self, vm_id: str, guest: BootedVm | None) -> bool:
+        record = self._context.state.view.vm(vm_id)
+        return record is not None and not _is_running(guest) and self._context.mirrors.is_stale(record)
+
+    async def _sync_briefly(self, guest: BootedVm | None, nursery: trio.Nursery) -> None:
+        if guest is not None and not guest.is_paused and guest.vm_id not in self._syncing:
+            self._syncing.add(guest.vm_id)
+            synced = trio.Event()
+            nursery.start_soon(self._sync, guest, synced)
+            with trio.move_on_after(SYNC_WAIT_S):
+                await synced.wait()
 
     async def _flushed(self, guest: BootedVm | None) -> Freezer | None:
         if guest is None:
@@ -155,6 +192,10 @@ class Captures:
         runtime = self._context.runtimes.get(vm_id)
         if self._guest(vm_id) is not guest or (runtime is not None and runtime.must_adopt):
             raise CaptureInterruptedError(f"{vm_id} started or stopped during the backup")
+
+
+def _is_running(guest: BootedVm | None) -> bool:
+    return guest is not None and guest.boot_ms is not None and not (guest.is_paused or guest.stall_reason)
 
 
 def _warning(freezer: Freezer | None) -> str:

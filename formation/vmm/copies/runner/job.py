@@ -27,7 +27,7 @@ from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.runner.bases import Bases, Origin
-from formation.vmm.copies.runner.cadence import Cadence
+from formation.vmm.copies.runner.cadence import SERVICES_PAUSE_SHARE_MAX, Cadence
 from formation.vmm.copies.runner.candidates import Candidates
 from formation.vmm.copies.runner.captures import Captures, Participant
 from formation.vmm.copies.runner.delivery import Delivery, Sending
@@ -450,13 +450,16 @@ class CopyJob:
         leader = _choose_leader(requests)
         async with self.parts.captures.for_backup(self.vm_id, leader, since) as capture:
             for request in requests:
-                request.participant.warning = leader.warning
+                request.participant.warning, request.participant.lacks_state = leader.warning, leader.lacks_state
             yield capture
 
     def _note_capture(self, capture: Capture) -> None:
-        self.cadence.note_pause(capture.pause_ms / 1000)
+        if capture.services_pause_ms:
+            self.cadence.note_pause(capture.services_pause_ms / 1000, share_max=SERVICES_PAUSE_SHARE_MAX)
+        else:
+            self.cadence.note_pause(capture.pause_ms / 1000)
         self.parts.statistics.capture_count += 1
-        self.parts.statistics.pause_ms += capture.pause_ms
+        self.parts.statistics.pause_ms += capture.services_pause_ms or capture.pause_ms
 
     async def _find_base(self, delivery: Delivery) -> Base | None:
         """Return the point to write against, if any."""

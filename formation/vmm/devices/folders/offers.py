@@ -27,6 +27,7 @@ from formation.core.linux.syscalls import OwnedFd, open_directory, open_real_pat
 from formation.core.model.workload.container import SHARES_DIRECTORY
 from formation.core.share import ShareSpec, access_label, file_share_path, folder_share_name, is_folder, share_label
 from formation.vmm.devices.folders import paths
+from formation.vmm.devices.folders.hidden import STAGING
 from formation.vmm.devices.folders.owners import owners_of
 from formation.vmm.hypervisor.hardware import Owners, Share
 from formation.vmm.hypervisor.process.vm_directory import write_durably
@@ -37,8 +38,6 @@ PATH_SIZE_MAX_BYTES = 1024
 # A disk that has to spin up takes less. A file server that is down never responds.
 CHECK_DEADLINE_S = 20.0
 _FILE_NAME = "folders.json"
-STAGING = ".formation-restore"
-"""The directory in a folder into which a restore fetches files."""
 
 _Result = TypeVar("_Result")
 

@@ -17,6 +17,7 @@ from formation.core.model.workload.guest import EXPORTS_DIRECTORY, ServiceRestar
 from formation.core.spec import ROOT_DISK, Desired, VmPhase, VmRecord
 from formation.core.spec.architectures import running_image
 from formation.core.spec.containers import enclosing_vm_id, mounted_volumes
+from formation.core.spec.mirrors import mirror_of, uses_folders
 from formation.pack.guest.container import container_cpio
 from formation.state.change_feed import Level
 from formation.vmm.containers.app_guest import AppGuest
@@ -136,18 +137,23 @@ class ContainerSteps:
             volumes.intersection(each.note.volumes) for each in guest.containers.values() if not guest.is_member(each.vm_id)
         ):
             return "a deleted service that uses the same volume to stop"
-        missing = sorted(volumes - usable_volumes(self._context, app))
+        missing = sorted(volumes.union(_mirror_for(record, app)) - usable_volumes(self._context, app))
         return f"volume {missing[0]} to be attached to {name}{_cause(app)}" if missing else ""
 
     async def missing_mount(self, record: VmRecord) -> str:
         """Return the volume, share or device that a container cannot have yet; empty if it can have all."""
         if (guest := self._apps.guest_of(record)) is None:
             return ""
-        if _unmounted(record, guest):
+        app = self._state.view.vm(guest.vm_id)
+        if _unmounted(record, app, guest):
             with suppress(FormationError):
                 await guest.read_mounts()
-        if missing := _unmounted(record, guest):
-            return f"{missing} to be mounted in {record.spec.runs_in}{_cause(self._state.view.vm(guest.vm_id))}"
+        if missing := _unmounted(record, app, guest):
+            return f"{missing} to be mounted in {record.spec.runs_in}{_cause(app)}"
+        if app is not None and _mirror_for(record, app):
+            obstacle = await self._context.mirrors.obstacle(app, guest.process, self._context.workers.spawn)
+            if obstacle:
+                return obstacle
         return await self._context.attachments().prepare(record, guest) if record.spec.has_attachments else ""
 
     async def boot(self, record: VmRecord) -> None:
@@ -164,8 +170,10 @@ class ContainerSteps:
             return
         secrets = await context.secrets.find(record)
         await catalog.put(vm_id, replace(catalog.get(vm_id).updated(record), stopped_generation=None))
-        guest = self._apps.guest_of(record)
-        if guest is None or self.vm_obstacle(record) or _unmounted(record, guest):
+        guest, app = self._apps.guest_of(record), self._state.view.vm(enclosing_vm_id(record))
+        if guest is None or app is None or self.vm_obstacle(record) or _unmounted(record, app, guest):
+            return
+        if _mirror_for(record, app) and not context.mirrors.is_prepared(app, guest.process):
             return
         runtime.provisions.is_attached = False  # Ports are checked again, even if this start fails.
         guest.starting[vm_id] = digest = running_image(spec)
@@ -261,8 +269,15 @@ def _missed_end(record: VmRecord) -> End | None:
     return End(Cause.INTERRUPTED) if status.phase is VmPhase.RUNNING else None
 
 
-def _unmounted(record: VmRecord, guest: AppGuest) -> str:
-    needs = {f"{EXPORTS_DIRECTORY}/{name}": f"volume {name}" for name in sorted(mounted_volumes(record.spec))}
+def _mirror_for(record: VmRecord, app: VmRecord | None) -> list[str]:
+    """Return the name of the mirror that may have newer data than a container's host folders, if there is one."""
+    name = mirror_of(app.spec) if app is not None and uses_folders(record.spec) else ""
+    return [name] if name else []
+
+
+def _unmounted(record: VmRecord, app: VmRecord | None, guest: AppGuest) -> str:
+    volumes = (*sorted(mounted_volumes(record.spec)), *_mirror_for(record, app))
+    needs = {f"{EXPORTS_DIRECTORY}/{name}": f"volume {name}" for name in volumes}
     needs |= {f"{SHARES_DIRECTORY}/{share.name}": f"the host directory at {share.path}" for share in record.spec.shares}
     return next((text for path, text in needs.items() if path not in guest.mounted), "")
 

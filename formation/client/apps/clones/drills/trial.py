@@ -66,7 +66,9 @@ def try_backup(turn: Turn, target: str, app: str, *, passed: Drill | None) -> Dr
         release=fetched.release.number,
         cause=cause[:CAUSE_LENGTH_MAX],
         hint=hint[:CAUSE_LENGTH_MAX],
-        lacks_folders=any(each.spec.shares for each in fetched.release.services),
+        lacks_folders=any(
+            share.name not in fetched.tested_shares for each in fetched.release.services for share in each.spec.shares
+        ),
     )
 
 

@@ -107,7 +107,7 @@ def test_a_result_that_returns_with_every_run_is_reported_once(first, second, is
 
 
 def test_an_undone_update_names_what_cannot_go_back():
-    assert "host folders" in describe("shop", Result(digests={"db": "1"}, ending=Ending.UNDONE, has_other_data=True)).text
+    assert "libraries" in describe("shop", Result(digests={"db": "1"}, ending=Ending.UNDONE, has_other_data=True)).text
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,248 @@
+"""Makes a folder equal to its copy in the mirror.
+
+All files are fetched first. What is in their way, and what the copy lacks, is then renamed into a hidden directory, and they
+are renamed to their paths. So nothing is deleted or half written, and an interrupted run can be repeated.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import shutil
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import count
+
+from formation.client.trees.entries import Entry, ancestors, join, outermost, shown, tops
+from formation.client.trees.wire import Message, Op
+from formation.core.errors import DecodeError, HostError
+from formation.core.linux.syscalls import OwnedFd, call
+from formation.core.units import format_size
+from formation.vmm.devices.folders.hidden import NOT_DATA, REPLACED
+from formation.vmm.devices.folders.paths import read_mounts
+from formation.vmm.disks.mirrors.messages import Job
+from formation.vmm.disks.mirrors.remote import Remote, Saved
+from formation.vmm.disks.mirrors.scan import (
+    Limits,
+    TooLargeError,
+    entry_of,
+    is_data,
+    is_kept_attribute,
+    is_unchanged,
+    read_attributes,
+    scan,
+)
+
+_SET_ID = stat.S_ISUID | stat.S_ISGID
+
+
+def is_empty(root: bytes) -> bool:
+    """Whether a folder has no data."""
+    with os.scandir(root) as entries:
+        return all(os.fsdecode(entry.name) in NOT_DATA for entry in entries)
+
+
+class WriteBack:
+    """One run. It raises `FormationError` and `OSError`."""
+
+    def __init__(self, root: bytes, job: Job, remote: Remote) -> None:
+        self._root, self._job, self._remote = root, job, remote
+        self._hidden = join(root, os.fsencode(REPLACED))
+        self._incoming = join(self._hidden, b"incoming")
+        self._kept = b""
+        self._fetched_bytes = 0
+
+    def run(self) -> None:
+        """Do it."""
+        saved, present, untouched = self._compare()
+        try:
+            staged = self._stage(saved, present)
+            self._sync()
+            for path in tops(
+                {path for path in present if path in staged or self._differs(path, present[path], saved)} - untouched
+            ):
+                self._keep(path)
+            for path in sorted(saved):
+                self._place(path, saved[path].entry, staged.get(path))
+                self._remote.pipe.report(self._fetched_bytes)
+        finally:
+            shutil.rmtree(self._incoming, ignore_errors=True)
+            with suppress(OSError):
+                os.rmdir(self._hidden)
+        for path in sorted(saved, reverse=True):
+            if self._is_mirrored(path) or path not in present:
+                _set_metadata(join(self._root, path), saved[path])
+        self._sync()
+
+    def _compare(self) -> tuple[dict[bytes, Saved], dict[bytes, os.stat_result], set[bytes]]:
+        """Return what the copy has, what the folder has, and the paths of the folder that must stay."""
+        job, listed = self._job, self._remote.list_tree()
+        if not (b"" in listed and listed[b""].entry.is_directory):
+            raise DecodeError("its copy has no files")
+        excluded = {*job.status.excluded, *job.excluded, *(path for path in self._fixed_directories() if path not in listed)}
+        try:
+            scanned = scan(self._root, job.status.paths, excluded, Limits())
+        except TooLargeError:
+            raise HostError("it has too many files", hint="move those that are not the app's state elsewhere") from None
+        excluded |= scanned.unread
+        saved = {
+            path: each
+            for path, each in listed.items()
+            if each.entry.is_portable and is_data(path) and outermost(path, excluded) is None
+        }
+        untouched = {each for path in excluded for each in (path, *ancestors(path))}
+        untouched.update(path for path in scanned.found if not self._is_mirrored(path))
+        return saved, scanned.found, untouched
+
+    def _fixed_directories(self) -> Iterator[bytes]:
+        """Yield those that cannot be renamed, or that would leave a guest with the old one."""
+        yield from self._job.pinned
+        points = (os.fsencode(mount.point) for mount in read_mounts())
+        yield from (point.removeprefix(self._root + b"/") for point in points if point.startswith(self._root + b"/"))
+
+    def _is_mirrored(self, path: bytes) -> bool:
+        """The directories above a library's databases are not."""
+        return outermost(path, self._job.status.paths) is not None
+
+    def _differs(self, path: bytes, status: os.stat_result, saved: dict[bytes, Saved]) -> bool:
+        """Compare all but the content of a regular file, and the metadata."""
+        if path not in saved or stat.S_IFMT(status.st_mode) != saved[path].entry.kind:
+            return True
+        return stat.S_ISLNK(status.st_mode) and os.readlink(join(self._root, path)) != saved[path].entry.target
+
+    def _stage(self, saved: dict[bytes, Saved], present: dict[bytes, os.stat_result]) -> dict[bytes, bytes]:
+        """Fetch the regular files that differ, and return where each one is."""
+        status = self._job.status
+        before_ns = status.unchanged_before_ns if status.node_id == self._job.node_id else 0
+        files = (path for path in sorted(saved) if saved[path].entry.is_file)
+        doubted = [
+            path for path in files if path not in present or not is_unchanged(present[path], saved[path].entry, before_ns)
+        ]
+        # A file with several names is fetched once.
+        first: dict[int | bytes, bytes] = {}
+        sources = {path: first.setdefault(saved[path].entry.inode or path, path) for path in doubted}
+        self._check_space(sum(saved[path].entry.size_bytes for path in first.values()))
+        self._make_hidden()
+        shutil.rmtree(self._incoming, ignore_errors=True)
+        os.mkdir(self._incoming, 0o700)
+        staged = {path: join(self._incoming, b"%d" % number) for number, path in enumerate(doubted)}
+        for path, messages in self._remote.read(list(first.values())):
+            self._write(path, staged[path], saved[path].entry.size_bytes, messages)
+            if (
+                path in present
+                and not saved[path].entry.inode
+                and _has_content(join(self._root, path), present[path], staged[path])
+            ):
+                os.unlink(staged.pop(path))
+        for path, source in sources.items():
+            if path != source:
+                os.link(staged[source], staged[path])
+        return staged
+
+    def _write(self, path: bytes, destination: bytes, size_bytes: int, messages: Iterator[Message]) -> None:
+        if (first := next(messages, None)) is None or first.op is not Op.ENTRY:
+            raise DecodeError(f"its copy lacks {shown(path)}")
+        with open(os.open(destination, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            for message in messages:
+                if message.op is not Op.BLOCK or not file.tell() <= message.entry.size_bytes <= size_bytes - len(message.data):
+                    raise DecodeError("the guest has sent an invalid block")
+                file.seek(message.entry.size_bytes)
+                self._fetched_bytes += file.write(message.data)
+                self._remote.pipe.report(self._fetched_bytes)
+            file.truncate(size_bytes)
+
+    def _place(self, path: bytes, entry: Entry, staged: bytes | None) -> None:
+        destination = join(self._root, path)
+        if os.path.lexists(destination):
+            if staged is None and stat.S_IFMT(os.lstat(destination).st_mode) == entry.kind:
+                return
+            self._keep(path)
+        if staged is not None:
+            shutil.move(os.fsdecode(staged), os.fsdecode(destination), copy_function=_copy_durably)
+        elif entry.is_directory:
+            os.mkdir(destination, 0o700)
+        elif entry.kind == stat.S_IFLNK:
+            os.symlink(entry.target, destination)
+        elif entry.kind == stat.S_IFIFO:
+            os.mkfifo(destination, 0o600)
+        else:
+            raise HostError(f"{shown(path)} was removed meanwhile", hint="stop the other programs that use the folder")
+
+    def _keep(self, path: bytes) -> None:
+        if not self._kept:
+            now = join(self._hidden, time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime()).encode())
+            names = (now + (b"-%d" % number if number else b"") for number in count())
+            self._kept = next(name for name in names if not os.path.lexists(name))
+        for directory in reversed(list(ancestors(path))):
+            self._make_owned(join(self._kept, directory))
+        shutil.move(os.fsdecode(join(self._root, path)), os.fsdecode(join(self._kept, path)), copy_function=_copy_durably)
+        self._remote.pipe.report(self._fetched_bytes)
+
+    def _make_hidden(self) -> None:
+        self._make_owned(self._hidden)
+        if not stat.S_ISDIR(os.lstat(self._hidden).st_mode):
+            raise HostError(f"{REPLACED} in it is not a directory", hint="remove that")
+
+    def _make_owned(self, directory: bytes) -> None:
+        """A service that walks its folder must be able to enter what it finds there."""
+        with suppress(FileExistsError):
+            os.mkdir(directory, 0o700)
+            with suppress(OSError):
+                os.chown(directory, (owner := os.stat(self._root)).st_uid, owner.st_gid)
+
+    def _check_space(self, size_bytes: int) -> None:
+        usage = shutil.disk_usage(self._root)
+        if usage.total and usage.free < size_bytes:
+            message = f"it needs {format_size(size_bytes)}, and its disk has {format_size(usage.free)} free"
+            raise HostError(message, hint="free some space there")
+
+    def _sync(self) -> None:
+        with OwnedFd(os.open(self._root, os.O_RDONLY)) as fd:
+            call("syncfs", fd)
+
+
+def _has_content(path: bytes, status: os.stat_result, other: bytes) -> bool:
+    with suppress(OSError):
+        return stat.S_ISREG(status.st_mode) and filecmp.cmp(path, other, shallow=False)
+    return False
+
+
+def _copy_durably(source: str, destination: str) -> None:
+    """Copy a file to another file system inside the folder. The source is deleted next."""
+    shutil.copy2(source, destination, follow_symlinks=False)
+    with OwnedFd(os.open(destination, os.O_RDONLY)) as fd:
+        os.fsync(fd)
+
+
+def _set_metadata(path: bytes, saved: Saved) -> None:
+    """Change only what differs. Some file systems have no owners or attributes, and some users have only one id."""
+    entry, present = saved.entry, entry_of(os.lstat(path))
+    if present.owner != entry.owner:
+        with suppress(OSError):
+            os.lchown(path, entry.uid, entry.gid)
+    if entry.is_file or entry.is_directory:
+        with suppress(PermissionError), OwnedFd(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as fd:
+            _set_attributes(path, fd, saved)
+            if os.fstat(fd).st_mode != entry.mode:
+                os.fchmod(fd, stat.S_IMODE(entry.mode) & ~(_SET_ID if entry.is_file else 0))
+    elif entry.kind == stat.S_IFIFO:
+        with suppress(PermissionError):
+            os.chmod(path, entry.mode & 0o777)
+    if present.modified_ns != entry.modified_ns:
+        with suppress(PermissionError):
+            os.utime(path, ns=(entry.modified_ns, entry.modified_ns), follow_symlinks=False)
+
+
+def _set_attributes(path: bytes, fd: int, saved: Saved) -> None:
+    if saved.attributes is None:
+        return
+    present = read_attributes(path)
+    for name in present.keys() - saved.attributes.keys():
+        with suppress(OSError):
+            os.removexattr(fd, name)
+    for name, value in saved.attributes.items():
+        if is_kept_attribute(name) and present.get(name) != value:
+            with suppress(OSError):
+                os.setxattr(fd, name, value)
