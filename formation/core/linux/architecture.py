@@ -83,7 +83,7 @@ class _Amd64(Architecture):
         mknod=133 mknodat=259 mount=165 open=2 open_by_handle_at=304 openat=257 perf_event_open=298 pivot_root=155
         quotactl=179 reboot=169 recvfrom=45 request_key=249 seccomp=317 sendto=44 set_mempolicy=238 setgroups=116
         setns=308 settimeofday=164 socket=41 socketpair=53 swapoff=168 swapon=167 syslog=103 umount2=166
-        userfaultfd=323 pread64=17 pwrite64=18
+        userfaultfd=323 pread64=17 pwrite64=18 syncfs=306
     """
 
 
@@ -101,7 +101,7 @@ class _Arm64(Architecture):
         finit_module=273 init_module=105 kexec_file_load=294 kexec_load=104 keyctl=219 mknodat=33 mount=40
         open_by_handle_at=265 openat=56 perf_event_open=241 pivot_root=41 quotactl=60 reboot=142 recvfrom=207
         request_key=218 seccomp=277 sendto=206 set_mempolicy=237 setgroups=159 setns=268 settimeofday=170 socket=198
-        socketpair=199 swapoff=225 swapon=224 syslog=116 umount2=39 userfaultfd=282 pread64=67 pwrite64=68
+        socketpair=199 swapoff=225 swapon=224 syslog=116 umount2=39 userfaultfd=282 pread64=67 pwrite64=68 syncfs=267
     """
 
 

@@ -1,7 +1,8 @@
 """Keeps the server of a host folder from creating setuid files, setgid files and devices.
 
 A seccomp filter rejects the calls with such a mode. It cannot tell a file from a directory, whose setgid bit is common and
-harmless, so it passes `chmod` to the server's parent. The import rules of `confine` apply.
+harmless, so it passes `chmod` to the server's parent. It also passes `syncfs`, which must reach each file system in the
+folder. The import rules of `confine` apply.
 
 Sources: seccomp_unotify(2); the system calls that both versions of virtiofsd permit themselves.
 """
@@ -13,7 +14,8 @@ import os
 import struct
 
 from formation.core.linux.architecture import NATIVE
-from formation.core.linux.syscalls import FilterProgram, install_seccomp, syscall
+from formation.core.linux.syscalls import FilterProgram, OwnedFd, install_seccomp, syscall
+from formation.vmm.sandbox import mounts
 
 _CALLS = NATIVE.calls
 _SET_MODE_FILTER, _NEW_LISTENER = 1, 8
@@ -39,6 +41,8 @@ _MODES = {
 # which its user reaches the folder, so setgroups succeeds without an effect.
 _RESULTS = {"openat2": errno.ENOSYS, "fchmodat2": errno.ENOSYS, "setgroups": 0}
 _NAME_SIZE_MAX_BYTES = 16
+# The filter applies to the parent too, which would wait for itself. It marks its own `syncfs` with this unused argument.
+_OWN_CALL = 0x5359_4E43
 
 
 def restrict() -> int:
@@ -47,6 +51,9 @@ def restrict() -> int:
     for name, number in _CALLS.items():
         if name in _RESULTS:
             steps += [(_IF_EQUAL, 0, 1, number), (_RETURN, 0, 0, _FAIL | _RESULTS[name])]
+        elif name == "syncfs":
+            steps += [(_IF_EQUAL, 0, 4, number), (_LOAD, 0, 0, 16 + 8), (_IF_EQUAL, 1, 0, _OWN_CALL)]
+            steps += [(_RETURN, 0, 0, _NOTIFY), (_RETURN, 0, 0, _ALLOW)]
         elif name in _MODES:
             index, bits, action = _MODES[name]
             steps += [(_IF_EQUAL, 0, 4, number), (_LOAD, 0, 0, 16 + 8 * index), (_IF_ANY, 0, 1, bits)]
@@ -65,15 +72,32 @@ def skip_set_id_by_path() -> None:
     install_seccomp(FilterProgram(*steps, (_RETURN, 0, 0, _ALLOW)))
 
 
-def answer(listener_fd: int) -> None:
-    """Let one waiting `chmod` continue if it changes a directory."""
+def answer(listener_fd: int, folder: str) -> None:
+    """Let one waiting call continue: a `chmod` if it changes a directory, and a `syncfs` after those of the inner mounts."""
     try:
         key, thread, number, *arguments = _NOTIFICATION.unpack(fcntl.ioctl(listener_fd, _NOTIF_RECV, bytes(_NOTIFICATION.size)))
-        fd = str(arguments[0] & 0xFFFF_FFFF) if number == _CALLS["fchmod"] else _read_name(thread, at=arguments[1])
-        is_directory = fd.isdigit() and os.path.isdir(f"/proc/{thread}/fd/{fd}")
-        fcntl.ioctl(listener_fd, _NOTIF_SEND, _RESPONSE.pack(key, *((0, _CONTINUE) if is_directory else (-errno.EPERM, 0))))
+        if number == _CALLS["syncfs"]:
+            error = _sync_inside(folder)
+        else:
+            fd = str(arguments[0] & 0xFFFF_FFFF) if number == _CALLS["fchmod"] else _read_name(thread, at=arguments[1])
+            error = 0 if fd.isdigit() and os.path.isdir(f"/proc/{thread}/fd/{fd}") else errno.EPERM
+        fcntl.ioctl(listener_fd, _NOTIF_SEND, _RESPONSE.pack(key, -error, 0 if error else _CONTINUE))
     except (FileNotFoundError, InterruptedError):
         pass  # A signal interrupted the call.
+
+
+def _sync_inside(folder: str) -> int:
+    """Write out the file systems that are mounted in the folder. Return the number of the last error, or 0."""
+    error = 0
+    for point in mounts.writable_points_below(folder):
+        try:
+            with OwnedFd(os.open(point, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)) as fd:
+                syscall(_CALLS["syncfs"], fd, _OWN_CALL, "syncfs")
+        except (PermissionError, FileNotFoundError):
+            pass  # The server cannot get there either.
+        except OSError as exc:
+            error = exc.errno or errno.EIO
+    return error
 
 
 def _read_name(thread: int, *, at: int) -> str:

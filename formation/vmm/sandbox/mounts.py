@@ -6,7 +6,16 @@ Sources: mount_setattr(2), pivot_root(2).
 import ctypes
 import os
 
-from formation.core.linux.syscalls import MS_NODEV, MS_NOEXEC, MS_NOSUID, OwnedFd, call, enter_root, open_real_path, syscall
+from formation.core.linux.syscalls import (
+    MS_NODEV,
+    MS_NOEXEC,
+    MS_NOSUID,
+    OwnedFd,
+    call,
+    enter_root,
+    open_real_path,
+    syscall,
+)
 
 READ_ONLY, NO_SUID, NO_DEVICES, NO_PROGRAMS = 1, 2, 4, 8
 # These numbers are the same on all supported architectures. glibc has wrappers only since 2.36.
@@ -57,6 +66,18 @@ def finish_root() -> None:
     """Make the working directory the root, read-only, and detach all other mounts."""
     enter_root()
     _restrict(_AT_FDCWD, b"/", 0, READ_ONLY, "/")
+
+
+def writable_points_below(directory: str) -> list[bytes]:
+    """Return the mount points below a directory that are not read-only."""
+    with open("/proc/self/mountinfo", "rb") as table:
+        points = [_unescaped(row[4]) for row in map(bytes.split, table) if row[5].startswith(b"rw")]
+    return [point for point in points if point.startswith(os.fsencode(f"{directory}/"))]
+
+
+def _unescaped(field: bytes) -> bytes:
+    first, *rest = field.split(b"\\")
+    return first + b"".join(bytes([int(part[:3], 8)]) + part[3:] for part in rest)
 
 
 def _restrict(fd: int, name: bytes, flags: int, attributes: int, path: str) -> None:

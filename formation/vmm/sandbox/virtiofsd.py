@@ -249,7 +249,7 @@ class Server:
         for fd in {ended_fd, modes_fd} - {-1}:
             events.register(fd, select.POLLIN)
         while ended_fd not in dict(events.poll()):
-            file_modes.answer(modes_fd)
+            file_modes.answer(modes_fd, _PLACE)
 
     def _become_server(self, socket_fd: int, *, usage: str, library: bytes) -> None:
         os.setresgid(0, 0, 0)

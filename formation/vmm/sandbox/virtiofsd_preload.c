@@ -107,10 +107,20 @@ static long paced(long fd) {
 static int open_at(int directory, const char *path, int flags, mode_t mode) {
     bool has_mode = flags & O_CREAT || (flags & O_TMPFILE) == O_TMPFILE;
     long fd = call(SYS_openat, directory, (long)path, flags, has_mode ? mode : 0, 0, 0);
+    /* Both programs open a directory by the number of its descriptor to get its ACL, which must not fail if they may only search it. */
+    bool is_for_attributes = (flags & (O_ACCMODE | O_DIRECTORY | O_NOFOLLOW | O_CREAT)) == O_RDONLY && *path >= '0' && *path <= '9';
+    if (fd < 0 && errno == EACCES && is_for_attributes) {
+        fd = call(SYS_openat, directory, (long)path, O_PATH | O_DIRECTORY | O_CLOEXEC, 0, 0, 0);
+        return fd < 0 ? fail(EACCES) : fd;
+    }
     return flags & O_PATH ? paced(fd) : fd;
 }
 EXPORT(open_at, openat);
 EXPORT(open_at, openat64);
+
+/* What the C program calls if it gives no mode, and its flags are not constant. */
+static int open_without_mode(int directory, const char *path, int flags) { return open_at(directory, path, flags, 0); }
+EXPORT(open_without_mode, __openat64_2);
 
 /* The Rust program uses no wrappers for these two. */
 static long make_system_call(long number, long a, long b, long c, long d, long e, long f) {
@@ -195,9 +205,10 @@ static ssize_t get_attribute(long number, long file, const char *name, char *val
     /* A guest that sees capabilities removes them before it writes, and fails if it cannot. The host removes them anyway. */
     if (!strcmp(name, CAPABILITIES)) return fail(ENODATA);
     long result = call(number, file, (long)name, (long)value, size, 0, 0);
-    if (!is_acl(name)) return result;
+    bool is_unreadable = result < 0 && errno == EBADF;
+    if (!is_acl(name)) return is_unreadable ? fail(EACCES) : result;
     /* FAT, most file servers, and ZFS by default have no POSIX ACLs. */
-    if (result < 0) return fail(errno == EOPNOTSUPP ? ENODATA : errno);
+    if (result < 0) return fail(is_unreadable || errno == EOPNOTSUPP ? ENODATA : errno);
     return size ? drop_unmapped(value, result) : result;
 }
 

@@ -194,10 +194,12 @@ async def test_a_users_folder_has_acls_with_ids_that_the_guest_lacks(tmp_path, h
         os.chown(path, 1000, 1000)
     before = acl(1234, 200_033)
     os.setxattr(film.parent, ACCESS_ACL, before)
+    host.file("own/roots/known").parent.chmod(0o711)
     own = share_of(host.path / "own", owners=USER)
     async with app_vm(tmp_path, shares=(own, host.tools)) as app:
         web = await host.run(app, "web", {"/own": own})
-        assert await as_user(web, 33, "cat /own/private/film") == "...."
+        assert await as_user(web, 33, "cat /own/private/film /own/roots/known") == "........"
+        assert "Permission denied" in await ask(web, "ls /own/roots")
         assert await ask(web, f"{PROBE} get /own/private {ACCESS_ACL}") == acl(33).hex()
         assert "not permitted" in await ask(web, f"{PROBE} set /own/private {ACCESS_ACL} {acl(34).hex()}")
         assert await ask(web, f"{PROBE} set /own/private/film {ACCESS_ACL} {acl(34).hex()}") == ""
@@ -217,6 +219,20 @@ async def test_a_sealed_clone_enters_the_mounts_in_a_folder_and_changes_nothing(
         await hold(other, "/inner/db")
         assert await ask(outer, f"sync; {PROBE} try /data/inner/db") == "locked held"
     assert (film.read_text(), database.read_text()) == ("....", "....")
+
+
+@pytest.mark.deep("guests")
+async def test_sync_reaches_each_disk_in_a_folder(tmp_path, host):
+    disk, text = host.path / "disk", os.urandom(16).hex()
+    await trio.run_process(["mke2fs", "-q", "-t", "ext4", disk, "8M"], capture_stdout=True)
+    host.mount("pool/second disk", "-o", "loop,commit=600", disk)
+    pool = share_of(host.path / "pool")
+    async with app_vm(tmp_path, shares=(pool, host.tools)) as app:
+        web = await host.run(app, "web", {"/data": pool})
+        assert await ask(web, f"echo {text} >'/data/second disk/file'") == ""
+        assert text.encode() not in disk.read_bytes()
+        assert await ask(web, "sync -f /data") == ""
+        assert text.encode() in disk.read_bytes()
 
 
 @pytest.mark.deep("guests")
