@@ -106,7 +106,8 @@ static long paced(long fd) {
 
 static int open_at(int directory, const char *path, int flags, mode_t mode) {
     bool has_mode = flags & O_CREAT || (flags & O_TMPFILE) == O_TMPFILE;
-    long fd = call(SYS_openat, directory, (long)path, flags, has_mode ? mode : 0, 0, 0);
+    /* The Rust program keeps O_DIRECT for a new file only. Writing the last page of its mapping would then fail. */
+    long fd = call(SYS_openat, directory, (long)path, flags & ~O_DIRECT, has_mode ? mode : 0, 0, 0);
     /* Both programs open a directory by the number of its descriptor to get its ACL, which must not fail if they may only search it. */
     bool is_for_attributes = (flags & (O_ACCMODE | O_DIRECTORY | O_NOFOLLOW | O_CREAT)) == O_RDONLY && *path >= '0' && *path <= '9';
     if (fd < 0 && errno == EACCES && is_for_attributes) {

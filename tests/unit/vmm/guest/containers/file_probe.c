@@ -3,6 +3,7 @@
  *   hold FILE              lock the file, write "held" through a mapping, and sleep
  *   try FILE               print whether it is locked, and what a mapping shows
  *   map FILE               write "new" at its start, through a mapping of a descriptor that appends
+ *   direct FILE            create it for direct I/O, and write "new" through a mapping
  *   rewrite FILE           open it for appending, clear that flag, and write "new" at its start
  *   append FILE            append "guest" once another writer has replaced FILE.go, without looking at FILE again
  *   get FILE NAME, set FILE NAME HEX, list FILE
@@ -38,6 +39,10 @@ int main(int count, char **given) {
         dprintf(1, "%s %.4s\n", lockf(fd, F_TEST, 0) ? "locked" : "free", map(fd, PROT_READ));
     } else if (!strcmp(verb, "map")) {
         checked(msync(memcpy(map(checked(open(path, O_RDWR | O_APPEND)), PROT_WRITE), "new", 3), 4096, MS_SYNC));
+    } else if (!strcmp(verb, "direct")) {
+        int fd = checked(open(path, O_RDWR | O_CREAT | O_DIRECT, 0644));
+        checked(ftruncate(fd, 3));
+        checked(msync(memcpy(map(fd, PROT_WRITE), "new", 3), 4096, MS_SYNC));
     } else if (!strcmp(verb, "rewrite")) {
         int fd = checked(open(path, O_WRONLY | O_APPEND));
         checked(fcntl(fd, F_SETFL, 0));

@@ -102,16 +102,18 @@ async def test_containers_see_one_faithful_file_system(tmp_path, host):
         assert len(set(numbers.split())) == 8
         assert numbers.split()[1].endswith(f":{(inner.path / 'db').stat().st_ino}")
         assert await as_user(outer, 33, "cat /data/plain/first") == "...."
-        await check_appending(outer, host)
+        await check_writes(outer, host)
         await check_attributes(outer, host)
         await check_acls(outer, host)
 
 
-async def check_appending(container, host):
+async def check_writes(container, host):
     for verb in ("map", "rewrite"):
         file = host.file(f"pool/{verb}", "o" * 5000)
         assert await ask(container, f"{PROBE} {verb} /data/{verb}") == ""
         assert file.read_text() == "new" + "o" * 4997
+    assert await ask(container, f"{PROBE} direct /data/direct") == ""
+    assert (host.path / "pool/direct").read_text() == "new"
 
     log, signal = host.file("pool/log", ""), host.path / "pool/log.go"
     async with trio.open_nursery() as nursery:
