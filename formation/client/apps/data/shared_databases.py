@@ -22,6 +22,8 @@ from formation.client.apps.planning.observed import Observed
 from formation.client.trees.databases import database_directories
 from formation.compose.definition import AppDefinition
 from formation.compose.mapping.known_images import is_database
+from formation.core.errors import UsageError
+from formation.core.files.user_file import open_user_file
 from formation.core.share import NODE_ID_LABEL, folder_share_name
 from formation.core.units import format_names
 
@@ -174,9 +176,9 @@ def _examine(top: Path) -> _Content:
 
 
 def _is_database_file(path: Path) -> bool:
-    with suppress(OSError):
+    with suppress(OSError, UsageError):
         if (size := path.stat().st_size) and not size % _PAGE_SIZE_MIN_BYTES:
-            with path.open("rb") as file:
+            with open_user_file(path, hint="") as file:
                 head = file.read(_HEAD_SIZE_BYTES)
             return any(head.startswith(signature, offset) for offset, signature in _SIGNATURES.items())
     return False
