@@ -78,7 +78,7 @@ def test_twenty_backups_restore_whole(home: Home) -> None:
     home.check()
 
 
-@lacks_state_folders("the update's outcome is")
+@lacks_state_folders("the update's outcome is|wiki has lost")
 def test_an_update_that_damages_a_database_is_undone(home: Home) -> None:
     server = home.server
     server.formation("app", "updates", "wiki", "--mode", "apply")
