@@ -134,6 +134,8 @@ class FolderFindings(TypedDict):
     failed: list[str]
     """The first damaged paths, relative to the folder."""
     failed_count: int
+    is_mirrored: NotRequired[bool]
+    """No file was restored, because that is left to the app's mirror. Nodes before 0.5.0 omit this."""
     replaced_into: str
 
 
