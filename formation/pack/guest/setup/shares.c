@@ -16,6 +16,7 @@
 #include <string.h>
 #include <sys/mount.h>
 #include <sys/stat.h>
+#include <sys/sysmacros.h>
 #include <sys/xattr.h>
 #include <unistd.h>
 
@@ -27,6 +28,8 @@
 #define VM_HOME RUNTIME "/formation"
 #define STAGING VM_HOME "/share"
 #define SHARE_LAYERS RUNTIME "/disk/shares"
+/* With the default of 128, a sequential reader spends most of its time waiting for the server to wake up. */
+#define READ_AHEAD_KIB "2048"
 
 enum {
     INERT = MS_NOSUID | MS_NODEV,
@@ -105,17 +108,22 @@ static bool has_writable_part(const char *device) {
     return is_found;
 }
 
+static bool mount_virtiofs(const char *device, const char *path, int flags) {
+    struct stat root;
+    if (mount(device, path, "virtiofs", INERT | flags, NULL)) return false;
+    if (!stat(path, &root)) write_text(formatted("/sys/class/bdi/0:%u/read_ahead_kb", minor(root.st_dev)), READ_AHEAD_KIB);
+    return true;
+}
+
 /* Mount a file system at its `device_path`, unless it is there already. */
 static bool mount_device(const char *device) {
     const char *path = device_path(device);
     if (mkdir(path, 0700)) return errno == EEXIST;
     bool is_writable = has_writable_part(device);
-    if (!is_writable || access(in_home("vm/overlay_shares"), F_OK))
-        return !mount(device, path, "virtiofs", INERT | (is_writable ? 0 : MS_RDONLY), NULL);
+    if (!is_writable || access(in_home("vm/overlay_shares"), F_OK)) return mount_virtiofs(device, path, is_writable ? 0 : MS_RDONLY);
     const char *lower = formatted("%s.lower", path);
     mkdir(lower, 0700);
-    return !mount(device, lower, "virtiofs", INERT | MS_RDONLY, NULL) && mount_scratch_overlay(device, lower, path, INERT)
-           && !umount2(lower, MNT_DETACH);
+    return mount_virtiofs(device, lower, MS_RDONLY) && mount_scratch_overlay(device, lower, path, INERT) && !umount2(lower, MNT_DETACH);
 }
 
 /* ---- the shares */

@@ -102,6 +102,7 @@ async def test_containers_see_one_faithful_file_system(tmp_path, host):
         assert len(set(numbers.split())) == 8
         assert numbers.split()[1].endswith(f":{(inner.path / 'db').stat().st_ino}")
         assert await as_user(outer, 33, "cat /data/plain/first") == "...."
+        assert await ask(app.vm, f"cat /sys/class/bdi/0:{os.minor(int(numbers.partition(':')[0]))}/read_ahead_kb") == "2048"
         await check_writes(outer, host)
         await check_attributes(outer, host)
         await check_acls(outer, host)
