@@ -3,17 +3,16 @@
 import pytest
 
 from tests.runner.tiers import sweep
-from tests.sim.backups.mutations import MUTATIONS
-from tests.sim.backups.run import run
+from tests.sim.backups.mutations import FOLDER_MUTATIONS, MUTATIONS
+from tests.sim.backups.run import FIRST_FOLDER_SEED, run
 from tests.sim.nodes.plan import FIRST_APP_VM_SEED
 
 pytestmark = pytest.mark.slow
 SCHEDULE_COUNT_MAX = 12
+SEEDS = [first + number for first in (0, FIRST_APP_VM_SEED, FIRST_FOLDER_SEED) for number in range(30)]
 
 
-@pytest.mark.parametrize(
-    "seed", sweep([*range(30), *range(FIRST_APP_VM_SEED, FIRST_APP_VM_SEED + 30)], full=(1, FIRST_APP_VM_SEED))
-)
+@pytest.mark.parametrize("seed", sweep(SEEDS, full=(1, FIRST_APP_VM_SEED, FIRST_FOLDER_SEED)))
 def test_the_checks_hold(seed):
     result = run(seed)
     if result.check:
@@ -24,3 +23,10 @@ def test_the_checks_hold(seed):
 def test_a_check_notices_the_mutation(name):
     check, actions, apply = MUTATIONS[name]
     assert check in (run(seed, apply, actions).check for seed in range(SCHEDULE_COUNT_MAX))
+
+
+@pytest.mark.parametrize("name", sweep(FOLDER_MUTATIONS, full=("nothing_kept",)))
+def test_a_check_notices_the_mutation_of_mirrors(name):
+    check, actions, apply = FOLDER_MUTATIONS[name]
+    seeds = range(FIRST_FOLDER_SEED, FIRST_FOLDER_SEED + SCHEDULE_COUNT_MAX)
+    assert check in (run(seed, apply, actions).check for seed in seeds)

@@ -19,9 +19,18 @@ class CachingProcess(Process):
         self.freeze_delay_s = 0
         super().__init__(hypervisor, request)
 
-    def connect(self):
-        super().connect()
-        self._busybox, self.guest.programs[BUSYBOX_PROGRAM] = self.guest.programs[BUSYBOX_PROGRAM], self._run_script
+    @property
+    def holds_writes(self):
+        """Whether a service that writes to a volume has to wait."""
+        return self.is_frozen
+
+    async def _send_messages(self):
+        # This runs after an app VM has installed its own programs, and before the node can start one.
+        self._add_programs(self.guest.programs)
+        await super()._send_messages()
+
+    def _add_programs(self, programs):
+        self._busybox, programs[BUSYBOX_PROGRAM] = programs[BUSYBOX_PROGRAM], self._run_script
 
     def rows_of(self, service):
         """Return what a service in this VM would read. A row that this app never had shows up for every service."""
@@ -90,7 +99,7 @@ class History:
         for service in itertools.cycle(SERVICES):
             await trio.sleep(self.rng.random() / 4)
             for process in self._world.processes(service):
-                if self.is_writing and process.plugged and process.is_active and not process.vm.is_frozen:
+                if self.is_writing and process.plugged and process.is_active and not process.vm.holds_writes:
                     process.vm.cached.append(row := next(self._numbers))
                     self.writers[row] = service
                     self._world.worlds[process.index].volume_of[row] = next(iter(process.plugged))

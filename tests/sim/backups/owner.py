@@ -14,6 +14,7 @@ import math
 import random
 import shutil
 from collections import Counter
+from contextlib import contextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
 
@@ -29,6 +30,7 @@ from tests.sim.nodes.plan import APP, FIRST_APP_VM_SEED
 from tests.sim.nodes.user import TIMEOUT_S
 from tests.unit.node.nodes import eventually
 
+IMAGE_TAG = "example.org/service"
 ACTIONS = {
     "back_up": 3,
     "back_up_during_kill": 3,
@@ -43,6 +45,8 @@ ACTIONS = {
     "lose_volume": 1,
 }
 ACTION_COUNTS = (1, 2, 3, 4)
+DOUBTS = ("the backup may", "may not be copied", "could not be copied")
+"""A backup with such a warning is not reported as good."""
 TOTALS = Counter()
 """What all runs of this process have exercised."""
 
@@ -59,6 +63,8 @@ class Backup:
 
 
 class Owner:
+    actions = ACTIONS
+
     def __init__(self, world, user, patch, *, first_row=1):
         self.world, self.rng = world, random.Random(f"owner {world.plan.seed}")
         self.history, self.disks = History(world, self.rng, first_row), Disks(patch)
@@ -68,10 +74,10 @@ class Owner:
         self.copy_count = self.rng.choice((0, 1))
         patch.setattr(Hypervisor, "make_vm", lambda hypervisor, request: CachingProcess(hypervisor, request, self.history))
 
-    async def run(self, title, command):
+    async def run(self, title, command, *, at=0):
         """Return a command's result, or None if it fails."""
         results = []
-        await self.user._run(title, lambda cloud: results.append(command(cloud)), at=0)
+        await self.user._run(title, lambda cloud: results.append(command(cloud)), at=at)
         return results[0] if results else None
 
     async def require(self, is_true, check, text):
@@ -90,7 +96,8 @@ class Owner:
     async def play(self, actions=()):
         await self.set_up(("usb", "nas")[: self.rng.choice((1, 1, 1, 2))])
         await self.back_up()
-        for action in actions or self.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=self.rng.choice(ACTION_COUNTS)):
+        names, weights = zip(*self.actions.items(), strict=True)
+        for action in actions or self.rng.choices(names, weights, k=self.rng.choice(ACTION_COUNTS)):
             self.world.trace(f"OWNER: {action}")
             TOTALS[action] += 1
             await getattr(self, action)()
@@ -98,23 +105,29 @@ class Owner:
 
     # --- the app ---
 
-    async def up(self):
+    async def up(self, *, at=0):
         services = {
             name: {
-                "image": "example.org/service",
+                "image": IMAGE_TAG,
                 "environment": {"SERVICE": name, "VERSION": str(self.pinned_versions.get(name, self.version)), "START_S": "0"},
                 "expose": [PORT],
-                "volumes": [f"{name}:/data"] if name in self._mounts else [],
-                "x-formation": {"copies": self.copy_count, **self._placement(number)},
+                "volumes": self._volumes_of(name),
+                "x-formation": {"copies": self.copy_count, **self._options(number)},
             }
             for number, name in enumerate(SERVICES)
         }
         directory = self.world.folder / APP
         (directory / "compose.yaml").write_text(json.dumps({"services": services, "volumes": {name: {} for name in SERVICES}}))
-        done = await self.run("up", lambda c: c.apps.apply(c.apps.plan(directory, environ={}), yes=True, timeout_s=TIMEOUT_S))
-        await self.require(done, "works", "up fails")
 
-    def _placement(self, number):
+        def command(cloud):
+            return cloud.apps.apply(cloud.apps.plan(directory, environ={}), yes=True, timeout_s=TIMEOUT_S)
+
+        await self.require(await self.run("up", command, at=at), "works", "up fails")
+
+    def _volumes_of(self, service):
+        return [f"{service}:/data"] if service in self._mounts else []
+
+    def _options(self, number):
         """With two machines, an app VM runs on the one without the targets."""
         vm, number = ("shared", 1) if self.world.plan.seed >= FIRST_APP_VM_SEED else ("own", number)
         return {"vm": vm, "require": {"node": f"n{number % len(self.world.node_ids)}"}}
@@ -134,13 +147,16 @@ class Owner:
         # A time selects a whole second.
         await trio.sleep(1)
         self.history.sync_s, start = self.rng.choice((0, 0, 0.3, 1.5)), len(self.history.states) - 1
-        rows = await self.run("app backup", lambda cloud: cloud.backups.targets.back_up(APP)) or ()
+        rows = await self._send_backup()
         self.history.sync_s = 0
         self.world.trace(f"OWNER: {rows}")
-        doubts = [warning for row in rows for warning in row.get("warnings", ()) if "the backup may" in warning]
-        good = [row for row in rows if "failure" not in row and not doubts]
+        has_doubts = any(doubt in warning for row in rows for warning in row.get("warnings", ()) for doubt in DOUBTS)
+        good = [row for row in rows if "failure" not in row and not has_doubts]
         self.backups += [Backup(row["target"], row["taken_ms"], range(start, len(self.history.states))) for row in good]
         await self.require(len(good) == len(self.targets) or not must_work, "works", f"the backup failed: {rows}")
+
+    async def _send_backup(self):
+        return await self.run("app backup", lambda cloud: cloud.backups.targets.back_up(APP)) or ()
 
     async def back_up_during_kill(self):
         world, index = self.world, self.rng.choice(sorted(self.world.running))
@@ -158,9 +174,9 @@ class Owner:
     def _is_settled(self):
         world = self.world
         is_ready = all(any(each.model.is_ready for each in world.processes(name)) for name in SERVICES)
-        if len(world.running) < len(world.node_ids) or not is_ready:
+        if len(world.running) + len(world.destroyed) < len(world.node_ids) or not is_ready:
             return False
-        is_connected = all(world[0].vmm.copies.context.is_live(node_id) for node_id in world.node_ids[1:])
+        is_connected = all(world[0].vmm.copies.context.is_live(world.node_ids[index]) for index in world.running if index)
         return is_connected and all(node.state.status().has_quorum for node in world.running.values())
 
     async def back_up_during_edit(self):
@@ -175,10 +191,15 @@ class Owner:
         await self.up()
 
     async def back_up_on_full_node(self):
+        with self._full_nodes():
+            await self.back_up()
+
+    @contextmanager
+    def _full_nodes(self):
         """The nodes have less space than their reserves for copies."""
         with self.patch.context() as patch:
             patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=200 * GIB, used=193 * GIB, free=7 * GIB))
-            await self.back_up()
+            yield
 
     async def back_up_to_full_target(self):
         name = self.rng.choice(sorted(self.targets))

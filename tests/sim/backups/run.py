@@ -8,23 +8,26 @@ import trio
 
 from formation.backup.target.record import WriterKey
 from tests.sim.backups.disks import files_in
+from tests.sim.backups.folder_owner import FolderOwner
 from tests.sim.backups.guests import SERVICES
 from tests.sim.backups.owner import Owner
 from tests.sim.nodes import run as nodes
 from tests.sim.nodes.plan import Plan
 
+FIRST_FOLDER_SEED = 30_000_000
+"""From this seed on, the app also keeps state in host folders."""
 OTHER_BACKUP_COUNT = 16
 OTHER_INTERVAL_S = 4
 
 
-def play(story, *, seed=1, node_count=1, mutation=None, **options):
+def play(story, *, seed=1, node_count=1, mutation=None, owner_type=Owner, **options):
     """Run `story(owner)`, and return the `Result`."""
     patches = []
 
     async def whole(world, user):
         if mutation is not None:
             mutation(patches[0])
-        await story(Owner(world, user, patches[0], **options))
+        await story(owner_type(world, user, patches[0], **options))
         world.checks.ended.set()
 
     fields = {"services": {}, "stateful": (), "quiet": SERVICES, "episodes": (), "sync_slowdown": 5}
@@ -66,4 +69,7 @@ def run(seed, mutation=None, actions=()):
             owner.patch.setattr(points, "needs_little_space", lambda *_: False)
         await owner.play(actions)
 
+    if seed >= FIRST_FOLDER_SEED:
+        node_count = 2 if {"lose_machine", "await_copy"}.intersection(actions) else rng.choice((1, 1, 2))
+        return play(story, seed=seed, node_count=node_count, mutation=mutation, owner_type=FolderOwner)
     return play(story, seed=seed, node_count=rng.choice((1, 1, 1, 1, 2)), mutation=mutation)

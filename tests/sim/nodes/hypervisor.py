@@ -4,7 +4,7 @@ import math
 import os
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 
 import msgspec
 import trio
@@ -47,9 +47,14 @@ class Host(FakeHost):
             self.data[vm_id] = kept
 
     def _is_on(self, row, name):
-        """The name of a clone's volume ends with a digest of the original's."""
         volume = self.volume_of.get(row, name)
-        return volume == name or ("--" in name and name.endswith(clone_volume_name("", volume).removeprefix(clone_prefix(""))))
+        return volume == name or ("--" in name and name.endswith(_clone_suffix(volume)))
+
+
+@cache
+def _clone_suffix(volume):
+    """The name of a clone's volume ends with a digest of the original's."""
+    return clone_volume_name("", volume).removeprefix(clone_prefix(""))
 
 
 class Process(FakeVm):
