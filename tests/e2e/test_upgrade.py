@@ -27,14 +27,20 @@ from tests.chaos.users import copies_seen_by
 from tests.conftest import NO_HISTORY
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
 from tests.e2e.test_join import Machine
+from tests.runner.tiers import sweep
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 # Having to advance this commit means that upgrades are broken, which the changelog must state.
 OLDEST = os.environ.get("FORMATION_UPGRADE_FROM", "0ea8f6d524a771f121f59e8290a8b644a9f7f4d9")
 OLD_VERSION = "0.0.1"
-RELEASES_WITH_APPS = {"0.2.0": "62a2bfb1994a62ac75cd6a1c78978dcddbe54ce6", "0.3.0": "dc91bea9f7afbedd7aee06a5199bfa97c530e447"}
+RELEASES_WITH_SEPARATE_VMS = {
+    "0.2.0": "62a2bfb1994a62ac75cd6a1c78978dcddbe54ce6",
+    "0.3.0": "dc91bea9f7afbedd7aee06a5199bfa97c530e447",
+}
+RELEASES_WITH_APPS = {**RELEASES_WITH_SEPARATE_VMS, "0.4.0": "7757762d82a83871f1bf6d7868ebf2692e738941"}
 RELEASES = {"0.1.0": "49c90edb34e13e76d6af75eb3369e399895235bc", **RELEASES_WITH_APPS}
+NEWEST = list(RELEASES)[-1]
 # The database's node is upgraded after one holder of its copies, and before the others.
 COMPOSE = """\
 name: shop
@@ -112,7 +118,7 @@ def test_a_machine_joins_an_older_cluster_but_not_a_newer_one(tmp_path: Path, ve
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the mesh may need root")
-@pytest.mark.parametrize("version", [pytest.param("0.2.0", marks=pytest.mark.deep("releases")), "0.3.0"])
+@pytest.mark.parametrize("version", sweep(RELEASES_WITH_APPS, "releases", full=[NEWEST]))
 def test_an_app_and_its_copies_continue_through_an_upgrade(new: Commands, tmp_path: Path, version: str) -> None:
     """No guest restarts, every mix of versions makes copies, and the points of both versions can be restored."""
     network, nodes, old = new.network, new.network.nodes, checked_out(RELEASES[version], new.network, tmp_path)

@@ -52,6 +52,14 @@ def blocking_0_2(cloud):
     cloud.apps.up("v1/compose.yaml")
 
 
+def blocking_0_4(cloud):
+    assert cloud.apps.updates("shop") is not None
+    cloud.apps.clone("shop", "py-trial")
+    cloud.apps.keep("py-trial")
+    assert {app.name for app in cloud.apps.list()} == {"shop", "py-trial"}
+    cloud.apps.down("py-trial", yes=True)
+
+
 async def on_trio(release):
     async with formation.client.trio.connect() as cloud:
         assert (await cloud.status())["state"]["has_quorum"]
@@ -75,4 +83,6 @@ with formation.client.connect() as cloud:
     blocking_0_1(cloud)
     if sys.argv[1] != "0.1.0":
         blocking_0_2(cloud)
+    if sys.argv[1] >= "0.4.0":
+        blocking_0_4(cloud)
 trio.run(on_trio, sys.argv[1])

@@ -113,6 +113,16 @@ CHANGES = {
         exec shop-front -- cat /www/data/starts => v2
         vm recover --all --yes
     """,
+    "0.4.0": """
+        backup target prune usb
+        app clone shop trial
+        app keep trial --for 1h
+        compose -p trial exec -T front cat /www/data/starts => v2
+        down -p trial --yes
+        app allow shop lan
+        app deny shop lan
+        app regroup shop --yes
+    """,
 }
 
 # Commands that take `-o`.
@@ -189,6 +199,10 @@ READS = {
         backup target check usb
         backup ls web
         notify list
+    """,
+    "0.4.0": """
+        app updates shop
+        dashboard sessions
     """,
 }
 

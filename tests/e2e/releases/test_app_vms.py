@@ -12,10 +12,10 @@ from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 from tests.e2e.releases.test_releases import session as session
 from tests.e2e.releases.test_releases import start_node
 from tests.e2e.test_client import logged_address
-from tests.e2e.test_upgrade import RELEASES_WITH_APPS
+from tests.e2e.test_upgrade import RELEASES_WITH_SEPARATE_VMS
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
-with_apps = pytest.mark.parametrize("session", RELEASES_WITH_APPS, indirect=True)
+with_apps = pytest.mark.parametrize("session", RELEASES_WITH_SEPARATE_VMS, indirect=True)
 with_compose = pytest.mark.parametrize("session", ["0.3.0"], indirect=True)
 
 COMPOSE = """\

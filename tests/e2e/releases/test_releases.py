@@ -19,7 +19,7 @@ from formation.cli.demo.local_network import LocalCluster
 from formation.core.manifest import read_draft
 from tests.e2e.conftest import ROOT, Commands
 from tests.e2e.releases import scripts
-from tests.e2e.test_upgrade import RELEASES, checked_out
+from tests.e2e.test_upgrade import NEWEST, RELEASES, checked_out
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
 
@@ -27,7 +27,6 @@ HERE = Path(__file__).parent
 DRAFT = 'format = 1\nname = "home"\n[[voter]]\nname = "n1"\naddresses = ["/ip4/127.0.0.1/tcp/0"]\n'
 FORMATS = ("table", "wide", "json", "jsonl", "yaml", "csv")
 IN_EVERY_FORMAT = ("ps", "vm show web", "image list", "status", "app show shop")
-NEWEST = list(RELEASES)[-1]
 # Reads whose rows change from one moment to the next, so that only their columns are compared.
 CHANGING = ("vm top", "doctor")
 

@@ -14,7 +14,7 @@ from formation.client.apps import sources
 from formation.core.errors import FormationError
 from formation.core.event import ImageBuilt, ImageHeld, SnapshotWished
 from formation.core.spec import Resources
-from tests.e2e.test_upgrade import RELEASES_WITH_APPS, unpack
+from tests.e2e.test_upgrade import RELEASES_WITH_SEPARATE_VMS, unpack
 from tests.sim import test_app_backups
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.world import IMAGES
@@ -45,9 +45,9 @@ NEWLY_EFFECTIVE = {
 }
 
 
-@pytest.fixture(scope="module", params=RELEASES_WITH_APPS)
+@pytest.fixture(scope="module", params=RELEASES_WITH_SEPARATE_VMS)
 def client(request, tmp_path_factory):
-    env = os.environ | unpack(RELEASES_WITH_APPS[request.param], tmp_path_factory.mktemp("source"))
+    env = os.environ | unpack(RELEASES_WITH_SEPARATE_VMS[request.param], tmp_path_factory.mktemp("source"))
     return [sys.executable, Path(__file__).with_name("simulated_client.py")], env
 
 

@@ -1,4 +1,4 @@
-"""Today's version uses the backups and the key words that release 0.3.0 has written."""
+"""Today's version uses the backups and the key words that the releases from 0.3.0 on have written."""
 
 from contextlib import closing
 from pathlib import Path
@@ -8,12 +8,15 @@ import pytest
 from formation.backup.target.history import NEWEST_COUNT
 from formation.cli.demo.local_network import LocalCluster
 from formation.core.manifest import Draft
+from formation.releases import Capability
 from formation.state.machine.members.features import NEWEST_LEVEL
 from tests.e2e.conftest import ROOT, Commands, wait_for
 from tests.e2e.releases.test_releases import start_node
 from tests.e2e.test_upgrade import PATIENCE_S, RELEASES, checked_out, feature_level, make_checkpoint
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
+
+with_targets = pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
 
 DRAFT = Draft(name="home", voters=(("n1", ("/ip4/127.0.0.1/tcp/0",)),))
 COMPOSE = """\
@@ -31,6 +34,11 @@ services:
   web: {image: hello, volumes: [files:/data], stop_grace_period: 1s, x-formation: {require: {node: n2}}}
 volumes: {data: {}, files: {}}
 """
+WITH_A_FOLDER = """\
+name: shop
+services:
+  db: {{image: hello, volumes: ["{folder}:/data"], stop_grace_period: 1s}}
+"""
 
 
 def shell(formation, script, vm="shop-db"):
@@ -46,13 +54,14 @@ def digests(formation):
     return shell(formation, "md5sum /data/*")
 
 
-def test_a_target_is_checked_continued_restored_and_pruned(tmp_path, monkeypatch):
+@with_targets
+def test_a_target_is_checked_continued_restored_and_pruned(tmp_path, monkeypatch, version):
     monkeypatch.chdir(tmp_path)
     Path("compose.yaml").write_text(COMPOSE)
     usb, source = tmp_path / "usb", tmp_path / "source"
     source.mkdir()
     with closing(LocalCluster.found(DRAFT)) as network:
-        old, new = checked_out(RELEASES["0.3.0"], network, source), Commands(network)
+        old, new = checked_out(RELEASES[version], network, source), Commands(network)
         start_node(old)
         old("account", "rotate")
         old("key", "backup", "words")
@@ -94,13 +103,14 @@ def test_a_target_is_checked_continued_restored_and_pruned(tmp_path, monkeypatch
         assert digests(new) == last
 
 
-def test_nodes_of_both_versions_back_up_each_others_volumes(tmp_path, monkeypatch):
+@with_targets
+def test_nodes_of_both_versions_back_up_each_others_volumes(tmp_path, monkeypatch, version):
     monkeypatch.chdir(tmp_path)
     Path("compose.yaml").write_text(ON_TWO_NODES)
     (source := tmp_path / "source").mkdir()
     draft = Draft(name="home", voters=tuple((name, ("/ip4/127.0.0.1/tcp/0",)) for name in ("n1", "n2")))
     with closing(LocalCluster.found(draft)) as network:
-        old, new, vms = checked_out(RELEASES["0.3.0"], network, source), Commands(network), ("shop-db", "shop-web")
+        old, new, vms = checked_out(RELEASES[version], network, source), Commands(network), ("shop-db", "shop-web")
         sides = list(zip((new, old), network.nodes, strict=True))
         for commands, node in sides:
             commands.network.start(node)
@@ -113,11 +123,45 @@ def test_nodes_of_both_versions_back_up_each_others_volumes(tmp_path, monkeypatc
             shell(new, f"echo {vm} >/data/name; sync", vm)
         assert len(old.json("app", "backup", "shop", node=network.nodes[1])) == 2
         rows = {row["target"]: row for row in new.json("app", "backup", "shop")}
-        assert any("n2" in warning for warning in rows["n1"]["warnings"])
+        is_apart = any("n2" in warning for warning in rows["n1"].get("warnings", ()))
+        assert is_apart == Capability.COMMON_CAPTURE.is_absent_from(version)
         for node in network.nodes:
             for vm in vms:
                 shell(new, "rm /data/name", vm)
             new("app", "restore", "shop", "--from", node.name, "--yes", node=node)
             assert tuple(shell(new, "cat /data/name", vm).strip() for vm in vms) == vms
-        assert feature_level(network.nodes[0]) == "0.3.0"
+        assert feature_level(network.nodes[0]) == version
         make_checkpoint(new)
+
+
+def test_a_backup_of_a_host_folder_is_read_restored_and_continued(tmp_path, monkeypatch):
+    folder, project, source = (tmp_path / name for name in ("config", "project", "source"))
+    for directory in (folder, project, source):
+        directory.mkdir()
+    monkeypatch.chdir(project)
+    Path("compose.yaml").write_text(WITH_A_FOLDER.format(folder=folder))
+    (folder / "settings").write_text("first")
+    with closing(LocalCluster.found(DRAFT)) as network:
+        old, new = checked_out(RELEASES["0.4.0"], network, source), Commands(network)
+        start_node(old)
+        old("image", "build", str(ROOT / "examples" / "hello"))
+        old("up", "--yes")
+        first = write(old, "database")
+        old("backup", "target", "add", "usb", str(tmp_path / "usb"))
+        old("app", "backup", "shop")
+        at = old.json("app", "restore", "shop", "--list", "--from", "usb")[-1]["at"]
+
+        network.stop(network.nodes)
+        start_node(new)
+        wait_for(lambda: feature_level(network.nodes[0]) == NEWEST_LEVEL, what="the level is recorded", timeout_s=PATIENCE_S)
+        new("up", "--yes")
+        shell(new, "echo second >/data/settings")
+        second = write(new, "database")
+        new("app", "backup", "shop")
+        later = new.json("app", "restore", "shop", "--list", "--from", "usb")[-1]["at"]
+        new("backup", "target", "check", "usb")
+        new("backup", "cp", f"shop:{folder}/settings", "copy", "--from", "usb", "--at", at)
+        assert Path("copy").read_text() == "first"
+        for moment, expected in ((at, first), (later, second)):
+            new("app", "restore", "shop", "--from", "usb", "--at", moment, "--folders", "overwrite", "--yes")
+            assert digests(new) == expected
