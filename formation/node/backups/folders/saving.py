@@ -39,8 +39,9 @@ async def save_folders(
     target: OwnTarget,
     app: AppRecord,
     release: AppRelease,
-    mirrored: Sequence[Mirrored],
     report: Callable[..., None],
+    *,
+    mirrored: Sequence[Mirrored] = (),
 ) -> tuple[tuple[SavedFolder, ...], tuple[str, ...]]:
     """Back up those of a release's folders that its mirror does not have whole. Return all of them, and warnings.
 

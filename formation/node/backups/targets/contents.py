@@ -72,7 +72,7 @@ class Contents:
             # The earlier release may be unable to read what the new one has written.
             raise CaptureInterruptedError(f"{app.name} was updated during the backup")
         folders, folder_warnings = await save_folders(
-            self.local, self.host_folders, connection, self.target, app, release, sent.mirrored, self.report
+            self.local, self.host_folders, connection, self.target, app, release, self.report, mirrored=sent.mirrored
         )
         return AppBackup(
             app=app.name,

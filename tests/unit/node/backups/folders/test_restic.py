@@ -53,6 +53,15 @@ def mounted(path, size="8m"):
         subprocess.run(["umount", "-l", path], check=True)
 
 
+async def test_a_drill_finds_a_file_that_does_not_restore_and_ignores_later_edits(home):
+    write(home.photos, {"large.jpg": os.urandom(MIB)})
+    saved = await home.back_up()
+    write(home.photos, {"a.jpg": b"edited"})
+    assert (await home.restore(saved, "sample")).failed == ()
+    flip(home.stored("data")[0])
+    assert "large.jpg" in (await home.restore(saved, "sample")).failed
+
+
 async def test_a_lost_folder_comes_back_with_its_links_modes_and_times(home):
     photos = home.photos
     (photos / "link").symlink_to("/nowhere")
