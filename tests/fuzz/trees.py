@@ -23,6 +23,8 @@ from formation.client.trees.undo import Undo, decode_undo
 from formation.client.trees.wire import Op, encode
 from formation.core.errors import FormationError, UsageError
 from formation.core.model.guest_exec import Frame, Kind
+from formation.vmm.disks.mirrors.messages import Status, parse_status
+from formation.vmm.disks.mirrors.remote import decode_attributes, encode_attributes
 from tests.fuzz.documents import Take, refusing
 from tests.fuzz.files import _CONTEXT, _short, _with_checksums
 
@@ -112,8 +114,20 @@ def _take_archive(data: bytes) -> None:
     Archive(io.BytesIO(_with_checksums(data)), "it").stage(_Staged(), accepts=lambda _: True)
 
 
+def _take_attributes(data: bytes) -> None:
+    if (attributes := decode_attributes(data)) is not None:
+        assert decode_attributes(encode_attributes(attributes)) == attributes
+
+
+def _take_status(data: bytes) -> None:
+    status = parse_status(data)
+    assert parse_status(msgspec.json.encode(status)) == status
+
+
 TREES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "tree responses": (refusing(_take_responses, FormationError), (_RESPONSES,)),
     "tree record": (_take_record, (encode_record(_RECORD), msgspec.msgpack.encode(_UNDO))),
+    "mirror attributes": (refusing(_take_attributes, FormationError), (encode_attributes({b"user.a": b"1", b"user.b": b""}),)),
+    "mirror status": (_take_status, (msgspec.json.encode(Status(is_complete=True, paths=(b"db",), excluded=(b"a/b",))),)),
     "imported archive": (refusing(_take_archive, UsageError), (_short(_CONTEXT),)),
 }

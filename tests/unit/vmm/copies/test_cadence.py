@@ -2,16 +2,16 @@
 
 import pytest
 
-from formation.vmm.copies.runner.cadence import PAUSE_SHARE_MAX, RETRY_PAUSE_S_MAX, Cadence
+from formation.vmm.copies.runner.cadence import PAUSE_SHARE_MAX, RETRY_PAUSE_S_MAX, SERVICES_PAUSE_SHARE_MAX, Cadence
 
 
-def starts(pauses_s, every_s=10):
+def starts(pauses_s, every_s=10, **limits):
     cadence, now_s, times = Cadence(), 0.0, []
     for pause_s in pauses_s:
         now_s = max(now_s, cadence.due_s(every_s))
         times.append(now_s)
         cadence.note_start(now_s)
-        cadence.note_pause(pause_s)
+        cadence.note_pause(pause_s, **limits)
     return cadence, times
 
 
@@ -27,6 +27,12 @@ def test_long_pauses_stretch_the_interval_even_for_hurried_points():
     assert cadence.is_stretched(10)
     cadence.hurry()
     assert cadence.due_s(10) > times[-1] + 10
+
+
+@pytest.mark.parametrize("pause_s", [0.3, 1.0, 9.0])
+def test_services_are_paused_for_less_than_a_hundredth_of_the_time(pause_s):
+    _, times = starts([pause_s] * 101, share_max=SERVICES_PAUSE_SHARE_MAX)
+    assert 100 * pause_s / times[-1] < 0.01
 
 
 def test_a_hurried_point_is_due_once():

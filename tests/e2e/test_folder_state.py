@@ -1,0 +1,211 @@
+"""The state that an app keeps in host folders is backed up, restored, cloned and copied as a volume is."""
+
+import json
+import os
+import shutil
+import signal
+import sqlite3
+import time
+from contextlib import closing
+
+import pytest
+
+from formation.api.overview import GET_OVERVIEW
+from formation.cli.demo.machines import Machines
+from formation.vmm.devices.folders.hidden import REPLACED
+from tests.e2e.conftest import Commands, hypervisors_of, wait_for
+from tests.e2e.test_folder_backups import FORMFILE, SETTINGS, output
+from tests.unit.node.backups.folders.home import write
+
+pytestmark = [
+    pytest.mark.vm,
+    pytest.mark.processes,
+    pytest.mark.timeout(1200),
+    pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("restic"), reason="needs root and restic"),
+]
+# Each round appends a line to three files in turn, so at any moment no later one has more lines than an earlier one.
+LEDGER = "trap exit TERM; while :; do for each in /config/first /data/second /config/third; do echo >>$$each; done; done"
+
+
+class Home:
+    def __init__(self, tmp_path, machines):
+        self.root, self.machines = tmp_path, machines
+        self.state, self.media = tmp_path / "appdata/notes", tmp_path / "media"
+        write(self.state, {"settings": b"first"})
+        write(self.media, {"film": b"film"})
+        write(tmp_path / "project", {"Formfile": FORMFILE})
+        machines.found("home", "attic")
+        self.formation = Commands(machines.cluster)
+        self.formation("image", "build", str(tmp_path / "project"))
+
+    def up(self, *volumes, options=("--yes",), **settings):
+        service = {"image": "idle", "volumes": list(volumes), **settings}
+        compose = {"name": "notes", "services": {"web": service}, "volumes": {"data": {}}}
+        write(self.root / "project", {"compose.yaml": json.dumps(compose).encode()})
+        return output(self.formation("up", "-f", str(self.root / "project/compose.yaml"), *options))
+
+    def add_target(self):
+        self.formation("backup", "target", "add", "usb", str(self.root / "usb"))
+
+    def inside(self, script, vm="notes-web", **options):
+        return self.formation("vm", "exec", vm, "--", "sh", "-c", script, **options).stdout.strip()
+
+    def saved(self, source):
+        return self.formation("backup", "cp", source, "-", "--from", "usb").stdout
+
+    def kept(self, folder):
+        return {path.read_bytes() for path in (folder / REPLACED).rglob("*") if path.is_file()}
+
+
+@pytest.fixture
+def home(tmp_path):
+    with closing(Machines(node_settings=SETTINGS)) as machines:
+        yield Home(tmp_path, machines)
+
+
+def test_state_is_saved_with_the_volumes_and_goes_back_with_them(home):
+    formation, state = home.formation, home.state
+    plan = home.up(f"{state}:/config", f"{home.media}:/media", "data:/data", entrypoint=["sh", "-c", LEDGER])
+    assert f"{state} is state" in plan
+    assert f"{home.media} is a library" in plan
+    home.add_target()
+    for _ in range(2):
+        assert "Warning" not in output(formation("app", "backup", "notes"))
+        sources = (f"notes:{state}/first", "notes-web:/data/second", "notes-web:/config/third")
+        first, second, third = (len(home.saved(source)) for source in sources)
+        assert first >= second >= third >= max(1, first - 1)
+    places = {each["place"]: each for each in formation.json("app", "show", "notes")["data"]}
+    assert [places[str(each)]["kind"] for each in (state, home.media)] == ["state folder", "library"]
+    assert places[str(state)]["protection"].startswith("backups of one moment, drills; undone with an update; no copy until")
+    assert places[str(state)] in home.machines.cluster.nodes[0].client.fetch(GET_OVERVIEW)["apps"][0]["data"]
+
+    write(state, {"settings": b"edited on the host", "new": b"added"})
+    write(home.media, {"film": b"cut"})
+    formation("app", "restore", "notes", "--yes")
+    assert home.inside("cat /config/settings /media/film; ls /config/new; true") == "firstcut"
+    assert {b"edited on the host", b"added"} <= home.kept(state)
+
+
+@pytest.mark.deep("backups")
+def test_a_clone_starts_from_the_backup_and_changes_no_folder(home):
+    formation, state = home.formation, home.state
+    write(state, {"inner/db": b"old", "photos/one": b"one"})
+    with closing(sqlite3.connect(home.media / "catalogue")) as database:
+        database.execute("create table books(title)")
+    good = (home.media / "catalogue").read_bytes()
+    volumes = (f"{state}:/config", f"{state}/inner:/db", f"{state}/photos:/photos", f"{home.media}:/media")
+    home.up(*volumes, entrypoint=["sh", "-c", "trap exit TERM; exec 5<>/media/catalogue; sleep 9999999 & wait"])
+    home.add_target()
+    formation("app", "backup", "notes")
+    write(state, {"settings": b"second", "inner/db": b"new", "photos/two": b"two"})
+    write(home.media, {"catalogue": b"damaged", "film": b"cut"})
+    look = "cat /config/settings /db/db /config/inner/db /photos/two /config/photos/two /media/film; head -c 6 /media/catalogue"
+    formation("app", "clone", "notes", "past", "--from", "usb")
+    assert home.inside(look, "past-web") == "firstoldoldtwotwocutSQLite"
+    formation("down", "-p", "past", "--yes")
+    formation("app", "clone", "notes", "past", "--from", "usb", "--unsealed", "--yes")
+    home.inside("echo clone >/config/settings", "past-web")
+    formation("down", "-p", "past", "--yes")
+    assert (state / "settings").read_bytes() == b"second"
+    assert formation.json("app", "drill", "notes")[0]["lacks_folders"] is False
+
+    formation("app", "restore", "notes", "--yes")
+    assert home.inside(look) == "firstoldoldtwotwocutSQLite"
+    assert (home.media / "catalogue").read_bytes() == good
+    assert home.kept(home.media) == {b"damaged"}
+
+
+@pytest.mark.deep("backups")
+def test_the_folder_stays_the_live_data_unless_its_owner_restores_it(home):
+    formation, state = home.formation, home.state
+    home.up(f"{state}:/config")
+    home.add_target()
+    formation("app", "backup", "notes")
+    saved_at = formation.json("app", "restore", "notes", "--list")[-1]["at"]
+    formation("down", "-p", "notes", "--yes")
+    write(state, {"settings": b"edited while it was down"})
+    formation("app", "backup", "notes")
+    assert home.saved(f"notes:{state}/settings") == "edited while it was down"
+    home.up(f"{state}:/config")
+    assert home.inside("cat /config/settings") == "edited while it was down"
+
+    write(state, {"settings": b"third"})
+    formation("app", "restore", "notes", "--yes", "--folders", "keep", "--at", saved_at)
+    assert home.inside("cat /config/settings") == "third"
+    formation("app", "restore", "notes", "--yes", "--volume", "host-folders", "--at", saved_at)
+    assert home.inside("cat /config/settings") == "first"
+
+    shutil.rmtree(state)
+    formation("app", "restore", "notes", "--yes", "--at", saved_at)
+    assert home.inside("cat /config/settings") == "first"
+
+
+@pytest.mark.deep("backups")
+def test_a_deployed_app_gets_a_mirror_after_one_question_and_keeps_running(home):
+    formation, mount = home.formation, f"{home.state}:/config"
+    formation("folder", "backup", str(home.state), "--off")
+    home.up(mount)
+    formation("folder", "backup", str(home.state))
+    home.inside("touch /dev/shm/alive")
+    assert "nothing has changed" in home.up(mount, options=())
+    assert "formation up offers" in formation.json("app", "show", "notes")["data"][0]["protection"]
+    assert f"this protects {home.state} like a volume" in home.up(mount)
+    assert "this protects" not in home.up(mount)
+    assert formation.json("app", "show", "notes")["data"][0]["kind"] == "state folder"
+    home.inside("test -e /dev/shm/alive")
+    home.add_target()
+    formation("app", "backup", "notes")
+    assert home.saved(f"notes:{home.state}/settings") == "first"
+    assert not (home.root / "usb/folders").exists()
+
+
+@pytest.mark.deep("backups")
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
+def test_a_pause_ends_by_itself_if_the_node_dies_or_hangs(home, fault):
+    formation, ledger = home.formation, home.state / "first"
+    home.up(f"{home.state}:/config", "data:/data", entrypoint=["sh", "-c", LEDGER])
+    # Its files are read again in each pause, which makes that long enough to hit.
+    with (home.state / "large").open("wb") as large:
+        large.truncate(2 << 30)
+    node = home.machines.cluster.nodes[0]
+    home.inside("(while :; do touch /config/large; sleep 0.2; done) >/dev/null 2>&1 </dev/null &")
+    with formation.start("app", "backup", "notes") as backup:
+        while backup.poll() is None and is_growing(ledger):
+            pass
+        assert backup.poll() is None, "the app was never paused"
+        node.process.send_signal(fault)
+        deadline_s = time.monotonic() + 40
+        while not is_growing(ledger):
+            assert time.monotonic() < deadline_s
+        node.process.send_signal(signal.SIGCONT)
+        backup.kill()
+
+
+def is_growing(path):
+    size_bytes = path.stat().st_size
+    time.sleep(0.5)
+    return path.stat().st_size > size_bytes
+
+
+@pytest.mark.deep("backups")
+def test_a_second_machine_runs_the_app_from_its_copy(home):
+    formation, machines = home.formation, home.machines
+    machines.wait_joined(cellar := machines.join("cellar", is_voter=False, is_same_owner=True), is_voter=False)
+    home.up(f"{home.state}:/config", f"{home.media}:/media", **{"x-formation": {"copy_every": "10s", "vm": "shared"}})
+    home.inside("echo -n second >/config/settings; chown 33 /config/settings")
+    written_ms = time.time() * 1000
+    wait_for(lambda: formation.json("vm", "show", "notes--vm")["copies"]["taken_ms"] > written_ms, what="a copy", timeout_s=240)
+    guests = hypervisors_of(formation.json("vm", "show", "notes--vm")["vm_id"])
+    machines.cluster.kill(machines.cluster.nodes[0])
+    for pid in guests:
+        os.kill(pid, signal.SIGKILL)
+    shutil.rmtree(home.state.parent)
+    shutil.rmtree(home.media)
+    formation("cluster", "recover", "--yes", node=cellar)
+    refusal = output(formation("vm", "recover", "--all", "--yes", node=cellar, status=1))
+    assert f"without its host folder {home.media}" in refusal
+    home.media.mkdir()
+    formation("folder", "offer", str(home.media), "--write", node=cellar)
+    assert f"{home.state} would be created" in output(formation("vm", "recover", "--all", "--yes", node=cellar))
+    assert home.inside("cat /config/settings; stat -c %u /config/settings", node=cellar) == "second33"
+    assert (home.state / "settings").read_bytes() == b"second"
