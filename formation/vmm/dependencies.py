@@ -41,6 +41,12 @@ class StateView(Protocol):
     def has_run(self, vm_id: str) -> bool:
         """Whether a VM's guest has been ready. Earlier placements count only for a VM with dependencies."""
 
+    def app(self, owner: str, name: str) -> AppRecord | None:
+        """Return an account's app."""
+
+    def workflow(self, owner: str, name: str) -> Workflow | None:
+        """Return an account's workflow."""
+
     def apps(self) -> tuple[AppRecord, ...]:
         """Return all apps from the final state."""
 

@@ -21,6 +21,7 @@ from formation.pack.host_tools import run_tool
 # Compiling takes 0.1 s on an idle host.
 COMPILE_TIMEOUT_S = 60.0
 _SOURCE = "virtiofsd_preload.c"
+_INCLUDED = "virtiofsd_removals.c"
 _FLAGS = ("-std=gnu11", "-Os", "-s", "-shared", "-fPIC", "-nostdlib", "-fno-stack-protector", "-U_FORTIFY_SOURCE")
 
 
@@ -44,7 +45,8 @@ def is_same_inode(inode: int, *, seen: int) -> bool:
 def _compile(compiler: str) -> bytes:
     try:
         with tempfile.TemporaryDirectory() as name:
-            Path(name, _SOURCE).write_bytes(resources.files(__package__).joinpath(_SOURCE).read_bytes())
+            for source in (_SOURCE, _INCLUDED):
+                Path(name, source).write_bytes(resources.files(__package__).joinpath(source).read_bytes())
             command = [compiler, *_FLAGS, "-o", "library", _SOURCE]
             run_tool(command, cwd=Path(name), timeout_s=COMPILE_TIMEOUT_S, hint=install_hint("musl-gcc"))
             return Path(name, "library").read_bytes()

@@ -67,6 +67,11 @@ def share_socket(run: str, name: str) -> str:
     return f"{run}/share-{name}.sock"
 
 
+def trial_path(vm_id: str) -> str:
+    """Return the directory, in a host folder, that makes a VM's server keep removed files. It is in `hidden.REPLACED`."""
+    return f".formation-replaced/removed-by-{vm_id}"
+
+
 def cached_file_count() -> int:
     """Return how many unused files a guest may remember, so that its servers stay well below their limits."""
     return _paced_from_count() // 4
@@ -119,7 +124,7 @@ def _read_library() -> bytes:
         return b""
 
 
-def _preload(library: bytes, served: str) -> dict[str, str]:
+def _preload(library: bytes, served: str, *, trial: str) -> dict[str, str]:
     """Return the environment that preloads the library. It is in memory, because the node's disk may forbid programs."""
     fd = syscalls.memfd_create("preload")
     os.set_inheritable(fd, True)
@@ -129,6 +134,7 @@ def _preload(library: bytes, served: str) -> dict[str, str]:
         "FORMATION_DEVICE": str(os.stat(served).st_dev),
         "FORMATION_PACED_FROM": str(_paced_from_count()),
         "FORMATION_DESCRIPTORS": str(_descriptor_count()),
+        "FORMATION_TRIAL": trial,
     }
 
 
@@ -144,6 +150,7 @@ def serve(argument: str, *, run: str, vm_user: int, place: str, read: list[str],
       read: what the hypervisor may read, including the server's libraries.
     """
     server, usage, library = Server(argument), _read_usage(), _read_library()
+    server.trial = trial_path(os.path.basename(os.getcwd()))
     path = share_socket(run, server.name)
     if os.path.lexists(path):
         os.unlink(path)
@@ -182,6 +189,7 @@ class Server:
         self._is_read_only, self._is_folder = is_read_only == "1", bool(user)
         self._user, self._groups = int(user or 0), tuple(map(int, groups.split()))
         self.is_root = os.geteuid() == 0
+        self.trial = ""
 
     def fork(self, namespaces: int, *, has_own_users: bool) -> int:
         """Like `os.fork`, with the child in new namespaces. Only a parent can map several ids."""
@@ -266,7 +274,7 @@ class Server:
         os.dup2(socket_fd, _SOCKET_FD)
         os.set_inheritable(_SOCKET_FD, True)
         arguments = server_arguments(PROGRAM, _PLACE, has_attributes=self._is_folder and bool(library), usage=usage)
-        os.execve(PROGRAM, arguments, _preload(library, self._place) if library else {})
+        os.execve(PROGRAM, arguments, _preload(library, self._place, trial=self.trial) if library else {})
 
     def _write_map(self, pid: int, kind: str, lines: str) -> None:
         if not lines:

@@ -4,6 +4,7 @@
  * 2. A write is appended only if the guest appends. The C program would also append the pages of a mapped file.
  * 3. Lookups slow down while descriptors are running out, so that the guest has time to forget files.
  * 4. A guest gets only ACLs that it can parse. Any other response would fail its permission checks.
+ * 5. A file that the guest removes during the trial of an update is kept.
  *
  * It is linked without a C library, and uses the one of the process. It makes only the system calls that the seccomp filters of
  * both programs permit. Sources: QEMU 7.2, tools/virtiofsd; virtiofsd 1.13; Linux 6.1, fs/fuse/acl.c and include/uapi/linux/fuse.h.
@@ -12,11 +13,14 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <stdbool.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
+#include <sys/statfs.h>
 #include <sys/syscall.h>
 #include <sys/sysmacros.h>
 #include <sys/uio.h>
@@ -83,6 +87,8 @@ static int get_status(int directory, const char *path, struct stat *status, int 
 }
 EXPORT(get_status, fstatat64);
 
+#include "virtiofsd_removals.c"
+
 /* ---- descriptors */
 
 enum {
@@ -114,7 +120,7 @@ static int open_at(int directory, const char *path, int flags, mode_t mode) {
         fd = call(SYS_openat, directory, (long)path, O_PATH | O_DIRECTORY | O_CLOEXEC, 0, 0, 0);
         return fd < 0 ? fail(EACCES) : fd;
     }
-    return flags & O_PATH ? paced(fd) : fd;
+    return flags & O_PATH ? paced(fd) : note_creation(fd, path, flags);
 }
 EXPORT(open_at, openat);
 EXPORT(open_at, openat64);
@@ -127,7 +133,8 @@ EXPORT(open_without_mode, __openat64_2);
 static long make_system_call(long number, long a, long b, long c, long d, long e, long f) {
     if (number == SYS_statx) return get_extended_status(a, (const char *)b, c, d, (struct extended_status *)e);
     long result = call(number, a, b, c, d, e, f);
-    return number == SYS_OPENAT2 ? paced(result) : result;
+    /* Its `struct open_how` begins with the flags. */
+    return number == SYS_OPENAT2 ? paced(note_creation(result, (const char *)b, *(const uint64_t *)c)) : result;
 }
 EXPORT(make_system_call, syscall);
 

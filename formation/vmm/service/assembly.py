@@ -20,6 +20,7 @@ from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.image_prefetch import prefetch_images
 from formation.vmm.lifecycle.observer import VmObserver
 from formation.vmm.lifecycle.reporter import StatusReporter
+from formation.vmm.lifecycle.steps.folder_trials import FolderTrials
 from formation.vmm.lifecycle.steps.runner import StepRunner
 from formation.vmm.lifecycle.traffic import TrafficGate
 from formation.vmm.lifecycle.workers import Workers
@@ -52,12 +53,14 @@ def build_vmm(basis: Basis) -> VmmService:
     context = _build_context(basis, storage, obstacles)
     placer, observer, scaler = context.placer, context.observer, context.observer.scaler
     deadlines, grower = GuardDeadlines(context, basis.guards), DiskGrower(context, storage.capacity)
+    trials = FolderTrials(state=state, mirrors=storage.mirrors, path=basis.data_dir / "folder-trials.json")
     steps = StepRunner(
         context,
         pack=basis.pack,
         volumes=storage.volumes,
         integrity=storage.integrity,
         copies=storage.copies,
+        trials=trials,
         sleep_reserved_percent=basis.sleep_reserved_percent,
         on_started=deadlines.update,
         on_retained=storage.capacity.count_unused_disks,
@@ -109,6 +112,7 @@ def build_vmm(basis: Basis) -> VmmService:
         tasks=[
             Task("leases", partial(context.leases.run, observer.has_left)),
             Task("gates", gate.run),
+            Task("trials in host folders", trials.run),
             Task("placement obstacles", obstacles.run),
             Task("pins", pins.run),
             Task("memory pressure", pressure.run),

@@ -178,6 +178,9 @@ class FakeView:
     def has_run(self, vm_id: str) -> bool:
         return vm_id in self.ready or (vm_id in self.vm_records and self.vm_records[vm_id].status.boot_ms > 0)
 
+    def workflow(self, owner, name):
+        return None
+
     def workflows(self) -> tuple[()]:
         return ()
 

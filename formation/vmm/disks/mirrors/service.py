@@ -82,6 +82,19 @@ class Mirrors:
         volume = self.state.view.volume(record.owner, name) if name else None
         return volume if volume is not None and volume.vm_id == record.vm_id else None
 
+    def offer_of(self, account: str, share: str) -> Offer | None:
+        """Return this node's offer of a folder."""
+        offers = self.offers.offers if self.offers else ()
+        return next((offer for offer in offers if (offer.account, offer.name) == (account, share)), None)
+
+    def state_shares(self, vm_id: str) -> set[str]:
+        """Return the folders that an undo takes back with a VM's mirror."""
+        record = self.state.view.vm(vm_id)
+        folders = self._folders(record) if record is not None and mirror_of(record.spec) else ()
+        doubtful = {finding.path for finding in self._findings.get(vm_id, ())}
+        whole = (folder for folder in folders if folder.kind.is_state and folder.offer.path not in doubtful)
+        return {offer.name for folder in whole for offer in (folder.offer, *folder.covered)}
+
     def findings(self) -> Iterator[tuple[VmRecord, Finding]]:
         """Yield what was wrong at the last update of each mirror."""
         for vm_id, findings in self._findings.items():
@@ -204,7 +217,7 @@ class Mirrors:
             await self.notes.set_kept(record.owner, share.name, is_kept=False)
 
     async def _show_to_clone(self, record: VmRecord, agent: GuestAgent, mirror: str, statuses: Mapping[str, Status]) -> None:
-        offers = [offer for spec in record.spec.shares if (offer := self._offer(record, spec.name))]
+        offers = [offer for spec in record.spec.shares if (offer := self.offer_of(record.owner, spec.name))]
         # A folder comes before those inside it.
         for share in (offer.name for offer in sorted(offers, key=lambda offer: offer.path)):
             status, directory = statuses.get(share, Status()), f"{mirror}/{files_path(share)}"
@@ -224,7 +237,7 @@ class Mirrors:
             return
         for share in statuses.keys() - {folder.share for folder in folders}:
             # A folder that is only withdrawn for now keeps its last copy.
-            if share not in written or self._offer(record, share) is not None:
+            if share not in written or self.offer_of(record.owner, share) is not None:
                 await session.link.remove(share)
         opened = (
             await guest_programs.opened_files(session.agent)
@@ -268,10 +281,6 @@ class Mirrors:
 
     def _folders(self, record: VmRecord, *, also: Collection[str] = ()) -> list[Folder]:
         return mirrored_folders(self.state, self.offers.offers if self.offers else (), record, also=also)
-
-    def _offer(self, record: VmRecord, share: str) -> Offer | None:
-        offers = self.offers.offers if self.offers else ()
-        return next((offer for offer in offers if (offer.account, offer.name) == (record.owner, share)), None)
 
     @asynccontextmanager
     async def _session(

@@ -12,6 +12,7 @@ from contextlib import suppress
 import structlog
 import trio
 
+from formation.core.errors import FormationError
 from formation.core.event import NetLeased
 from formation.core.model.workload.reasons import WAITING_PREFIX
 from formation.core.share import is_folder
@@ -22,6 +23,7 @@ from formation.vmm.devices.folders.offers import FolderMissingError
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.reporter import ReportError, status_fields
 from formation.vmm.lifecycle.steps.container import ContainerSteps
+from formation.vmm.lifecycle.steps.folder_trials import FolderTrials
 from formation.vmm.machine.start_order import Unmet, dependencies_of, find_unmet
 from formation.vmm.machine.status import Notice
 from formation.vmm.machine.steps import Step
@@ -50,7 +52,8 @@ def is_gated(record: VmRecord, step: Step) -> bool:
 class DependencyGate:
     """Holds VMs back before their boot."""
 
-    def __init__(self, context: LifecycleContext, containers: ContainerSteps) -> None:
+    def __init__(self, context: LifecycleContext, containers: ContainerSteps, trials: FolderTrials) -> None:
+        self._trials = trials
         self._folders = context.host_devices.folders if context.host_devices else None
         self._state, self._net, self._observer = context.state, context.net, context.observer
         self._reporter, self._traffic, self._containers = context.reporter, context.traffic, containers
@@ -108,6 +111,11 @@ class DependencyGate:
         return find_unmet(record, view.vms(), has_run=view.has_run, presence_of=self._traffic.presence)
 
     async def _missing_mount(self, record: VmRecord) -> str:
+        # Files come back before a mirror is written back, which decides about any that are state.
+        try:
+            await self._trials.prepare(record)
+        except FormationError as exc:
+            return f"a place for the files that its update removes: {exc.message}"
         if record.spec.runs_in:
             return await self._containers.missing_mount(record)
         try:

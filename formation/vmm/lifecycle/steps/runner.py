@@ -27,6 +27,7 @@ from formation.vmm.lifecycle.sleeper import Sleeper
 from formation.vmm.lifecycle.steps.container import ContainerSteps
 from formation.vmm.lifecycle.steps.data_gate import DataGate
 from formation.vmm.lifecycle.steps.dependency_gate import DependencyGate, is_gated
+from formation.vmm.lifecycle.steps.folder_trials import FolderTrials
 from formation.vmm.lifecycle.steps.handover import Handover
 from formation.vmm.lifecycle.steps.restarts import Restarts
 from formation.vmm.lifecycle.steps.stopping import Stopper
@@ -56,6 +57,7 @@ class StepRunner:
         volumes: NamedVolumes,
         integrity: DiskIntegrity,
         copies: Copies,
+        trials: FolderTrials,
         sleep_reserved_percent: int,
         on_started: Callable[[BootedVm], None],
         on_retained: Callable[[], Awaitable[None]],
@@ -70,7 +72,7 @@ class StepRunner:
         self._containers = ContainerSteps(context, supervisor, copies)
         self._disk_restore = DiskRestore(context, copies.restorer)
         self.data_gate = DataGate(context, integrity)
-        self._dependencies = DependencyGate(context, self._containers)
+        self._dependencies = DependencyGate(context, self._containers, trials)
         self._fetching, self._booting = trio.CapacityLimiter(FETCH_CONCURRENCY_MAX), trio.CapacityLimiter(BOOT_CONCURRENCY_MAX)
 
     async def run(self, vm_id: str, step: Step) -> None:
