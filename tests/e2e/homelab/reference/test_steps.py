@@ -33,12 +33,6 @@ DROP TABLE names;
 """
 
 
-def lacks_state_folders(failure: str) -> pytest.MarkDecorator:
-    """Mark a step that fails with this message, because state in a host folder is not protected like a volume."""
-    raises = pytest.RaisesExc(AssertionError, match=failure)
-    return pytest.mark.xfail(strict=True, raises=raises, reason="a host folder has no points")
-
-
 def vms_of(app: dict) -> list[dict]:
     return [vm for service in app["services"] for vm in service["vms"]]
 
@@ -62,7 +56,6 @@ def test_the_home_runs_from_its_unchanged_files(home: Home) -> None:
         assert "Nothing would change" in server.formation("plan", cwd=home.projects / name).stderr
 
 
-@lacks_state_folders("the backup of .* is damaged")
 def test_twenty_backups_restore_whole(home: Home) -> None:
     for _ in range(BACKUP_COUNT):
         before = home.acknowledged()
@@ -78,7 +71,6 @@ def test_twenty_backups_restore_whole(home: Home) -> None:
     home.check()
 
 
-@lacks_state_folders("the update's outcome is|wiki has lost")
 def test_an_update_that_damages_a_database_is_undone(home: Home) -> None:
     server = home.server
     server.formation("app", "updates", "wiki", "--mode", "apply")
@@ -102,7 +94,6 @@ def test_an_update_that_damages_a_database_is_undone(home: Home) -> None:
     home.lan.publish("fossil:2", fossil())
 
 
-@lacks_state_folders("the drill's outcome is passed")
 def test_a_drill_detects_a_backup_whose_folder_does_not_start(home: Home) -> None:
     server, settings = home.server, home.appdata / "minidlna/minidlna.conf"
     # The running server does not notice that its settings are away, and only the backup lacks them.
@@ -119,7 +110,6 @@ def test_a_drill_detects_a_backup_whose_folder_does_not_start(home: Home) -> Non
     home.check()
 
 
-@lacks_state_folders("timed out .* cellar has a copy")
 def test_a_second_machine_runs_the_apps_after_the_first_is_destroyed(home: Home) -> None:
     cellar = home.lan.add_node("cellar")
     before, since_ms = home.acknowledged(), time.time() * 1000
