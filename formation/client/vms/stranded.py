@@ -25,6 +25,7 @@ from formation.client.volumes import Volume, Volumes
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event import VmRecovered, VmRecoveredFromPoint
 from formation.core.failover import UNKNOWN_PLACEMENT
+from formation.core.model.workload.clone import original_of
 
 POLL_S = 0.5
 # `cluster recover` returns as soon as its node responds again, which may be just before that has a quorum.
@@ -75,7 +76,8 @@ class StrandedRecovery:
         found += [
             Stranded(kind="vm", id=vm["vm_id"], name=vm["spec"]["name"], node=lost[vm["vm_id"]], app=app_of(vm))
             for vm in sorted(vms, key=lambda vm: vm["spec"]["name"])
-            if vm["vm_id"] in lost
+            # The clone of a drill or a rehearsal expires by itself.
+            if vm["vm_id"] in lost and not original_of(app_of(vm))
         ]
         return [_attempt(self._with_copy, item) for item in found]
 
