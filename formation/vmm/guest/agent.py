@@ -177,6 +177,9 @@ class GuestAgent:
         """Whether the guest was saved while connected. It then takes the time before the handshake, and so confirms it."""
         self.is_clock_suspect = False
         """Set by `refresh_nowait`, and cleared by the `Timekeeper`."""
+        self.containers_resumed = trio.Event()
+        """Replaced when a capture pauses the guest's containers, and set while none does."""
+        self.containers_resumed.set()
         self._is_silent = False
         """Whether nothing has arrived since a program was abandoned."""
         self._unacknowledged_bytes = 0

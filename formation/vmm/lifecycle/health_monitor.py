@@ -57,7 +57,7 @@ async def watch_health(
     probe = _Probe(vm, check, runtime, find_secrets if digests_of(spec) else None)
     post_at_s = trio.current_time() + LATE_S
     while True:
-        why = await probe.run() if _can_respond(runtime) else None
+        why = await _run_unpaused(probe, vm) if _can_respond(runtime) else None
         if why is None or not _can_respond(runtime):
             tracker.forgive()
         else:
@@ -79,6 +79,22 @@ def _can_respond(runtime: RuntimeState) -> bool:
     if isinstance(runtime.vm, Container) and not runtime.vm.is_reachable:
         return False
     return isinstance(guest, Running) and not (guest.vm.is_paused or guest.vm.stall_reason or runtime.is_doing(Trait.DRAINS))
+
+
+async def _run_unpaused(probe: _Probe, vm: BootedVm) -> str | None:
+    """Repeat a check that has failed while a capture paused its container.
+
+    The second result always counts, or frequent captures would hide a service that hangs.
+    """
+    if not isinstance(vm, Container):
+        return await probe.run()
+    agent = vm.app.process.agent
+    await (resumed := agent.containers_resumed).wait()
+    why = await probe.run()
+    if why and agent.containers_resumed is not resumed:
+        await agent.containers_resumed.wait()
+        return await probe.run()
+    return why
 
 
 async def _own_delay_s(due_s: float) -> float:

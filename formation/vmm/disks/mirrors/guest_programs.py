@@ -15,7 +15,7 @@ from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
 from formation.vmm.guest.agent import GuestAgent, GuestProgram
 from formation.vmm.guest.freeze import next_output
 
-# Health checks and clients allow more. In this time, the host compares over 10 GiB of changed files that it has cached.
+# Most clients allow more. In this time, the host compares over 10 GiB of changed files that it has cached.
 PAUSE_S_MAX = 10
 # A process stops as soon as it leaves the kernel. One that waits for a dead file server never does.
 PAUSE_WAIT_S_MAX = 4.0
@@ -87,7 +87,9 @@ async def paused(agent: GuestAgent, pause: Pause, *, flushed: Iterable[str]) -> 
     """
     arguments = (*PAUSE_PROGRAM, *(f"{SHARES_DIRECTORY}/{share}" for share in flushed))
     started_s = trio.current_time()
+    agent.containers_resumed = trio.Event()
     async with AsyncExitStack() as stack:
+        stack.callback(agent.containers_resumed.set)
         program = None
         with trio.move_on_after(PAUSE_WAIT_S_MAX), suppress(FormationError):
             started = await stack.enter_async_context(
