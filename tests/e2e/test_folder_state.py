@@ -5,8 +5,9 @@ import os
 import shutil
 import signal
 import sqlite3
+import subprocess
 import time
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -165,8 +166,7 @@ def test_a_pause_ends_by_itself_if_the_node_dies_or_hangs(home, fault):
     formation, ledger = home.formation, home.state / "first"
     home.up(f"{home.state}:/config", "data:/data", entrypoint=["sh", "-c", LEDGER])
     # Its files are read again in each pause, which makes that long enough to hit.
-    with (home.state / "large").open("wb") as large:
-        large.truncate(2 << 30)
+    allocate(home.state / "large", 2 << 30)
     node = home.machines.cluster.nodes[0]
     home.inside("(while :; do touch /config/large; sleep 0.2; done) >/dev/null 2>&1 </dev/null &")
     with formation.start("app", "backup", "notes") as backup:
@@ -209,3 +209,50 @@ def test_a_second_machine_runs_the_app_from_its_copy(home):
     assert f"{home.state} would be created" in output(formation("vm", "recover", "--all", "--yes", node=cellar))
     assert home.inside("cat /config/settings; stat -c %u /config/settings", node=cellar) == "second33"
     assert (home.state / "settings").read_bytes() == b"second"
+
+
+@pytest.mark.deep("backups")
+def test_a_pause_fails_no_health_check(home):
+    check = {"test": ["CMD", "true"], "interval": "1s", "timeout": "2s", "retries": 1}
+    home.up(f"{home.state}:/config", healthcheck=check, restart="always")
+    home.inside("touch /dev/shm/alive")
+    allocate(home.state / "large", 2 << 30)
+    with touching(home.state / "large"):
+        home.formation("app", "backup", "notes")
+    time.sleep(3)
+    assert "unhealthy" not in (home.machines.cluster.nodes[0].folder / "node.log").read_text()
+    home.inside("test -e /dev/shm/alive")
+
+
+def allocate(path, size_bytes):
+    with path.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, size_bytes)
+
+
+@contextmanager
+def touching(path):
+    """Have each pass read a file again, which makes the pause long."""
+    with subprocess.Popen(["sh", "-c", 'while touch "$0"; do sleep 0.2; done', path]) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+@pytest.mark.deep("backups")
+def test_a_service_finds_its_directory_as_it_was_and_without_the_kept_files(home):
+    """PostgreSQL checks its directory's mode, and initializes only an empty one. MariaDB takes directories for databases."""
+    home.up(f"{home.state}:/config")
+    home.inside(
+        "cd /config; mkdir sealed group; echo old >sealed/file; mkfifo pipe; chown -R 70:70 .;"
+        "chmod 555 sealed; chmod 2775 group; chmod 700 ."
+    )
+    look = "cd /config; find . | sort | xargs stat -c '%n %F %a %u:%g'; cat sealed/file"
+    before = home.inside(look)
+    home.formation("app", "backup", "notes")
+    home.inside("cd /config; echo new >sealed/file; rm -r pipe group; chown -R 0:0 .; chmod 777 .")
+    home.formation("app", "restore", "notes", "--yes")
+    assert home.kept(home.state) == {b"new\n"}
+    assert home.inside(look) == before
+    assert home.inside("cd /config; ls -A | xargs rm -r; ls -A") == ""
+    assert home.kept(home.state) == {b"new\n"}

@@ -5,11 +5,13 @@
  * 3. Lookups slow down while descriptors are running out, so that the guest has time to forget files.
  * 4. A guest gets only ACLs that it can parse. Any other response would fail its permission checks.
  * 5. A file that the guest removes during the trial of an update is kept.
+ * 6. Listings omit the directory of kept files.
  *
  * It is linked without a C library, and uses the one of the process. It makes only the system calls that the seccomp filters of
  * both programs permit. Sources: QEMU 7.2, tools/virtiofsd; virtiofsd 1.13; Linux 6.1, fs/fuse/acl.c and include/uapi/linux/fuse.h.
  */
 #define _GNU_SOURCE
+#include <dirent.h>
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -89,6 +91,44 @@ EXPORT(get_status, fstatat64);
 
 #include "virtiofsd_removals.c"
 
+/* ---- listings */
+
+/* PostgreSQL would not initialize a folder that has this directory, MariaDB would take it for a database, and others would index,
+ * synchronize or delete its files. It is `hidden.REPLACED`. */
+#define UNLISTED ".formation-replaced"
+
+/* struct linux_dirent64, which is also the C library's struct dirent64. */
+struct listed {
+    uint64_t inode, next_offset;
+    uint16_t size;
+    uint8_t type;
+    char name[];
+};
+
+/* For the C program. */
+static struct listed *read_entry(DIR *directory) {
+    static struct listed *(*next)(DIR *);
+    if (!next) next = dlsym(RTLD_NEXT, "readdir64");
+    struct listed *entry = next(directory);
+    return entry && !strcmp(entry->name, UNLISTED) ? next(directory) : entry;
+}
+EXPORT(read_entry, readdir64);
+
+/* For the Rust program. */
+static long read_entries(int fd, char *entries, long capacity) {
+    long size = call(SYS_getdents64, fd, (long)entries, capacity, 0, 0, 0);
+    for (long at = 0, end; at < size; at = end) {
+        const struct listed *entry = (const struct listed *)(entries + at);
+        end = at + entry->size;
+        if (strcmp(entry->name, UNLISTED)) continue;
+        /* An empty result would end the listing. */
+        if (entry->size == size) return read_entries(fd, entries, capacity);
+        memmove(entries + at, entries + end, size - end);
+        return size - (end - at);
+    }
+    return size;
+}
+
 /* ---- descriptors */
 
 enum {
@@ -129,9 +169,10 @@ EXPORT(open_at, openat64);
 static int open_without_mode(int directory, const char *path, int flags) { return open_at(directory, path, flags, 0); }
 EXPORT(open_without_mode, __openat64_2);
 
-/* The Rust program uses no wrappers for these two. */
+/* The Rust program uses no wrappers for these three. */
 static long make_system_call(long number, long a, long b, long c, long d, long e, long f) {
     if (number == SYS_statx) return get_extended_status(a, (const char *)b, c, d, (struct extended_status *)e);
+    if (number == SYS_getdents64) return read_entries(a, (char *)b, c);
     long result = call(number, a, b, c, d, e, f);
     /* Its `struct open_how` begins with the flags. */
     return number == SYS_OPENAT2 ? paced(note_creation(result, (const char *)b, *(const uint64_t *)c)) : result;

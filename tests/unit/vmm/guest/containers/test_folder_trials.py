@@ -14,6 +14,17 @@ def files_of(folder):
     return {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
 
 
+async def test_no_listing_has_the_kept_files(tmp_path, host):  # noqa: F811
+    """The long listing takes several requests."""
+    names = [f"{number:0100}" for number in range(300)]
+    for name in (f"pool/only/{REPLACED}/old", *(f"pool/{each}" for each in (*names[:150], f"{REPLACED}/old", *names[150:]))):
+        host.file(name)
+    pool = share_of(host.path / "pool")
+    async with app_vm(tmp_path, shares=(pool, host.tools)) as app:
+        web = await host.run(app, "web", {"/pool": pool})
+        assert await ask(web, "ls -A /pool/only; ls -A /pool | wc -l") == "301"
+
+
 async def test_an_undo_brings_back_what_was_in_a_library_and_nothing_else(tmp_path, host):  # noqa: F811
     for name in ("pool/drop/scan", "pool/drop/2027/a b", "pool/beside", "pool/drop/gone"):
         host.file(name, name)
@@ -31,7 +42,7 @@ async def test_an_undo_brings_back_what_was_in_a_library_and_nothing_else(tmp_pa
         before = files_of(drop.path)
         await act(Action.KEEP)
         host.file("pool/drop/late", "late")
-        script = "sleep 1; cd /drop; mv scan late download /tmp; rm -r 2027 /pool/beside; echo >journal; rm journal; ls"
+        script = "sleep 1; cd /drop; mv scan late download /tmp; rm -r 2027 /pool/beside; echo >journal; rm journal; ls -A"
         assert await ask(web, script) == "disk"
         assert "busy" in await ask(web, "rm /drop/disk/film")
         assert "busy" in await ask(web, f"rm -r /drop/{REPLACED}")
