@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import stat
 import time
@@ -22,14 +21,14 @@ from formation.core.units import MIB, format_count
 from formation.node.backups.folders.changes import is_empty
 from formation.node.backups.folders.wire import NAMED_COUNT_MAX
 from formation.vmm.devices.folders.hidden import NOT_DATA
-from formation.vmm.devices.folders.paths import read_mounts
+from formation.vmm.devices.folders.paths import directory_identity, read_mounts
+from formation.vmm.disks.mirrors.scan import stored_bytes
 
 # A plan waits for the size.
 MEASURE_S_MAX = 3.0
 # Files that come and go, such as journals, are small.
 REREAD_SIZE_MAX_BYTES = 32 * MIB
 _INCOMPLETE_STATUS = 3
-_FS_IOC_GETVERSION = 0x8008_7601
 _ID = "[0-9a-f]" * 16
 # A target inside the folder would otherwise store itself again with each backup.
 _TARGET_FILES = (f"formation-target/*-{_ID}{_ID}", f"backups/*.{_ID}.*.*.*", f"packs/*.{_ID}", f"folders/{_ID}.{_ID}")
@@ -50,7 +49,7 @@ class _Line(msgspec.Struct):
 
 
 def measure() -> FolderResult:
-    """Add up the sizes of the files, for a limited time."""
+    """Add up the sizes of the files without their holes, for a limited time."""
     size_bytes, deadline_s, pending = 0, time.monotonic() + MEASURE_S_MAX, [ROOT]
     while pending:
         with suppress(OSError), os.scandir(pending.pop()) as entries:
@@ -60,7 +59,7 @@ def measure() -> FolderResult:
                 if entry.is_dir(follow_symlinks=False):
                     pending.append(entry.path)
                 else:
-                    size_bytes += entry.stat(follow_symlinks=False).st_size
+                    size_bytes += stored_bytes(os.fsencode(entry.path), entry.stat(follow_symlinks=False))
     return FolderResult(size_bytes=size_bytes)
 
 
@@ -85,7 +84,7 @@ def take_snapshot(restic: Restic, task: FolderTask, path: str, report: Callable[
         size_bytes=summary.total_bytes_processed,
         file_count=summary.total_files_processed,
         unread_count=len(unread),
-        identity=_identity(),
+        identity=directory_identity(os.fsencode(ROOT)),
         mount_points=tuple(mount_points[:NAMED_COUNT_MAX]),
     )
     return FolderResult(snapshot=snapshot, failed=tuple(unread[:NAMED_COUNT_MAX]), failed_count=len(unread))
@@ -96,16 +95,8 @@ def inner_mount_points() -> list[str]:
     return [as_listed(str(each.point.relative_to(ROOT))) for each in read_mounts() if Path(ROOT) in each.point.parents]
 
 
-def _identity() -> str:
-    """A new directory often gets the inode of a deleted one, but with another generation. Not all file systems tell that."""
-    generation = bytes(8)
-    with suppress(OSError), OwnedFd(os.open(ROOT, os.O_RDONLY)) as fd:
-        generation = fcntl.ioctl(fd, _FS_IOC_GETVERSION, generation)
-    return f"{os.stat(ROOT).st_ino}.{generation.hex()}"
-
-
 def _check_same_folder(previous: FolderSnapshot, mount_points: Sequence[str], path: str) -> None:
-    if previous.file_count and _identity() != previous.identity and is_empty(Path(ROOT)):
+    if previous.file_count and directory_identity(os.fsencode(ROOT)) != previous.identity and is_empty(Path(ROOT)):
         raise HostError(
             f"an empty directory has taken the place of its {format_count(previous.file_count, 'file')}",
             hint="mount its disk, or restore the app; to start again without those files, put any file into it",

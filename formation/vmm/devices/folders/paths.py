@@ -8,6 +8,7 @@ Source: proc_pid_mountinfo(5).
 
 from __future__ import annotations
 
+import fcntl
 import os
 import pwd
 import re
@@ -18,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import formation
+from formation.core.linux.syscalls import OwnedFd
 
 _SYSTEM = (
     *("/bin", "/boot", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/run", "/sbin", "/snap", "/sys", "/usr"),
@@ -26,6 +28,7 @@ _SYSTEM = (
 # udisks mounts removable drives here.
 _REMOVABLE = Path("/run/media")
 _KEYS_IN_HOME = (".ssh", ".gnupg", ".config/formation", ".local/share/formation")
+_FS_IOC_GETVERSION = 0x8008_7601
 _ESCAPE = re.compile(rb"\\([0-7]{3})")
 
 
@@ -48,6 +51,20 @@ def read_mounts() -> tuple[Mount, ...]:
             point, root, is_read_only = _unescaped(fields[4]), _unescaped(fields[3]), b"ro" in fields[5].split(b",")
             by_point[point] = Mount(point=point, device=fields[2].decode(), root=root, is_read_only=is_read_only)
     return tuple(by_point.values())
+
+
+def mount_points_in(root: bytes) -> list[bytes]:
+    """Return the relative paths in a directory at which a file system is mounted."""
+    points = (os.fsencode(mount.point) for mount in read_mounts())
+    return [point.removeprefix(root + b"/") for point in points if point.startswith(root + b"/")]
+
+
+def directory_identity(path: bytes) -> str:
+    """A new directory often gets the inode of a deleted one, but with another generation. Not all file systems tell that."""
+    generation = bytes(8)
+    with suppress(OSError), OwnedFd(os.open(path, os.O_RDONLY)) as fd:
+        generation = fcntl.ioctl(fd, _FS_IOC_GETVERSION, generation)
+    return f"{os.stat(path).st_ino}.{generation.hex()}"
 
 
 def planned_mount_points(table: Path = Path("/etc/fstab")) -> Iterator[Path]:

@@ -14,5 +14,5 @@ Rules:
 |---|---|---|
 | `service`, `session`, `folders`, `notes` | the node | when to do what, and for which folders |
 | `connection`, `guest_programs` | the node | the workers and the guest |
-| `worker`, `remote`, `scan`, `databases`, `updating`, `returning` | a folder's sandbox | the work on files |
+| `worker`, `remote`, `scan`, `databases`, `origin`, `updating`, `returning` | a folder's sandbox | the work on files |
 """

@@ -18,10 +18,11 @@ from itertools import count
 from formation.client.trees.entries import Entry, ancestors, join, outermost, shown, tops
 from formation.client.trees.wire import Message, Op
 from formation.core.errors import DecodeError, HostError
+from formation.core.files.extents import next_data
 from formation.core.linux.syscalls import OwnedFd, call
-from formation.core.units import format_size
-from formation.vmm.devices.folders.hidden import NOT_DATA, REPLACED
-from formation.vmm.devices.folders.paths import read_mounts
+from formation.core.units import MIB, format_size
+from formation.vmm.devices.folders.hidden import REPLACED
+from formation.vmm.devices.folders.paths import mount_points_in
 from formation.vmm.disks.mirrors.messages import Job
 from formation.vmm.disks.mirrors.remote import Remote, Saved
 from formation.vmm.disks.mirrors.scan import (
@@ -36,12 +37,6 @@ from formation.vmm.disks.mirrors.scan import (
 )
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
-
-
-def is_empty(root: bytes) -> bool:
-    """Whether a folder has no data."""
-    with os.scandir(root) as entries:
-        return all(os.fsdecode(entry.name) in NOT_DATA for entry in entries)
 
 
 class WriteBack:
@@ -99,8 +94,7 @@ class WriteBack:
     def _fixed_directories(self) -> Iterator[bytes]:
         """Yield those that cannot be renamed, or that would leave a guest with the old one."""
         yield from self._job.pinned
-        points = (os.fsencode(mount.point) for mount in read_mounts())
-        yield from (point.removeprefix(self._root + b"/") for point in points if point.startswith(self._root + b"/"))
+        yield from mount_points_in(self._root)
 
     def _is_mirrored(self, path: bytes) -> bool:
         """The directories above a library's databases are not."""
@@ -123,12 +117,13 @@ class WriteBack:
         # A file with several names is fetched once.
         first: dict[int | bytes, bytes] = {}
         sources = {path: first.setdefault(saved[path].entry.inode or path, path) for path in doubted}
-        self._check_space(sum(saved[path].entry.size_bytes for path in first.values()))
+        if not self._has_space(sum(saved[path].entry.size_bytes for path in first.values())):
+            sources = self._without_equal(sources, saved, present)
         self._make_hidden()
         shutil.rmtree(self._incoming, ignore_errors=True)
         os.mkdir(self._incoming, 0o700)
-        staged = {path: join(self._incoming, b"%d" % number) for number, path in enumerate(doubted)}
-        for path, messages in self._remote.read(list(first.values())):
+        staged = {path: join(self._incoming, b"%d" % number) for number, path in enumerate(sources)}
+        for path, messages in self._remote.read(sorted(set(sources.values()))):
             self._write(path, staged[path], saved[path].entry.size_bytes, messages)
             if (
                 path in present
@@ -141,16 +136,45 @@ class WriteBack:
                 os.link(staged[source], staged[path])
         return staged
 
-    def _write(self, path: bytes, destination: bytes, size_bytes: int, messages: Iterator[Message]) -> None:
+    def _without_equal(
+        self, sources: dict[bytes, bytes], saved: dict[bytes, Saved], present: dict[bytes, os.stat_result]
+    ) -> dict[bytes, bytes]:
+        """Leave out the files that the folder has, without storing any. Raises `HostError` if the rest does not fit."""
+        equal, needed_bytes = set(), 0
+        for path, messages in self._remote.read(sorted(set(sources.values()))):
+            entry, status = saved[path].entry, present.get(path)
+            is_equal = not entry.inode and status is not None and stat.S_ISREG(status.st_mode)
+            is_equal = is_equal and present[path].st_size == entry.size_bytes
+            data_bytes = end = 0
+            for offset, data in self._blocks(path, entry.size_bytes, messages):
+                is_equal = is_equal and _has_block(join(self._root, path), end, offset, data)
+                data_bytes, end = data_bytes + len(data), offset + len(data)
+            if is_equal and _has_block(join(self._root, path), end, entry.size_bytes, b""):
+                equal.add(path)
+            else:
+                needed_bytes += data_bytes
+        if not self._has_space(needed_bytes):
+            free = format_size(shutil.disk_usage(self._root).free)
+            raise HostError(f"it needs {format_size(needed_bytes)}, and its disk has {free} free", hint="free some space there")
+        return {path: source for path, source in sources.items() if path not in equal}
+
+    def _blocks(self, path: bytes, size_bytes: int, messages: Iterator[Message]) -> Iterator[tuple[int, bytes]]:
+        """Yield the offset and the data of each block that is not all zeros."""
         if (first := next(messages, None)) is None or first.op is not Op.ENTRY:
             raise DecodeError(f"its copy lacks {shown(path)}")
+        end = 0
+        for message in messages:
+            if message.op is not Op.BLOCK or not end <= message.entry.size_bytes <= size_bytes - len(message.data):
+                raise DecodeError("the guest has sent an invalid block")
+            yield message.entry.size_bytes, message.data
+            end = message.entry.size_bytes + len(message.data)
+            self._remote.pipe.report(self._fetched_bytes)
+
+    def _write(self, path: bytes, destination: bytes, size_bytes: int, messages: Iterator[Message]) -> None:
         with open(os.open(destination, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            for message in messages:
-                if message.op is not Op.BLOCK or not file.tell() <= message.entry.size_bytes <= size_bytes - len(message.data):
-                    raise DecodeError("the guest has sent an invalid block")
-                file.seek(message.entry.size_bytes)
-                self._fetched_bytes += file.write(message.data)
-                self._remote.pipe.report(self._fetched_bytes)
+            for offset, data in self._blocks(path, size_bytes, messages):
+                file.seek(offset)
+                self._fetched_bytes += file.write(data)
             file.truncate(size_bytes)
 
     def _place(self, path: bytes, entry: Entry, staged: bytes | None) -> None:
@@ -192,11 +216,9 @@ class WriteBack:
             with suppress(OSError):
                 os.chown(directory, (owner := os.stat(self._root)).st_uid, owner.st_gid)
 
-    def _check_space(self, size_bytes: int) -> None:
+    def _has_space(self, size_bytes: int) -> bool:
         usage = shutil.disk_usage(self._root)
-        if usage.total and usage.free < size_bytes:
-            message = f"it needs {format_size(size_bytes)}, and its disk has {format_size(usage.free)} free"
-            raise HostError(message, hint="free some space there")
+        return not usage.total or usage.free >= size_bytes
 
     def _sync(self) -> None:
         with OwnedFd(os.open(self._root, os.O_RDONLY)) as fd:
@@ -206,6 +228,18 @@ class WriteBack:
 def _has_content(path: bytes, status: os.stat_result, other: bytes) -> bool:
     with suppress(OSError):
         return stat.S_ISREG(status.st_mode) and filecmp.cmp(path, other, shallow=False)
+    return False
+
+
+def _has_block(path: bytes, start: int, offset: int, data: bytes) -> bool:
+    """Whether a file has zeros from `start` to `offset`, and `data` there."""
+    with suppress(OSError), OwnedFd(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as fd:
+        while start < offset and (at := next_data(fd, start)) is not None and at < offset:
+            size_bytes = min(MIB, offset - at)
+            if os.pread(fd, size_bytes, at) != bytes(size_bytes):
+                return False
+            start = at + size_bytes
+        return os.pread(fd, len(data), offset) == data
     return False
 
 

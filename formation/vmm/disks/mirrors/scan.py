@@ -6,14 +6,22 @@ import errno
 import os
 import stat
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from formation.client.trees.entries import TIME_MAX_NS, Entry, ancestors, join, outermost, tops
+from formation.core.files.extents import may_have_holes, next_data
+from formation.core.linux.syscalls import OwnedFd
+from formation.core.units import MIB
 from formation.vmm.devices.folders.hidden import NOT_DATA, REPLACED, STAGING
 from formation.vmm.disks.mirrors.remote import ENTRY_COUNT_MAX, Attributes
 
 GONE = (FileNotFoundError, NotADirectoryError)
 """What a running service causes by removing or replacing a path."""
+# A smaller file is not worth opening to look for its holes.
+SPARSE_SIZE_MIN_BYTES = 16 * MIB
+# A hole before a file's last data takes no space in the mirror, but the index has digests for it.
+HOLE_COST_DIVISOR = 64
 _KINDS = frozenset({stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO})
 _AT_TOP = frozenset(map(os.fsencode, NOT_DATA))
 # A folder inside this one has its own.
@@ -41,6 +49,12 @@ class Scan:
     """It includes the directories above each path, and no sockets or devices."""
     unread: set[bytes] = field(default_factory=set)
     size_bytes: int = 0
+    sparse: dict[bytes, int] = field(default_factory=dict)
+    """The `stored_bytes` of the files that are large enough to be searched for holes."""
+
+    def stored_bytes(self, path: bytes) -> int:
+        """Return what `stored_bytes` has returned for a path."""
+        return self.sparse.get(path, entry_of(self.found[path]).size_bytes)
 
 
 def scan(root: bytes, paths: Collection[bytes], excluded: Collection[bytes], limits: Limits) -> Scan:
@@ -62,6 +76,20 @@ def scan(root: bytes, paths: Collection[bytes], excluded: Collection[bytes], lim
     if result.size_bytes > limits.size_bytes:
         raise TooLargeError
     return result
+
+
+def stored_bytes(path: bytes, status: os.stat_result) -> int:
+    """Return how much a file counts towards the size of its folder's copy."""
+    if not stat.S_ISREG(status.st_mode):
+        return 0
+    if status.st_size >= SPARSE_SIZE_MIN_BYTES and may_have_holes(status):
+        with suppress(OSError), OwnedFd(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as fd:
+            data_bytes = end = 0
+            while end < status.st_size and (start := next_data(fd, end)) is not None:
+                end = max(os.lseek(fd, start, os.SEEK_HOLE), start + 1)
+                data_bytes += end - start
+            return data_bytes + (end - data_bytes) // HOLE_COST_DIVISOR
+    return status.st_size
 
 
 def is_data(path: bytes) -> bool:
@@ -109,7 +137,7 @@ def _add_with_parents(root: bytes, path: bytes, result: Scan) -> bool:
             return False
         if not is_data(each) or (each != path and not stat.S_ISDIR(status.st_mode)):
             return False
-        _add(each, status, result)
+        _add(root, each, status, result)
     return stat.S_ISDIR(status.st_mode)
 
 
@@ -125,13 +153,16 @@ def _add_entries(root: bytes, directory: bytes, result: Scan) -> list[bytes]:
                 status = entry.stat(follow_symlinks=False)
             except GONE:
                 continue
-            _add(prefix + entry.name, status, result)
+            _add(root, prefix + entry.name, status, result)
             if stat.S_ISDIR(status.st_mode):
                 directories.append(prefix + entry.name)
     return directories
 
 
-def _add(path: bytes, status: os.stat_result, result: Scan) -> None:
+def _add(root: bytes, path: bytes, status: os.stat_result, result: Scan) -> None:
     if stat.S_IFMT(status.st_mode) in _KINDS:
         result.found[path] = status
-        result.size_bytes += status.st_size if stat.S_ISREG(status.st_mode) else 0
+        size_bytes = status.st_size if stat.S_ISREG(status.st_mode) else 0
+        if size_bytes >= SPARSE_SIZE_MIN_BYTES:
+            size_bytes = result.sparse[path] = stored_bytes(join(root, path), status)
+        result.size_bytes += size_bytes

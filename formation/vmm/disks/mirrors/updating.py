@@ -10,7 +10,7 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from formation.client.trees.entries import Entry, join, parent_of, shown, tops
 from formation.client.trees.wire import NO_ENTRY, Op
 from formation.core.errors import HostError
+from formation.core.files.extents import may_have_holes, next_data
 from formation.core.linux.syscalls import OwnedFd
 from formation.core.units import MIB, format_size
 from formation.vmm.disks.mirrors.databases import find_databases
@@ -53,10 +54,13 @@ class _Known(msgspec.Struct, array_like=True, gc=False):
     size_bytes: int = 0
     """The size of the content that `digests` describes."""
     digests: bytes = b""
+    """Those of a hole at the end may be missing."""
     is_unsettled: bool = False
     is_linked: bool = False
     """It may share its inode with another path of the mirror."""
     link_to: bytes = b""
+    hole_bytes: int = 0
+    """How much of its size has not counted towards that of the mirror."""
 
 
 class _Index(msgspec.Struct):
@@ -126,6 +130,11 @@ class Update:
                 part.replace(self._cache)
 
     @property
+    def copied(self) -> Collection[bytes]:
+        """The paths that the mirror has."""
+        return self._known.keys()
+
+    @property
     def _paths(self) -> tuple[bytes, ...]:
         return WHOLE if self._job.is_state and not self._is_outgrown else tuple(tops(self._databases)[:PATH_COUNT_MAX])
 
@@ -170,7 +179,7 @@ class Update:
         gone = {path for path, each in known.items() if path not in found or stat.S_IFMT(found[path].st_mode) != each.kind}
         links = _hard_links(found)
         due = sorted(path for path, status in found.items() if path in gone or self._is_due(path, status, links))
-        self._check_room(found, due, gone)
+        self._check_room(scanned, due, gone)
         for path in tops(gone):
             self._change(Op.REMOVE, path)
         for path in gone:
@@ -180,6 +189,8 @@ class Update:
             if self._send_entry(path, found[path], links.get(path, b"")):
                 directories.add(path if stat.S_ISDIR(found[path].st_mode) else parent_of(path))
                 directories.add(parent_of(path))
+            if path in scanned.sparse and path in known:
+                known[path].hole_bytes = max(0, known[path].size_bytes - scanned.sparse[path])
         # Their times come last, because each new entry changes them.
         for path in sorted(directories & found.keys() & known.keys()):
             if known[path].kind == stat.S_IFDIR:
@@ -193,11 +204,12 @@ class Update:
             or (known.signature, known.link_to) != (_signature(status), links.get(path, b""))
         )
 
-    def _check_room(self, found: dict[bytes, os.stat_result], due: list[bytes], gone: set[bytes]) -> None:
+    def _check_room(self, scanned: Scan, due: list[bytes], gone: set[bytes]) -> None:
         """The mirror must not take the space that the app's volumes need."""
-        sizes = {path: each.size_bytes for path, each in self._equal.items()}
-        sizes |= {path: self._known[path].size_bytes for path in {*due, *gone} & self._known.keys() if path not in sizes}
-        after_bytes = sum(entry_of(found[path]).size_bytes // found[path].st_nlink for path in due if found[path].st_nlink)
+        found, known = scanned.found, self._known
+        sizes = {path: known[path].size_bytes - known[path].hole_bytes for path in {*due, *gone} & known.keys()}
+        sizes |= {path: min(each.size_bytes, scanned.sparse.get(path, each.size_bytes)) for path, each in self._equal.items()}
+        after_bytes = sum(scanned.stored_bytes(path) // found[path].st_nlink for path in due if found[path].st_nlink)
         growth_bytes = after_bytes - sum(sizes.get(path, 0) for path in {*due, *gone})
         if growth_bytes > max(0, self._room_bytes):
             raise MirrorFullError(
@@ -236,7 +248,7 @@ class Update:
                 self._change(Op.REMOVE, path)
                 before = _Known(stat.S_IFREG)
             if (equal := self._equal.pop(path, None)) and is_unchanged(status, equal, self._status.unchanged_before_ns):
-                digests = b"".join(digest for _, _, digest in self._blocks(fd, status.st_size))
+                digests = b"".join(digest for _, _, digest in self._blocks(fd, status.st_size, 0))
             else:
                 digests = self._send_content(path, fd, status.st_size, before, is_known=signature == before.signature)
         if signature != before.signature or self._remote.sent_bytes != sent_bytes:
@@ -257,7 +269,7 @@ class Update:
         digests, is_open, kept_bytes = bytearray(), not is_known, min(before.size_bytes, size_bytes)
         if is_open:
             self._change(Op.OPEN, path, size=kept_bytes)
-        for offset, block, digest in self._blocks(fd, size_bytes):
+        for offset, block, digest in self._blocks(fd, size_bytes, len(before.digests) // DIGEST_SIZE_BYTES):
             if digest != (before.digests[len(digests) : len(digests) + DIGEST_SIZE_BYTES] or _ZERO_DIGEST):
                 if not is_open:
                     self._change(Op.OPEN, path, size=kept_bytes)
@@ -268,10 +280,22 @@ class Update:
             self._change(Op.CLOSE, path, size=size_bytes)
         return bytes(digests)
 
-    def _blocks(self, fd: int, size_bytes: int) -> Iterator[tuple[int, memoryview, bytes]]:
-        """Yield each block's offset, content and digest. What a file has lost meanwhile reads as zeros."""
+    def _blocks(self, fd: int, size_bytes: int, count_min: int) -> Iterator[tuple[int, memoryview, bytes]]:
+        """Yield each block's offset, content and digest. What a file has lost meanwhile reads as zeros.
+
+        Holes are not read. Of one at the end, the blocks after the file's first `count_min` may be left out.
+        """
+        is_sparse = size_bytes > READ_SIZE_BYTES and may_have_holes(os.fstat(fd))
         for start in range(0, size_bytes, READ_SIZE_BYTES):
             length = min(READ_SIZE_BYTES, size_bytes - start)
+            data_at = next_data(fd, start) if is_sparse else start
+            if data_at is None and start >= count_min * BLOCK_SIZE_BYTES:
+                return
+            if data_at is None or data_at >= start + length:
+                zeros = memoryview(_ZEROS)
+                yield from ((start + at, zeros[: length - at], _ZERO_DIGEST) for at in range(0, length, BLOCK_SIZE_BYTES))
+                self._remote.pipe.report(self._read_bytes)
+                continue
             padded = memoryview(_read(fd, length, start).ljust(length + -length % BLOCK_SIZE_BYTES, b"\0"))
             for at in range(0, length, BLOCK_SIZE_BYTES):
                 block = padded[at : at + BLOCK_SIZE_BYTES]

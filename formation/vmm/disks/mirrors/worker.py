@@ -14,8 +14,9 @@ from formation.core.errors import FormationError, HostError
 from formation.p2p.wire.frames import LENGTH_SIZE_BYTES, encode_frame
 from formation.vmm.devices.folders import sandbox
 from formation.vmm.disks.mirrors.messages import Job, Kind, Outcome
+from formation.vmm.disks.mirrors.origin import Origin, is_empty
 from formation.vmm.disks.mirrors.remote import MirrorFullError, Pipe, Remote
-from formation.vmm.disks.mirrors.returning import WriteBack, is_empty
+from formation.vmm.disks.mirrors.returning import WriteBack
 from formation.vmm.disks.mirrors.updating import Update
 from formation.vmm.hypervisor.hardware import Share
 
@@ -31,10 +32,14 @@ class Work:
         self._root, self._cache, self._job = root, cache / "index", job
         self._remote = Remote(pipe, job.share)
         self._update = Update(root, self._cache, job, self._remote)
+        self._origin = Origin(root, cache / "origin")
 
     def run(self, command: Kind) -> Outcome:
         """After an error, no further command may follow."""
         try:
+            if command in (Kind.CATCH_UP, Kind.FINISH):
+                self._origin.check_folder()
+                self._origin.check_mounts(self._job.excluded)
             if command is Kind.CATCH_UP:
                 return self._update.catch_up()
             if command is Kind.FINISH:
@@ -43,6 +48,7 @@ class Work:
                 self._write_back()
             else:
                 self._update.save()
+                self._origin.record(self._update.copied)
         except FormationError as exc:
             return Outcome(error=exc.message, hint=exc.hint, is_full=isinstance(exc, MirrorFullError))
         except OSError as exc:
@@ -53,6 +59,7 @@ class Work:
     def _write_back(self) -> None:
         job, status = self._job, self._job.status
         if status.is_complete and status.paths and not job.keeps_folder:
+            self._origin.check_mounts(job.excluded)
             WriteBack(self._root, job, self._remote).run()
             status = replace(status, unchanged_before_ns=time.time_ns())
         elif not (status.is_complete or job.keeps_folder) and job.is_state and is_empty(self._root):
@@ -63,6 +70,7 @@ class Work:
         status = replace(status, node_id=job.node_id, token="")
         self._remote.write_status(status)
         self._remote.wait()
+        self._origin.record(())
         self._update = Update(self._root, self._cache, replace(job, status=status), self._remote)
 
 
