@@ -115,7 +115,7 @@ class FolderOwner(Owner):
     async def await_copy(self):
         """The owner does nothing until the next copy. A machine that is alone takes only one point an hour."""
         before_count = self.folders.copy_count
-        if self.copy_count and len(self.world.running) > 1:
+        if self.copy_count and len(self.world.running) > 1 and not self.folders.is_stretched:
             await eventually(lambda: self.folders.copy_count > before_count, SETTLE_S_MAX)
 
     async def back_up_slow_folder(self):
