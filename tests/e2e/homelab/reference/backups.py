@@ -15,6 +15,8 @@ _READ_WIKI = """
         "SELECT substr(tagname, 6) FROM tag JOIN tagxref USING (tagid)
         WHERE tagname GLOB 'wiki-*' AND content('rid:' || rid) NOTNULL"
 """
+# The moment of a backup may lie in a transaction, which SQLite then rolls back.
+_ROLLED_BACK = "SQLITE_NOTICE(539): recovered"
 _READ_FEEDS = """
     export PATH="$PATH:/usr/lib/postgresql/15/bin" PGUSER=postgres
     exec 2>&1
@@ -42,6 +44,6 @@ def _read(home: Home, source: str, root: Path, script: str) -> set[str]:
     shutil.rmtree(copy, ignore_errors=True)
     home.server.formation("backup", "cp", source, copy, "--from", "usb")
     output = home.lan.nas.run(script, root=root, check=False)
-    verdict, *entries = output.splitlines()
+    verdict, *entries = (line for line in output.splitlines() if not line.startswith(_ROLLED_BACK))
     assert verdict == "ok", f"the backup of {source} is damaged:\n{output[:2000]}"
     return set(entries)
