@@ -10,6 +10,8 @@ from tests.sim.nodes.plan import FIRST_APP_VM_SEED
 pytestmark = pytest.mark.slow
 SCHEDULE_COUNT_MAX = 12
 SEEDS = [first + number for first in (0, FIRST_APP_VM_SEED, FIRST_FOLDER_SEED) for number in range(30)]
+# The machine is lost while its newest backup is damaged.
+SEEDS.append(30_100_112)
 
 
 @pytest.mark.parametrize("seed", sweep(SEEDS, full=(1, FIRST_APP_VM_SEED, FIRST_FOLDER_SEED)))

@@ -6,9 +6,11 @@ node from its newest points, which creates and offers its state folders there.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 
 from formation.client.apps.api import Apps
+from formation.client.apps.backups.catalog import CLUSTER
 from formation.client.apps.backups.plan import RestorePlan
 from formation.client.keystore import Signer
 from formation.client.node import Client
@@ -56,6 +58,16 @@ class AppRecovery(StrandedRecovery):
             try:
                 self._apps.apply_restore(self._plans[item.app], yes=True)
             except FormationError as exc:
-                raise UnavailableError(exc.message, hint=exc.hint) from exc
+                if not self._restore_copy_instead(item.app):
+                    raise UnavailableError(exc.message, hint=exc.hint) from exc
             self._restored.add(item.app)
-        return item
+        return replace(item, taken_ms=self._plans[item.app].taken_ms)
+
+    def _restore_copy_instead(self, app: str) -> bool:
+        """A target's backup is chosen if it is newer than the copy, but may be damaged. Return whether this has worked."""
+        if self._plans[app].found.source is not None:
+            with suppress(FormationError):
+                self._plans[app] = self._apps.plan_restore(app, at="0s", source=CLUSTER)
+                self._apps.apply_restore(self._plans[app], yes=True)
+                return True
+        return False

@@ -9,7 +9,7 @@ import msgspec
 
 from formation.api.accounts import GET_VALUE
 from formation.backup.target.record import WriterKey
-from formation.client.apps.backups.catalog import Catalog, Found, Source, Stored
+from formation.client.apps.backups.catalog import CLUSTER, Catalog, Found, Source, Stored
 from formation.client.apps.backups.listing import ListedBackup, cluster_row, target_rows
 from formation.client.apps.backups.points import ClusterPoints
 from formation.client.apps.backups.readers import NodeReader
@@ -31,14 +31,14 @@ LIFETIME_MS = 3 * 86_400_000
 
 
 class Finder:
-    """Searches one source, or with None all that the connected node has."""
+    """Searches one source, which may be `CLUSTER`, or with None all that the connected node has."""
 
     def __init__(self, session: Session, source: Source | None, key: KeyPair) -> None:
         self.targets: list[str] = []
         """The connected node's targets that were searched."""
         self._session, self._key, self._client = session, key, Targets(session.api, lambda: session.signer)
         self._observed = session.observe()
-        self._cluster = ClusterPoints(session, self._observed, key) if source is None else None
+        self._cluster = ClusterPoints(session, self._observed, key) if source in (None, CLUSTER) else None
         self._doubts: list[FormationError] = []
         """Why targets were left out."""
         self._lost_ms: dict[str, int] = {}
@@ -47,6 +47,8 @@ class Finder:
         self._reader = NodeReader(self._client)
         if source is None:
             records = self._list_targets()
+        elif source == CLUSTER:
+            records = []
         else:
             records = self._list(find_access(source) if isinstance(source, str) and "/" in source else source)
         self._catalog = Catalog(records, self._reader.read, key, [session.signer.key.public_key])
