@@ -358,7 +358,9 @@ class _Planner:
             else "is not in this backup"
         )
         if saved is not None and saved.error and self._mode != "keep":
-            self.questions.append(f"host folder {folder.path} {why}: {saved.error}")
+            has_copy = folder.share in self.mirrored and (FolderKind.parse(saved.kind) or FolderKind.LIBRARY).is_state
+            effect = "could not be read, and would go back to its last copy before this backup" if has_copy else why
+            self.questions.append(f"host folder {folder.path} {effect}: {saved.error}")
         else:
             but = ", except for its databases" if folder.share in self.mirrored and self._mode != "keep" else ""
             self.notes.append(f"host folder {folder.path} {why}, and stays as it is{but}")

@@ -59,6 +59,7 @@ from formation.core.model.workload.workflow import Workflow, update_name
 from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
 from formation.core.spec import Cordon
 from formation.core.spec.architectures import architecture_field, architecture_of, image_fields, suits
+from formation.core.spec.mirrors import MIRROR_ORIGIN, is_mirror_name
 from formation.releases import Capability
 
 TARGET_FAILURES = (NotFoundError, DecodeError, UnavailableError, HostError)
@@ -243,7 +244,7 @@ def _for_volumes(session: Session, plan: RestorePlan, here: str, given: Sequence
     target = partial_target(observed, names)
     _check(session, target, observed, replaced_part(observed, target))
     if replaced := [name for name in names if name in observed.volumes]:
-        questions.append(f"the data in {', '.join(replaced)} would be replaced, and kept as retained disks")
+        questions.append(_replacement_text(replaced))
     if observed.app is None:
         questions.append(f"{plan.name} is not deployed here, so only a Compose file with external: true could use the data")
     if users := tuple(each for each in target.services if each.name not in target.untouched and not each.spec.is_app_vm):
@@ -305,7 +306,7 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
     )
     _check(session, target, observed, observed, folders.pending)
     if replaced := sorted(volumes.keys() & observed.volumes.keys()):
-        questions.append(f"the data in {', '.join(replaced)} would be replaced, and kept as retained disks")
+        questions.append(_replacement_text(replaced))
     elif observed.members():
         questions.append(f"the services of {session.name} would be replaced")
     for spec in (each.spec for each in services if each.spec.name in observed.vms and not each.spec.is_app_vm):
@@ -333,6 +334,11 @@ def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) 
         folders=folders,
         access=access,
     )
+
+
+def _replacement_text(volumes: Sequence[str]) -> str:
+    names = (MIRROR_ORIGIN if is_mirror_name(name) else name for name in volumes)
+    return f"the data in {', '.join(names)} would be replaced, and kept as retained disks"
 
 
 def restriction(service: ServiceRelease, services: Sequence[ServiceRelease], observed: Observed) -> tuple[str, ...]:

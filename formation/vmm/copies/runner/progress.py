@@ -16,7 +16,6 @@ from formation.core.model.copies import RESTORING, BackupSet, CopyPolicy, CopySt
 from formation.core.spec import VmRecord
 from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
-from formation.vmm.copies.runner.cadence import PAUSE_SHARE_MAX
 from formation.vmm.copies.runner.candidates import QUIET_S
 from formation.vmm.copies.runner.job import CopyJob, own_head
 from formation.vmm.dependencies import node_name
@@ -30,7 +29,7 @@ PROGRESS_INTERVAL_S_MIN = 15.0
 ACTIVITY_S_MIN = 5.0
 PROBLEM_LENGTH_MAX = 256
 NO_OTHER_NODE = "the cluster has no other node"
-STRETCHED = f"points are taken less often, to pause the VM for at most {PAUSE_SHARE_MAX:.0%} of the time"
+STRETCHED = "points are taken less often, so that the VM is paused for little of the time"
 
 
 class CopyReporter:
