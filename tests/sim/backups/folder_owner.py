@@ -7,6 +7,7 @@ import trio
 from formation.cli.cluster.stranded_apps import AppRecovery
 from formation.client.backup_sets.lookup import time_text
 from formation.core.model.workload.workflow import change_name
+from formation.vmm.copies.runner.cadence import SERVICES_PAUSE_SHARE_MAX
 from formation.vmm.disks.mirrors.guest_programs import PAUSE_S_MAX
 from tests.sim.backups.folder_hosts import NO_RESTIC, real_path
 from tests.sim.backups.folders import FolderHistory, Folders
@@ -115,8 +116,9 @@ class FolderOwner(Owner):
     async def await_copy(self):
         """The owner does nothing until the next copy. A machine that is alone takes only one point an hour."""
         before_count = self.folders.copy_count
-        if self.copy_count and len(self.world.running) > 1 and not self.folders.is_stretched:
-            await eventually(lambda: self.folders.copy_count > before_count, SETTLE_S_MAX)
+        if self.copy_count and len(self.world.running) > 1:
+            stretch_s = max(0, self.folders.expired_count - 1) * PAUSE_S_MAX / SERVICES_PAUSE_SHARE_MAX
+            await eventually(lambda: self.folders.copy_count > before_count, SETTLE_S_MAX + stretch_s)
 
     async def back_up_slow_folder(self):
         """The guest ends a pause before the worker has finished."""

@@ -91,8 +91,8 @@ class Folders:
         self.started = {}
         """The data that the services had at their last start."""
         self.copy_count = 0
-        self.is_stretched = False
-        """A pause has run out, so the next copy may be due only after many minutes."""
+        self.expired_count = 0
+        """How many pauses have run out. Each but the first stretches the interval between copies."""
         self._may_expire, self._numbers, self._with_volume = False, itertools.count(1), set()
         self._awaited, self._steps_left, self._is_due = "", math.inf, trio.Event()
         self._edited = []
@@ -154,7 +154,7 @@ class Folders:
     # --- checks ---
 
     def note_expired_pause(self, process):
-        self.is_stretched = True
+        self.expired_count += 1
         if not self._may_expire:
             self._world.checks.fail("paused", f"the services of {process} stayed paused until the guest's limit")
 

@@ -14,6 +14,8 @@ PAUSE_SHARE_MAX = 0.02
 SERVICES_PAUSE_SHARE_MAX = 0.009
 # This much pause is allowed at once, so that one slow capture does not stretch the interval.
 PAUSE_BURST_S = 1.0
+# The same for services. It covers one pause that runs out, as when a disk has to spin up, and a usual one.
+SERVICES_PAUSE_BURST_S = 11.0
 # 1, 2, 4, … 60 s after failures.
 RETRY_PAUSE_S_MIN = 1.0
 RETRY_PAUSE_S_MAX = 60.0
@@ -47,9 +49,9 @@ class Cadence:
         """Record that a capture starts."""
         self._started_s, self._is_hurried = now_s, False
 
-    def note_pause(self, pause_s: float, *, share_max: float = PAUSE_SHARE_MAX) -> None:
+    def note_pause(self, pause_s: float, *, share_max: float = PAUSE_SHARE_MAX, burst_s: float = PAUSE_BURST_S) -> None:
         """Record how long the last capture paused the guest."""
-        earliest_s = self._started_s - PAUSE_BURST_S / PAUSE_SHARE_MAX
+        earliest_s = self._started_s - burst_s / share_max
         self._paid_until_s = max(self._paid_until_s, earliest_s) + pause_s / share_max
 
     def note_failure(self, now_s: float) -> None:

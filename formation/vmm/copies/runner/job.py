@@ -27,7 +27,7 @@ from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.runner.bases import Bases, Origin
-from formation.vmm.copies.runner.cadence import SERVICES_PAUSE_SHARE_MAX, Cadence
+from formation.vmm.copies.runner.cadence import SERVICES_PAUSE_BURST_S, SERVICES_PAUSE_SHARE_MAX, Cadence
 from formation.vmm.copies.runner.candidates import Candidates
 from formation.vmm.copies.runner.captures import Captures, Participant
 from formation.vmm.copies.runner.delivery import Delivery, Sending
@@ -455,7 +455,8 @@ class CopyJob:
 
     def _note_capture(self, capture: Capture) -> None:
         if capture.services_pause_ms:
-            self.cadence.note_pause(capture.services_pause_ms / 1000, share_max=SERVICES_PAUSE_SHARE_MAX)
+            pause_s = capture.services_pause_ms / 1000
+            self.cadence.note_pause(pause_s, share_max=SERVICES_PAUSE_SHARE_MAX, burst_s=SERVICES_PAUSE_BURST_S)
         else:
             self.cadence.note_pause(capture.pause_ms / 1000)
         self.parts.statistics.capture_count += 1

@@ -2,7 +2,16 @@
 
 import pytest
 
-from formation.vmm.copies.runner.cadence import PAUSE_SHARE_MAX, RETRY_PAUSE_S_MAX, SERVICES_PAUSE_SHARE_MAX, Cadence
+from formation.vmm.copies.runner.cadence import (
+    PAUSE_SHARE_MAX,
+    RETRY_PAUSE_S_MAX,
+    SERVICES_PAUSE_BURST_S,
+    SERVICES_PAUSE_SHARE_MAX,
+    Cadence,
+)
+from formation.vmm.disks.mirrors.guest_programs import PAUSE_S_MAX
+
+OF_SERVICES = {"share_max": SERVICES_PAUSE_SHARE_MAX, "burst_s": SERVICES_PAUSE_BURST_S}
 
 
 def starts(pauses_s, every_s=10, **limits):
@@ -31,8 +40,13 @@ def test_long_pauses_stretch_the_interval_even_for_hurried_points():
 
 @pytest.mark.parametrize("pause_s", [0.3, 1.0, 9.0])
 def test_services_are_paused_for_less_than_a_hundredth_of_the_time(pause_s):
-    _, times = starts([pause_s] * 101, share_max=SERVICES_PAUSE_SHARE_MAX)
-    assert 100 * pause_s / times[-1] < 0.01
+    _, times = starts([pause_s] * 1001, **OF_SERVICES)
+    assert 1000 * pause_s / times[-1] < 0.01
+
+
+def test_one_pause_of_services_that_runs_out_delays_no_copy():
+    _, times = starts([0.4, 0.4, PAUSE_S_MAX, 0.4, 0.4], every_s=60, **OF_SERVICES)
+    assert times == [0, 60, 120, 180, 240]
 
 
 def test_a_hurried_point_is_due_once():
