@@ -40,6 +40,8 @@ def recover_all(cli: Cli, *, yes: bool, no_wait: bool, timeout_s: float) -> int:
         if not is_confirmed(cli, "\nWhat is not in a copy stays behind on the old node. Continue?", refusal=refusal):
             return 1
     items = recovery.apply(items)
+    for app, damage in recovery.damage.items():
+        cli.out.warn(f"{app} continues from its older copy, because its last backup is damaged: {damage}")
     if not cli.out.is_for_people:
         _print(cli, items)
     failed = [item for item in items if item.problem]
