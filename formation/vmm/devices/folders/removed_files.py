@@ -1,7 +1,8 @@
 """The files that a VM removes from a folder during the trial of an update, and the confined process that works on them.
 
 While `trial_path` exists in a folder, the VM's virtiofsd moves each removed file to `files/NUMBER` in it. `files/NUMBER.origin`
-has the path that the file had. The guest can change both, so they are untrusted.
+has the path that the file had. The guest can change both, so they are untrusted. No file can be moved to another disk, so each
+disk that is mounted inside the folder has such a directory too.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from formation.core.errors import HostError
 from formation.vmm.devices.folders import sandbox
 from formation.vmm.devices.folders.hidden import REPLACED
 from formation.vmm.hypervisor.hardware import Owners, Share
+from formation.vmm.sandbox.mounts import writable_points_below
 from formation.vmm.sandbox.virtiofsd import trial_path
 
 PATH_SIZE_MAX_BYTES = 4096
@@ -64,10 +66,25 @@ def carry_out(request: Request) -> None:
 
 def act(root: Path, action: Action, *, vm_id: str, release: int) -> None:
     """Begin or end a trial in the folder at `root`. Raises `OSError`."""
+    _act_on_disk(root, action, vm_id=vm_id, release=release)
+    for point in (Path(os.fsdecode(each)) for each in writable_points_below(str(root))):
+        if action is Action.KEEP:
+            # The files of a disk without the directory cannot be removed, so none is lost.
+            with suppress(OSError):
+                _act_on_disk(point, action, vm_id=vm_id, release=release)
+        elif os.path.isdir(point / REPLACED):
+            _act_on_disk(point, action, vm_id=vm_id, release=release)
+
+
+def _act_on_disk(root: Path, action: Action, *, vm_id: str, release: int) -> None:
     trial = root / trial_path(vm_id)
     ended = trial.with_name(f"{trial.name}-in-release-{release}")
     if action is Action.KEEP:
+        if not (trial / str(release)).exists():
+            # The disk may have been away when an earlier trial ended.
+            _act_on_disk(root, Action.PUT_BACK, vm_id=vm_id, release=release - 1)
         _make_directories(trial / "files")
+        _make_directories(trial / str(release))
         return
     # This makes virtiofsd remove files again.
     if trial.exists() and not ended.exists():
@@ -77,7 +94,7 @@ def act(root: Path, action: Action, *, vm_id: str, release: int) -> None:
     elif ended.exists():
         _put_back(root, ended)
         os.sync()
-    for directory in (ended / "files", ended, root / REPLACED):
+    for directory in (*ended.glob("[0-9]*"), ended / "files", ended, root / REPLACED):
         with suppress(OSError):
             directory.rmdir()
 

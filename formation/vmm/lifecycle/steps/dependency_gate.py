@@ -12,7 +12,7 @@ from contextlib import suppress
 import structlog
 import trio
 
-from formation.core.errors import FormationError
+from formation.core.errors import HostError
 from formation.core.event import NetLeased
 from formation.core.model.workload.reasons import WAITING_PREFIX
 from formation.core.share import is_folder
@@ -114,8 +114,8 @@ class DependencyGate:
         # Files come back before a mirror is written back, which decides about any that are state.
         try:
             await self._trials.prepare(record)
-        except FormationError as exc:
-            return f"a place for the files that its update removes: {exc.message}"
+        except HostError as exc:
+            return exc.message
         if record.spec.runs_in:
             return await self._containers.missing_mount(record)
         try:

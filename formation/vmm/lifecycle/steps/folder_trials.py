@@ -61,28 +61,36 @@ class FolderTrials:
     async def run(self) -> None:
         """End the trials that are over, until cancelled."""
         while True:
-            has_succeeded = await self._end_finished()
-            await trio.sleep(POLL_S if has_succeeded else RETRY_S)
+            failures = await self._end_finished()
+            await trio.sleep(RETRY_S if failures else POLL_S)
 
     async def prepare(self, record: VmRecord) -> None:
-        """Call this before a service starts. Raises `HostError` if it is on trial, and its removed files cannot be kept."""
+        """Call this before a service starts. Raises `HostError`, whose message is what the service must wait for."""
         if record.spec.app is None or not (shares := written_folders([record.spec])):
             return
         owner, app, vm_id = record.owner, record.spec.app.app, enclosing_vm_id(record)
-        await self._end_finished(of=(owner, app))
+        for trial, error in (await self._end_finished(of=(owner, app))).items():
+            if trial.share in shares and self._action_for(trial) is Action.PUT_BACK:
+                raise HostError(f"the files that an undone update has removed from a host folder: {error.message}")
         if self._stage(owner, app) is not Stage.APPLY or (found := self.state.view.app(owner, app)) is None:
             return
         for share in sorted(shares - self.mirrors.state_shares(vm_id)):
             trial = _Trial(owner=owner, app=app, release=found.releases[-1].number, vm_id=vm_id, share=share)
             async with self._lock:
                 if trial not in self._begun:
-                    await self._store(self._trials | {trial})
-                    await self._act(trial, Action.KEEP)
-                    self._begun.add(trial)
+                    await self._begin(trial)
 
-    async def _end_finished(self, *, of: tuple[str, str] | None = None) -> bool:
-        """Return whether none has failed."""
-        has_failed = False
+    async def _begin(self, trial: _Trial) -> None:
+        try:
+            await self._store(self._trials | {trial})
+            await self._act(trial, Action.KEEP)
+        except FormationError as exc:
+            raise HostError(f"a place for the files that its update removes: {exc.message}") from exc
+        self._begun.add(trial)
+
+    async def _end_finished(self, *, of: tuple[str, str] | None = None) -> dict[_Trial, FormationError]:
+        """Return those that could not be ended."""
+        failures = {}
         for trial in [each for each in self._trials if of in (None, (each.owner, each.app))]:
             async with self._lock:
                 if trial not in self._trials or (action := self._action_for(trial)) is Action.KEEP:
@@ -93,8 +101,8 @@ class FolderTrials:
                     await self._store(self._trials - {trial})
                 except FormationError as exc:
                     log.warning("folder.trial_not_ended", app=trial.app, error=exc.message, hint=exc.hint)
-                    has_failed = True
-        return not has_failed
+                    failures[trial] = exc
+        return failures
 
     def _action_for(self, trial: _Trial) -> Action:
         app = self.state.view.app(trial.owner, trial.app)

@@ -48,3 +48,10 @@ def test_a_good_update_leaves_no_trace_and_spares_older_kept_versions(tmp_path):
     (tmp_path / REPLACED / "older").write_text("older")
     act(tmp_path, Action.DISCARD, vm_id=VM, release=2)
     assert put_back(tmp_path) == ({}, {"older"})
+
+
+def test_a_good_update_does_not_discard_the_files_of_a_trial_that_never_ended(tmp_path):
+    remove(tmp_path, ("scan", "imported"))
+    for action in (Action.KEEP, Action.KEEP, Action.DISCARD):
+        act(tmp_path, action, vm_id=VM, release=4)
+    assert [path.name for path in tmp_path.iterdir()] == ["scan"]

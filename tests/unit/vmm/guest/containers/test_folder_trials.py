@@ -44,7 +44,7 @@ async def test_an_undo_brings_back_what_was_in_a_library_and_nothing_else(tmp_pa
         host.file("pool/drop/late", "late")
         script = "sleep 1; cd /drop; mv scan late download /tmp; rm -r 2027 /pool/beside; echo >journal; rm journal; ls -A"
         assert await ask(web, script) == "disk"
-        assert "busy" in await ask(web, "rm /drop/disk/film")
+        assert await ask(web, "rm /drop/disk/film; ls -A /drop/disk") == ""
         assert "busy" in await ask(web, f"rm -r /drop/{REPLACED}")
         await act(Action.PUT_BACK)
         assert files_of(drop.path) == before | {"late": "late"}
