@@ -73,11 +73,11 @@ def record(plan: Plan, sheet: Sheet) -> None:
 
 
 @contextmanager
-def node_with_image(sheet: Sheet, mirror: str) -> Iterator[tuple[Commands, int]]:
-    """Start one node, import `IMAGE` from a local registry, and yield the node's commands and process id."""
+def node_with_image(sheet: Sheet, mirror: str, *, voter_count: int = 1) -> Iterator[tuple[Commands, int]]:
+    """Start the nodes, import `IMAGE` from a local registry, and yield the first node's commands and process id."""
     mirrors = f'registry_mirrors = ["docker.io={mirror}", "docker.io=none"]'
-    with formation_network(voter_count=1, settings=(*SETTINGS, mirrors)) as voters:
-        formation, (node_pid,) = Commands(voters.local), voters.pids()
+    with formation_network(voter_count=voter_count, settings=(*SETTINGS, mirrors)) as voters:
+        formation, (node_pid, *_) = Commands(voters.local), voters.pids()
         is_emulated = voters.local.nodes[0].client.get("/v1/status")["host"]["accelerator"] == "tcg"
         sheet.notes.append("Guests were emulated" if is_emulated else "Guests ran with KVM")
         formation("image", "import", f"oci:docker.io/library/{IMAGE}", timeout_s=TIMEOUT_S)

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from bench.macro.density import IMAGE, SETTINGS, TIMEOUT_S
+from bench.macro.density import IMAGE, TIMEOUT_S, node_with_image
 from bench.macro.namespaces import require_namespaces
-from bench.macro.state_network import data_folder, formation_network
+from bench.macro.state_network import data_folder
 from bench.results import OURS
 from bench.sheet import CannotMeasureError, Sheet, require
 from formation.cli.demo.local_network import LocalCluster
@@ -62,16 +62,15 @@ def record(plan: Plan, sheet: Sheet) -> None:
     """Run the scenario."""
     require_namespaces()
     require("qemu-system-x86_64", "mke2fs", "mmdebstrap", "docker-registry", "skopeo")
-    with data_folder() as folder, hub_mirror(folder / "registry", IMAGE) as registry:
-        mirrors = f'registry_mirrors = ["docker.io={registry.host}", "docker.io=none"]'
-        with formation_network(voter_count=2, settings=(*SETTINGS, mirrors)) as voters:
-            formation = Commands(voters.local)
-            is_emulated = voters.local.nodes[0].client.get("/v1/status")["host"]["accelerator"] == "tcg"
-            sheet.notes.append("Guests were emulated" if is_emulated else "Guests ran with KVM")
-            _deploy(plan, formation, folder)
-            _backups(plan, sheet, formation)
-            formation("down", "-p", "volume", "--volumes", "--yes", timeout_s=TIMEOUT_S)
-            _copies(plan, sheet, formation)
+    with (
+        data_folder() as folder,
+        hub_mirror(folder / "registry", IMAGE) as registry,
+        node_with_image(sheet, registry.host, voter_count=2) as (formation, _),
+    ):
+        _deploy(plan, formation, folder)
+        _backups(plan, sheet, formation)
+        formation("down", "-p", "volume", "--volumes", "--yes", timeout_s=TIMEOUT_S)
+        _copies(plan, sheet, formation)
 
 
 def _deploy(plan: Plan, formation: Commands, folder: Path) -> None:
