@@ -229,16 +229,21 @@ class Lan:
         """)
         return device
 
-    def add_node(self, name: str, *, settings: Sequence[str] = (), launcher: Sequence[str] = ()) -> Node:
-        """Start a node. The first creates the cluster, and the others join it with the same owner."""
+    def add_node(
+        self, name: str, *, settings: Sequence[str] = (), launcher: Sequence[str] = (), key: Path | None = None
+    ) -> Node:
+        """Start a node. The first creates the cluster, and the others join it with the same owner.
+
+        One with the saved words of a `key` creates a new cluster instead.
+        """
         node = self.add_device(name, 11 + len(self.nodes), Node)
-        if self.nodes:
+        if self.nodes and key is None:
             invitation = self.nodes[0].formation("cluster", "invite", "--same-owner").stdout
             node.formation("join", re.search(r"fmjoin1_\S+", invitation)[0], "--name", name)
         else:
             # The nodes cannot reach Debian's mirrors.
             prepare_base(CACHE, report=print).prepare_crun()
-            node.formation("init", "--name", name)
+            node.formation("init", "--name", name, *(("--key", key) if key else ()))
         mirrors = f'registry_mirrors = ["docker.io=http://{HUB}", "docker.io=none"]'
         # The last two would reach the host's own systemd.
         own = (f'api_socket = "{node.socket}"', 'keep_awake = "off"', 'dns_host = "off"')
@@ -246,7 +251,7 @@ class Lan:
         node.launcher = launcher
         node.start_node()
         self.nodes.append(node)
-        first = self.nodes[0].client
+        first = (node if key else self.nodes[0]).client
         wait_for(lambda: any(row["name"] == name and row["live"] for row in first.fetch(LIST_NODES)), what=f"{name} is live")
         return node
 

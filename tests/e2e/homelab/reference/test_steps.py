@@ -6,6 +6,7 @@ A step gets a home that works and has lost nothing, and must leave it so. `home.
 from __future__ import annotations
 
 import json
+import shutil
 import time
 
 import pytest
@@ -132,3 +133,19 @@ def test_a_second_machine_runs_the_apps_after_the_first_is_destroyed(home: Home)
     home.drop_torrent()
     home.check()
     assert (home.appdata / "fossil/wiki.fossil").exists()
+
+
+def test_a_new_machine_restores_the_apps_from_the_backup_disk_alone(home: Home) -> None:
+    words, before = home.lan.directory / "words.txt", home.acknowledged()
+    home.server.formation("key", "backup", words)
+    for name in PROJECTS:
+        home.server.formation("app", "backup", name)
+    home.destroy_server()
+    shutil.rmtree(home.data)
+    spare = home.lan.add_node("spare", key=words)
+    home.server, home.visitor.server = spare, spare.address
+    for name in PROJECTS:
+        spare.formation("app", "restore", name, "--from", home.usb, "--yes")
+    home.expect_only(before)
+    home.drop_torrent()
+    home.check()
