@@ -18,6 +18,7 @@ from itertools import chain, combinations, islice, product
 from pathlib import Path, PurePosixPath
 
 from formation.client.apps.data.common_paths import PathUse
+from formation.client.apps.data.folder_names import has_state_name, is_in_state_directory, is_library_name
 from formation.client.apps.planning.observed import Observed
 from formation.client.trees.databases import database_directories
 from formation.compose.definition import AppDefinition
@@ -42,12 +43,6 @@ _LIBRARY_FILE = re.compile(
     r"|tiff?|dng|cr[23]|nef|arw|raf|xmp|pdf|epub|mobi|azw3|cb[rz]|docx?|xlsx?|od[st]|md|iso|zip|rar|7z|gz|zst|torrent|nzb|part)",
     re.IGNORECASE,
 )
-_LIBRARY_NAME = re.compile(
-    r"(?<![a-z])(media|librar(y|ies)|movies?|films?|tv|(tv)?shows|series|anime|videos?|recordings|music|podcasts|(audio|e)?books|comics"
-    r"|photos?|pictures|images|documents|scans|downloads?|torrents|usenet|watch|consume|inbox|drop|uploads?|exports?|backups?)(?![a-z])",
-    re.IGNORECASE,
-)
-_STATE_PATH = re.compile(r"/var/lib/.*|/bitnami(/.*)?|.*/(config|db|databases?|appdata|state)|.*\.(db3?|sqlite3?|duckdb)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,10 +138,13 @@ def _note(path: Path, pairs: Sequence[tuple[FolderUse, FolderUse]], content: _Co
 
 def _may_get_database(path: Path, pair: tuple[FolderUse, FolderUse], content: _Content) -> bool:
     writers = [use for use in pair if use.is_written]
-    is_state = any(use.is_server or _STATE_PATH.fullmatch(use.path_of(path)) for use in writers)
+    targets = [use.path_of(path) for use in writers]
+    is_state = any(use.is_server for use in writers) or any(
+        has_state_name(each) or is_in_state_directory(each) for each in targets
+    )
     if os.path.isfile(path):
-        return bool(_STATE_PATH.fullmatch(str(path)))
-    is_named_library = any(_LIBRARY_NAME.search(name) for name in (*path.parts[-2:], *(use.path_of(path) for use in pair)))
+        return has_state_name(str(path)) or is_in_state_directory(str(path))
+    is_named_library = any(is_library_name(name) for name in (*path.parts[-2:], *(use.path_of(path) for use in pair)))
     is_mostly_library = 2 * content.library_file_count > content.file_count
     if content.file_count >= TELLING_COUNT_MIN and is_mostly_library:
         return False

@@ -7,7 +7,6 @@ large becomes a library, and the databases in a library are state.
 from __future__ import annotations
 
 import dataclasses
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
@@ -15,6 +14,7 @@ from pathlib import Path, PurePosixPath
 from formation.backup.folders.choice import include_command
 from formation.backup.folders.messages import FolderResult
 from formation.client.apps.data.common_paths import PathUse
+from formation.client.apps.data.folder_names import has_state_name, is_in_state_directory, is_library_name
 from formation.client.apps.placement.folder_backups import measure_folder
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.session import Session
@@ -27,31 +27,6 @@ from formation.core.spec.mirrors import GUESSED_STATE_SIZE_MAX_BYTES, FolderKind
 from formation.core.units import format_names, format_size
 from formation.releases import Capability
 
-_STATE_NAME = re.compile(r"\.?(configs?|conf|configuration|settings|db|database|state|appdata)")
-_STATE_DIRECTORIES = ("/var/lib", "/etc", "/bitnami")
-_LIBRARY_WORDS = frozenset(
-    (
-        *(
-            "media",
-            "library",
-            "libraries",
-            "movies",
-            "films",
-            "tv",
-            "shows",
-            "series",
-            "anime",
-            "video",
-            "videos",
-            "recordings",
-        ),
-        *("music", "podcasts", "audiobooks", "books", "ebooks", "comics", "manga", "roms", "games"),
-        *("photos", "pictures", "images", "originals", "documents", "docs", "upload", "uploads", "share", "shares", "shared"),
-        *("download", "downloads", "torrents", "usenet", "incomplete", "complete"),
-        *("consume", "drop", "inbox", "incoming", "watch", "import", "export", "ingest", "scans"),
-        *("backup", "backups", "cache", "transcode", "transcodes", "tmp", "log", "logs"),
-    )
-)
 _NAMED_COUNT_MAX = 3
 
 
@@ -88,18 +63,16 @@ class Evidence:
 
 def guess_kind(evidence: Evidence) -> tuple[FolderKind, str]:
     """Return a folder's kind, and why it is a library if it is one. Pure."""
-    targets, size = [PurePosixPath(each) for each in evidence.targets], evidence.size
+    targets, size = evidence.targets, evidence.size
     if evidence.writers:
         return FolderKind.LIBRARY, f"{format_names(evidence.writers, count_max=_NAMED_COUNT_MAX)} can write there too"
     if size is not None and size.size_bytes > GUESSED_STATE_SIZE_MAX_BYTES:
         return FolderKind.LIBRARY, f"it has over {format_size(GUESSED_STATE_SIZE_MAX_BYTES)}"
-    if any(_STATE_NAME.fullmatch(target.name.lower()) for target in targets):
+    if any(map(has_state_name, targets)):
         return FolderKind.GUESSED_STATE, ""
-    if not _LIBRARY_WORDS.isdisjoint(
-        word for each in (*targets, evidence.path) for word in re.split("[-_. ]", each.name.lower())
-    ):
+    if any(is_library_name(PurePosixPath(each).name) for each in (*targets, evidence.path.name)):
         return FolderKind.LIBRARY, "of its name"
-    if evidence.is_database or any(target.is_relative_to(each) for target in targets for each in _STATE_DIRECTORIES):
+    if evidence.is_database or any(map(is_in_state_directory, targets)):
         return FolderKind.GUESSED_STATE, ""
     if evidence.readers:
         return FolderKind.LIBRARY, f"{format_names(evidence.readers, count_max=_NAMED_COUNT_MAX)} can read it too"

@@ -97,7 +97,7 @@ async def converse(stream: ByteStream, respond: Respond, *, broken: UnavailableE
 
 def _choose_offer(offers: FolderOffers, task: FolderTask, operator: int | None) -> Offer:
     """Return the account's offer, or else one that the operator could make."""
-    offer = next((each for each in offers.offers if (each.account, each.name) == (task.account, task.share)), None)
+    offer = offers.offer_of(task.account, task.share)
     is_read_only = task.action not in ("stage", "place")
     if offer is not None and (is_read_only or not offer.is_read_only):
         return offer

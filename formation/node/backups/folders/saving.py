@@ -21,7 +21,7 @@ from formation.backup.target.repository import list_backups, read_record
 from formation.backup.target.storage import DeletionDeniedError, Storage, TargetFullError
 from formation.core.app import AppRecord, AppRelease
 from formation.core.errors import DecodeError, FormationError, NotFoundError
-from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind
+from formation.core.spec.mirrors import FolderKind
 from formation.core.units import format_count
 from formation.node.backups.folders.peers import is_included, run_task
 from formation.node.backups.folders.serving import FileService, TargetConnection
@@ -29,6 +29,7 @@ from formation.node.backups.folders.upkeep import OwnTarget, open_repository
 from formation.node.queries.local import LocalNode
 from formation.p2p.wire.rpc import printable
 from formation.vmm.devices.folders.offers import PATH_SIZE_MAX_BYTES, FolderOffers
+from formation.vmm.disks.mirrors.folders import recorded_kind
 from formation.vmm.disks.mirrors.session import Mirrored
 
 
@@ -72,10 +73,8 @@ async def save_folders(
 
 
 def _with_mirror(folder: SavedFolder, local: LocalNode, account: str, copy: Mirrored | None) -> SavedFolder:
-    value = local.state.view.value(account, KIND_KEY_PREFIX + folder.share)
-    folder = replace(
-        folder, kind=FolderKind.parse(None if value is None else value.value) or "", mirrored=(), mirror_directory=""
-    )
+    kind = recorded_kind(local.state, account, folder.share)
+    folder = replace(folder, kind=kind or "", mirrored=(), mirror_directory="")
     if copy is None:
         return folder
     return replace(
@@ -91,8 +90,8 @@ def _with_mirror(folder: SavedFolder, local: LocalNode, account: str, copy: Mirr
 
 def known_path(host_folders: FolderOffers | None, account: str, folder: MountedFolder) -> str:
     """Return a folder's absolute path if this node offers it, and otherwise what its release calls it."""
-    offers = host_folders.offers if host_folders else ()
-    return next((offer.path for offer in offers if (offer.account, offer.name) == (account, folder.share)), folder.path)
+    offer = host_folders.offer_of(account, folder.share) if host_folders else None
+    return folder.path if offer is None else offer.path
 
 
 async def _save(

@@ -94,10 +94,14 @@ class FolderOffers:
         """The node labels that advertise the offers."""
         return {share_label(each.name, each.account): access_label(is_read_only=each.is_read_only) for each in self.offers}
 
+    def offer_of(self, account: str, share: str) -> Offer | None:
+        """Return an account's offer of a folder, whatever access it gives."""
+        return next((each for each in self.offers if (each.account, each.name) == (account, share)), None)
+
     def find(self, account: str, spec: ShareSpec) -> Offer | None:
         """Return the offer that permits an account this mount."""
-        own = (each for each in self.offers if each.account == account and each.name == spec.name)
-        return next((each for each in own if spec.is_read_only or not each.is_read_only), None)
+        offer = self.offer_of(account, spec.name)
+        return offer if offer is not None and (spec.is_read_only or not offer.is_read_only) else None
 
     async def add(self, offer: Offer, *, is_preview: bool = False, may_create: bool = False) -> Owners:
         """Check and store an offer, in place of the account's previous one for that path. Raises `FormationError`."""

@@ -66,6 +66,12 @@ def mirrored_folders(state: State, offers: Sequence[Offer], app_vm: VmRecord, *,
     return sorted(folders, key=lambda folder: folder.offer.path)
 
 
+def recorded_kind(state: State, account: str, share: str) -> FolderKind | None:
+    """Return the kind that an account has given a folder."""
+    found = state.view.value(account, KIND_KEY_PREFIX + share)
+    return FolderKind.parse(None if found is None else found.value)
+
+
 def relative_path(inner: Offer, outer: Offer) -> str | None:
     """Return where one folder is in another; None unless it is strictly inside."""
     return inner.path.removeprefix(f"{outer.path}/") if inner.path.startswith(f"{outer.path}/") else None
@@ -90,8 +96,7 @@ def _kind_of(state: State, offer: Offer) -> FolderKind | None:
     choice = state.view.value(offer.account, KEY_PREFIX + offer.name)
     if choice is not None and choice.value == LEFT_OUT:
         return None
-    kind = state.view.value(offer.account, KIND_KEY_PREFIX + offer.name)
-    return FolderKind.parse(None if kind is None else kind.value) or FolderKind.LIBRARY
+    return recorded_kind(state, offer.account, offer.name) or FolderKind.LIBRARY
 
 
 def _written_by_others(state: State, app_vm: VmRecord) -> set[str]:

@@ -84,8 +84,7 @@ class Mirrors:
 
     def offer_of(self, account: str, share: str) -> Offer | None:
         """Return this node's offer of a folder."""
-        offers = self.offers.offers if self.offers else ()
-        return next((offer for offer in offers if (offer.account, offer.name) == (account, share)), None)
+        return self.offers.offer_of(account, share) if self.offers else None
 
     def state_shares(self, vm_id: str) -> set[str]:
         """Return the folders that an undo takes back with a VM's mirror."""
