@@ -114,36 +114,43 @@ class WriteBack:
         doubted = [
             path for path in files if path not in present or not is_unchanged(present[path], saved[path].entry, before_ns)
         ]
-        # A file with several names is fetched once.
-        first: dict[int | bytes, bytes] = {}
-        sources = {path: first.setdefault(saved[path].entry.inode or path, path) for path in doubted}
-        if not self._has_space(sum(saved[path].entry.size_bytes for path in first.values())):
-            sources = self._without_equal(sources, saved, present)
+        # A file with several names is fetched once, by the first of them.
+        by_inode: dict[int | bytes, list[bytes]] = {}
+        for path in doubted:
+            by_inode.setdefault(saved[path].entry.inode or path, []).append(path)
+        names = {paths[0]: paths for paths in by_inode.values()}
+        if not self._has_space(sum(saved[path].entry.size_bytes for path in names)):
+            names = self._without_equal(names, saved, present)
         self._make_hidden()
         shutil.rmtree(self._incoming, ignore_errors=True)
         os.mkdir(self._incoming, 0o700)
-        staged = {path: join(self._incoming, b"%d" % number) for number, path in enumerate(sources)}
-        for path, messages in self._remote.read(sorted(set(sources.values()))):
-            self._write(path, staged[path], saved[path].entry.size_bytes, messages)
-            if (
-                path in present
-                and not saved[path].entry.inode
-                and _has_content(join(self._root, path), present[path], staged[path])
-            ):
-                os.unlink(staged.pop(path))
-        for path, source in sources.items():
-            if path != source:
-                os.link(staged[source], staged[path])
+        staged: dict[bytes, bytes] = {}
+        for number, (path, messages) in enumerate(self._remote.read(sorted(names))):
+            fetched = join(self._incoming, b"%d" % number)
+            self._write(path, fetched, saved[path].entry.size_bytes, messages)
+            staged |= self._stage_names(names[path], fetched, present)
         return staged
 
+    def _stage_names(self, names: list[bytes], fetched: bytes, present: dict[bytes, os.stat_result]) -> dict[bytes, bytes]:
+        """Provide a file for each name that needs one. If the folder has that content at one name, the others link to it."""
+        alike = (path for path in names if path in present and _has_content(join(self._root, path), present[path], fetched))
+        if (equal := next(alike, None)) is not None:
+            others = [path for path in names if not _is_same_file(present, path, equal)]
+            # It may be on another file system inside the folder.
+            with suppress(OSError):
+                staged = _link(join(self._root, equal), others, prefix=fetched + b"-equal")
+                os.unlink(fetched)
+                return staged
+        return {names[0]: fetched} | _link(fetched, names[1:], prefix=fetched)
+
     def _without_equal(
-        self, sources: dict[bytes, bytes], saved: dict[bytes, Saved], present: dict[bytes, os.stat_result]
-    ) -> dict[bytes, bytes]:
+        self, names: dict[bytes, list[bytes]], saved: dict[bytes, Saved], present: dict[bytes, os.stat_result]
+    ) -> dict[bytes, list[bytes]]:
         """Leave out the files that the folder has, without storing any. Raises `HostError` if the rest does not fit."""
         equal, needed_bytes = set(), 0
-        for path, messages in self._remote.read(sorted(set(sources.values()))):
-            entry, status = saved[path].entry, present.get(path)
-            is_equal = not entry.inode and status is not None and stat.S_ISREG(status.st_mode)
+        for path, messages in self._remote.read(sorted(names)):
+            entry = saved[path].entry
+            is_equal = all(_is_same_file(present, each, path) for each in names[path]) and stat.S_ISREG(present[path].st_mode)
             is_equal = is_equal and present[path].st_size == entry.size_bytes
             data_bytes = end = 0
             for offset, data in self._blocks(path, entry.size_bytes, messages):
@@ -156,7 +163,7 @@ class WriteBack:
         if not self._has_space(needed_bytes):
             free = format_size(shutil.disk_usage(self._root).free)
             raise HostError(f"it needs {format_size(needed_bytes)}, and its disk has {free} free", hint="free some space there")
-        return {path: source for path, source in sources.items() if path not in equal}
+        return {path: paths for path, paths in names.items() if path not in equal}
 
     def _blocks(self, path: bytes, size_bytes: int, messages: Iterator[Message]) -> Iterator[tuple[int, bytes]]:
         """Yield the offset and the data of each block that is not all zeros."""
@@ -223,6 +230,18 @@ class WriteBack:
     def _sync(self) -> None:
         with OwnedFd(os.open(self._root, os.O_RDONLY)) as fd:
             call("syncfs", fd)
+
+
+def _is_same_file(present: dict[bytes, os.stat_result], path: bytes, other: bytes) -> bool:
+    return path in present and other in present and os.path.samestat(present[path], present[other])
+
+
+def _link(source: bytes, paths: list[bytes], *, prefix: bytes) -> dict[bytes, bytes]:
+    """Make a hard link for each path, and return where it is."""
+    links = {path: b"%s-%d" % (prefix, number) for number, path in enumerate(paths)}
+    for link in links.values():
+        os.link(source, link)
+    return links
 
 
 def _has_content(path: bytes, status: os.stat_result, other: bytes) -> bool:

@@ -172,3 +172,26 @@ def test_new_inode_numbers_cost_no_transfer(mirrored):
     shutil.copytree(mirrored.folder.rename(mirrored.folder.with_name("moved")), mirrored.folder)
     mirrored.update()
     assert mirrored.pipe.sent_bytes < 16 * 1024
+
+
+@pytest.mark.parametrize("lost", [(), ("first",), ("second",)])
+def test_hard_links_with_equal_content_stay_and_are_not_kept(mirrored, lost):
+    write(mirrored.folder, {"first": "old"})
+    for name in ("second", "third"):
+        os.link(mirrored.folder / "first", mirrored.folder / name)
+    expected, inode = describe(mirrored.folder), (mirrored.folder / "third").stat().st_ino
+    mirrored.update()
+    for name in lost:
+        (mirrored.folder / name).unlink()
+    mirrored.write_back(node_id="second")
+    assert describe(mirrored.folder) == expected
+    assert (mirrored.folder / "third").stat().st_ino == inode
+    assert not mirrored.kept_contents()
+
+
+def test_equal_hard_links_need_no_space(mirrored, mount):
+    mount(mirrored.folder, "1m")
+    write(mirrored.folder, {"first": os.urandom(640 * 1024)})
+    os.link(mirrored.folder / "first", mirrored.folder / "second")
+    mirrored.update()
+    mirrored.write_back(node_id="second")
