@@ -78,7 +78,7 @@ class DataPlace(TypedDict):
 
     place: str
     kind: str
-    """`volume`, `state folder`, `library`, `host file`, `share` or `NAS volume`."""
+    """`volume`, `state folder`, `state file`, `library`, `host file`, `share` or `NAS volume`."""
     protection: str
     """Which promises hold for it, in one line for people."""
 

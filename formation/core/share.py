@@ -64,6 +64,11 @@ def file_share_path(name: str) -> str:
     return f"{TREE_DIRECTORY}/{name}"
 
 
+def is_host_file(share: ShareSpec) -> bool:
+    """Whether a service's share has only one file of the host. That of an app VM does not tell."""
+    return share.path == file_share_path(share.name)
+
+
 def share_label(name: str, owner: str) -> str:
     """Return the label of the nodes on which this account's VMs can mount a share."""
     if _FOLDER_NAME.fullmatch(name):

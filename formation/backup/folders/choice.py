@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from formation.core.app import AppRelease, MountKind, ServiceRelease
-from formation.core.share import NODE_ID_LABEL, ShareSpec, file_share_path, folder_share_name, is_folder
+from formation.core.share import NODE_ID_LABEL, ShareSpec, folder_share_name, is_folder, is_host_file
 
 KEY_PREFIX = "folder-backups/"
 """The name of the folder's share follows."""
@@ -26,21 +26,26 @@ class MountedFolder:
     share: str
     node_id: str
     is_read_only: bool
+    is_file: bool = False
 
 
 def mounted_folders(release: AppRelease, *, with_files: bool = False) -> list[MountedFolder]:
-    """Return each of a release's folders once. Its single files of the host cannot be backed up."""
+    """Return each of a release's folders once. Its host files are backed up only as state, and never with restic."""
     found: dict[tuple[str, str], MountedFolder] = {}
     specs = {service.spec.name: service.spec for service in release.services}
     # An app VM decides the node, but only its containers know the paths.
     for service in (each for each in release.services if not each.spec.is_app_vm):
         node_id = specs.get(service.spec.runs_in or "", service.spec).require.get(NODE_ID_LABEL, "")
         for share in filter(is_folder, service.spec.shares):
-            if share.path == file_share_path(share.name) and not with_files:
+            if is_host_file(share) and not with_files:
                 continue
             if (node_id, share.name) not in found or not share.is_read_only:
                 found[node_id, share.name] = MountedFolder(
-                    path=path_of(service, share), share=share.name, node_id=node_id, is_read_only=share.is_read_only
+                    path=path_of(service, share),
+                    share=share.name,
+                    node_id=node_id,
+                    is_read_only=share.is_read_only,
+                    is_file=is_host_file(share),
                 )
     return sorted(found.values(), key=lambda folder: folder.path)
 

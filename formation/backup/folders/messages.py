@@ -40,6 +40,8 @@ class FolderTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The restore replaces the app's mirror. Without snapshots, `place` only creates the folder if it is missing."""
     keeps_folder: bool = False
     """The mirror must not be written back to this folder."""
+    is_file: bool = False
+    """It is a host file. Only a mirror restores one."""
 
     @property
     def digest(self) -> str:

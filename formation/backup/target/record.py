@@ -138,7 +138,7 @@ class SavedFolder(msgspec.Struct, frozen=True, kw_only=True):
     mirrored: tuple[str, ...] = ()
     """The paths in it that the app's mirror has, at the moment of the volumes. An empty one is the whole folder."""
     mirror_directory: str = ""
-    """Where its root is in the mirror."""
+    """Where its root is in the mirror. For a host file, that is the file."""
 
     @property
     def is_mirrored(self) -> bool:

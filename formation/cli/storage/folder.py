@@ -125,7 +125,7 @@ def back_up_folder(
     if off + state + library > 1:
         raise UsageError("--off, --state and --library exclude each other", hint="give one of them")
     kind = FolderKind.STATE if state else FolderKind.LIBRARY if library else None
-    mounted, real = _app_folders(cli, ""), os.path.abspath(path)
+    mounted, real = _app_folders(cli, "", with_files=True), os.path.abspath(path)
     # This machine's links mean nothing for a folder on another node.
     if all(row["share"] != folder_share_name(Path(real)) for row in mounted):
         real = _node_path(cli, path)
@@ -135,6 +135,10 @@ def back_up_folder(
         raise NotFoundError(
             f"none of your apps mounts {real!r} as a host folder", hint="formation app show APP lists its folders"
         )
+    if apps and not off and all(row["share"] != share for row in _app_folders(cli, "")):
+        if library:
+            raise UsageError(f"{real} is a file, and cannot be a library", hint="choose --state or --off")
+        state, kind = True, FolderKind.STATE
     choose_folder(Account(cli.client, cli.signer), share, is_included=not off)
     if kind is not None:
         choose_kind(Account(cli.client, cli.signer), share, kind)
@@ -166,12 +170,13 @@ def warn_of_left_out(cli: Cli, app: str = "") -> None:
             )
 
 
-def _app_folders(cli: Cli, app: str) -> list[AppFolder]:
+def _app_folders(cli: Cli, app: str, *, with_files: bool = False) -> list[AppFolder]:
     from formation.client.apps.records import list_apps
     from formation.client.backups.folders import app_folders
 
     owner = own_id(cli)
-    return app_folders(cli.client, owner, (each for each in list_apps(cli.client, owner) if app in ("", each.name)))
+    apps = (each for each in list_apps(cli.client, owner) if app in ("", each.name))
+    return app_folders(cli.client, owner, apps, with_files=with_files)
 
 
 def _node_path(cli: Cli, path: str | os.PathLike[str]) -> str:

@@ -20,7 +20,7 @@ from formation.client.vm_request import nodes_older_than
 from formation.core.app import AppRecord, is_clone, release_in_use
 from formation.core.errors import NotFoundError
 from formation.core.spec import VmSpec
-from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind, mirror_of, written_folders
+from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind, mirror_of, written_host_paths
 from formation.releases import Capability
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def state_folders(api: Client, owner: str, specs: Sequence[VmSpec]) -> set[str]:
     if not any(map(mirror_of, specs)):
         return set()
     kinds, choices = folder_kinds(api, owner), folder_choices(api, owner)
-    mirrored = written_folders(spec for spec in specs if spec.runs_in)
+    mirrored = written_host_paths(spec for spec in specs if spec.runs_in)
     return {share for share in mirrored if kinds.get(share, FolderKind.LIBRARY).is_state and choices.get(share, True)}
 
 
@@ -81,10 +81,12 @@ def choose_kind(account: Account, share: str, kind: FolderKind) -> None:
     account.put(KIND_KEY_PREFIX + share, kind.encode())
 
 
-def app_folders(api: Client, owner: str, apps: Iterable[AppRecord]) -> list[AppFolder]:
+def app_folders(api: Client, owner: str, apps: Iterable[AppRecord], *, with_files: bool = False) -> list[AppFolder]:
     """Return the host folders of some of an account's apps. Those that a clone sees are its original's."""
     originals = (app for app in apps if app.releases and not is_clone(app))
-    mounted = [(app.name, each) for app in originals for each in mounted_folders(release_in_use(app.releases))]
+    mounted = [
+        (app.name, each) for app in originals for each in mounted_folders(release_in_use(app.releases), with_files=with_files)
+    ]
     if not mounted:
         return []
     choices, paths, has_target = folder_choices(api, owner), offered_paths(api), has_folder_target(api, owner)

@@ -16,7 +16,7 @@ from formation.core.share import NODE_ID_LABEL
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.definition import replicas_of
 from formation.core.spec.merged_settings import COPY_FIELDS, PLACEMENT_KEYS, merged
-from formation.core.spec.mirrors import mirror_of, written_folders
+from formation.core.spec.mirrors import mirror_of, written_host_paths
 from formation.core.spec.records import MEMORY_MIB_MAX, VCPUS_MAX, VmSpec, VolumeSpec, WhenCutOff, cpu_millis_of
 
 # An idle emulated guest takes 0.005 cores.
@@ -33,7 +33,7 @@ def with_containers(app_vm: VmSpec, containers: Sequence[VmSpec], disks: Mapping
     It keeps its mirror while a container writes to a host folder.
     """
     volumes = exported({name for spec in containers for name in mounted_volumes(spec)} & disks.keys(), disks)
-    if written_folders(containers):
+    if written_host_paths(containers):
         volumes += tuple(each for each in app_vm.volumes if each.name == mirror_of(app_vm))
     shares = sorted((each for spec in containers for each in spec.shares), key=lambda each: (each.name, not each.is_read_only))
     union = {each.name: replace(each, path=f"{SHARES_DIRECTORY}/{each.name}") for each in shares}

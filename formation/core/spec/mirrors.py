@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from formation.core.model.workload.clone import clone_volume_name
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
-from formation.core.share import ShareSpec, file_share_path, is_folder
+from formation.core.share import ShareSpec, is_folder, is_host_file
 from formation.core.spec.records import VmSpec, VolumeSpec
 from formation.core.units import GIB
 
@@ -77,10 +77,14 @@ def with_mirror(app_vm: VmSpec) -> VmSpec:
     return replace(app_vm, volumes=(*app_vm.volumes, volume), named_volumes=(*app_vm.named_volumes, name))
 
 
+def written_host_paths(containers: Iterable[VmSpec]) -> set[str]:
+    """Return the shares of the host folders and the host files that these services can write to."""
+    return {share.name for share in _written_shares(containers)}
+
+
 def written_folders(containers: Iterable[VmSpec]) -> set[str]:
-    """Return the shares of the host folders that these services can write to. Single files of the host are not among them."""
-    shares = (share for spec in containers if not spec.is_app_vm for share in spec.shares)
-    return {share.name for share in shares if _is_directory(share) and not share.is_read_only}
+    """Return those of them that are directories."""
+    return {share.name for share in _written_shares(containers) if not is_host_file(share)}
 
 
 def writes_outside(specs: Sequence[VmSpec], states: Collection[str]) -> bool:
@@ -104,5 +108,6 @@ def files_path(share: str) -> str:
     return f"{share}/files"
 
 
-def _is_directory(share: ShareSpec) -> bool:
-    return is_folder(share) and share.path != file_share_path(share.name)
+def _written_shares(containers: Iterable[VmSpec]) -> list[ShareSpec]:
+    shares = (share for spec in containers if not spec.is_app_vm for share in spec.shares)
+    return [share for share in shares if is_folder(share) and not share.is_read_only]

@@ -24,7 +24,7 @@ from formation.core.model.workload.use import VmUse
 from formation.core.spec import ROOT_DISK, Desired, VmPhase, VmRecord
 from formation.core.spec.architectures import images_of, running_architecture
 from formation.core.spec.containers import enclosing_vm_id, mounted_volumes
-from formation.core.spec.mirrors import mirror_of, written_folders
+from formation.core.spec.mirrors import mirror_of, written_host_paths
 from formation.core.units import format_duration
 from formation.net.config.ipam import vm_address_text
 from formation.net.dns.index import Names
@@ -136,7 +136,7 @@ class VmViews:
         if record.spec.active_job is not None and record.spec.desired is Desired.RUNNING:
             shown["next_tick_ms"] = upcoming_tick(record.spec.active_job, record.status.job, now_ms=self.local.now_ms()) or 0
         shown["service"] = self._service(record)
-        has_data = mounted_volumes(record.spec) or (mirror_of(enclosing.spec) and written_folders([record.spec]))
+        has_data = mounted_volumes(record.spec) or (mirror_of(enclosing.spec) and written_host_paths([record.spec]))
         shown["copies"] = msgspec.to_builtins(self.copies(enclosing if has_data else record))
         shown["use"] = msgspec.to_builtins(self._use(record, enclosing))
         shown["kernel"], shown["next_kernel"] = msgspec.to_builtins(self.uses.kernels_of(enclosing))

@@ -103,7 +103,7 @@ class Actions:
         cautions = (
             ["from now on, you are notified of new images; none is applied unless you ask"] if before.policy is None else []
         )
-        if any(each["kind"] not in ("volume", "state folder") for each in self._apps.status(self._name)["data"]):
+        if any(each["kind"] not in ("volume", "state folder", "state file") for each in self._apps.status(self._name)["data"]):
             cautions.append(OTHER_DATA)
         if cautions:
             plan = ["New images are first rehearsed on a clone. If the update fails, it is undone with the data."]

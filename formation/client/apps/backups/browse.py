@@ -16,6 +16,7 @@ from formation.client.backups.guest_files import GuestFiles, Mounts, StoredDisk,
 from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError
+from formation.core.share import is_host_file
 from formation.core.spec import VmSpec
 from formation.core.spec.mirrors import mirror_name
 
@@ -68,6 +69,8 @@ def _mirrored_mounts(backup: AppBackup, service: VmSpec | None) -> Mounts:
     mounts = {}
     for folder in backup.folders:
         points = {_TOP / folder.path: (folder.share, _TOP)} if service is None else mounts_of(service, [folder.share])
+        if service is not None and any(each.name == folder.share and is_host_file(each) for each in service.shares):
+            points = dict.fromkeys(points, (folder.share, _TOP))
         for point, (_, inner) in points.items():
             for part in (_TOP / each for each in folder.mirrored):
                 if inner.is_relative_to(part) or part.is_relative_to(inner):

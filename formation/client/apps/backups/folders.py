@@ -48,7 +48,7 @@ from formation.client.intents import Account
 from formation.core.app import ServiceRelease
 from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError
 from formation.core.share import access_label, folder_share_name, offer_command, share_label
-from formation.core.spec.mirrors import FolderKind, mirror_name, written_folders
+from formation.core.spec.mirrors import FolderKind, mirror_name, written_host_paths
 from formation.core.units import format_count, format_size
 
 MODES = ("missing", "overwrite", "keep")
@@ -220,7 +220,7 @@ class _Planner:
         """The folders that the restore cannot provide, and why."""
         backup = found.backup
         has_mirror = any(volume.name == mirror_name(backup.app) for volume in backup.volumes)
-        self.mirrored = written_folders(each.spec for each in backup.release.services if each.spec.runs_in and has_mirror)
+        self.mirrored = written_host_paths(each.spec for each in backup.release.services if each.spec.runs_in and has_mirror)
         """The shares of the folders of which the restored mirror may have a copy."""
 
     def add(self, folder: MountedFolder) -> None:
@@ -269,7 +269,11 @@ class _Planner:
             raise self._not_offered(folder, "its node does not offer it")
         result = self._add_step(folder, FolderRequest(task=self._task(folder)))
         if not result.exists:
-            self.questions.append(f"{folder.path} would be created, and get its files from the backup")
+            self.questions.append(
+                f"{folder.path} would be created, and get its {'content' if folder.is_file else 'files'} from the backup"
+            )
+        elif folder.is_file:
+            self.questions.append(f"{folder.path} would go back too; its present version is kept on its node")
         else:
             self.questions.append(f"{folder.path} would go back too; what that replaces is kept in a hidden directory there")
         self.questions += _mount_doubts(folder.path, saved, result)
@@ -286,6 +290,7 @@ class _Planner:
             share=folder.share,
             path=folder.path,
             has_mirror=folder.share in self.mirrored,
+            is_file=folder.is_file,
         )
 
     def _add_step(self, folder: MountedFolder, request: FolderRequest, *, is_complete: bool = True) -> FolderResult:
@@ -362,7 +367,8 @@ class _Planner:
             effect = "could not be read, and would go back to its last copy before this backup" if has_copy else why
             self.questions.append(f"host folder {folder.path} {effect}: {saved.error}")
         else:
-            but = ", except for its databases" if folder.share in self.mirrored and self._mode != "keep" else ""
+            has_databases = folder.share in self.mirrored and self._mode != "keep" and not folder.is_file
+            but = ", except for its databases" if has_databases else ""
             self.notes.append(f"host folder {folder.path} {why}, and stays as it is{but}")
         if not is_offered:
             # Only the operator can know whether the directory at that path has the app's files.

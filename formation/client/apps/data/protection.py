@@ -13,7 +13,7 @@ from formation.core.model.copies import is_automatic
 from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.share import is_folder
 from formation.core.spec import VmSpec
-from formation.core.spec.mirrors import FolderKind, is_mirror_name, mirror_of, written_folders
+from formation.core.spec.mirrors import FolderKind, is_mirror_name, mirror_of, written_host_paths
 
 _NOTHING = "no backups, undo, drills or copy"
 
@@ -47,22 +47,27 @@ def data_places(app: str, release: AppRelease, given: Circumstances) -> list[Dat
 
 
 def _folders(release: AppRelease, given: Circumstances) -> Iterator[DataPlace]:
-    specs, directories = [service.spec for service in release.services], mounted_folders(release)
+    specs = [service.spec for service in release.services]
     app_vm = next((spec for spec in specs if mirror_of(spec)), None)
-    mirrored = written_folders(spec for spec in specs if spec.runs_in and app_vm)
-    apart = written_folders(spec for spec in specs if not spec.runs_in)
+    mirrored = written_host_paths(spec for spec in specs if spec.runs_in and app_vm)
+    apart = written_host_paths(spec for spec in specs if not spec.runs_in)
     for folder in mounted_folders(release, with_files=True):
         path, kind = given.paths.get(folder.share, folder.path), given.kinds.get(folder.share, FolderKind.LIBRARY)
         is_mirrored = folder.share in mirrored - apart and given.included.get(folder.share, True)
-        if folder not in directories:
-            yield DataPlace(place=path, kind="host file", protection=_NOTHING)
-        elif app_vm is not None and is_mirrored and kind.is_state:
-            yield DataPlace(place=path, kind="state folder", protection=_like_a_volume(app_vm, given))
+        if app_vm is not None and is_mirrored and kind.is_state:
+            name = "state file" if folder.is_file else "state folder"
+            yield DataPlace(place=path, kind=name, protection=_like_a_volume(app_vm, given))
+        elif folder.is_file:
+            command = f"{include_command(path)} --state{'' if app_vm else ', and then formation up'}"
+            way = "" if folder.is_read_only or folder.share in apart else f"; to change that: {command}"
+            yield DataPlace(place=path, kind="host file", protection=_NOTHING + way)
         else:
             text = _like_a_library(folder, path, given)
             if is_mirrored:
                 text += "; the databases in it are state"
-            elif app_vm is None and folder.share in written_folders(specs) - apart and given.included.get(folder.share, True):
+            elif (
+                app_vm is None and folder.share in written_host_paths(specs) - apart and given.included.get(folder.share, True)
+            ):
                 text += "; formation up offers to protect its state"
             yield DataPlace(place=path, kind="library", protection=text)
 

@@ -36,13 +36,11 @@ def plan_folder_backups(session: Session, app: AppDefinition, observed: Observed
     mounted, written = {each.share for each in earlier}, {each.share for each in earlier if not each.is_read_only}
     for node_id, folder in _each_once(app):
         path, share = str(folder.source), folder_share_name(folder.source)
-        if folder.is_file:
-            notes += [] if folder.is_read_only else [f"{path} is not backed up, because it is a single file of the host"]
-            continue
         if share in choices:
             notes += [] if choices[share] else [f"{path} is left out of backups"]
             continue
-        if folder.is_read_only and share in mounted:
+        # The kind of a host file decides whether it is backed up.
+        if folder.is_file or (folder.is_read_only and share in mounted):
             continue
         found = measure_folder(session, node_id, folder.source)
         subject = f"{path} ({size_text(found)})"

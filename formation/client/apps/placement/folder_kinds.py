@@ -23,7 +23,7 @@ from formation.client.vm_request import nodes_older_than
 from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 from formation.compose.mapping.known_images import is_database
 from formation.core.share import NODE_ID_LABEL, folder_share_name
-from formation.core.spec.mirrors import GUESSED_STATE_SIZE_MAX_BYTES, FolderKind, mirror_of, written_folders
+from formation.core.spec.mirrors import GUESSED_STATE_SIZE_MAX_BYTES, FolderKind, mirror_of, written_host_paths
 from formation.core.units import format_names, format_size
 from formation.releases import Capability
 
@@ -53,6 +53,7 @@ class Evidence:
     path: Path
     targets: Sequence[str]
     """Where the services mount it."""
+    is_file: bool = False
     is_database: bool = False
     size: FolderResult | None = None
     writers: Sequence[str] = ()
@@ -68,6 +69,8 @@ def guess_kind(evidence: Evidence) -> tuple[FolderKind, str]:
         return FolderKind.LIBRARY, f"{format_names(evidence.writers, count_max=_NAMED_COUNT_MAX)} can write there too"
     if size is not None and size.size_bytes > GUESSED_STATE_SIZE_MAX_BYTES:
         return FolderKind.LIBRARY, f"it has over {format_size(GUESSED_STATE_SIZE_MAX_BYTES)}"
+    if evidence.is_file:
+        return (FolderKind.LIBRARY, "it is a log") if evidence.path.suffix == ".log" else (FolderKind.GUESSED_STATE, "")
     if any(map(has_state_name, targets)):
         return FolderKind.GUESSED_STATE, ""
     if any(is_library_name(PurePosixPath(each).name) for each in (*targets, evidence.path.name)):
@@ -94,7 +97,8 @@ def plan_kinds(
         note = f"state in host folders is protected like a volume once all nodes have version {Capability.MIRRORS.since}"
         return KindPlan(has_mirror=had_mirror, notes=(note,))
     apart = {path for path, users in uses.items() if any(service.container is None for service, _ in users)}
-    notes = [_apart_note(path) for path in sorted(apart)]
+    files = {path for path, users in uses.items() if any(folder.is_file for _, folder in users)}
+    notes = [_apart_note(path, is_file=path in files) for path in sorted(apart)]
     recorded = folder_kinds(session.api, session.owner)
     kinds, decided = dict[str, FolderKind](), dict[Path, FolderKind]()
     for path in sorted(uses.keys() - apart):
@@ -106,9 +110,10 @@ def plan_kinds(
         elif kind is FolderKind.GUESSED_STATE and share in _written_by_others(observed):
             kind, why = guess_kind(evidence)
         kinds |= {} if recorded.get(share) is kind else {share: kind}
-        decided[path] = kind
-        notes.append(_note(path, kind, why))
-    earlier = written_folders(service.spec for release in observed.releases for service in release.services)
+        # A mirror has the databases of a library, but nothing of a file that is no state.
+        decided |= {path: kind} if kind.is_state or path not in files else {}
+        notes.append(_note(path, kind, why, is_file=path in files))
+    earlier = written_host_paths(service.spec for release in observed.releases for service in release.services)
     states = {folder_share_name(path): str(path) for path, kind in decided.items() if kind.is_state}
     if not decided or had_mirror or not earlier:
         return KindPlan(has_mirror=had_mirror or bool(decided), kinds=kinds, states=frozenset(states), notes=tuple(notes))
@@ -129,7 +134,7 @@ def plan_kinds(
 def _written_uses(app: AppDefinition) -> dict[Path, list[tuple[ServiceDefinition, HostFolder]]]:
     uses: dict[Path, list[tuple[ServiceDefinition, HostFolder]]] = {}
     for service in app.services:
-        for folder in (each for each in service.folders if not (each.is_read_only or each.is_file)):
+        for folder in (each for each in service.folders if not each.is_read_only):
             uses.setdefault(folder.source, []).append((service, folder))
     return uses
 
@@ -145,6 +150,7 @@ def _evidence(
     return Evidence(
         path=path,
         targets=[folder.path for _, folder in users],
+        is_file=any(folder.is_file for _, folder in users),
         is_database=any(is_database(service.image) for service, _ in users),
         writers=sorted(writers),
         readers=sorted({use.app for use in others if use.path == path}),
@@ -155,16 +161,20 @@ def _written_by_others(observed: Observed) -> dict[str, str]:
     """Map each share that another app writes to, to that app."""
     specs = (vm.spec for vm in observed.vms.values() if not vm.spec.clone_of)
     others = ((spec.app.app, spec) for spec in specs if spec.app and spec.app.app != observed.name)
-    return {share: app for app, spec in others for share in written_folders([spec])}
+    return {share: app for app, spec in others for share in written_host_paths([spec])}
 
 
-def _note(path: Path, kind: FolderKind, why: str) -> str:
+def _note(path: Path, kind: FolderKind, why: str, *, is_file: bool) -> str:
     command = include_command(str(path))
     if kind.is_state:
-        return f"{path} is state: it is backed up, undone and copied with the volumes; to change that: {command} --library"
+        option = "--off" if is_file else "--library"
+        return f"{path} is state: it is backed up, undone and copied with the volumes; to change that: {command} {option}"
+    if is_file:
+        return f"{path} has no backups, undo or copies{why and ' because '}{why}; to change that: {command} --state"
     subject = f"{path} is a library{why and ' because '}{why}"
     return f"{subject}: it never goes back, and a second machine would lack it; to change that: {command} --state"
 
 
-def _apart_note(path: Path) -> str:
-    return f"{path} is treated as a library, without undo or copies, because a service with a VM of its own writes to it"
+def _apart_note(path: Path, *, is_file: bool) -> str:
+    effect = "has no backups, undo or copies" if is_file else "is treated as a library, without undo or copies"
+    return f"{path} {effect}, because a service with a VM of its own writes to it"

@@ -104,7 +104,13 @@ def _choose_offer(offers: FolderOffers, task: FolderTask, operator: int | None) 
     if operator is not None and task.path and folder_share_name(Path(task.path)) == task.share:
         if offer is not None and operator in (0, offer.user):
             return replace(offer, is_read_only=False)
-        return Offer(path=task.path, account=task.account, is_read_only=is_read_only, user=operator)
+        return Offer(
+            path=task.path,
+            account=task.account,
+            is_read_only=is_read_only,
+            user=operator,
+            is_file=task.is_file or msgspec.UNSET,
+        )
     command = offer_command(task.path or "PATH", task.account, is_read_only=False)
     raise DeniedError(f"its node does not offer it{' for writing' if offer else ''}", hint=f"run this there: {command}")
 

@@ -69,6 +69,10 @@ async def save_folders(
                 folder = _failed(previous, exc)
             warnings += _warnings(previous, folder)
         saved.append(_with_mirror(folder, local, app.owner, copies.get(each.share)))
+    for each in mounted_folders(release, with_files=True):
+        if each.is_file and each.share in whole:
+            file = SavedFolder(path=each.path, share=each.share, node_id=each.node_id)
+            saved.append(_with_mirror(file, local, app.owner, copies[each.share]))
     return tuple(saved), tuple(warnings)
 
 

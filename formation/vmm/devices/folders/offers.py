@@ -142,7 +142,7 @@ class FolderOffers:
         return await self._check(offer, partial(self._check_present if offer in self.offers else self._check_new, offer))
 
     async def create(self, offer: Offer, *, is_preview: bool) -> tuple[Owners, Path]:
-        """Create a folder that `examine` does not find, with its user's rights, and return the same as that would."""
+        """Create the folder or file that `examine` does not find, with its user's rights. Return the same as that would."""
         return await self._check(offer, partial(self._create, offer, is_preview=is_preview))
 
     async def resolve(self, account: str, specs: Iterable[ShareSpec]) -> dict[str, Share]:
@@ -211,9 +211,12 @@ class FolderOffers:
                 if is_preview:
                     break
                 with reaching_as(owners.user, owners.groups), OwnedFd(open_directory(str(each.parent))) as fd:
-                    os.mkdir(each.name, 0o755, dir_fd=fd)
+                    if offer.is_file and each == path:
+                        os.close(os.open(each.name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=fd))
+                    else:
+                        os.mkdir(each.name, 0o755, dir_fd=fd)
         except OSError as exc:
-            hint = f"run: sudo install -d -o {offer.user} {shlex.quote(offer.path)}"
+            hint = f"run: sudo install -d -o {offer.user} {shlex.quote(str(path.parent if offer.is_file else path))}"
             raise DeniedError(f"it does not exist, and uid {offer.user} cannot create it", hint=hint) from exc
         return owners, mount_point
 

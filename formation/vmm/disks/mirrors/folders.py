@@ -9,6 +9,7 @@ from pathlib import PurePosixPath
 
 from formation.backup.folders.choice import KEY_PREFIX, LEFT_OUT
 from formation.core.app import is_clone
+from formation.core.share import SHARED_FILE
 from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.containers import containers_of
 from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind, written_folders
@@ -19,7 +20,7 @@ from formation.vmm.disks.mirrors.messages import PATH_COUNT_MAX
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Folder:
-    """A folder that the app writes to, and that its owner has not left out of backups."""
+    """A folder or a host file that the app writes to, and that its owner has not left out of backups."""
 
     offer: Offer
     kind: FolderKind
@@ -41,18 +42,19 @@ def mirrored_folders(state: State, offers: Sequence[Offer], app_vm: VmRecord, *,
     Args:
       also: shares that count even if they are now left out or covered, because a restored mirror has a copy of them.
     """
-    directories = [offer for offer in offers if not offer.is_file]
     written = {share.name for share in app_vm.spec.shares if not share.is_read_only}
-    own = [offer for offer in directories if offer.account == app_vm.owner and offer.name in written]
+    own = [offer for offer in offers if offer.account == app_vm.owner and offer.name in written]
     kinds = {offer: _kind_of(state, offer) for offer in own}
     states = [offer for offer, kind in kinds.items() if kind is not None and kind.is_state]
     apart = (written - {offer.name for offer in states}) | _written_by_others(state, app_vm)
-    barriers = [offer for offer in directories if offer.name in apart]
+    # A host file that is no state stays a part of the folder around it.
+    barriers = [offer for offer in offers if offer.name in apart and not offer.is_file]
     folders = []
     for offer, kind in kinds.items():
         is_state = offer in states
         is_covered = is_state and any(_covers(outer, offer, barriers) for outer in states)
-        if (kind is None or is_covered) and offer.name not in also:
+        is_left_out = kind is None or (offer.is_file and not is_state)
+        if (is_left_out or is_covered) and offer.name not in also:
             continue
         folders.append(
             Folder(
@@ -60,7 +62,7 @@ def mirrored_folders(state: State, offers: Sequence[Offer], app_vm: VmRecord, *,
                 kind=kind or FolderKind.LIBRARY,
                 covered=tuple(inner for inner in states if is_state and _covers(offer, inner, barriers)),
                 excluded=_inside(offer, barriers if is_state else (*barriers, *states)),
-                pinned=_inside(offer, directories),
+                pinned=(os.fsencode(SHARED_FILE),) if offer.is_file else _inside(offer, offers),
             )
         )
     return sorted(folders, key=lambda folder: folder.offer.path)

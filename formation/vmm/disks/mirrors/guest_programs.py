@@ -11,6 +11,7 @@ import trio
 from formation.core.errors import FormationError, HostError
 from formation.core.model.guest_exec import Frame, Kind, Program
 from formation.core.model.workload.container import SHARES_DIRECTORY
+from formation.core.share import SHARED_FILE
 from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
 from formation.vmm.guest.agent import GuestAgent, GuestProgram
 from formation.vmm.guest.freeze import next_output
@@ -115,6 +116,14 @@ async def cover(agent: GuestAgent, share: str, directory: str, kept: Iterable[by
     """Show later containers a directory in place of a share, except for its `kept` paths. Raises `FormationError`."""
     program = (AGENT_PROGRAM, "volumes", "cover", share, directory, *_as_arguments(kept))
     await _run(agent, (*ONCE_PROGRAM, share, *program), "mount the copy", SCRIPT_TIMEOUT_S)
+
+
+async def cover_file(agent: GuestAgent, share: str, directory: str) -> None:
+    """Do the same for a host file. Its share is a directory, or the file itself if a folder around it has the server."""
+    try:
+        await cover(agent, share, directory, ())
+    except HostError:
+        await cover(agent, share, f"{directory}/{SHARED_FILE}", ())
 
 
 async def copy_over(agent: GuestAgent, share: str, directory: str, paths: Iterable[bytes]) -> None:

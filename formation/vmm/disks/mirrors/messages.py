@@ -60,14 +60,17 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     owners: Owners
     node_id: str
     cache: str
+    """The directory for the index. In the write-back of a host file, it keeps the replaced version instead."""
     status: Status
     is_state: bool
+    is_file: bool = False
+    """It is a host file, which the sandbox shows in a read-only directory as `SHARED_FILE`."""
     guessed_size_max_bytes: int = 0
     """Beyond this, it is a library after all; 0: its kind is no guess."""
     excluded: Paths = ()
     """The directories in it that are libraries, or another app's."""
     pinned: Paths = ()
-    """The directories in it that a guest may have mounted, so that they must stay where they are."""
+    """The directories and files in it that a guest may have mounted, so that they must stay where they are."""
     opened: Paths = ()
     """The files in it that the app has open for writing."""
     room_bytes: int = 0

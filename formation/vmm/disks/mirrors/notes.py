@@ -8,7 +8,8 @@
 
 Without any of them, the folders count as the newer data. So losing this directory never takes a folder back.
 
-`mirrors/kept/` names the folders that a restore has left alone, or has restored file by file.
+`mirrors/kept/` names the folders that a restore has left alone, or has restored file by file. `mirrors/replaced/` has the
+versions of host files that a write-back has replaced. Only their owner deletes those.
 """
 
 from __future__ import annotations
@@ -24,10 +25,11 @@ from formation.core.files.atomic_write import disk_errors, replace_durably, sync
 from formation.core.model.volume import VolumeRecord
 from formation.core.share import share_label
 from formation.core.spec.mirrors import is_mirror_name
+from formation.vmm.devices.folders.offers import Offer
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
 
 Fact = Literal["released", "restored", "settled"]
-_KEPT = "kept"
+_KEPT, _REPLACED = "kept", "replaced"
 
 
 class MirrorNotes:
@@ -73,11 +75,15 @@ class MirrorNotes:
         """Return the directory for the index of a folder. It may not exist yet."""
         return self._folder / volume.volume_id / share
 
+    def replaced_base(self, offer: Offer) -> Path:
+        """Return the directory whose hidden one has what write-backs have replaced. Neither may exist."""
+        return self._folder / _REPLACED / share_label(offer.name, offer.account) if offer.is_file else Path(offer.path)
+
     def keep_only(self, volume_ids: Collection[str]) -> None:
         """Forget all other mirrors. Blocks."""
         with disk_errors(self._folder):
             for path in self._folder.glob("*"):
-                if path.name not in (_KEPT, *volume_ids):
+                if path.name not in (_KEPT, _REPLACED, *volume_ids):
                     remove_tree(path)
 
     def _kept_path(self, account: str, share: str) -> Path:

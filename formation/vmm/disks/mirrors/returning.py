@@ -2,6 +2,9 @@
 
 All files are fetched first. What is in their way, and what the copy lacks, is then renamed into a hidden directory, and they
 are renamed to their paths. So nothing is deleted or half written, and an interrupted run can be repeated.
+
+A file that a guest may have mounted must keep its inode. It is copied into the hidden directory, and then overwritten. A host
+file has no directory that is offered, so its hidden directory is on the node's disk.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count
 
-from formation.client.trees.entries import Entry, ancestors, join, outermost, shown, tops
+from formation.client.trees.entries import ROOT, Entry, ancestors, join, outermost, shown, tops
 from formation.client.trees.wire import Message, Op
 from formation.core.errors import DecodeError, HostError
 from formation.core.files.extents import next_data
@@ -40,11 +43,13 @@ _SET_ID = stat.S_ISUID | stat.S_ISGID
 
 
 class WriteBack:
-    """One run. It raises `FormationError` and `OSError`."""
+    """One run. `base` is the directory that gets the hidden one. It raises `FormationError` and `OSError`."""
 
-    def __init__(self, root: bytes, job: Job, remote: Remote) -> None:
-        self._root, self._job, self._remote = root, job, remote
-        self._hidden = join(root, os.fsencode(REPLACED))
+    def __init__(self, root: bytes, job: Job, remote: Remote, *, base: bytes) -> None:
+        self._root, self._base, self._job, self._remote = root, base, job, remote
+        self._fixed = {*job.pinned, *mount_points_in(root)}
+        """The paths that cannot be renamed, or that would leave a guest with the old file or directory."""
+        self._hidden = join(base, os.fsencode(REPLACED))
         self._incoming = join(self._hidden, b"incoming")
         self._kept = b""
         self._fetched_bytes = 0
@@ -54,7 +59,10 @@ class WriteBack:
         saved, present, untouched = self._compare()
         try:
             staged = self._stage(saved, present)
-            self._sync()
+            _sync(self._base)
+            for path in sorted(self._fixed & staged.keys() & present.keys()):
+                if stat.S_ISREG(present[path].st_mode):
+                    self._overwrite(path, staged.pop(path))
             for path in tops(
                 {path for path in present if path in staged or self._differs(path, present[path], saved)} - untouched
             ):
@@ -69,14 +77,14 @@ class WriteBack:
         for path in sorted(saved, reverse=True):
             if self._is_mirrored(path) or path not in present:
                 _set_metadata(join(self._root, path), saved[path])
-        self._sync()
+        _sync(self._root)
 
     def _compare(self) -> tuple[dict[bytes, Saved], dict[bytes, os.stat_result], set[bytes]]:
         """Return what the copy has, what the folder has, and the paths of the folder that must stay."""
         job, listed = self._job, self._remote.list_tree()
         if not (b"" in listed and listed[b""].entry.is_directory):
             raise DecodeError("its copy has no files")
-        excluded = {*job.status.excluded, *job.excluded, *(path for path in self._fixed_directories() if path not in listed)}
+        excluded = {*job.status.excluded, *job.excluded, *(path for path in self._fixed if path not in listed)}
         try:
             scanned = scan(self._root, job.status.paths, excluded, Limits())
         except TooLargeError:
@@ -91,14 +99,9 @@ class WriteBack:
         untouched.update(path for path in scanned.found if not self._is_mirrored(path))
         return saved, scanned.found, untouched
 
-    def _fixed_directories(self) -> Iterator[bytes]:
-        """Yield those that cannot be renamed, or that would leave a guest with the old one."""
-        yield from self._job.pinned
-        yield from mount_points_in(self._root)
-
     def _is_mirrored(self, path: bytes) -> bool:
-        """The directories above a library's databases are not."""
-        return outermost(path, self._job.status.paths) is not None
+        """The directories above a library's databases are not, nor is the one in which the sandbox shows a host file."""
+        return outermost(path, self._job.status.paths) is not None and not (self._job.is_file and path == ROOT)
 
     def _differs(self, path: bytes, status: os.stat_result, saved: dict[bytes, Saved]) -> bool:
         """Compare all but the content of a regular file, and the metadata."""
@@ -161,8 +164,9 @@ class WriteBack:
             else:
                 needed_bytes += data_bytes
         if not self._has_space(needed_bytes):
-            free = format_size(shutil.disk_usage(self._root).free)
-            raise HostError(f"it needs {format_size(needed_bytes)}, and its disk has {free} free", hint="free some space there")
+            free = format_size(shutil.disk_usage(self._base).free)
+            disk = "the disk of the node's data" if self._job.is_file else "its disk"
+            raise HostError(f"it needs {format_size(needed_bytes)}, and {disk} has {free} free", hint="free some space there")
         return {path: paths for path, paths in names.items() if path not in equal}
 
     def _blocks(self, path: bytes, size_bytes: int, messages: Iterator[Message]) -> Iterator[tuple[int, bytes]]:
@@ -201,15 +205,33 @@ class WriteBack:
         else:
             raise HostError(f"{shown(path)} was removed meanwhile", hint="stop the other programs that use the folder")
 
+    def _overwrite(self, path: bytes, staged: bytes) -> None:
+        with open(os.open(join(self._root, path), os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK), "r+b") as file:
+            # An empty file has nothing to lose. A restore creates one in place of a missing host file.
+            if os.fstat(file.fileno()).st_size:
+                name = os.fsencode(os.path.basename(self._job.path)) if self._job.is_file else path
+                _copy_durably(os.fsdecode(join(self._root, path)), os.fsdecode(self._kept_path(name)))
+                _sync(self._base)
+            with open(staged, "rb") as source:
+                while data := source.read(MIB):
+                    file.write(data)
+                    self._remote.pipe.report(self._fetched_bytes)
+            file.truncate()
+            os.fsync(file.fileno())
+
     def _keep(self, path: bytes) -> None:
+        shutil.move(os.fsdecode(join(self._root, path)), os.fsdecode(self._kept_path(path)), copy_function=_copy_durably)
+        self._remote.pipe.report(self._fetched_bytes)
+
+    def _kept_path(self, path: bytes) -> bytes:
+        """Return where the replaced version of a path goes, and create the directories above that."""
         if not self._kept:
             now = join(self._hidden, time.strftime("%Y-%m-%dT%H-%M-%SZ", time.gmtime()).encode())
             names = (now + (b"-%d" % number if number else b"") for number in count())
             self._kept = next(name for name in names if not os.path.lexists(name))
         for directory in reversed(list(ancestors(path))):
             self._make_owned(join(self._kept, directory))
-        shutil.move(os.fsdecode(join(self._root, path)), os.fsdecode(join(self._kept, path)), copy_function=_copy_durably)
-        self._remote.pipe.report(self._fetched_bytes)
+        return join(self._kept, path)
 
     def _make_hidden(self) -> None:
         self._make_owned(self._hidden)
@@ -221,15 +243,16 @@ class WriteBack:
         with suppress(FileExistsError):
             os.mkdir(directory, 0o700)
             with suppress(OSError):
-                os.chown(directory, (owner := os.stat(self._root)).st_uid, owner.st_gid)
+                os.chown(directory, (owner := os.stat(self._base)).st_uid, owner.st_gid)
 
     def _has_space(self, size_bytes: int) -> bool:
-        usage = shutil.disk_usage(self._root)
+        usage = shutil.disk_usage(self._base)
         return not usage.total or usage.free >= size_bytes
 
-    def _sync(self) -> None:
-        with OwnedFd(os.open(self._root, os.O_RDONLY)) as fd:
-            call("syncfs", fd)
+
+def _sync(directory: bytes) -> None:
+    with OwnedFd(os.open(directory, os.O_RDONLY)) as fd:
+        call("syncfs", fd)
 
 
 def _is_same_file(present: dict[bytes, os.stat_result], path: bytes, other: bytes) -> bool:
@@ -263,7 +286,7 @@ def _has_block(path: bytes, start: int, offset: int, data: bytes) -> bool:
 
 
 def _copy_durably(source: str, destination: str) -> None:
-    """Copy a file to another file system inside the folder. The source is deleted next."""
+    """Copy a file that is deleted or overwritten next."""
     shutil.copy2(source, destination, follow_symlinks=False)
     with OwnedFd(os.open(destination, os.O_RDONLY)) as fd:
         os.fsync(fd)

@@ -218,9 +218,12 @@ class Mirrors:
     async def _show_to_clone(self, record: VmRecord, agent: GuestAgent, mirror: str, statuses: Mapping[str, Status]) -> None:
         offers = [offer for spec in record.spec.shares if (offer := self.offer_of(record.owner, spec.name))]
         # A folder comes before those inside it.
-        for share in (offer.name for offer in sorted(offers, key=lambda offer: offer.path)):
+        for offer in sorted(offers, key=lambda offer: offer.path):
+            share = offer.name
             status, directory = statuses.get(share, Status()), f"{mirror}/{files_path(share)}"
-            if status.is_complete and status.paths == WHOLE:
+            if status.is_complete and status.paths == WHOLE and offer.is_file:
+                await guest_programs.cover_file(agent, share, directory)
+            elif status.is_complete and status.paths == WHOLE:
                 await guest_programs.cover(agent, share, directory, status.excluded)
             elif status.is_complete and status.paths and record.spec.is_sealed:
                 # Only the seal keeps these copies from reaching the library.
@@ -261,14 +264,17 @@ class Mirrors:
     ) -> Job:
         assert self.offers is not None
         owners, _ = await self.offers.examine(folder.offer)
+        is_file = bool(folder.offer.is_file)
+        cache = self.notes.replaced_base(folder.offer) if is_file and may_write else self.notes.cache_of(volume, folder.share)
         return Job(
             share=folder.share,
             path=folder.offer.path,
             owners=owners,
             node_id=self.node_id,
-            cache=str(self.notes.cache_of(volume, folder.share)),
+            cache=str(cache),
             status=status,
             is_state=folder.kind.is_state,
+            is_file=is_file,
             guessed_size_max_bytes=GUESSED_STATE_SIZE_MAX_BYTES if folder.kind is FolderKind.GUESSED_STATE else 0,
             excluded=folder.excluded,
             pinned=folder.pinned,

@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 
 from formation.core.errors import FormationError, HostError
+from formation.core.share import SHARED_FILE
 from formation.core.spec.mirrors import files_path
 from formation.core.units import MIB
 from formation.p2p.wire.rpc import printable
@@ -36,7 +37,7 @@ class Mirrored(msgspec.Struct, frozen=True, kw_only=True):
     path: _Path
     mount_point: _Path
     directory: _Path
-    """Where the folder's root is in the mirror."""
+    """Where the folder's root, or the host file, is in the mirror."""
     parts: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=PATH_COUNT_MAX)]
     """The paths in the folder that the mirror has. An empty one is the whole folder."""
 
@@ -134,7 +135,8 @@ class Session:
             parts = tuple(path.decode(errors="replace") for path in outcome.paths)
             inner = folder.covered if parts == ("",) else ()
             for offer in (folder.offer, *inner) if not outcome.unread else ():
-                directory = os.path.join(files_path(folder.share), relative_path(offer, folder.offer) or "").rstrip("/")
+                inside = SHARED_FILE if folder.offer.is_file else relative_path(offer, folder.offer) or ""
+                directory = os.path.join(files_path(folder.share), inside).rstrip("/")
                 found.append(
                     Mirrored(share=offer.name, path=offer.path, mount_point=offer.mount_point, directory=directory, parts=parts)
                 )

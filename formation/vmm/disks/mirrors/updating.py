@@ -18,7 +18,7 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
-from formation.client.trees.entries import Entry, join, parent_of, shown, tops
+from formation.client.trees.entries import ROOT, Entry, join, parent_of, shown, tops
 from formation.client.trees.wire import NO_ENTRY, Op
 from formation.core.errors import HostError
 from formation.core.files.extents import may_have_holes, next_data
@@ -198,6 +198,9 @@ class Update:
 
     def _is_due(self, path: bytes, status: os.stat_result, links: dict[bytes, bytes]) -> bool:
         known = self._known.get(path)
+        if self._job.is_file and path == ROOT:
+            # Each sandbox has a new directory.
+            return known is None
         return (
             known is None
             or known.is_unsettled

@@ -46,7 +46,7 @@ class Work:
                 return self._update.finish()
             if command is Kind.WRITE_BACK:
                 self._write_back()
-            else:
+            elif not (self._job.is_file and self._job.may_write):
                 self._update.save()
                 self._origin.record(self._update.copied)
         except FormationError as exc:
@@ -60,7 +60,8 @@ class Work:
         job, status = self._job, self._job.status
         if status.is_complete and status.paths and not job.keeps_folder:
             self._origin.check_mounts(job.excluded)
-            WriteBack(self._root, job, self._remote).run()
+            base = os.fsencode(self._cache.parent) if job.is_file else self._root
+            WriteBack(self._root, job, self._remote, base=base).run()
             status = replace(status, unchanged_before_ns=time.time_ns())
         elif not (status.is_complete or job.keeps_folder) and job.is_state and is_empty(self._root):
             hint = "restore another backup with formation app restore --at TIME, or put any file into the folder"

@@ -24,6 +24,9 @@ LARGE = FolderResult(size_bytes=GUESSED_STATE_SIZE_MAX_BYTES + 1)
         ("/mnt/tank:/data", {"writers": ["sonarr"]}, "sonarr can write there too"),
         ("/mnt/tank:/data", {"readers": ["jellyfin"]}, "jellyfin can read it too"),
         ("/mnt/tank:/data", {"size": FolderResult(is_size_complete=False)}, "it has very many files"),
+        ("/srv/traefik/acme.json:/acme.json", {"is_file": True, "readers": ["dumper"]}, ""),
+        ("/srv/calibre/books.db:/books.db", {"is_file": True}, ""),
+        ("/srv/traefik/access.log:/var/lib/out", {"is_file": True}, "it is a log"),
         ("/srv/plex:/config", {"size": LARGE}, "it has over 16"),
     ],
 )

@@ -195,3 +195,15 @@ def test_equal_hard_links_need_no_space(mirrored, mount):
     os.link(mirrored.folder / "first", mirrored.folder / "second")
     mirrored.update()
     mirrored.write_back(node_id="second")
+
+
+def test_a_file_that_a_guest_may_have_mounted_keeps_its_inode(mirrored):
+    write(mirrored.folder, {"acme.json": "old"})
+    mirrored.update()
+    expected = describe(mirrored.folder)
+    write(mirrored.folder, {"acme.json": "newer"})
+    with (mirrored.folder / "acme.json").open() as mounted:
+        mirrored.write_back(pinned=(b"acme.json",))
+        assert mounted.read() == "old"
+    assert describe(mirrored.folder) == expected
+    assert mirrored.kept_contents() == {b"newer"}

@@ -24,9 +24,9 @@ class Link:
         self.send, self.receive = process.stdin.send_all, process.stdout.receive_some
 
 
-async def run(mirrored, owners, *commands):
+async def run(mirrored, owners, *commands, may_write=True):
     places = {"share": SHARE, "path": str(mirrored.folder), "cache": str(mirrored.cache)}
-    job = Job(owners=owners, status=mirrored.status, may_write=True, **places, **mirrored.options)
+    job = Job(owners=owners, status=mirrored.status, may_write=may_write, **places, **mirrored.options)
     command = [program(), "volumes", "tree", mirrored.volume, "write"]
     process = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
@@ -66,3 +66,24 @@ async def test_it_notices_a_disk_that_is_no_longer_mounted(public_path):  # noqa
     finally:
         await trio.run_process(["umount", disk])
     assert await run(mirrored, ROOT, Kind.CATCH_UP) == "nothing is mounted at disk"
+
+
+@pytest.mark.parametrize("owners", [ROOT, USER, ONE_ID], ids=["root", "user", "one id"])
+async def test_a_host_file_goes_back_in_place_and_its_directory_stays_as_it_is(public_path, owners):  # noqa: F811
+    mirrored = Mirrored(public_path)
+    directory = mirrored.folder
+    write(directory, {"app.db": "old", "neighbour": "private"})
+    mirrored.folder = file = directory / "app.db"
+    mirrored.options |= {"is_file": True, "pinned": (b"file",)}
+    os.chown(file, owners.user, owners.user)
+    file.chmod(0o600)
+    expected, inode = describe(directory), file.stat().st_ino
+    assert await run(mirrored, owners, Kind.FINISH, Kind.SAVE, may_write=False) == ""
+    assert os.listdir(mirrored.copy) == ["file"]
+    file.write_text("newer")
+    file.chmod(0o644)
+    mirrored.cache = public_path / "replaced"
+    for _ in range(2):
+        assert await run(mirrored, owners, Kind.WRITE_BACK, Kind.FINISH, Kind.SAVE) == ""
+        assert (describe(directory), file.stat().st_ino) == (expected, inode)
+        assert [(each.name, each.read_text()) for each in mirrored.cache.rglob("*") if each.is_file()] == [("app.db", "newer")]
