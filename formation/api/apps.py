@@ -116,6 +116,17 @@ class ShownFolders(TypedDict):
     folders: list[ShownFolder]
 
 
+class ReplacedFiles(TypedDict):
+    """A directory with the files that restores and undone updates have replaced in a host folder. Only its owner deletes it."""
+
+    path: str
+    account: str
+    share: str
+    size_bytes: int
+    is_size_complete: bool
+    """False: it has more, which could not be read or counted in time."""
+
+
 class FolderFindings(TypedDict):
     """What a task has found or done in a host folder."""
 
@@ -250,6 +261,7 @@ GET_NODE_PORTS = Operation("GET", "/v1/net/ports", NodePorts)
 # The node gives each member 6 s.
 GET_ROUTING = Operation("GET", "/v1/vms/{ref}/routing", Routing, timeout_s=30.0)
 LIST_FOLDERS = Operation("GET", "/v1/folders", ShownFolders)
+LIST_REPLACED_FILES = Operation("GET", "/v1/folders/replaced", list[ReplacedFiles])
 OFFER_FOLDER = Operation("POST", "/v1/folders", OfferResult)
 RUN_FOLDER_TASK = Operation("POST", "/v1/folders/tasks", FolderTaskLine)
 DEFER_FOLDER_TASK = Operation("POST", "/v1/folders/deferred-tasks", FolderTaskLine)

@@ -263,6 +263,7 @@ def list_apps(cli: Cli) -> None:
 def show_app(cli: Cli, app: App = None) -> None:
     """Show an app's services, URLs and volumes, and what they use."""
     from formation.client.apps.status import app_status, members_of
+    from formation.client.backups.folders import replaced_text
 
     status = app_status(cli.client, own_id(cli), find_app_name(app))
     cli.out.record(status, _FIELDS, name="name")
@@ -289,6 +290,8 @@ def show_app(cli: Cli, app: App = None) -> None:
     if status["data"] and not cli.out.has_chosen_columns:
         cli.out.line("")
         cli.out.rows(status["data"], _DATA_COLUMNS, name="place")
+    for row in status["replaced"]:
+        cli.out.hint(f"Note: {replaced_text(row)}")
     print_warnings(cli.out, members)
     if status["state"] == "degraded":
         start = f"formation compose -p {status['name']} start" if status["clone"] else "formation up"

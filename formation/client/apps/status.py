@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import msgspec
 
-from formation.api.apps import DataPlace
+from formation.api.apps import DataPlace, ReplacedFiles
 from formation.api.node import LIST_NODES
 from formation.api.records import CopySummaryJson, VmUseJson
 from formation.api.vms import LIST_VMS, FullDisk, ShownVm
@@ -120,6 +120,8 @@ class AppStatus(AppSummary):
     folders: list[AppFolder]
     data: list[DataPlace]
     """Each place where it keeps data, and how that is protected."""
+    replaced: list[ReplacedFiles]
+    """The files that restores and undone updates have kept on the connected node."""
     access: list[NodeAccess]
     """Its permissions and its blocked connections, on each of its nodes."""
     last_update: dict[str, Any] | None
@@ -178,7 +180,7 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
     from formation.client.apps.placement.permissions import app_access
     from formation.client.apps.updates.messages import last_result
     from formation.client.apps.urls import app_urls
-    from formation.client.backups.folders import app_folders
+    from formation.client.backups.folders import app_folders, replaced_files
 
     record = find_app(api, owner, name)
     resume = resume_command(api, record)
@@ -186,6 +188,7 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
     volumes = [v for v in api.fetch(LIST_VOLUMES) if v["owner"] == owner and v["is_named"] and v["name"] in names]
     vms = app_vms(api, owner, name)
     urls = [dataclasses.asdict(each) for each in app_urls(api, owner, vms)]
+    specs = [service.spec for release in record.releases for service in release.services]
     updates = get_workflow(api, owner, update_name(name))
     last_update = None if updates is None else last_result(updates)
     return {
@@ -194,6 +197,7 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
         "volumes": sorted(volumes, key=lambda v: v["name"]),
         "folders": app_folders(api, owner, [record]),
         "data": _data_places(api, record),
+        "replaced": [] if is_clone(record) else replaced_files(api, owner, specs),
         "access": app_access(api, owner, name),
         "last_update": None if last_update is None else dataclasses.asdict(last_update),
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypedDict
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, TypedDict
 import msgspec
 
 from formation.api.accounts import LIST_VALUES
-from formation.api.apps import LIST_FOLDERS, RUN_FOLDER_TASK
+from formation.api.apps import LIST_FOLDERS, LIST_REPLACED_FILES, RUN_FOLDER_TASK, ReplacedFiles
 from formation.api.node import LIST_NODES
 from formation.backup.folders.choice import INCLUDED, KEY_PREFIX, LEFT_OUT, mounted_folders
 from formation.backup.target import entries
@@ -19,8 +20,10 @@ from formation.client.node import Client
 from formation.client.vm_request import nodes_older_than
 from formation.core.app import AppRecord, is_clone, release_in_use
 from formation.core.errors import NotFoundError
+from formation.core.share import is_folder
 from formation.core.spec import VmSpec
 from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind, mirror_of, written_host_paths
+from formation.core.units import format_size
 from formation.releases import Capability
 
 if TYPE_CHECKING:
@@ -101,6 +104,21 @@ def app_folders(api: Client, owner: str, apps: Iterable[AppRecord], *, with_file
         )
         for app, each in mounted
     ]
+
+
+def replaced_files(api: Client, owner: str, specs: Iterable[VmSpec]) -> list[ReplacedFiles]:
+    """Return what restores and undone updates have kept of these VMs' host folders on the connected node."""
+    if shares := {share.name for spec in specs for share in spec.shares if is_folder(share)}:
+        with suppress(NotFoundError):
+            return [row for row in api.fetch(LIST_REPLACED_FILES) if row["account"] == owner and row["share"] in shares]
+    return []
+
+
+def replaced_text(row: ReplacedFiles) -> str:
+    """Say that replaced files take space, and how to remove them."""
+    size = f"{'' if row['is_size_complete'] else 'over '}{format_size(row['size_bytes'])}"
+    command = f"sudo rm -r {shlex.quote(row['path'])}"
+    return f"the files that restores and undone updates have replaced take {size}; once you do not need them: {command}"
 
 
 def run_folder_task(account: Account, request: FolderRequest, on_progress: OnProgress | None = None) -> FolderResult:

@@ -6,14 +6,25 @@ import os
 
 import msgspec
 
-from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, WITHDRAW_FOLDER, OfferResult, ShownFolder, ShownFolders
+from formation.api.apps import (
+    LIST_FOLDERS,
+    LIST_REPLACED_FILES,
+    OFFER_FOLDER,
+    WITHDRAW_FOLDER,
+    OfferResult,
+    ReplacedFiles,
+    ShownFolder,
+    ShownFolders,
+)
 from formation.core.errors import DeniedError, HostError
 from formation.core.ids import public_key_of_account
 from formation.node.cluster.advertise import Advertiser
 from formation.node.http.route import ApiRoute, RouteRequest, json_route, parse_body
 from formation.node.queries.local import LocalNode
+from formation.vmm.devices.folders.hidden import REPLACED
 from formation.vmm.devices.folders.offers import FolderOffers, Offer
 from formation.vmm.devices.folders.owners import describe_owners
+from formation.vmm.disks.mirrors.notes import MirrorNotes
 
 
 class OfferRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -49,16 +60,33 @@ class FolderApi:
         """Return the HTTP routes."""
         return (
             json_route(LIST_FOLDERS, self.get_folders),
+            json_route(LIST_REPLACED_FILES, self.get_replaced),
             json_route(OFFER_FOLDER, self.post_offer, body=OfferRequest),
             json_route(WITHDRAW_FOLDER, self.post_withdrawal, body=Withdrawal),
         )
 
     async def get_folders(self, request: RouteRequest) -> ShownFolders:
         """List the host folders that this node offers."""
-        folders = self._host_folders
-        offers = [each for each in folders.offers if request.is_local or each.account == request.account_id] if folders else []
-        rows = [self._shown(each, await self._folders().why_missing(each)) for each in offers]
+        rows = [self._shown(each, await self._folders().why_missing(each)) for each in self._visible(request)]
         return ShownFolders(node_id=self._local.node_id, may_offer=request.uid is not None, folders=rows)
+
+    async def get_replaced(self, request: RouteRequest) -> list[ReplacedFiles]:
+        """List where this node's host folders and files have versions that a restore or an undo has replaced."""
+        notes, rows = MirrorNotes(self._local.settings.data_dir / "vms"), []
+        for offer in self._visible(request):
+            directory = notes.replaced_base(offer) / REPLACED
+            if (size := await self._folders().replaced_size(offer, directory)) is not None:
+                size_bytes, is_complete = size
+                rows.append(
+                    ReplacedFiles(
+                        path=str(directory),
+                        account=offer.account,
+                        share=offer.name,
+                        size_bytes=size_bytes,
+                        is_size_complete=is_complete,
+                    )
+                )
+        return rows
 
     async def post_offer(self, request: RouteRequest) -> OfferResult:
         """Offer a directory to an account, with the rights of the calling user, and publish that.
@@ -95,6 +123,10 @@ class FolderApi:
         rows = [self._shown(each, "") for each in await self._folders().withdraw(body.path, body.account)]
         await self._advertiser.publish_change(what="the folder is withdrawn")
         return rows
+
+    def _visible(self, request: RouteRequest) -> list[Offer]:
+        offers = self._host_folders.offers if self._host_folders else ()
+        return [each for each in offers if request.is_local or each.account == request.account_id]
 
     def _folders(self) -> FolderOffers:
         if self._host_folders is None:

@@ -275,7 +275,7 @@ class _Planner:
         elif folder.is_file:
             self.questions.append(f"{folder.path} would go back too; its present version is kept on its node")
         else:
-            self.questions.append(f"{folder.path} would go back too; what that replaces is kept in a hidden directory there")
+            self.questions.append(f"{folder.path} would go back too; what that replaces is kept in .formation-replaced there")
         self.questions += _mount_doubts(folder.path, saved, result)
         if others := self._other_users(folder):
             self.questions.append(f"{folder.path} is also used by {', '.join(others)}, which would keep running")

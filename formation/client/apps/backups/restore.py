@@ -41,6 +41,7 @@ from formation.client.apps.waiting import ServiceError
 from formation.client.backup_keys import send_keys
 from formation.client.backup_sets import get_set
 from formation.client.backup_sets.lookup import time_text
+from formation.client.backups.folders import replaced_files, replaced_text
 from formation.client.backups.targets import Targets
 from formation.client.images.dockerfile import build_image
 from formation.client.images.names import unique_name
@@ -78,6 +79,12 @@ class Restore:
             raise
         if (replaced := self._replaced() or self._known) is not None:
             self._follow_data(replaced, on_running)
+        # The app is restored, whether or not this can be told.
+        with suppress(UnavailableError):
+            for row in replaced_files(
+                self._session.api, self._session.owner, [each.spec for each in self.plan.target.services]
+            ):
+                self._report("note", "", replaced_text(row))
         return number
 
     def _start(self) -> int:

@@ -84,6 +84,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The time for `app restore --at` that gives the old images with their data."""
     has_other_data: bool = False
     """The app can write to a host folder, a network share or a volume that cannot go back."""
+    has_state_folders: bool = False
+    """An undo keeps the files that it replaces in them."""
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

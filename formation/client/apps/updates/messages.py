@@ -59,6 +59,8 @@ def describe(app: str, result: Result) -> Message:
     text += f" ({format_names(sorted(result.digests), count_max=_NAMED_COUNT_MAX)})"
     text += f": {result.cause}" if result.cause else ""
     text += f"; it was not rehearsed: {result.why_unrehearsed}" if result.why_unrehearsed else ""
+    if result.has_state_folders and ending in (Ending.UNDONE, Ending.BROKEN):
+        text += f"; files that were replaced in host folders are kept until you delete them (see formation app show {app})"
     return Message(outcome=ending.value, text=text, hint=_hint(app, result), at_ms=result.at_ms, is_failure=ending.is_failure)
 
 

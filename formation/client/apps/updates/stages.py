@@ -193,7 +193,10 @@ class Updater:
         homes, backup_ms = live.homes(), live.back_up()
         states = state_folders(self._session.api, self._session.owner, [vm.spec for vm in observed.members()])
         result = replace(
-            self._attempt.result, backup_ms=backup_ms, has_other_data=has_other_data(self._release(), observed, states)
+            self._attempt.result,
+            backup_ms=backup_ms,
+            has_state_folders=bool(states),
+            has_other_data=has_other_data(self._release(), observed, states),
         )
         self._note(homes=homes, result=result)
         live.record(services)

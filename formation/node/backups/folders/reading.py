@@ -20,9 +20,9 @@ from formation.core.linux.syscalls import OwnedFd
 from formation.core.units import MIB, format_count
 from formation.node.backups.folders.changes import is_empty
 from formation.node.backups.folders.wire import NAMED_COUNT_MAX
-from formation.vmm.devices.folders.hidden import NOT_DATA
+from formation.vmm.devices.folders.hidden import NOT_DATA, REPLACED, STAGING
 from formation.vmm.devices.folders.paths import directory_identity, read_mounts
-from formation.vmm.disks.mirrors.scan import stored_bytes
+from formation.vmm.disks.mirrors.scan import is_data, stored_bytes
 
 # A plan waits for the size.
 MEASURE_S_MAX = 3.0
@@ -49,13 +49,15 @@ class _Line(msgspec.Struct):
 
 
 def measure() -> FolderResult:
-    """Add up the sizes of the files without their holes, for a limited time."""
+    """Add up the sizes of the files without their holes, for a limited time. What restores have kept does not count."""
     size_bytes, deadline_s, pending = 0, time.monotonic() + MEASURE_S_MAX, [ROOT]
     while pending:
         with suppress(OSError), os.scandir(pending.pop()) as entries:
             for entry in entries:
                 if time.monotonic() > deadline_s:
                     return FolderResult(size_bytes=size_bytes, is_size_complete=False)
+                if not is_data(os.fsencode(entry.path.removeprefix(f"{ROOT}/"))):
+                    continue
                 if entry.is_dir(follow_symlinks=False):
                     pending.append(entry.path)
                 else:
@@ -118,7 +120,9 @@ def _back_up(restic: Restic, share: str, path: str, report: Callable[[int, int],
             status = line
             report(line.bytes_done, line.total_bytes)
 
-    excluded = (f"--exclude={pattern}" for pattern in (*(f"{ROOT}/{name}" for name in NOT_DATA), *_TARGET_FILES))
+    # A folder inside this one has hidden directories of its own.
+    patterns = (*(f"{ROOT}/{name}" for name in NOT_DATA), STAGING, REPLACED, *_TARGET_FILES)
+    excluded = (f"--exclude={pattern}" for pattern in patterns)
     # restic compares the files with the last snapshot of the same host.
     outcome = restic.run("backup", "--json", f"--host={share}", f"--tag={path}", *excluded, ROOT, on_line=on_line)
     if outcome.status != _INCOMPLETE_STATUS:

@@ -29,6 +29,7 @@ from formation.core.share import ShareSpec, access_label, file_share_path, folde
 from formation.vmm.devices.folders import paths
 from formation.vmm.devices.folders.hidden import STAGING
 from formation.vmm.devices.folders.owners import owners_of
+from formation.vmm.devices.folders.replaced import measure_replaced
 from formation.vmm.hypervisor.hardware import Owners, Share
 from formation.vmm.hypervisor.process.vm_directory import write_durably
 
@@ -144,6 +145,12 @@ class FolderOffers:
     async def create(self, offer: Offer, *, is_preview: bool) -> tuple[Owners, Path]:
         """Create the folder or file that `examine` does not find, with its user's rights. Return the same as that would."""
         return await self._check(offer, partial(self._create, offer, is_preview=is_preview))
+
+    async def replaced_size(self, offer: Offer, directory: Path) -> tuple[int, bool] | None:
+        """Return what `measure_replaced` does for an offer's hidden directory; None if its file system does not respond."""
+        with suppress(HostError):
+            return await self._check(offer, partial(measure_replaced, directory))
+        return None
 
     async def resolve(self, account: str, specs: Iterable[ShareSpec]) -> dict[str, Share]:
         """Return the host folders among a VM's shares, by name. Raises `FolderMissingError`."""

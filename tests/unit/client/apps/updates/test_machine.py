@@ -108,6 +108,7 @@ def test_a_result_that_returns_with_every_run_is_reported_once(first, second, is
 
 def test_an_undone_update_names_what_cannot_go_back():
     assert "libraries" in describe("shop", Result(digests={"db": "1"}, ending=Ending.UNDONE, has_other_data=True)).text
+    assert "are kept" in describe("shop", Result(digests={"db": "1"}, ending=Ending.UNDONE, has_state_folders=True)).text
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,7 @@ from formation.core.errors import ConflictError, DeniedError, FormationError, No
 from formation.core.share import folder_share_name
 from formation.core.units import MIB
 from formation.node.backups.folders.upkeep import folder_failure
+from formation.vmm.devices.folders.hidden import REPLACED
 from tests.debian_packages import prefix_once, unpack
 from tests.unit.node.backups.folders.home import Home, contents, flip, write
 
@@ -434,3 +435,10 @@ async def test_a_missing_folder_is_staged_and_no_service_starts_on_it_meanwhile(
 
 async def in_thread(work, *arguments, **keywords):
     return await trio.to_thread.run_sync(lambda: work(*arguments, **keywords))
+
+
+async def test_replaced_files_are_neither_measured_nor_backed_up_also_in_an_inner_folder(home):
+    write(home.photos, {f"{REPLACED}/time/db": bytes(MIB), f"appdata/{REPLACED}/time/db": bytes(MIB)})
+    saved = await home.back_up()
+    measured = await home.restore(saved, "measure")
+    assert (measured.size_bytes, saved.snapshots[0].size_bytes) == (sum(map(len, FILES.values())),) * 2
