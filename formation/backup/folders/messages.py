@@ -84,7 +84,7 @@ class FolderResult(msgspec.Struct, frozen=True, kw_only=True):
     path: str = ""
     mount_point: str = "/"
     mounted: tuple[str, ...] = ()
-    """Those of the snapshot's inner mount points at which something is mounted now."""
+    """The paths in the folder at which something is mounted now. With a snapshot, only those that it has too."""
     exists: bool = True
     has_restic: bool = True
     size_bytes: int = 0

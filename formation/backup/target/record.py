@@ -139,6 +139,8 @@ class SavedFolder(msgspec.Struct, frozen=True, kw_only=True):
     """The paths in it that the app's mirror has, at the moment of the volumes. An empty one is the whole folder."""
     mirror_directory: str = ""
     """Where its root is in the mirror. For a host file, that is the file."""
+    mirrored_mount_points: tuple[str, ...] = ()
+    """The paths in it whose mirrored files were on a file system of their own."""
 
     @property
     def is_mirrored(self) -> bool:

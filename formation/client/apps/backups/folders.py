@@ -277,6 +277,10 @@ class _Planner:
         else:
             self.questions.append(f"{folder.path} would go back too; what that replaces is kept in .formation-replaced there")
         self.questions += _mount_doubts(folder.path, saved, result)
+        for point in sorted(set(saved.mirrored_mount_points if saved else ()).difference(result.mounted)):
+            self.questions.append(
+                f"{folder.path}/{point} was a disk of its own; mount it first, or the app may have to wait for it"
+            )
         if others := self._other_users(folder):
             self.questions.append(f"{folder.path} is also used by {', '.join(others)}, which would keep running")
         if not is_offered:

@@ -26,6 +26,7 @@ from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import printable
 from formation.vmm.devices.folders.offers import FolderOffers, Offer
+from formation.vmm.devices.folders.paths import mount_points_in
 from formation.vmm.disks.mirrors.notes import MirrorNotes
 
 CACHE_FOLDER = "folder-backups"
@@ -62,7 +63,10 @@ async def run_here(
     if task.has_mirror and task.action == "place":
         await MirrorNotes(data_dir / "vms").set_kept(task.account, task.share, is_kept=task.keeps_folder)
     if is_mirrored:
-        return FolderResult(path=offer.path, mount_point=str(mount_point), is_mirrored=True)
+        mounted = tuple(
+            each.decode(errors="replace") for each in mount_points_in(os.fsencode(offer.path))[: wire.NAMED_COUNT_MAX]
+        )
+        return FolderResult(path=offer.path, mount_point=str(mount_point), mounted=mounted, is_mirrored=True)
     cache = data_dir / CACHE_FOLDER / f"{hashlib.sha256(task.account.encode()).hexdigest()[:16]}-{owners.user}"
     with storage_errors("create", cache):
         cache.parent.mkdir(mode=0o700, exist_ok=True)

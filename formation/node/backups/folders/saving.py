@@ -78,7 +78,7 @@ async def save_folders(
 
 def _with_mirror(folder: SavedFolder, local: LocalNode, account: str, copy: Mirrored | None) -> SavedFolder:
     kind = recorded_kind(local.state, account, folder.share)
-    folder = replace(folder, kind=kind or "", mirrored=(), mirror_directory="")
+    folder = replace(folder, kind=kind or "", mirrored=(), mirror_directory="", mirrored_mount_points=())
     if copy is None:
         return folder
     return replace(
@@ -89,6 +89,7 @@ def _with_mirror(folder: SavedFolder, local: LocalNode, account: str, copy: Mirr
         kind=folder.kind if copy.parts == ("",) else FolderKind.LIBRARY,
         mirrored=copy.parts,
         mirror_directory=copy.directory,
+        mirrored_mount_points=tuple(printable(each, PATH_SIZE_MAX_BYTES) for each in copy.inner_mount_points),
     )
 
 

@@ -37,6 +37,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of those that it lacks."""
     is_outgrown: bool = False
     """The folder was taken for state, but has become too large."""
+    mount_points: Paths = ()
+    """The directories whose files were on a file system of their own."""
 
 
 def status_path(share: str) -> bytes:
@@ -106,8 +108,11 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     hint: str = ""
     is_full: bool = False
     """The error is a lack of space for the mirror."""
+    lacks_disk: bool = False
+    """The error is that a file system inside the folder is not mounted."""
     sent_bytes: int = 0
     paths: Paths = ()
+    mount_points: Paths = ()
     is_outgrown: bool = False
     unsteady: str = ""
     """A path that has kept changing, although the services were paused."""

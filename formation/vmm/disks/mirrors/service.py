@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -52,6 +53,8 @@ class _Preparation:
     obstacle: str = "its host folders to be compared with their copy"
     ended: trio.Event = field(default_factory=trio.Event)
     retry_at_s: float = 0.0
+    needs_boot: bool = False
+    """It waits for a disk. This guest would not see that, so its services would write below the mount point."""
     reported_s: float = field(default_factory=trio.current_time)
 
     def note_progress(self, done_bytes: int) -> None:
@@ -189,7 +192,7 @@ class Mirrors:
             log.warning("mirror.not_written_back", vm_id=record.vm_id, error=exc.message)
             preparation.obstacle = f"its host folders to be restored: {exc.message}; {exc.hint}"
         finally:
-            preparation.retry_at_s = trio.current_time() + RETRY_PAUSE_S
+            preparation.retry_at_s = trio.current_time() + (math.inf if preparation.needs_boot else RETRY_PAUSE_S)
             preparation.ended.set()
 
     async def _write_back(
@@ -204,8 +207,8 @@ class Mirrors:
                     session.workers[folder] = await stack.enter_async_context(self.open_worker(job))
                     if await session.run(folder, Kind.WRITE_BACK, preparation.note_progress) is None:
                         self._findings[record.vm_id] = session.findings
-                        # This becomes a status, which every node can read, so it names no file.
-                        raise HostError("one of them cannot be written", hint="formation status on its machine says why")
+                        preparation.needs_boot = session.lacks_disk
+                        raise _write_back_error(record, lacks_disk=session.lacks_disk)
                     log.info("mirror.written_back", vm_id=record.vm_id, share=folder.share)
                 # The next pass would otherwise send each file whole that a service has changed by then.
                 await session.finish_unpaused()
@@ -303,6 +306,14 @@ class Mirrors:
         if self.state.status().is_level:
             with suppress(HostError):
                 await trio.to_thread.run_sync(self.notes.keep_only, {volume.volume_id for volume in view.volumes()})
+
+
+def _write_back_error(record: VmRecord, *, lacks_disk: bool) -> HostError:
+    """This becomes a status, which every node can read, so it names no file."""
+    if lacks_disk:
+        hint = f"formation status on its machine names it; mount it, and run formation vm restart {record.spec.name}"
+        return HostError("a disk inside one of them is not mounted", hint=hint)
+    return HostError("one of them cannot be written", hint="formation status on its machine says why")
 
 
 def _identity(guest: BootedVm, volume: VolumeRecord) -> tuple[int, str, int]:

@@ -40,6 +40,7 @@ class Mirrored(msgspec.Struct, frozen=True, kw_only=True):
     """Where the folder's root, or the host file, is in the mirror."""
     parts: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=PATH_COUNT_MAX)]
     """The paths in the folder that the mirror has. An empty one is the whole folder."""
+    inner_mount_points: Annotated[tuple[_Path, ...], msgspec.Meta(max_length=PATH_COUNT_MAX)] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +67,8 @@ class Session:
     pause: Pause = field(default_factory=Pause)
     is_open: bool = True
     """False: the mirror has yet to be written back, so it stays as it is."""
+    lacks_disk: bool = False
+    """A folder has failed because a file system inside it is not mounted."""
 
     async def catch_up(self) -> None:
         """Send most changes while the services run."""
@@ -113,6 +116,7 @@ class Session:
         if not outcome.error:
             return outcome
         del self.workers[folder]
+        self.lacks_disk |= outcome.lacks_disk
         await self.link.aclose()
         if command is not Kind.SAVE:
             self.outcomes.pop(folder, None)
@@ -133,12 +137,20 @@ class Session:
         found = []
         for folder, outcome in self.outcomes.items():
             parts = tuple(path.decode(errors="replace") for path in outcome.paths)
+            points = tuple(path.decode(errors="replace") for path in outcome.mount_points)
             inner = folder.covered if parts == ("",) else ()
             for offer in (folder.offer, *inner) if not outcome.unread else ():
                 inside = SHARED_FILE if folder.offer.is_file else relative_path(offer, folder.offer) or ""
                 directory = os.path.join(files_path(folder.share), inside).rstrip("/")
                 found.append(
-                    Mirrored(share=offer.name, path=offer.path, mount_point=offer.mount_point, directory=directory, parts=parts)
+                    Mirrored(
+                        share=offer.name,
+                        path=offer.path,
+                        mount_point=offer.mount_point,
+                        directory=directory,
+                        parts=parts,
+                        inner_mount_points=points if offer is folder.offer else (),
+                    )
                 )
         return tuple(found)
 

@@ -26,6 +26,7 @@ from formation.core.linux.syscalls import OwnedFd
 from formation.core.units import MIB, format_size
 from formation.vmm.disks.mirrors.databases import find_databases
 from formation.vmm.disks.mirrors.messages import PATH_COUNT_MAX, WHOLE, Job, Outcome
+from formation.vmm.disks.mirrors.origin import filled_mount_points
 from formation.vmm.disks.mirrors.remote import MirrorFullError, Remote, encode_attributes
 from formation.vmm.disks.mirrors.scan import GONE, Limits, Scan, TooLargeError, entry_of, is_unchanged, read_attributes, scan
 
@@ -104,7 +105,8 @@ class Update:
             raise HostError(
                 f"{len(self._unread)} paths in it cannot be read", hint="offer it with: sudo formation folder offer"
             )
-        wanted = replace(self._status, node_id=self._job.node_id, is_complete=True)
+        mount_points = filled_mount_points(self._root, self.copied)
+        wanted = replace(self._status, node_id=self._job.node_id, is_complete=True, mount_points=mount_points)
         wanted = replace(wanted, paths=self._paths, excluded=excluded, is_outgrown=self._is_outgrown)
         if wanted != self._status:
             self._status = replace(wanted, token=os.urandom(16).hex(), unchanged_before_ns=began_ns - UNSETTLED_NS)
@@ -113,6 +115,7 @@ class Update:
         self._remote.wait()
         return Outcome(
             paths=self._paths,
+            mount_points=mount_points,
             is_outgrown=self._is_outgrown,
             unsteady="" if unsteady is None else shown(unsteady),
             unread=shown(min(self._unread)) if self._unread else "",

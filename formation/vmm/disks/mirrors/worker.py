@@ -14,7 +14,7 @@ from formation.core.errors import FormationError, HostError
 from formation.p2p.wire.frames import LENGTH_SIZE_BYTES, encode_frame
 from formation.vmm.devices.folders import sandbox
 from formation.vmm.disks.mirrors.messages import Job, Kind, Outcome
-from formation.vmm.disks.mirrors.origin import Origin, is_empty
+from formation.vmm.disks.mirrors.origin import DiskMissingError, Origin, check_disks, is_empty
 from formation.vmm.disks.mirrors.remote import MirrorFullError, Pipe, Remote
 from formation.vmm.disks.mirrors.returning import WriteBack
 from formation.vmm.disks.mirrors.updating import Update
@@ -50,7 +50,8 @@ class Work:
                 self._update.save()
                 self._origin.record(self._update.copied)
         except FormationError as exc:
-            return Outcome(error=exc.message, hint=exc.hint, is_full=isinstance(exc, MirrorFullError))
+            is_full, lacks_disk = isinstance(exc, MirrorFullError), isinstance(exc, DiskMissingError)
+            return Outcome(error=exc.message, hint=exc.hint, is_full=is_full, lacks_disk=lacks_disk)
         except OSError as exc:
             name = os.fsencode(exc.filename or b"").removeprefix(self._root).lstrip(b"/").decode(errors="replace")
             return Outcome(error=f"cannot access {name or 'it'}: {exc.strerror or exc}", hint="check its permissions and disk")
@@ -60,6 +61,7 @@ class Work:
         job, status = self._job, self._job.status
         if status.is_complete and status.paths and not job.keeps_folder:
             self._origin.check_mounts(job.excluded)
+            check_disks(self._root, job)
             base = os.fsencode(self._cache.parent) if job.is_file else self._root
             WriteBack(self._root, job, self._remote, base=base).run()
             status = replace(status, unchanged_before_ns=time.time_ns())

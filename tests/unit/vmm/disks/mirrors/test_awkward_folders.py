@@ -207,3 +207,35 @@ def test_a_file_that_a_guest_may_have_mounted_keeps_its_inode(mirrored):
         assert mounted.read() == "old"
     assert describe(mirrored.folder) == expected
     assert mirrored.kept_contents() == {b"newer"}
+
+
+@pytest.mark.parametrize("way_out", ["mount", "any file"])
+@pytest.mark.parametrize("has_mount_point", [False, True])
+def test_a_new_machine_waits_for_a_disk_in_the_folder(mirrored, mount, has_mount_point, way_out):
+    mount(disk := mirrored.folder / "disk")
+    write(mirrored.folder, {"disk/db": "good", "settings": "first"})
+    assert mirrored.update().mount_points == (b"disk",)
+    subprocess.run(["umount", disk], check=True)
+    for directory in (mirrored.folder, mirrored.cache):
+        shutil.rmtree(directory)
+        directory.mkdir()
+    if has_mount_point:
+        disk.mkdir()
+    assert mirrored.run(Kind.WRITE_BACK, node_id="second").error == "nothing is mounted at disk"
+    assert not (mirrored.folder / "settings").exists()
+    if way_out == "mount":
+        mount(disk)
+    else:
+        write(disk, {"here": ""})
+    mirrored.write_back(node_id="second")
+    assert (disk / "db").read_text() == "good"
+
+
+def test_a_disk_whose_mount_point_was_removed_is_not_awaited(mirrored, mount):
+    mount(disk := mirrored.folder / "disk")
+    write(disk, {"db": "good"})
+    mirrored.update()
+    subprocess.run(["umount", disk], check=True)
+    disk.rmdir()
+    mirrored.write_back()
+    assert (disk / "db").read_text() == "good"
