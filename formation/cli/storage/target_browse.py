@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
@@ -19,7 +20,7 @@ from formation.cli.storage.backup_choice import BACKUP_COLUMNS, describe_backup
 from formation.cli.storage.backup_target import access_of
 from formation.client.apps.backups.browse import find_backup, open_backup
 from formation.client.apps.backups.catalog import Catalog, Source
-from formation.client.apps.backups.folder_files import FolderPath, folder_at
+from formation.client.apps.backups.folder_files import FolderPath, databases_in, folder_at
 from formation.client.apps.backups.listing import target_rows
 from formation.client.apps.backups.readers import DirectReader, NodeReader, Reader
 from formation.client.apps.backups.selection import Choice, Wanted
@@ -77,7 +78,10 @@ def open_choice(
     assert found.keyring is not None
     _announce(cli, choice)
     if not is_volume and (inside := folder_at(found.backup, name, _normalized(path))):
-        return FolderPath(_storage(cli, stack, place), found.keyring, *inside)
+        open_volumes = partial(open_backup, place.reader, found, found.backup.app, key, is_volume=False)
+        return FolderPath(
+            _storage(cli, stack, place), found.keyring, *inside, databases_in(found.backup, *inside), open_volumes
+        )
     return stack.enter_context(open_backup(place.reader, found, name, key, is_volume=is_volume))
 
 

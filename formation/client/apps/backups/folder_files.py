@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from tempfile import TemporaryDirectory
 
 from formation.backup.ext4.files import Entry
 from formation.backup.folders.browse import copy_from_folder, find_folder, list_folder
+from formation.backup.folders.snapshot import remove
 from formation.backup.keyring import Keyring
 from formation.backup.target.record import AppBackup, SavedFolder
 from formation.backup.target.storage import Storage
 from formation.client.apps.backups.browse import is_in_mirror
-from formation.client.backups.file_copy import Copied, check_target
+from formation.client.backups.file_copy import Copied, check_target, copy_out
 from formation.client.backups.files import read_chunks
-from formation.client.backups.guest_files import GuestFile, locate, mounts_of, scratch_folder
+from formation.client.backups.guest_files import GuestFile, GuestFiles, locate, mounts_of, scratch_folder
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.files.atomic_write import disk_errors
 
@@ -47,6 +49,13 @@ def _folder_at(backup: AppBackup, name: str, path: PurePosixPath) -> tuple[Saved
     return None
 
 
+def databases_in(backup: AppBackup, folder: SavedFolder, inner: str) -> tuple[PurePosixPath, ...]:
+    """Return the host's paths of the libraries' databases that the mirror has below a path of a folder."""
+    libraries = (each for each in backup.folders if each.node_id == folder.node_id and not each.is_mirrored)
+    paths = {PurePosixPath(each.path, part) for each in libraries for part in each.mirrored}
+    return tuple(sorted(path for path in paths if PurePosixPath(folder.path, inner) in path.parents and ".." not in path.parts))
+
+
 @dataclass(frozen=True, slots=True)
 class FolderPath:
     """A file or a directory."""
@@ -55,6 +64,9 @@ class FolderPath:
     keyring: Keyring
     folder: SavedFolder
     inner: str
+    databases: tuple[PurePosixPath, ...] = ()
+    """The host's paths in it that `open_volumes` has from one moment. The snapshot has read them while they changed."""
+    open_volumes: Callable[[], AbstractContextManager[GuestFiles]] | None = None
 
     def entries(self) -> Iterator[GuestFile]:
         """Yield those of a directory, or the one of a file, with their paths on the host."""
@@ -78,12 +90,32 @@ class FolderPath:
             copied = Copied(damaged=copy_from_folder(self.storage, self.keyring, self.folder, self.inner, copy))
             if not os.path.lexists(copy):
                 raise NotFoundError(f"{self} is damaged in this backup", hint="choose another backup with --at TIME")
+            self._replace_databases(copy, copied)
             for path in (Path(directory, name) for directory, _, names in os.walk(work) for name in names):
                 copied.file_count += 1
                 copied.size_bytes += path.lstat().st_size
             check_target(target, is_directory=stat.S_ISDIR(copy.lstat().st_mode), replaces=replaces)
             copy.replace(target)
         return copied
+
+    def _replace_databases(self, copy: Path, copied: Copied) -> None:
+        """A path that the mirror lacks, such as a journal's, had no file at that moment."""
+        if not self.databases or self.open_volumes is None:
+            return
+        with self.open_volumes() as files:
+            for path in self.databases:
+                place = copy.resolve() / path.relative_to(str(self))
+                if copy.is_symlink() or place.parent != place.parent.resolve():
+                    continue
+                remove(place)
+                copied.damaged = [each for each in copied.damaged if not PurePosixPath(each).is_relative_to(path)]
+                if not (source := files.find(str(path))).disk:
+                    continue
+                place.parent.mkdir(parents=True, exist_ok=True)
+                try:
+                    copied.damaged += copy_out(files, source, place).damaged
+                except NotFoundError:
+                    copied.damaged.append(str(path))
 
     def content(self) -> Iterator[bytes]:
         """Yield the content of a regular file."""
