@@ -8,15 +8,18 @@ import sqlite3
 import subprocess
 import time
 from contextlib import closing, contextmanager
+from pathlib import Path
 
 import pytest
 
 from formation.api.overview import GET_OVERVIEW
 from formation.cli.demo.machines import Machines
 from formation.vmm.devices.folders.hidden import REPLACED
+from formation.vmm.disks.mirrors.service import RETRY_PAUSE_S
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 from tests.e2e.test_folder_backups import FORMFILE, SETTINGS, output
 from tests.unit.node.backups.folders.home import write
+from tests.unit.node.backups.folders.test_restic import mounted
 
 pytestmark = [
     pytest.mark.vm,
@@ -82,7 +85,8 @@ def test_state_is_saved_with_the_volumes_and_goes_back_with_them(home):
 
     write(state, {"settings": b"edited on the host", "new": b"added"})
     write(home.media, {"film": b"cut"})
-    formation("app", "restore", "notes", "--yes")
+    assert f"rm -r {state / REPLACED}" in output(formation("app", "restore", "notes", "--yes"))
+    assert f"rm -r {state / REPLACED}" in output(formation("app", "show", "notes"))
     assert home.inside("cat /config/settings /media/film; ls /config/new; true") == "firstcut"
     assert {b"edited on the host", b"added"} <= home.kept(state)
 
@@ -114,6 +118,82 @@ def test_a_clone_starts_from_the_backup_and_changes_no_folder(home):
     assert home.inside(look) == "firstoldoldtwotwocutSQLite"
     assert (home.media / "catalogue").read_bytes() == good
     assert home.kept(home.media) == {b"damaged"}
+
+
+@pytest.mark.deep("backups")
+def test_a_host_file_is_state_alone_and_inside_a_folder(home):
+    formation, log = home.formation, home.root / "single/access.log"
+    files = {"/database.db": home.root / "single/app.db", "/settings": home.state / "settings", "/index": home.media / "index"}
+    write(home.root, {"single/access.log": b"", "single/app.db": b"1", "appdata/notes/settings": b"2", "media/index": b"3"})
+    mounts = {**files, "/log": log, "/config": home.state, "/media": home.media}
+    settings = {"x-formation": {"mounts": dict.fromkeys(files, "host")}}
+    plan = home.up(*(f"{source}:{target}" for target, source in mounts.items()), **settings)
+    assert f"{files['/database.db']} is state" in plan
+    assert f"{log} has no backups, undo or copies because it is a log" in plan
+    kinds = {each["place"]: each["kind"] for each in formation.json("app", "show", "notes")["data"]}
+    assert [kinds[str(each)] for each in (*files.values(), log)] == [*["state file"] * 3, "host file"]
+    home.add_target()
+    assert "Warning" not in output(formation("app", "backup", "notes"))
+    saved_at = formation.json("app", "restore", "notes", "--list")[-1]["at"]
+    assert "".join(home.saved(f"notes:{each}") for each in files.values()) == "123"
+    assert "".join(home.saved(f"notes-web:{each}") for each in files) == "123"
+
+    look, inodes = f"cat {' '.join(files)}", [each.stat().st_ino for each in files.values()]
+    home.inside(f"for each in {' '.join(files)} /log; do echo -n newer >$each; done")
+    formation("app", "clone", "notes", "past", "--from", "usb")
+    assert home.inside(look, "past-web") == "123"
+    formation("down", "-p", "past", "--yes")
+    formation("app", "restore", "notes", "--yes", "--at", saved_at)
+    assert home.inside(f"{look} /log") == "123newer"
+    assert [each.stat().st_ino for each in files.values()] == inodes
+    assert sorted(os.listdir(log.parent)) == ["access.log", "app.db"]
+    kept = [Path(each["path"]).parent for each in formation.json("app", "show", "notes")["replaced"]]
+    assert [home.kept(each) for each in kept] == [{b"newer"}] * 3
+
+    files["/database.db"].unlink()
+    assert "app.db would be created" in output(formation("app", "restore", "notes", "--yes", "--at", saved_at))
+    home.inside("echo -n 0 >>/database.db")
+    assert files["/database.db"].read_bytes() == b"10"
+
+
+@pytest.mark.deep("backups")
+def test_a_copy_of_a_library_has_its_database_from_the_moment_of_the_volumes(home):
+    """The service keeps writing, so restic reads a later version of the database than the mirror has."""
+    write(home.media, {"books/catalogue": b"SQLite format 3\0"})
+    script = "trap exit TERM; exec 5<>/media/books/catalogue; while :; do echo >>/media/books/catalogue; done"
+    home.up(f"{home.media}:/media", entrypoint=["sh", "-c", script])
+    home.add_target()
+    home.formation("app", "backup", "notes")
+    home.formation("backup", "cp", "notes-web:/media", str(copy := home.root / "copy"), "--from", "usb")
+    assert sorted(str(each.relative_to(copy)) for each in copy.rglob("*")) == ["books", "books/catalogue", "film"]
+    assert (copy / "books/catalogue").stat().st_size == len(home.saved("notes-web:/media/books/catalogue"))
+
+
+@pytest.mark.deep("backups")
+def test_a_restore_waits_for_a_disk_in_the_folder_until_the_guest_sees_it(home):
+    formation, disk = home.formation, home.state / "disk"
+    with mounted(disk):
+        write(disk, {"db": b"good"})
+        home.up(f"{home.state}:/config")
+        home.add_target()
+        formation("app", "backup", "notes")
+    formation("down", "-p", "notes", "--yes")
+    result = output(formation("app", "restore", "notes", "--yes", "--timeout", "60s", status=None))
+    assert f"{disk} was a disk of its own" in result
+    assert "a disk inside one of them is not mounted" in result
+    assert not os.listdir(disk)
+    with mounted(disk):
+        time.sleep(RETRY_PAUSE_S + 10)
+        assert not os.listdir(disk)
+        formation("vm", "restart", "notes--vm")
+        wait_for(lambda: home.inside("cat /config/disk/db", status=None) == "good", what="the restored file", timeout_s=120)
+
+
+@pytest.mark.deep("backups")
+@pytest.mark.xfail(strict=True, reason="only an app VM has a mirror")
+def test_a_service_with_a_vm_of_its_own_has_state(home):
+    home.up(f"{home.state}:/config", **{"x-formation": {"memory": "256MiB"}})
+    assert home.formation.json("app", "show", "notes")["data"][0]["kind"] == "state folder"
 
 
 @pytest.mark.deep("backups")
@@ -191,7 +271,9 @@ def is_growing(path):
 def test_a_second_machine_runs_the_app_from_its_copy(home):
     formation, machines = home.formation, home.machines
     machines.wait_joined(cellar := machines.join("cellar", is_voter=False, is_same_owner=True), is_voter=False)
-    home.up(f"{home.state}:/config", f"{home.media}:/media", **{"x-formation": {"copy_every": "10s", "vm": "shared"}})
+    write(home.state.parent, {"acme.json": b"{}"})
+    volumes = (f"{home.state}:/config", f"{home.media}:/media", f"{home.state.parent}/acme.json:/acme.json")
+    home.up(*volumes, **{"x-formation": {"copy_every": "10s", "vm": "shared", "mounts": {"/acme.json": "host"}}})
     home.inside("echo -n second >/config/settings; chown 33 /config/settings")
     written_ms = time.time() * 1000
     wait_for(lambda: formation.json("vm", "show", "notes--vm")["copies"]["taken_ms"] > written_ms, what="a copy", timeout_s=240)
@@ -209,6 +291,7 @@ def test_a_second_machine_runs_the_app_from_its_copy(home):
     assert f"{home.state} would be created" in output(formation("vm", "recover", "--all", "--yes", node=cellar))
     assert home.inside("cat /config/settings; stat -c %u /config/settings", node=cellar) == "second33"
     assert (home.state / "settings").read_bytes() == b"second"
+    assert home.inside("cat /acme.json", node=cellar) == "{}"
 
 
 @pytest.mark.deep("backups")
