@@ -85,7 +85,7 @@ class Mirrors:
         volume = self.state.view.volume(record.owner, name) if name else None
         return volume if volume is not None and volume.vm_id == record.vm_id else None
 
-    def offer_of(self, account: str, share: str) -> Offer | None:
+    def _offer_of(self, account: str, share: str) -> Offer | None:
         """Return this node's offer of a folder."""
         return self.offers.offer_of(account, share) if self.offers else None
 
@@ -219,7 +219,7 @@ class Mirrors:
             await self.notes.set_kept(record.owner, share.name, is_kept=False)
 
     async def _show_to_clone(self, record: VmRecord, agent: GuestAgent, mirror: str, statuses: Mapping[str, Status]) -> None:
-        offers = [offer for spec in record.spec.shares if (offer := self.offer_of(record.owner, spec.name))]
+        offers = [offer for spec in record.spec.shares if (offer := self._offer_of(record.owner, spec.name))]
         # A folder comes before those inside it.
         for offer in sorted(offers, key=lambda offer: offer.path):
             share = offer.name
@@ -242,7 +242,7 @@ class Mirrors:
             return
         for share in statuses.keys() - {folder.share for folder in folders}:
             # A folder that is only withdrawn for now keeps its last copy.
-            if share not in written or self.offer_of(record.owner, share) is not None:
+            if share not in written or self._offer_of(record.owner, share) is not None:
                 await session.link.remove(share)
         opened = (
             await guest_programs.opened_files(session.agent)

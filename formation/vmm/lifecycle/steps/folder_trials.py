@@ -118,7 +118,7 @@ class FolderTrials:
 
     async def _act(self, trial: _Trial, action: Action) -> None:
         offers = self.mirrors.offers
-        if offers is None or (offer := self.mirrors.offer_of(trial.owner, trial.share)) is None:
+        if offers is None or (offer := offers.offer_of(trial.owner, trial.share)) is None:
             raise HostError("a host folder is no longer offered", hint="formation folder list")
         owners, _ = await offers.examine(offer)
         request = Request(
