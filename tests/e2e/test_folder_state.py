@@ -197,6 +197,20 @@ def test_a_service_with_a_vm_of_its_own_has_state(home):
 
 
 @pytest.mark.deep("backups")
+@pytest.mark.xfail(
+    strict=True, reason="the journal of a file that is mounted alone is in the container's root, which is no data"
+)
+def test_a_database_file_is_restored_with_its_journal(home):
+    write(home.root, {"single/app.db": b"rows"})
+    home.up(f"{home.root}/single/app.db:/app.db", **{"x-formation": {"mounts": {"/app.db": "host"}}})
+    home.inside("echo -n commits >/app.db-wal")
+    home.add_target()
+    home.formation("app", "backup", "notes")
+    home.formation("app", "restore", "notes", "--yes")
+    assert home.inside("cat /app.db*") == "rowscommits"
+
+
+@pytest.mark.deep("backups")
 def test_the_folder_stays_the_live_data_unless_its_owner_restores_it(home):
     formation, state = home.formation, home.state
     home.up(f"{state}:/config")

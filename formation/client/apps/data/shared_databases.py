@@ -89,6 +89,20 @@ def shared_database_notes(app: AppDefinition, observed: Observed, others: Sequen
     return list(dict.fromkeys(filter(None, notes)))
 
 
+def lone_database_notes(app: AppDefinition) -> list[str]:
+    """Return a warning for each database file of this machine that a service mounts without its directory, and may write to."""
+    notes = []
+    for service in app.services:
+        read_only = {each.path for each in (*service.copied, *service.folders) if each.is_read_only}
+        for path, source in service.bind_sources.items():
+            if path not in read_only and os.path.isfile(source) and _is_database_file(source):
+                notes.append(
+                    f"{service.name} mounts the database {source} without its directory, so its journal is in no backup or "
+                    "copy, which can then be damaged or lack the last changes; mount the directory instead"
+                )
+    return notes
+
+
 def _own_uses(app: AppDefinition) -> Iterator[FolderUse]:
     for service in app.services:
         name, scaling = service.fields["name"], service.fields.get("scaling")

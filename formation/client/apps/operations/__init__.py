@@ -15,7 +15,7 @@ from formation.client.apps.data.orphans import orphan_questions
 from formation.client.apps.data.outside_paths import outside_file_questions, plan_outside_paths
 from formation.client.apps.data.renaming import find_renaming, release_origin
 from formation.client.apps.data.request import Request, wanted_by
-from formation.client.apps.data.shared_databases import shared_database_notes
+from formation.client.apps.data.shared_databases import lone_database_notes, shared_database_notes
 from formation.client.apps.engine.deployer import SupersededError
 from formation.client.apps.engine.releases import join_release, running_rollback, start_release
 from formation.client.apps.engine.request import release_request
@@ -100,6 +100,7 @@ def plan_files(
     notes += [f"{path} is empty and not offered as a host folder, so it becomes a volume" for path in sorted(request.unoffered)]
     notes += common_path_notes(app, request.other_uses or (), request.common)
     notes += shared_database_notes(app, observed, request.other_uses or (), is_local=not session.api.ssh)
+    notes += lone_database_notes(app)
     app, outside_paths = plan_outside_paths(app, observed, session.signer.key)
     notes += [f"this gives the app the content of {path}, which is outside its project" for path in outside_paths]
     networks = plan_networks(app, observed)

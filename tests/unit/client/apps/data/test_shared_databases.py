@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from formation.client.apps.data.common_paths import PathUse
-from formation.client.apps.data.shared_databases import shared_database_notes
+from formation.client.apps.data.shared_databases import lone_database_notes, shared_database_notes
 from formation.core.app import MountKind
 from tests.unit.client.apps.data.project import Project
 
@@ -100,3 +100,20 @@ def test_services_of_one_app_are_at_risk_only_in_separate_vms(tmp_path):
     project.settings["worker"]["deploy"] = {"replicas": 2}
     (note,) = notes()
     assert note.startswith("the replicas of ")
+
+
+@pytest.mark.parametrize("kind", ["host", "data"])
+@pytest.mark.parametrize(
+    ("mount", "is_at_risk"), [("./x/app.db:/app.db", True), ("./x/bolt.db:/app.db", False), ("./x:/app.db", False)]
+)
+def test_a_database_that_is_mounted_without_its_journal_gets_a_warning(tmp_path, kind, mount, is_at_risk):
+    fill(tmp_path, ["x/app.db*", "x/bolt.db"])
+    project = Project(tmp_path, web=[mount])
+    project.settings["web"] = {"x-formation": {"mounts": {"/app.db": kind}}}
+    assert len(lone_database_notes(project.load())) == is_at_risk
+
+
+@pytest.mark.parametrize("place", ["project", "elsewhere"])
+def test_a_read_only_database_has_no_journal(tmp_path, place):
+    fill(tmp_path, ["project/keep", f"{place}/app.db*"])
+    assert not lone_database_notes(Project(tmp_path / "project", web=[f"{tmp_path}/{place}/app.db:/app.db:ro"]).load())
