@@ -56,6 +56,8 @@ _CAPABILITIES = frozenset({0, 1, 3, 4, 6, 7, 8, 18})
 _DROPPED = "modcaps=-MKNOD:-SETFCAP"
 # A guest has the user's attributes and ACLs. The C program insists on a rule for capabilities, which the library denies.
 _ATTRIBUTE_RULES = ":ok:all:user.:user.::ok:all:system.posix_acl_:system.posix_acl_::ok:client:security.capability:::bad:all:::"
+# With the library, this matches each name that is not UTF-8.
+_NAME_RULE = ":bad:all:!utf8:!utf8:"
 _NO_SUBMOUNTS = "--no-announce-submounts"
 _PR_SET_SECUREBITS, _SECBIT_NO_SETUID_FIXUP = 28, 4
 # LANDLOCK_ACCESS_FS_REMOVE_DIR to _MAKE_SYM; of those, REMOVE_DIR, REMOVE_FILE, MAKE_DIR and MAKE_REG; REFER, since version 2.
@@ -100,7 +102,7 @@ def server_arguments(program: str, directory: str, *, has_attributes: bool = Fal
     if _NO_SUBMOUNTS in usage:
         arguments.append(_NO_SUBMOUNTS)
     if has_attributes:
-        arguments += ("--xattr", "--posix-acl", "--killpriv-v2", f"--xattrmap={_ATTRIBUTE_RULES}")
+        arguments += ("--xattr", "--posix-acl", "--killpriv-v2", f"--xattrmap={_NAME_RULE}{_ATTRIBUTE_RULES}")
     return [*common, *arguments]
 
 

@@ -6,6 +6,8 @@
  * 4. A guest gets only ACLs that it can parse. Any other response would fail its permission checks.
  * 5. A file that the guest removes during the trial of an update is kept.
  * 6. Listings omit the directory of kept files.
+ * 7. A panic ends the Rust program, which would otherwise lose one thread and never respond again.
+ * 8. The Rust program rejects the name of an attribute that is not UTF-8. Up to 1.13, it would panic.
  *
  * It is linked without a C library, and uses the one of the process. It makes only the system calls that the seccomp filters of
  * both programs permit. Sources: QEMU 7.2, tools/virtiofsd; virtiofsd 1.13; Linux 6.1, fs/fuse/acl.c and include/uapi/linux/fuse.h.
@@ -57,6 +59,10 @@ static long fail(int error) {
     errno = error;
     return -1;
 }
+
+/* Rust unwinds the stack of a thread that panics. The status is that of a panic in the main thread. */
+static void end_at_panic(void) { call(SYS_exit_group, 101, 0, 0, 0, 0, 0); }
+EXPORT(end_at_panic, _Unwind_RaiseException);
 
 /* ---- inode numbers */
 
@@ -234,6 +240,36 @@ struct acl_entry {
     uint16_t tag, permissions;
     uint32_t id;
 };
+
+/* Whether Rust accepts a text: no code point has more bytes than it needs, is a surrogate, or exceeds the last one. */
+static bool is_utf8(const unsigned char *text) {
+    static const uint32_t first_point[] = {0, 0x80, 0x800, 0x10000};
+    while (*text) {
+        uint32_t point = *text++;
+        if (point < 0x80) continue;
+        if (point < 0xc0 || point >= 0xf8) return false;
+        int further_count = point < 0xe0 ? 1 : point < 0xf0 ? 2 : 3;
+        point &= 0x3f >> further_count;
+        for (int i = 0; i < further_count; i++) {
+            if ((*text & 0xc0) != 0x80) return false;
+            point = point << 6 | (*text++ & 0x3f);
+        }
+        if (point < first_point[further_count] || point > 0x10ffff || (point >= 0xd800 && point < 0xe000)) return false;
+    }
+    return true;
+}
+
+/* The only call between a request and that panic compares the name with the prefix of each rule. This prefix, of a rule in
+ * virtiofsd.py, matches the names that are not UTF-8. It is no longer than `user.`, because a shorter name is not compared. */
+#define NOT_UTF8 "!utf8"
+
+static int compare_bytes(const void *prefix, const void *name, size_t size) {
+    bool is_rule = size == strlen(NOT_UTF8) && !strncmp(prefix, NOT_UTF8, size);
+    static int (*next)(const void *, const void *, size_t);
+    if (!next) next = dlsym(RTLD_NEXT, "memcmp");
+    return is_rule ? is_utf8(name) : next(prefix, name, size);
+}
+EXPORT(compare_bytes, bcmp);
 
 static bool is_acl(const char *name) { return !strncmp(name, ANY_ACL, strlen(ANY_ACL)); }
 

@@ -105,6 +105,7 @@ async def test_containers_see_one_faithful_file_system(tmp_path, host):
         assert await ask(app.vm, f"cat /sys/class/bdi/0:{os.minor(int(numbers.partition(':')[0]))}/read_ahead_kb") == "2048"
         await check_writes(outer, host)
         await check_attributes(outer, host)
+        await check_attribute_names(outer, host)
         await check_acls(outer, host)
 
 
@@ -137,6 +138,23 @@ async def check_attributes(container, host):
     for name in ("security.capability", "security.selinux", "trusted.overlay.opaque"):
         assert "not permitted" in await ask(container, f"{PROBE} set /data/tagged {name} {NET_RAW.hex()}"), name
     assert sorted(os.listxattr(file)) == ["trusted.secret", "user.guest", "user.host"]
+
+
+async def check_attribute_names(container, host):
+    """Up to 1.13, the Rust virtiofsd panics if it has to set a name that is not UTF-8."""
+    file = host.file("pool/named")
+
+    async def set_attribute(name):
+        escaped = "".join(f"\\{byte:o}" for byte in name)
+        return await ask(container, f"{PROBE} set /data/named $(printf 'user.{escaped}') 01")
+
+    for name in (b"caf\xe9", b"\x80", b"\xc1\xbf", b"\xe0\x9f\xbf", b"\xed\xa0\x80", b"\xf4\x90\x80\x80", b"\xf8\x90\x80\x80"):
+        assert await set_attribute(name) in ("", "Operation not permitted"), name
+    for name in ("café", "\u0800\ud7ff\ue000", "\U00010000\U0010ffff"):
+        assert await set_attribute(name.encode()) == ""
+        assert os.getxattr(file, f"user.{name}") == b"\1"
+    os.setxattr(file, b"user.\xff", b"")
+    assert await ask(container, f"{PROBE} list /data/named | grep -c café") == "1"
 
 
 async def check_acls(container, host):
