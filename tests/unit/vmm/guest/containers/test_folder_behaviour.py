@@ -1,6 +1,7 @@
 """Host folders behave like the directories that they are, for all containers of an app VM together."""
 
 import os
+import shutil
 import struct
 import subprocess
 from contextlib import ExitStack
@@ -268,3 +269,18 @@ async def test_a_scan_leaves_the_server_few_descriptors(tmp_path, host):
         assert int(output) == file_count
         await trio.sleep(2)
         assert max(server_descriptor_counts(tmp_path)) < 2 * cached_file_count()
+
+
+@pytest.mark.deep("guests")
+async def test_a_file_that_the_host_deletes_frees_its_space(tmp_path, host):
+    """The server has a descriptor for each file that the guest remembers, such as a film that another app replaces."""
+    disk = host.mount("library", "-t", "tmpfs", "none")
+    film, library = host.file("library/film"), share_of(disk, is_read_only=True)
+    async with app_vm(tmp_path, shares=(library, host.tools)) as app:
+        web = await host.run(app, "web", {"/library": library})
+        assert await ask(web, "cat /library/film") == "...."
+        film.unlink()
+        with trio.move_on_after(75):
+            while shutil.disk_usage(disk).used:  # noqa: ASYNC110
+                await trio.sleep(1)
+        assert not shutil.disk_usage(disk).used
