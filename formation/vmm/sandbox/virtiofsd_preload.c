@@ -229,6 +229,14 @@ static ssize_t write_whole(int fd, const void *data, size_t size, off_t offset) 
 }
 EXPORT(write_whole, pwrite64);
 
+/* The host copies into no descriptor that appends. Neither does the guest, so its own has stopped appending. */
+static ssize_t copy_range(int source, off_t *source_offset, int fd, off_t *offset, size_t size, unsigned flags) {
+    int open_flags = request ? fcntl(fd, F_GETFL) : 0;
+    if (open_flags > 0 && open_flags & O_APPEND) fcntl(fd, F_SETFL, open_flags ^ O_APPEND);
+    return call(SYS_copy_file_range, source, (long)source_offset, fd, (long)offset, size, flags);
+}
+EXPORT(copy_range, copy_file_range);
+
 /* ---- extended attributes */
 
 #define CAPABILITIES "security.capability"

@@ -191,6 +191,17 @@ static void mapped_and_changed_on_host(void) {
     printf("%.3s\n", page);
 }
 
+static void copy_after_append(void) {
+    int source = create("source", "new"), fd = open("log", O_WRONLY | O_CREAT | O_APPEND, 0644);
+    SHOW(write(fd, "first", 5));
+    SHOW(fcntl(fd, F_SETFL, 0));
+    SHOW(copy_file_range(source, &(off_t){0}, fd, &(off_t){0}, 3, 0));
+    SHOW(fcntl(fd, F_SETFL, O_APPEND));
+    SHOW(write(fd, "last", 4));
+    SHOW(read(open("log", O_RDONLY), text, sizeof text));
+    puts(text);
+}
+
 #define CASE(name) {#name, name}
 static const struct {
     const char *name;
@@ -199,7 +210,7 @@ static const struct {
     CASE(unlinked_open_file), CASE(renames), CASE(links_across_disks), CASE(free_space), CASE(no_permissions), CASE(sockets),
     CASE(removal_while_listing), CASE(unusual_names), CASE(times_of_a_copy), CASE(birth_time), CASE(unnamed_file),
     CASE(file_flags), CASE(attribute_name), CASE(mount_point), CASE(changed_on_host), CASE(just_replaced_on_host),
-    CASE(mapped_and_changed_on_host),
+    CASE(mapped_and_changed_on_host), CASE(copy_after_append),
 };
 
 int main(int count, char **given) {

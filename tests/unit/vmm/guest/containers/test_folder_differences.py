@@ -35,6 +35,7 @@ CASES = (
     pytest.param("unusual_names"),
     pytest.param("times_of_a_copy"),
     pytest.param("changed_on_host"),
+    pytest.param("copy_after_append"),
     differs("just_replaced_on_host", "the guest caches a name for a second"),
     differs("mapped_and_changed_on_host", "virtiofs cannot tell the guest to drop a page"),
     differs("birth_time", "virtiofsd lacks FUSE_STATX"),
