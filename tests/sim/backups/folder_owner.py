@@ -231,6 +231,12 @@ class FolderOwner(Owner):
 
         with self._going_back():
             items = await self.run("vm recover --all", recover_all)
+        is_refused = items and all("damaged; nothing was changed" in item.problem for item in items)
+        if is_refused and not self.copy_count and self.backups[-1].may_be_damaged:
+            await trio.sleep(STEP_WAIT_S)
+            await self.require(not any(map(self.world.processes, SERVICES)), "state", "a service has started without its data")
+            self.has_lost_app = True
+            return
         await self.require(items and not any(item.problem for item in items), "restores", f"the recovery fails: {items}")
         data = self.history.mounted()
         await self.require("db" in data and self.history.could_have(data), "state", f"the app never had {data}")

@@ -71,6 +71,8 @@ class Owner:
         self.targets, self.backups, self.other_backups = {}, [], []
         self.user, self.patch, self.version, self._mounts = user, patch, 0, set(SERVICES)
         self.pinned_versions = {}
+        self.has_lost_app = False
+        """The faults have left neither its machine, a copy nor an intact backup, which ends the story."""
         self.copy_count = self.rng.choice((0, 1))
         patch.setattr(Hypervisor, "make_vm", lambda hypervisor, request: CachingProcess(hypervisor, request, self.history))
 
@@ -101,6 +103,8 @@ class Owner:
             self.world.trace(f"OWNER: {action}")
             TOTALS[action] += 1
             await getattr(self, action)()
+            if self.has_lost_app:
+                return
         await self.restore_each()
 
     # --- the app ---
