@@ -142,7 +142,9 @@ class FolderOwner(Owner):
 
     async def restore(self, plan):
         with self._going_back():
-            return await super().restore(plan)
+            rows = await super().restore(plan)
+        self._is_down = self._is_down and rows is None
+        return rows
 
     async def _plan_new_backup(self, **options):
         """Make a backup, let the app move on, and plan its restore."""
