@@ -93,7 +93,8 @@ def lone_database_notes(app: AppDefinition) -> list[str]:
     """Return a warning for each database file of this machine that a service mounts without its directory, and may write to."""
     notes = []
     for service in app.services:
-        read_only = {each.path for each in (*service.copied, *service.folders) if each.is_read_only}
+        read_only = {each.path for each in service.copied if each.is_read_only}
+        read_only |= {each.path for each in service.folders if each.is_read_only}
         for path, source in service.bind_sources.items():
             if path not in read_only and os.path.isfile(source) and _is_database_file(source):
                 notes.append(
