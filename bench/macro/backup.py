@@ -28,6 +28,7 @@ from bench.macro.pull import serve_folder
 from bench.macro.state_network import formation_network, sent_bytes
 from bench.results import OURS
 from bench.sheet import CannotMeasureError, Sheet, require
+from formation.backup.incomplete_disk import trailer_of
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.cli.demo.local_network import LocalCluster, LocalNode
 from formation.vmm.hypervisor.process.layout import disk_file
@@ -240,6 +241,8 @@ class _Run(VolumeRun):
     def _restore(self) -> None:
         self._formation("backup", "restore", VM, "--as", "restored", "--to", self._holder.name, "--no-wait", "--yes")
         wait_until(partial(self._volumes_at, self._holder), "the restored disks")
+        # The VM starts before its data has arrived.
+        wait_until(lambda: not any(map(trailer_of, self._volumes_at(self._holder))), "their data")
 
 
 def _run(*command: str | Path, env: dict[str, str] | None = None) -> str:
