@@ -21,6 +21,12 @@ def test_the_checks_hold(seed):
         pytest.fail(result.describe(module="tests.sim.backups"), pytrace=False)
 
 
+@pytest.mark.deep("seeds")
+@pytest.mark.xfail(strict=True, reason="each folder has its own last pass, and programs of the host are not paused")
+def test_a_copy_has_two_folders_of_one_moment_while_the_host_edits_both():
+    assert run(32_000_497).check != "copy"
+
+
 @pytest.mark.parametrize("name", sweep(MUTATIONS, full=("no_barrier",)))
 def test_a_check_notices_the_mutation(name):
     check, actions, apply = MUTATIONS[name]

@@ -220,8 +220,6 @@ class Folders:
         if not expected:
             return
         self.copy_count += 1
-        contents = self.history.by_folder(files)
-        # Nothing pauses the owner, so each folder may have another of the edits since the last write of a service.
-        if not all(any(content == each[folder] for each in expected) for folder, content in contents.items()):
+        if (contents := self.history.by_folder(files)) not in expected:
             self._world.checks.fail("copy", f"a copy has {contents}, and the folders had {expected}")
         self.history.copied_states.append({service: stored.get(f"{APP}-{service}") for service in SERVICES} | contents)
