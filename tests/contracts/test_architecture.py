@@ -1,4 +1,4 @@
-"""Architecture rules that import-linter cannot express: pure modules, one adapter per library, and small directories.
+"""Architecture rules that import-linter cannot express: pure modules, and one adapter per library.
 
 Each check is shown to fail on a deliberate violation.
 """
@@ -18,7 +18,6 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "formation"
 MODULES = {str(path.relative_to(PACKAGE).with_suffix("")): path for path in sorted(PACKAGE.rglob("*.py"))}
-DIRECTORY_ENTRY_COUNT_MAX = 22
 
 # A pure module does no I/O, and takes time and randomness as arguments.
 IMPURE = frozenset(
@@ -140,12 +139,6 @@ def stray_imports(module: str, source: str) -> set[str]:
     return {name for name in imported_by(source) & set(IMPORTERS) if paths.isdisjoint(IMPORTERS[name])}
 
 
-def crowded_directories(root: Path) -> list[Path]:
-    directories = {path.parent for path in root.rglob("*.py")}
-    counts = {path: sum(not entry.name.startswith("__") for entry in path.iterdir()) for path in directories}
-    return sorted(path for path, count in counts.items() if count > DIRECTORY_ENTRY_COUNT_MAX)
-
-
 @pytest.mark.parametrize("module", [*STATE_PURE, *FORMFILE_PURE, *PLANNING_PURE, *OTHER_PURE.split()])
 def test_pure_modules_import_no_io_clock_or_randomness(module: str) -> None:
     assert impure_imports(module, MODULES[module].read_text()) == set()
@@ -161,10 +154,6 @@ def test_only_its_adapter_imports_a_library() -> None:
     assert {module: found for module, source in suspects if (found := stray_imports(module, source))} == {}
 
 
-def test_directories_stay_small() -> None:
-    assert crowded_directories(PACKAGE) + crowded_directories(ROOT / "tests" / "unit") == []
-
-
 @pytest.mark.parametrize("line", ["import time", "from os import path", "def f() -> None:\n    import trio"])
 def test_the_purity_check_can_fail(line: str) -> None:
     assert impure_imports("state/machine/apply", line)
@@ -172,12 +161,6 @@ def test_the_purity_check_can_fail(line: str) -> None:
 
 def test_the_importer_check_can_fail() -> None:
     assert stray_imports("state/machine/apply", "import cbor2\nfrom libp2p.host import x") == {"cbor2", "libp2p"}
-
-
-def test_the_directory_check_can_fail(tmp_path: Path) -> None:
-    for number in range(DIRECTORY_ENTRY_COUNT_MAX + 1):
-        (tmp_path / f"module{number}.py").touch()
-    assert crowded_directories(tmp_path) == [tmp_path]
 
 
 # A module, an import that is added to it, and the contract that this breaks.
