@@ -225,6 +225,13 @@ class Keystore:
                 self.remember_id(copy.account_id)
         write_key_text(self.path, copy.text)
 
+    def restore(self, key: KeyPair, account_id: str) -> None:
+        """Call `install` for a key without a passphrase. Versions 0.1.0 and 0.2.0 have offered this form."""
+        from formation.client.key_forms import KeyCopy
+        from formation.core.crypto.keys import key_text
+
+        self.install(KeyCopy(text=key_text(key), public_key=key.public_key, account_id=account_id))
+
     def check_accepts(self, public_key: bytes, account_id: str) -> None:
         """Raise ConflictError if another key is stored here, or the id of another account. An empty id matches any."""
         with _disk_errors(self.path):

@@ -437,6 +437,10 @@ class DuplexStream:
             self._socket.shutdown(socket.SHUT_RDWR)
 
 
+# Its name in version 0.1.0.
+Talk = DuplexStream
+
+
 def _read(response: httpx.Response, size_max_bytes: int) -> bytes:
     """Read the response body, truncated to a size limit."""
     data = bytearray()

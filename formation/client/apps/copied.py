@@ -102,6 +102,11 @@ class PreparedCopies:
     layer_parts: tuple[_Part, ...] = field(default=(), repr=False)
 
     @property
+    def needs_nfs(self) -> bool:
+        """Whether the service's image gets kernel modules, which always include those for shared volumes."""
+        return bool(self.module_variables)
+
+    @property
     def needs_layer(self) -> bool:
         """Whether the service's image must go through `add_layer`."""
         return bool(self.layer_parts or self.module_variables)

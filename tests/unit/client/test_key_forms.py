@@ -7,9 +7,10 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from formation.client.key_forms import EncryptedKey
+from formation.client.keystore import Keystore
 from formation.core.crypto.key_words import key_of_words, words_of
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import UsageError
+from formation.core.errors import ConflictError, UsageError
 
 # RFC 8032 section 7.1, test 1.
 SEED = bytes.fromhex("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60")
@@ -62,3 +63,11 @@ def test_tampering_or_a_wrong_passphrase_is_detected() -> None:
     for text in (whole.text[:-3], whole.text + "x"):
         with pytest.raises(UsageError, match="corrupt"):
             EncryptedKey.parse(text, where="it")
+
+
+def test_a_key_is_restored_as_in_version_0_2_0_and_never_over_another(tmp_path) -> None:
+    store = Keystore(tmp_path / "account.key")
+    store.restore(KeyPair(SEED), "")
+    with pytest.raises(ConflictError):
+        store.restore(KeyPair(bytes(32)), "")
+    assert store.public_key() == PUBLIC_KEY

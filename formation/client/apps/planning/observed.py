@@ -183,6 +183,8 @@ class Observed:
     nodes_without_app_vms: tuple[str, ...] = ()
     are_ports_routed: bool = False
     """Whether the connected node answers on the ports of services that run elsewhere."""
+    foreign_ports: Mapping[str, str] = field(default_factory=dict)
+    """Only version 0.3.0 has filled this in. A plan's notes name the ports that other programs have."""
 
     @property
     def releases(self) -> tuple[AppRelease, ...]:

@@ -98,6 +98,11 @@ class SendData(Step):
     undoes: bytes = b""
     """Without `local`, the step takes back the send of the tree with this digest."""
 
+    @property
+    def is_undo(self) -> bool:
+        """Whether the step takes back an earlier send."""
+        return bool(self.undoes)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FetchData(Step):

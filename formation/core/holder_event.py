@@ -1,0 +1,41 @@
+"""A released path of `formation.core.event.vm_status`."""
+
+from formation.core.event.vm_status import (
+    HolderEvent,
+    ImageReady,
+    NetLeased,
+    VmBooted,
+    VmCreated,
+    VmFailed,
+    VmFitted,
+    VmGone,
+    VmMoved,
+    VmMoving,
+    VmParked,
+    VmPaused,
+    VmReady,
+    VmScheduled,
+    VmStopped,
+    VmStopping,
+    VmUsed,
+)
+
+__all__ = [
+    "HolderEvent",
+    "ImageReady",
+    "NetLeased",
+    "VmBooted",
+    "VmCreated",
+    "VmFailed",
+    "VmFitted",
+    "VmGone",
+    "VmMoved",
+    "VmMoving",
+    "VmParked",
+    "VmPaused",
+    "VmReady",
+    "VmScheduled",
+    "VmStopped",
+    "VmStopping",
+    "VmUsed",
+]

@@ -1,0 +1,5 @@
+"""A released path of `formation.core.crypto.keys`."""
+
+from formation.core.crypto.keys import KeyPair
+
+__all__ = ["KeyPair"]
