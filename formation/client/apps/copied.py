@@ -19,16 +19,11 @@ from formation.api.images import FoundImage
 from formation.client.images.names import unique_name
 from formation.client.images.operations import build_formfile
 from formation.client.images.session import ImageSession, OnLine
-from formation.client.intents import network_id_of, sign_permit
-from formation.client.keystore import Signer
-from formation.client.node import Client
-from formation.client.session import run_program
 from formation.compose.definition import CopiedPath
-from formation.core.errors import ConflictError, FormationError, UsageError
+from formation.core.errors import ConflictError, UsageError
 from formation.core.files.user_file import open_user_file
-from formation.core.model.guest_exec import READ_NOTES
 from formation.core.model.workload import copied as archive
-from formation.core.model.workload.copied_layer import layer_formfile
+from formation.core.model.workload.copied_layer import layer_digest, layer_formfile
 from formation.core.model.workload.guest import CopiedMount
 from formation.core.model.workload.kernel_modules import MODULES_VARIABLE, module_variables
 from formation.core.model.workload.private import FILES_SIZE_MAX_BYTES, PrivateFile
@@ -45,7 +40,6 @@ _SECRET_NAME = re.compile(
     rb"(^|/)(\.env[^/]*|\.htpasswd|\.netrc|id_[^/.]+|[^/]*\.(env|key|pem|p12|pfx)|\.git/config)$|(^|/)secrets?[/.]"
 )
 _TOO_LARGE_HINT = "mount only what the service needs, or use a named volume and fill it with formation vm cp"
-_SHOWN_NOTE_COUNT_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,16 +136,18 @@ def prepare_copied(
             files.append(PrivateFile(path=archive.archive_path(tree.copied.path), content=content, mode=0o400, uid=0, gid=0))
         notes += _notes(tree, public)
     archives = b"".join(archive.archive_name(part.tree.copied.path).encode() + part.digest for part in parts)
-    layer = hashlib.sha256(archives + "".join(variables).encode())
-    plain = hashlib.sha256(archives + "".join(module_variables(needs_nfs=needs_nfs, needs_modules=False)).encode())
-    whole = hashlib.sha256(layer.digest() + b"".join(file.path.encode() + file.content for file in files))
+    layer = layer_digest(archives, variables)
+    plain = layer_digest(archives, module_variables(needs_nfs=needs_nfs, needs_modules=False))
+    whole = hashlib.sha256(bytes.fromhex(layer.removeprefix("sha256:")))
+    for file in files:
+        whole.update(file.path.encode() + file.content)
     return PreparedCopies(
         digest=f"sha256:{whole.hexdigest()}",
         size_bytes=sum(entry.size_bytes for tree in trees for entry in tree.entries),
         private_files=tuple(files),
         mounts=tuple(CopiedMount(path=each.path, is_read_only=each.is_read_only, volume=each.volume) for each in paths),
-        layer_digest=f"sha256:{layer.hexdigest()}" if parts or variables else "",
-        layer_digest_without_modules=f"sha256:{plain.hexdigest()}" if parts or needs_nfs else "",
+        layer_digest=layer if parts or variables else "",
+        layer_digest_without_modules=plain if parts or needs_nfs else "",
         module_variables=variables,
         layer_size_bytes=sum(entry.size_bytes + 4 * KIB for part in parts for entry in part.entries),
         notes=tuple(notes),
@@ -185,19 +181,6 @@ def add_layer(images: ImageSession, image: FoundImage, prepared: PreparedCopies,
 def has_modules(image: FoundImage) -> bool:
     """Whether a described image has all optional kernel modules."""
     return "config" in image and any(variable["key"] == MODULES_VARIABLE for variable in image["config"]["env"])
-
-
-def unapplied_edits(api: Client, signer: Signer, vm_id: str) -> tuple[str, ...]:
-    """Return a warning for each path that the guest left as it was, to protect the service's data. The text is untrusted."""
-    try:
-        permit = sign_permit(signer, network_id_of(api), "vm.exec", vm_id)
-        output = run_program(api, vm_id, READ_NOTES, permit=permit).output
-    except FormationError:
-        return ()
-    lines = output.decode(errors="replace").splitlines()[:_SHOWN_NOTE_COUNT_MAX]
-    return tuple(
-        f"{line.removeprefix('formation: ')}; to merge them, set that path to `data` in x-formation.mounts" for line in lines
-    )
 
 
 def _scan(paths: Sequence[CopiedPath]) -> list[_Tree]:

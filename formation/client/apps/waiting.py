@@ -9,7 +9,7 @@ from collections.abc import Generator, Iterator
 
 from formation.api.apps import GET_ROUTING
 from formation.api.restores import DataProgress
-from formation.client.apps.copied import unapplied_edits
+from formation.client.apps.kept_edits import unapplied_edits
 from formation.client.apps.planning.changes import definition_changes
 from formation.client.apps.planning.data_progress import STALL_S_MAX, progress_text, reported_progress
 from formation.client.apps.planning.observed import Observed, ObservedVm, service_of, target_of

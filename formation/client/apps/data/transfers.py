@@ -10,9 +10,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from formation.client.apps.copied import unapplied_edits
 from formation.client.apps.data.guest_trees import running_tree
 from formation.client.apps.data.history import has_run
+from formation.client.apps.kept_edits import unapplied_edits
 from formation.client.apps.planning.observed import Observed, has_failed
 from formation.client.apps.planning.steps import FetchData, Problem, SendData, Target
 from formation.client.apps.session import Session

@@ -8,7 +8,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from formation.core.errors import DecodeError
 from formation.core.event.packing import pack, unpack
+from formation.core.model.workload.workflow import Workflow
 
 __all__ = ["Journal", "pack", "unpack"]
 
@@ -53,3 +55,11 @@ class Journal:
             # All parts share this dictionary.
             self._entries.clear()
             self._entries.update(entries)
+
+
+def read_journal(workflow: Workflow) -> Journal:
+    """Return a copy of a workflow's journal, whose changes are not stored. One that cannot be decoded is empty."""
+    try:
+        return Journal(workflow.journal)
+    except DecodeError:
+        return Journal()

@@ -13,7 +13,7 @@ import msgspec
 from formation.client.apps.engine.journal import Journal, pack, unpack
 from formation.client.apps.records import get_workflow
 from formation.client.keystore import Signer
-from formation.core.errors import STATE_REFUSALS, DecodeError, FormationError, QuorumError, UnavailableError
+from formation.core.errors import STATE_REFUSALS, FormationError, QuorumError, UnavailableError
 from formation.core.event import Event
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved
 from formation.core.model.workload.workflow import Workflow
@@ -135,14 +135,6 @@ class ClaimedTurn(Turn):
             if now is None or now.key != self.workflow.key:
                 raise TurnEnded from None
             raise
-
-
-def read_journal(workflow: Workflow) -> Journal:
-    """Return a copy of a workflow's journal, whose changes are not stored. One that cannot be decoded is empty."""
-    try:
-        return Journal(workflow.journal)
-    except DecodeError:
-        return Journal()
 
 
 def _session(api: Client, signer: Signer, app: str) -> Session:

@@ -8,12 +8,13 @@ from pathlib import Path
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.client.apps.copied import prepare_copied
 from formation.client.apps.planning.regrouping import SERVER_SIZE, Regrouping
 from formation.client.apps.planning.release import Resolved, release_service
 from formation.compose.definition import Location
 from formation.compose.mapping.file_server import server_service
 from formation.core.app import ServiceRelease
+from formation.core.model.workload.copied_layer import layer_digest
+from formation.core.model.workload.kernel_modules import NFS_VARIABLE
 from formation.core.spec.app_vm import named_disks
 from formation.core.spec.layout import options_of
 
@@ -41,4 +42,4 @@ def _as_if_with_nfs(service: ServiceRelease) -> ServiceRelease:
     """Otherwise an older client would add that layer, and take the result for a new version."""
     if service.copied or not (service.spec.guest and service.spec.guest.shared):
         return service
-    return replace(service, base_image=service.spec.image, copied=prepare_copied((), needs_nfs=True).layer_digest)
+    return replace(service, base_image=service.spec.image, copied=layer_digest(b"", [NFS_VARIABLE]))

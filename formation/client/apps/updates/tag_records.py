@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from formation.client.apps.engine.turn import read_journal
+from formation.client.apps.engine.journal import read_journal
 from formation.core.model.workload.workflow import Workflow
 
 TAGS_ENTRY, KERNEL_ENTRY = "tags", "kernel"

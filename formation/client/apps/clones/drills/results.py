@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from formation.api.backups import ShownDrill
 from formation.backup.target.drills import LOG_ENTRY, Drill, DrillLog, DrillRequest, due_ms, gets_drills, target_of
-from formation.client.apps.engine.turn import read_journal
+from formation.client.apps.engine.journal import read_journal
 from formation.core.app import AppRecord
 from formation.core.errors import DecodeError
 from formation.core.event.packing import unpack
