@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from pathlib import Path
 from typing import Annotated
 
@@ -48,7 +47,9 @@ def _bugreport(
 
     The archive describes this machine's node. It contains no keys, tokens, or data passed to VMs.
     """
-    import_module("formation.cli.node.bugreport").write_report(cli, out)
+    from formation.cli.node.bugreport import write_report
+
+    write_report(cli, out)
 
 
 @command(root, "demo", examples=_DEMO_EXAMPLES, output=False, common=False)
@@ -63,4 +64,6 @@ def _demo(
 
     Forms a cluster of four voters and a worker, builds an image, runs VMs, then kills one voter and restarts it.
     """
-    import_module("formation.cli.demo.run").run_demo(keep=keep, stop=stop)
+    from formation.cli.demo.run import run_demo
+
+    run_demo(keep=keep, stop=stop)

@@ -129,6 +129,8 @@ class NodeSettings:
     shares: tuple[Share, ...] = ()
     """Host directories that VMs may mount."""
     keeps_awake: bool = False
+    dashboard_worker: tuple[str, ...] = ()
+    """The command that carries out the dashboard's actions. It is a client, so the program that starts the node names it."""
     log_level: str
     log_format: str
 

@@ -94,7 +94,7 @@ IMPORTERS = {
     "pyfastcdc": ("pack/store/chunker",),
     "lz4": ("pack/base/vmlinux", "pack/fs/erofs_content"),
     "starlette": ("node/api/app",),
-    "hypercorn": ("node/http/connection", "node/api/listeners"),
+    "hypercorn": ("node/http/connection", "node/http/serving", "node/api/listeners", "node/dashboard/serving"),
     "httpcore": (),
     "httpx": (
         "node/apps/workflows/transport",

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from formation.core.event import VmDescribed
-from formation.node.api.listeners import listen_for_browsers
+from formation.node.dashboard.serving import listen_for_browsers
 from formation.node.proxy.attach import EXEC_VERB, USAGE_COMMAND
 from formation.testing.guest_agent import FakeProgram
 from formation.testing.host import FakeVm

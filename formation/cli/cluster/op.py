@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from pathlib import Path
 from typing import Annotated
 
@@ -97,7 +96,9 @@ def verify_bundle(
     manifest: Manifest = None,
 ) -> None:
     """Verify an operation's proof offline."""
-    found = import_module("formation.cli.offline").verify_op_file(file, manifest)
+    from formation.cli.offline import verify_op_file
+
+    found = verify_op_file(file, manifest)
     cli.out.record(found, EVIDENCE_FIELDS, name="op")
     if not found["is_checked_against"]:
         cli.out.hint("To confirm that this is your cluster, compare the id or give --manifest.")

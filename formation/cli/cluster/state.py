@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from importlib import import_module
 from pathlib import Path
 from typing import Annotated
 
@@ -161,7 +160,9 @@ def export_state(cli: Cli, file: Annotated[Path, typer.Argument(metavar="FILE", 
 )
 def verify_state(cli: Cli, file: File, manifest: Manifest = None) -> None:
     """Verify a state export offline."""
-    found = import_module("formation.cli.offline").verify_state_file(file, manifest)
+    from formation.cli.offline import verify_state_file
+
+    found = verify_state_file(file, manifest)
     cli.out.record(found, EVIDENCE_FIELDS, name="root")
     if not found["is_checked_against"]:
         cli.out.hint(
@@ -192,9 +193,9 @@ def import_state(
 
     folder = (data_dir or cli.path("node.data_dir")).expanduser()
     key = read_key_file(folder / "node.key")
-    found = import_module("formation.cli.offline").import_state(
-        file, data_dir=folder, manifest=manifest or cli.path("node.manifest"), key=key
-    )
+    from formation.cli.offline import import_state
+
+    found = import_state(file, data_dir=folder, manifest=manifest or cli.path("node.manifest"), key=key)
     cli.out.record(found, (*EVIDENCE_FIELDS, Column("Into", lambda row: str(row["data_dir"]))), name="root")
     cli.out.hint("Next: formation node        it fetches newer state from its peers")
 
@@ -224,7 +225,9 @@ def repair_state(
     from formation.cli.actions.setup import START_HINT
 
     flags = {name: str(path) for name, path in (("node.data_dir", data_dir), ("node.manifest", manifest)) if path}
-    report = import_module("formation.cli.node.run").repair_state(flags, config=cli.config, is_alone=alone, is_dry_run=dry_run)
+    from formation.cli.node.run import repair_state
+
+    report = repair_state(flags, config=cli.config, is_alone=alone, is_dry_run=dry_run)
     cli.out.record(report, REPAIR_FIELDS, name="action")
     if dry_run:
         cli.out.remark("This was a dry run; nothing was repaired.")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -77,7 +76,8 @@ def run_node(
         "node.log_level": log_level,
         "node.log_format": log_format,
     }
-    node = import_module("formation.cli.node.run")
+    from formation.cli.node import run as node
+
     if shut_down_guests and not print_config:
         node.shut_down_guests(flags, config=cli.config)
     else:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
-from importlib import import_module
 
 import typer
 
@@ -66,7 +65,9 @@ def _node_rows(cli: Cli) -> list[ShownFinding]:
         node = _problem("node", error)
         if cli.is_remote or sys.platform != "linux":
             return [node]
-        return [node, *import_module("formation.cli.node.run").examine(config=cli.config)]
+        from formation.cli.node.run import examine
+
+        return [node, *examine(config=cli.config)]
 
 
 def _key_backup(cli: Cli) -> list[ShownFinding]:

@@ -12,12 +12,13 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from formation.api.host import ShownFinding
+from formation.cli.apps.web import WORKER_COMMAND
 from formation.cli.framework.terminal_text import DataWriter, printable
 from formation.cli.node.deferred_imports import deferred_imports
 from formation.cli.node.deferred_methods import deferred_methods
@@ -48,7 +49,8 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
         from formation.node.settings import node_settings
 
         # The node removes systemd's variables from its environment, and a restart needs them again.
-        chosen, environment = node_settings(settings), dict(os.environ)
+        environment = dict(os.environ)
+        chosen = replace(node_settings(settings), dashboard_worker=WORKER_COMMAND)
         set_up_logs(level=chosen.log_level, form=chosen.log_format)
 
         import trio

@@ -16,7 +16,6 @@ from formation.node.http.route import ApiRoute, RawResponse, RouteRequest, Route
 from formation.node.observability.doctor import Finding, Mark, finding_json
 from formation.node.observability.prometheus import CONTENT_TYPE, MetricSnapshot
 from formation.node.owner.household import Household
-from formation.node.owner.notifier import Notifier
 from formation.node.owner.problem import Problem, Problems, Source
 from formation.node.queries.status import StatusReport
 from formation.supervision import contained
@@ -28,9 +27,11 @@ _NamesOf = Callable[[str], OwnNames]
 class Diagnostics:
     """A feature that fails to report does not hide the reports of the others. All texts get the owners' names here."""
 
-    def __init__(self, problems: Problems, notifier: Notifier, household: Household, own_names: _NamesOf) -> None:
+    def __init__(
+        self, problems: Problems, reported_elsewhere: Callable[[], list[Problem]], household: Household, own_names: _NamesOf
+    ) -> None:
         self.problems = problems
-        self._notifier, self._household, self._own_names = notifier, household, own_names
+        self._reported_elsewhere, self._household, self._own_names = reported_elsewhere, household, own_names
         self.features: list[Feature] = []
 
     def add(self, feature: Feature) -> None:
@@ -41,7 +42,7 @@ class Diagnostics:
 
     def warnings(self, viewer: str = "") -> list[Trouble]:
         """Return the present problems that concern an account or else the operator, followed by the advice."""
-        problems = self.problems.shown() + self._notifier.reported_elsewhere()
+        problems = self.problems.shown() + self._reported_elsewhere()
         # Another node reports a problem of its own once to each of its owners.
         shown = {(one.kind, one.text, one.hint): one for one in problems if self._household.shows(one, viewer)}
         warnings = list(map(_trouble, shown.values()))

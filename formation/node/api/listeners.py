@@ -1,50 +1,45 @@
-"""Serves the API and the dashboard on the node's sockets."""
+"""Serves the API on the node's sockets."""
 
 from __future__ import annotations
 
 import contextlib
 import socket
-import ssl
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
 import structlog
 import trio
-from hypercorn.config import Config
 from hypercorn.trio import serve
 
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import ConflictError, FormationError, HostError
+from formation.core.errors import ConflictError, FormationError
 from formation.core.linux.host_addresses import AddressWatch, host_addresses
 from formation.core.linux.listen_host import ListenHost, wait_for_change
 from formation.node.cluster.restart import restore_socket_access
-from formation.node.dashboard.server import Dashboard
 from formation.node.http.caller import Application
 from formation.node.http.certificate import check_certificate, own_certificate
-from formation.node.http.connection import use_connections
+from formation.node.http.serving import (
+    HANDSHAKE_TIMEOUT_S,
+    http_config,
+    listen_errors,
+)
 from formation.node.queries.local import LocalNode
 from formation.node.settings import NodeSettings, split_host_port
-from formation.supervision import TaskStatus, first_error
+from formation.supervision import TaskStatus
 
 log = structlog.get_logger(__name__)
 
-API_DRAIN_S = 1.0
-# A TLS handshake takes two round trips. This limits how long an idle client can hold a socket.
-HANDSHAKE_TIMEOUT_S = 10.0
 # The public address may change some time after the machine's own. Longer than a retry and a lookup of `ListenHost`.
 API_NAMES_POLL_S = 30.0
-# The socket's mode (0600) controls access to the API.
-_SOCKET_UMASK = 0o177
-_ADDRESS_HINT = "choose another address with --api-socket or --api-tcp"
 _ANY_ADDRESS = ("", "0.0.0.0", "::")  # noqa: S104 - only compared with
 
 
 async def serve_on_socket(settings: NodeSettings, app: Application, *, task_status: TaskStatus[None]) -> None:
     """Serve on the unix socket until cancelled. Raises `HostError` or `ConflictError` if it cannot be opened."""
     path = settings.api_socket
-    with _listen_errors(str(path)):
+    with listen_errors(str(path)):
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         remove_stale_socket(path)
         async with trio.open_nursery() as nursery:
@@ -97,51 +92,16 @@ async def serve_on_tcp(local: LocalNode, key: KeyPair, app: Application, *, task
 async def _serve_tls(
     nursery: trio.Nursery, local: LocalNode, key: KeyPair, app: Application, bind: str, names: set[str]
 ) -> str:
-    settings, config = local.settings, _http_config(bind)
+    settings, config = local.settings, http_config(bind)
     certificate = settings.api_certificate or own_certificate(settings.data_dir, key, names)
     check_certificate(certificate)
     config.certfile = config.keyfile = str(certificate)
     # Bidirectional streaming is implemented for HTTP/1.1 only.
     config.alpn_protocols = ["http/1.1"]
     config.ssl_handshake_timeout = HANDSHAKE_TIMEOUT_S
-    with _listen_errors(settings.api_tcp):
+    with listen_errors(settings.api_tcp):
         addresses: Sequence[str] = await nursery.start(partial(serve, app, config, mode="asgi"))
     return addresses[0]
-
-
-async def listen_for_browsers(services: trio.Nursery, app: Dashboard, bind: str) -> str:
-    """Start serving the dashboard at `HOST:PORT` and return its URL, or raise `HostError` if the bind fails."""
-    with _listen_errors(bind):
-        addresses: Sequence[str] = await services.start(partial(serve, app, _http_config(bind), mode="asgi"))
-    return addresses[0]
-
-
-async def serve_paired_devices(app: Dashboard, bind: str, context: ssl.SSLContext, on_listening: Callable[[], None]) -> None:
-    """Serve the dashboard over TLS until cancelled, or raise `HostError` if the bind fails."""
-    config = _http_config(bind)
-    # Hypercorn uses TLS only if it has these, and has no setting for a context.
-    config.certfile = config.keyfile = ""
-    config.create_ssl_context = lambda: context
-    config.ssl_handshake_timeout = HANDSHAKE_TIMEOUT_S
-    with _listen_errors(bind, what="the dashboard", hint="choose another port with --port"):
-        async with trio.open_nursery() as nursery:
-            await nursery.start(partial(serve, app, config, mode="asgi"))
-            on_listening()
-
-
-@contextlib.contextmanager
-def _listen_errors(where: str, *, what: str = "the API", hint: str = _ADDRESS_HINT) -> Iterator[None]:
-    """Convert bind errors to `HostError`, including those that hypercorn wraps in exception groups."""
-    try:
-        yield
-    except OSError as exc:
-        raise HostError(f"{what} cannot listen on {where}: {exc.strerror or exc}", hint=hint) from exc
-    except BaseExceptionGroup as group:
-        refused, other = group.split(OSError)
-        if refused is None or other is not None:
-            raise
-        first = first_error(refused)
-        raise HostError(f"{what} cannot listen on {where}: {first.strerror or first}", hint=hint) from group
 
 
 async def _serve_socket(app: Application, path: Path, *, task_status: TaskStatus[Sequence[str]]) -> None:
@@ -155,7 +115,7 @@ async def _serve_socket(app: Application, path: Path, *, task_status: TaskStatus
             task_status.started(value)
 
     try:
-        await serve(app, _http_config(f"unix:{path}"), mode="asgi", task_status=_Started())
+        await serve(app, http_config(f"unix:{path}"), mode="asgi", task_status=_Started())
     finally:
         if identity is not None and _identity(path) == identity:
             path.unlink(missing_ok=True)
@@ -192,15 +152,3 @@ def _identity(path: Path) -> tuple[int, int] | None:
     except OSError:
         return None
     return status.st_dev, status.st_ino
-
-
-def _http_config(bind: str) -> Config:
-    use_connections()
-    config = Config()
-    config.bind = [bind]
-    config.umask = _SOCKET_UMASK
-    config.graceful_timeout = API_DRAIN_S
-    config.errorlog = None
-    config.accesslog = None
-    config.include_server_header = False
-    return config

@@ -8,7 +8,7 @@ import trio
 
 from formation.api.host import GET_LOG_LEVEL, SET_LOG_LEVEL, ShownLogLevel
 from formation.core.clock import SystemClock
-from formation.node.api.guests import parse_since_ms, parse_tail
+from formation.node.api.log_query import parse_since_ms, parse_tail
 from formation.node.http.route import ApiRoute, RouteRequest, RouteResponse, SendBytes, StreamedResponse, json_route, parse_body
 from formation.node.observability.logs import PROCESS_LOG, LogLevel
 

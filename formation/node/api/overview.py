@@ -2,36 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Protocol
 
 import trio
 
-from formation.api.apps import DataPlace
+from formation.api.apps import DataPlace, NodePorts
+from formation.api.dns import IngressStatus
 from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
-from formation.backup.folders.choice import INCLUDED, KEY_PREFIX, include_command, mounted_folders
 from formation.backup.target.drills import gets_drills
-from formation.client.apps.data.protection import Circumstances, data_places
 from formation.client.apps.engine.heartbeat import has_runner, resume_command_from
 from formation.client.apps.status import members_of, summarise
 from formation.client.apps.urls import NodeUrls
-from formation.core.app import AppRecord, is_clone, release_in_use
+from formation.core.app import AppRecord, is_clone
 from formation.core.clock import NS_PER_MS
-from formation.core.errors import NotFoundError
 from formation.core.model.workload.clone import original_of
 from formation.core.spec import VmRecord
-from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind
-from formation.node.apps.ingress import IngressApi
-from formation.node.apps.ports import PortsApi
-from formation.node.backups.folders.peers import is_included
-from formation.node.backups.folders.saving import known_path
-from formation.node.backups.targets.service import BackupTargets
-from formation.node.backups.targets.settings import AppResult, problem_of
 from formation.node.dashboard.findings import (
-    NO_BACKUP,
     NOT_FOR_CLONES,
-    age_text,
+    TargetPlaces,
     copy_finding,
     restore_finding,
     state_finding,
@@ -46,13 +36,22 @@ from formation.node.queries.status import StatusReport
 from formation.node.queries.vms import VmViews
 from formation.p2p.kad.wire import role_key
 from formation.state.service import Level
-from formation.vmm.devices.folders.offers import FolderOffers
 
 # Screens poll every few seconds, but a search for an ingress node asks other nodes.
 INGRESS_SEARCH_INTERVAL_S, INGRESS_SEARCH_TIMEOUT_S = 60.0, 2.0
 
-_Targets = Sequence[tuple[str, str]]
-"""These are the node id and the name of each of an account's backup targets."""
+
+class Backups(Protocol):
+    """What the feature for backups adds to the overview."""
+
+    def locations(self, account: str) -> TargetPlaces:
+        """Return an account's targets on all nodes."""
+
+    def finding(self, app: AppRecord, targets: TargetPlaces, now_ms: int) -> Finding:
+        """Describe an app's newest backup."""
+
+    def data_places(self, app: AppRecord, targets: TargetPlaces) -> list[DataPlace]:
+        """Return the places in which an app keeps data."""
 
 
 class OverviewApi:
@@ -62,17 +61,15 @@ class OverviewApi:
         self,
         local: LocalNode,
         vm_views: VmViews,
-        host_folders: FolderOffers | None,
         status: StatusReport,
-        ingress: IngressApi,
-        ports: PortsApi,
-        targets: BackupTargets,
+        get_ingress: Callable[[RouteRequest], Awaitable[IngressStatus]],
+        get_ports: Callable[[RouteRequest], Awaitable[NodePorts]],
+        backups: Backups,
     ) -> None:
-        self._status, self._ingress, self._ports = status, ingress, ports
+        self._status, self._get_ingress, self._get_ports = status, get_ingress, get_ports
         self._local = local
         self._vm_views = vm_views
-        self._host_folders = host_folders
-        self._targets = targets
+        self._backups = backups
         self.history = UseHistory()
         self._ingress_nodes: list[str] = []
         self._search_due_s = float("-inf")
@@ -84,12 +81,12 @@ class OverviewApi:
     async def get_overview(self, request: RouteRequest) -> Overview:
         """Get the apps with their URLs, copies, backups and use, and all warnings. A user's account gets only its own apps."""
         local, owner = self._local, request.viewer
-        ingress = await self._ingress.get_ingress(request)
+        ingress = await self._get_ingress(request)
         if ingress["published"] and not ingress["is_ingress"] and trio.current_time() >= self._search_due_s:
             self._search_due_s = trio.current_time() + INGRESS_SEARCH_INTERVAL_S
             with trio.move_on_after(INGRESS_SEARCH_TIMEOUT_S):
                 self._ingress_nodes = list(await local.p2p.find_providers(role_key("ingress"), count_max=1))
-        ports = await self._ports.get_ports(request)
+        ports = await self._get_ports(request)
         # The URLs are those that `app show` prints on another device.
         urls = NodeUrls(ingress, ports, ingress_nodes=self._ingress_nodes.copy, client_host=ports["address"])
         status, now_ms = self._status.summary(owner), local.clock.now_ns() // NS_PER_MS
@@ -101,7 +98,7 @@ class OverviewApi:
             app for app in local.state.view.apps() if owner in ("", app.owner) and not (is_clone(app) and original_of(app.name))
         ]
         # Finding an account's targets reads all of its values, of which each app adds some.
-        targets = {account: self._targets.locations(account) for account in {app.owner for app in records}}
+        targets = {account: self._backups.locations(account) for account in {app.owner for app in records}}
         apps = [
             self._app(urls, app, targets[app.owner], members.get(app_key(app.owner, app.name), []), now_ms) for app in records
         ]
@@ -127,7 +124,7 @@ class OverviewApi:
             "vm_use": {vm_id: self.history.series(vm_id, now_ms // 1000) for vm_id in others},
         }
 
-    def _app(self, urls: NodeUrls, app: AppRecord, targets: _Targets, members: list[VmRecord], now_ms: int) -> AppOverview:
+    def _app(self, urls: NodeUrls, app: AppRecord, targets: TargetPlaces, members: list[VmRecord], now_ms: int) -> AppOverview:
         vms = [self._vm_views.show(vm) for vm in members]
         resume = resume_command_from(partial(StateQueries(self._local).value, app.owner, level=Level.CERTIFIED), app, now_ms)
         if has_runner(app, self._local.state.view.workflows()):
@@ -144,52 +141,7 @@ class OverviewApi:
             "vms": states,
             "urls": [{"url": each.url, "remark": each.remark} for each in urls.of_app(app.owner, vms)],
             "copy": copy_finding(vms, now_ms),
-            "backup": self._with_left_out(app, self._backup(app, targets, now_ms)),
+            "backup": self._backups.finding(app, targets, now_ms),
             "use": self.history.series(app_key(app.owner, app.name), now_ms // 1000),
-            "data": self._data_places(app, targets),
+            "data": self._backups.data_places(app, targets),
         }
-
-    def _data_places(self, app: AppRecord, targets: _Targets) -> list[DataPlace]:
-        if not app.releases or is_clone(app):
-            return []
-        view, release = self._local.state.view, release_in_use(app.releases)
-        folders = mounted_folders(release, with_files=True)
-
-        def values(prefix: str) -> dict[str, bytes]:
-            found = {each.share: view.value(app.owner, prefix + each.share) for each in folders}
-            return {share: each.value for share, each in found.items() if each is not None and each.value}
-
-        given = Circumstances(
-            has_target=bool(targets),
-            has_other_node=len(view.nodes()) > 1,
-            included={share: value == INCLUDED for share, value in values(KEY_PREFIX).items()},
-            kinds={share: kind for share, value in values(KIND_KEY_PREFIX).items() if (kind := FolderKind.parse(value))},
-            paths={each.share: known_path(self._host_folders, app.owner, each) for each in folders},
-        )
-        return data_places(app.name, release, given)
-
-    def _with_left_out(self, app: AppRecord, backup: Finding) -> Finding:
-        local, folders = self._local, mounted_folders(release_in_use(app.releases)) if app.releases else []
-        paths = [
-            known_path(self._host_folders, app.owner, each) for each in folders if not is_included(local, app.owner, each.share)
-        ]
-        if not paths or backup == NO_BACKUP:
-            return backup
-        text = f"{backup['text']}, without {', '.join(paths)}"
-        return Finding(tone=backup["tone"], text=text, hint=backup["hint"] or include_command(paths[0]))
-
-    def _backup(self, app: AppRecord, targets: _Targets, now_ms: int) -> Finding:
-        """Only the node of a target knows its results."""
-        found = [(-2, NO_BACKUP)]
-        for node_id, name in targets:
-            text = f"unknown here: {name} is on {self._local.node_name(node_id)}"
-            found.append((-1, Finding(tone="idle", text=text, hint="formation backup target list")))
-            with suppress(NotFoundError):
-                target = self._targets.get(app.owner, name)
-                done_ms, problem = target.apps.get(app.name, AppResult()).done_ms, problem_of(target, app, now_ms)
-                text = f"{age_text(now_ms - done_ms) if done_ms else 'none yet'}, at {name}"
-                if problem is None or problem.is_expected:
-                    found.append((done_ms, Finding(tone="good" if done_ms else "busy", text=text, hint="")))
-                else:
-                    found.append((done_ms, Finding(tone="bad", text=f"{text} (failing)", hint=problem.hint)))
-        return max(found, key=lambda pair: pair[0])[1]

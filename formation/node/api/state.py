@@ -36,11 +36,11 @@ from formation.core.codec import encode
 from formation.core.errors import ConflictError, DecodeError, HostError, QuorumError, UnavailableError, UsageError
 from formation.core.event import CheckpointWanted
 from formation.core.ids import NodeId, node_id_of
-from formation.node.cluster.proposer import FINAL_TIMEOUT_S, check_voter, write_final
 from formation.node.http.route import ApiRoute, Download, RouteRequest, RouteResponse, check_admin, json_route
 from formation.node.queries.local import LocalNode
 from formation.node.queries.state import StateQueries
 from formation.node.queries.storage import full_disk
+from formation.node.writes import FINAL_TIMEOUT_S, check_voter, write_final
 from formation.state.change_feed import Level
 from formation.state.checkpoint.transfer import SnapshotAssembly
 from formation.state.checkpoint.tree import BUCKET_COUNT, SnapshotHead

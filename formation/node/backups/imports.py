@@ -26,10 +26,10 @@ from formation.core.units import format_size
 from formation.node.backups.access import IMPORT_VERB, check_permit
 from formation.node.backups.peer_jobs import with_heartbeat
 from formation.node.http.route import Job, RouteRequest, SendLine
-from formation.node.images.build import announce_image
-from formation.node.images.context_store import scratch_directory
 from formation.node.queries.local import LocalNode
+from formation.node.scratch import scratch_directory
 from formation.node.submit import IntentSubmitter
+from formation.node.writes import announce_image
 from formation.pack.reference import parse_base
 from formation.pack.service import PackService
 from formation.vmm.copies.service import Copies

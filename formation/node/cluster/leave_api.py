@@ -11,10 +11,10 @@ from formation.core.ids import NodeId, public_key_of_node
 from formation.core.spec import Cordon
 from formation.core.spec.containers import without_containers
 from formation.core.units import format_names
-from formation.node.cluster.proposer import write_final
 from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, check_admin, json_object, json_route
 from formation.node.queries.local import LocalNode
 from formation.node.queries.sole_backups import sole_backups
+from formation.node.writes import write_final
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.service.explanations import Explanations
 

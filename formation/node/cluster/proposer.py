@@ -12,8 +12,8 @@ import structlog
 import trio
 
 from formation.core.codec import decode, encode, verify_ed25519
-from formation.core.errors import ConflictError, DeniedError, FormationError, QuorumError
-from formation.core.event import CommitteeProposed, Event, Topic
+from formation.core.errors import ConflictError, DeniedError, FormationError
+from formation.core.event import CommitteeProposed, Topic
 from formation.core.event.state import Seat
 from formation.core.event.voters import APPROVAL_OBJECT_ID, LEVEL_OBJECT_ID, LevelRaised, Motion, VoterApproved
 from formation.core.ids import NodeId, public_key_of_node
@@ -21,6 +21,7 @@ from formation.node.cluster.advertise import UNKNOWN_MEMBER_WAIT_S
 from formation.node.cluster.approvals import PendingChange, admins_decisions, in_turn, open_invitations, pending_changes
 from formation.node.cluster.readiness import Obstacle, addresses_of, find_obstacle, online_voters, serve_reports
 from formation.node.queries.local import LocalNode
+from formation.node.writes import write_final
 from formation.releases import release_of
 from formation.state.change_feed import ChangeFilter, Level
 from formation.state.machine.members.approvals import seats_after
@@ -34,8 +35,6 @@ REVIEW_PROTOCOL = "/formation/review/1"
 _HEIGHT_SIZE_MAX_BYTES = 9
 # A review is one or two writes. A voter that takes longer still approves, only after the command has returned.
 REVIEW_TIMEOUT_S = 20.0
-# Shorter than the client's timeout. A stored write still takes effect after it.
-FINAL_TIMEOUT_S = 20.0
 # While a change waits for a new voter or a handover, neither of which is an event.
 BUSY_POLL_S = 0.5
 # Covers changes that arrive with a snapshot, and expiry.
@@ -44,28 +43,6 @@ IDLE_POLL_S = 10.0
 RETRY_S = 5.0
 _HEIGHT_POLL_S = 0.05
 _WANTED = ChangeFilter(topics=frozenset({Topic.COMMITTEE, Topic.NODE}), levels=frozenset({Level.CERTIFIED, Level.FINAL}))
-
-
-async def write_final(local: LocalNode, event: Event, object_id: str) -> None:
-    """Write an event as this node, and wait until it is final.
-
-    Raises:
-      QuorumError: the event is stored, but is not final yet.
-      FormationError: the event is void, or this node may not write it.
-    """
-    with trio.move_on_after(FINAL_TIMEOUT_S):
-        await local.state.append_event(event, object_id, level=Level.FINAL)
-        return
-    raise QuorumError(
-        f"the write is stored on this node, but did not become final within {FINAL_TIMEOUT_S:.0f} s",
-        hint="the write takes effect when a quorum is online: formation state status",
-    )
-
-
-def check_voter(local: LocalNode) -> None:
-    """Raise `DeniedError` unless this node votes."""
-    if not local.state.status().is_voter:
-        raise DeniedError("this node is not a voter", hint="run the command on a voter; formation voter list shows them")
 
 
 def now_ms(local: LocalNode) -> int:

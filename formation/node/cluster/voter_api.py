@@ -35,19 +35,12 @@ from formation.core.intent import check_intent
 from formation.core.manifest import without_placeholders
 from formation.node.cluster.approvals import PendingChange, read_signed_motion
 from formation.node.cluster.motions import Motions, find_node, motion_between
-from formation.node.cluster.proposer import (
-    ask_for_reviews,
-    check_approvals_usable,
-    check_voter,
-    now_ms,
-    obstacle_to,
-    pending,
-    write_final,
-)
+from formation.node.cluster.proposer import ask_for_reviews, check_approvals_usable, now_ms, obstacle_to, pending
 from formation.node.cluster.readiness import Obstacle, find_obstacle, online_voters
 from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, check_admin, json_object, json_route
 from formation.node.queries.local import LocalNode
 from formation.node.queries.state import StateQueries, command_of
+from formation.node.writes import check_voter, write_final
 from formation.state.machine.members.approvals import APPROVAL_COUNT_MAX, seats_after
 from formation.state.machine.members.features import FIRST_RECORDED_LEVEL, describe_names
 

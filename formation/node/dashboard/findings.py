@@ -10,6 +10,9 @@ from formation.api.overview import AppOverview, Finding, Tone
 from formation.api.vms import ShownVm
 from formation.core.units import format_count
 
+TargetPlaces = Sequence[tuple[str, str]]
+"""These are the node id and the name of each of an account's backup targets."""
+
 NO_BACKUP = Finding(tone="busy", text="none", hint="formation backup target add NAME LOCATION")
 NOT_FOR_CLONES = Finding(tone="idle", text="not for a clone", hint="")
 _WORST_FIRST: tuple[Tone, ...] = ("bad", "busy", "idle", "good")

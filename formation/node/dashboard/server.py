@@ -75,7 +75,7 @@ class Dashboard:
     def __init__(self, local: LocalNode) -> None:
         self._local, self.now_ms = local, local.now_ms
         self.sessions = Sessions(local.settings.data_dir, local.now_ms, self.key_of)
-        self.workers = Workers(local.settings.api_socket)
+        self.workers = Workers(local.settings.dashboard_worker, local.settings.api_socket)
         self.tasks = Tasks(self.workers)
         self._api: Application | None = None
         self._listen: Listen | None = None

@@ -1,4 +1,4 @@
-"""Starts the client processes that work for dashboard sessions; see `formation.cli.apps.web`.
+"""Starts the client processes that work for dashboard sessions.
 
 A worker runs as the user who has opened the session, reads that user's key file, and connects to the node's socket. So it can
 do nothing that this user's command line could not. It ends when its input does.
@@ -10,7 +10,7 @@ import os
 import pwd
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,6 @@ LINE_SIZE_MAX_BYTES = 1024 * 1024
 ERROR_SIZE_MAX_BYTES = 8 * 1024
 # A small machine under load takes several seconds to start Python and to open an encrypted key.
 READING_TIMEOUT_S = 60.0
-_COMMAND = (sys.executable, "-P", "-m", "formation.cli.apps.web.worker")
 _INHERITED = ("PATH", "PYTHONPATH", "TZ", "SSL_CERT_FILE", "SSL_CERT_DIR")
 
 
@@ -69,14 +68,16 @@ class Worker:
 class Workers:
     """Starts workers, and limits those that read."""
 
-    def __init__(self, socket: Path) -> None:
+    def __init__(self, command: Sequence[str], socket: Path) -> None:
+        self._command = command
         self._socket = socket
         self._readers = trio.CapacityLimiter(READER_COUNT_MAX)
 
     @asynccontextmanager
     async def acting(self, identity: Identity, action: Action) -> AsyncIterator[Worker]:
         """Yield the worker of an action. Raises DeniedError or HostError."""
-        async with _started(identity, Assignment(socket=str(self._socket), key=identity.place, action=action)) as worker:
+        assignment = Assignment(socket=str(self._socket), key=identity.place, action=action)
+        async with _started(self._command, identity, assignment) as worker:
             yield worker
 
     @asynccontextmanager
@@ -85,7 +86,7 @@ class Workers:
         if not self._readers.available_tokens:
             raise UnavailableError(f"{READER_COUNT_MAX} app pages are open already", hint="close one of them")
         assignment = Assignment(socket=str(self._socket), key=identity.place, reading=reading)
-        async with self._readers, _started(identity, assignment) as worker:
+        async with self._readers, _started(self._command, identity, assignment) as worker:
             yield worker
 
     async def read(self, identity: Identity, reading: Reading) -> str:
@@ -100,11 +101,13 @@ class Workers:
 
 
 @asynccontextmanager
-async def _started(identity: Identity, assignment: Assignment) -> AsyncIterator[Worker]:
+async def _started(command: Sequence[str], identity: Identity, assignment: Assignment) -> AsyncIterator[Worker]:
+    if not command:
+        raise UnavailableError("this node has no worker for the dashboard", hint="start it with: formation node")
     pipe = subprocess.PIPE
     try:
         process = await trio.lowlevel.open_process(
-            _COMMAND, stdin=pipe, stdout=pipe, stderr=pipe, cwd="/", start_new_session=True, **_options_for(identity)
+            command, stdin=pipe, stdout=pipe, stderr=pipe, cwd="/", start_new_session=True, **_options_for(identity)
         )
     except OSError as exc:
         hint = f"check that user {identity.uid} can run {sys.executable}"

@@ -1,4 +1,4 @@
-"""Apps, their Docker sockets, and the ports and names by which visitors reach them through any of the owner's nodes."""
+"""Apps, and the ports and names by which visitors reach them through any of the owner's nodes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from formation.core.spec.containers import why_needs_vm, without_containers
 from formation.net.dns.zone import Zone
 from formation.net.ingress.service import IngressService
 from formation.net.routed.service import RoutedPorts
-from formation.node.apps.docker.readers import Readers
 from formation.node.apps.gate import GateApi
 from formation.node.apps.port_checks import PortChecks
 from formation.node.apps.ports import PortsApi
@@ -41,7 +40,6 @@ def apps_feature(
     survey: Survey,
     tests: PortTests,
     keeper: GateKeeper,
-    readers: Readers,
 ) -> Feature:
     """Declare the feature."""
     routing = RoutingApi(local, zone, ingress)
@@ -50,15 +48,12 @@ def apps_feature(
     gate.serve()
     port_checks = PortChecks(local, routed)
     port_checks.serve()
-    readers.serve()
     port_tasks = [Task("port routing", routed.run)]
     if local_names is not None:
         port_tasks.append(Task("names on the LAN", local_names.run))
     return Feature(
         name="apps",
-        tasks=[Task("Docker sockets", readers.run)],
         port_tasks=port_tasks,
-        problems=[readers.problems],
         routes=[*AppRecords(local).routes(), *routing.routes(), *ports.routes(), *port_checks.routes(), *gate.routes()],
         probes=[partial(network_checks, local, ingress, tests)],
         checks=[partial(_visitors, local, zone, survey), partial(_file_servers, local)],

@@ -1,27 +1,59 @@
-"""Backups of apps and host folders to places outside the cluster, and their restores."""
+"""Backups of apps, VMs and host folders, in the cluster and at targets, and their restores."""
 
 from __future__ import annotations
 
 from functools import partial
 
+from formation.api.backups import GET_POINT_ROOT, IMPORT_POINT
+from formation.backup.archive import MEDIA_TYPE
+from formation.node.backups.access import is_read_permitted
+from formation.node.backups.create import PointRequests
 from formation.node.backups.drills.disks import DrillDisks
 from formation.node.backups.drills.fetch import DrillApi
 from formation.node.backups.drills.problems import drill_problems
+from formation.node.backups.export import PointExports
+from formation.node.backups.extracts import Extracts
 from formation.node.backups.folder_api import FolderTaskApi
 from formation.node.backups.folder_tasks import FolderTasks
 from formation.node.backups.folders.peers import serve_folder_tasks
 from formation.node.backups.imports import PointImports
+from formation.node.backups.keys_api import BackupKeysApi
+from formation.node.backups.records import BackupRecords
 from formation.node.backups.targets.api import TargetApi
 from formation.node.backups.targets.restore_api import RestoreApi
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.cluster.advertise import Advertiser
 from formation.node.feature import Feature
+from formation.node.http.route import ApiRoute, job_route, json_route
 from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
 from formation.supervision import Task
 from formation.vmm.copies.service import Copies
 from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.disks.sets import DiskSets
+
+
+def points_feature(local: LocalNode, copies: Copies, disk_sets: DiskSets, pack: PackService, imports: PointImports) -> Feature:
+    """Declare the API of the points that the cluster holds, with their exports and imports."""
+    extracts = Extracts(local, copies)
+    requests, exports = PointRequests(local, copies, disk_sets), PointExports(local, copies, pack, extracts)
+    requests.serve()
+    extracts.serve()
+    copies.transfer.allow_readers(partial(is_read_permitted, local))
+    export_path = "/v1/backups/{id}/points/{number}/export"
+    return Feature(
+        name="points",
+        routes=[
+            *BackupRecords(local, extracts).routes(),
+            *requests.routes(),
+            json_route(GET_POINT_ROOT, exports.get_point_root, into_guest=True),
+            ApiRoute(
+                "GET", export_path, exports.get_point_export, query=("no_image", "whole"), answer=MEDIA_TYPE, into_guest=True
+            ),
+            job_route(IMPORT_POINT, imports.post_import, takes_stream=True, body=MEDIA_TYPE),
+            *BackupKeysApi(local, copies).routes(),
+        ],
+    )
 
 
 def backup_targets_feature(
@@ -34,7 +66,7 @@ def backup_targets_feature(
     imports: PointImports,
     advertiser: Advertiser,
 ) -> Feature:
-    """Declare the feature."""
+    """Declare the backups to places outside the cluster."""
     serve_folder_tasks(local, host_folders)
     folder_tasks = FolderTasks(local, host_folders, targets, advertiser)
     return Feature(

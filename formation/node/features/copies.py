@@ -1,4 +1,4 @@
-"""The points of VMs' disks that the cluster holds, with their exports and imports."""
+"""Copies of VMs' disks on other nodes, from which they continue after a failure."""
 
 from __future__ import annotations
 
@@ -6,21 +6,11 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from formation.api.backups import GET_POINT_ROOT, IMPORT_POINT
 from formation.api.node import Trouble
-from formation.backup.archive import MEDIA_TYPE
 from formation.core.clock import NS_PER_S
 from formation.core.model.copies import CopyState, CopySummary
 from formation.core.spec.containers import without_containers
-from formation.node.backups.access import is_read_permitted
-from formation.node.backups.create import PointRequests
-from formation.node.backups.export import PointExports
-from formation.node.backups.extracts import Extracts
-from formation.node.backups.imports import PointImports
-from formation.node.backups.keys_api import BackupKeysApi
-from formation.node.backups.records import BackupRecords
 from formation.node.feature import Feature, Findings
-from formation.node.http.route import ApiRoute, job_route, json_route
 from formation.node.observability.doctor import Finding, Mark, ok
 from formation.node.observability.findings import CAUSE_COUNT_MAX, some_names
 from formation.node.observability.prometheus import MetricSnapshot, counter, gauge
@@ -28,10 +18,8 @@ from formation.node.queries.local import LocalNode
 from formation.node.queries.sole_backups import unknown_sets_warning
 from formation.node.queries.storage import damage_problems
 from formation.node.queries.vms import VmViews
-from formation.pack.service import PackService
 from formation.supervision import Task
 from formation.vmm.copies.service import Copies
-from formation.vmm.disks.sets import DiskSets
 
 # The states of copies that need attention, most urgent first. Those that an operator may have accepted only warn.
 _COPY_FINDINGS = (
@@ -69,29 +57,11 @@ COPY_CAPTURES = counter("formation_copy_captures_total", "Captures of the disks 
 COPY_PAUSE = counter("formation_copy_pause_seconds_total", "Time for which captures paused this node's guests.")
 
 
-def copies_feature(
-    local: LocalNode, copies: Copies, disk_sets: DiskSets, pack: PackService, imports: PointImports, vm_views: VmViews
-) -> Feature:
+def copies_feature(local: LocalNode, copies: Copies, vm_views: VmViews) -> Feature:
     """Declare the feature."""
-    extracts = Extracts(local, copies)
-    requests, exports = PointRequests(local, copies, disk_sets), PointExports(local, copies, pack, extracts)
-    requests.serve()
-    extracts.serve()
-    copies.transfer.allow_readers(partial(is_read_permitted, local))
-    export_path = "/v1/backups/{id}/points/{number}/export"
     return Feature(
         name="copies",
         tasks=[Task("copies", copies.run)],
-        routes=[
-            *BackupRecords(local, extracts).routes(),
-            *requests.routes(),
-            json_route(GET_POINT_ROOT, exports.get_point_root, into_guest=True),
-            ApiRoute(
-                "GET", export_path, exports.get_point_export, query=("no_image", "whole"), answer=MEDIA_TYPE, into_guest=True
-            ),
-            job_route(IMPORT_POINT, imports.post_import, takes_stream=True, body=MEDIA_TYPE),
-            *BackupKeysApi(local, copies).routes(),
-        ],
         problems=[partial(damage_problems, local, copies)],
         advice=[partial(_advice, copies)],
         checks=[partial(_checks, local, vm_views)],

@@ -8,11 +8,11 @@ from functools import partial
 import trio
 
 from formation.core.crypto.keys import KeyPair
-from formation.node.api.listeners import listen_for_browsers, serve_paired_devices
 from formation.node.api.overview import OverviewApi
 from formation.node.dashboard.links import LinksApi
 from formation.node.dashboard.pairing import Listeners
 from formation.node.dashboard.server import Dashboard
+from formation.node.dashboard.serving import listen_for_browsers, serve_paired_devices
 from formation.node.feature import Feature
 from formation.node.http.certificate import own_certificate
 from formation.node.owner.settings import OwnerSettings

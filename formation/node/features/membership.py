@@ -6,6 +6,7 @@ from functools import partial
 
 from formation.core.crypto.keys import KeyPair
 from formation.node.cluster.advertise import Advertiser
+from formation.node.cluster.dial_out import DialOut
 from formation.node.cluster.invitation_api import InvitationApi
 from formation.node.cluster.join_server import JoinServer
 from formation.node.cluster.leave_api import LeaveApi
@@ -40,7 +41,7 @@ def membership_feature(
             Task("advertisement", advertiser.follow_changes),
             Task("voter changes", Proposer(local).run),
         ],
-        host_tasks=[Task("keys of invitations", owner_keys.run)],
+        host_tasks=[Task("keys of invitations", owner_keys.run), Task("dialling invited nodes", DialOut(local).run)],
         routes=[
             *invitations.routes(),
             *owner_keys.routes(),

@@ -10,7 +10,6 @@ from formation.core.units import format_duration
 from formation.net.mesh import MeshService
 from formation.node.api.peers import PeerApi
 from formation.node.api.reachability import NetApi
-from formation.node.cluster.dial_out import DialOut
 from formation.node.feature import Feature
 from formation.node.observability.doctor import Finding, Mark, ok
 from formation.node.observability.peer_metrics import put_peer_metrics
@@ -22,7 +21,7 @@ from formation.supervision import Service, Task
 
 def peers_feature(local: LocalNode, mesh: MeshService) -> Feature:
     """Declare the feature."""
-    host_tasks = [Task("dialling invited nodes", DialOut(local).run)]
+    host_tasks = []
     if local.settings.port_mapping:
         host_tasks.append(Task("port mapping", partial(local.p2p.map_ports, lambda: 0 if mesh.end is None else mesh.end.port)))
     return Feature(

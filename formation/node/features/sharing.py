@@ -1,22 +1,12 @@
-"""What this node's operator offers to accounts: limits, evictions, host folders and the permissions of apps."""
+"""What this node's operator offers to accounts: limits, evictions and host folders."""
 
 from __future__ import annotations
 
-from functools import partial
-
-from formation.net.service import NetService
 from formation.node.api.folders import FolderApi
-from formation.node.apps.access.api import AccessApi
-from formation.node.apps.access.egress import EgressKeeper
-from formation.node.apps.access.publisher import AccessPublisher
-from formation.node.apps.access.store import AccessStore
 from formation.node.cluster.advertise import Advertiser
 from formation.node.feature import Feature
-from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
 from formation.node.sharing.api import SharingApi
-from formation.supervision import Task
-from formation.vmm.hypervisor.interface import Hypervisor
 from formation.vmm.service import VmmService
 
 
@@ -25,23 +15,4 @@ def sharing_feature(local: LocalNode, vmm: VmmService, advertiser: Advertiser) -
     return Feature(
         name="sharing",
         routes=[*SharingApi(local, vmm, vmm.reservations).routes(), *FolderApi(local, vmm.folders, advertiser).routes()],
-    )
-
-
-def access_feature(
-    local: LocalNode, owners: OwnerSettings, net: NetService, hypervisor: Hypervisor, advertiser: Advertiser
-) -> Feature:
-    """Declare the permissions of apps."""
-    store, keeper = AccessStore(local, owners, net.access), EgressKeeper(local, net, hypervisor)
-    advertise = partial(advertiser.publish_change, what="an app's access has changed")
-    publisher = AccessPublisher(local, owners, net.access, advertise)
-    return Feature(
-        name="access",
-        tasks=[
-            Task("egress rules", keeper.run),
-            Task("access of removed apps", store.follow_removals),
-            Task("access labels", publisher.run),
-        ],
-        routes=AccessApi(local, owners, net.access, store, keeper, publisher.publish).routes(),
-        problems=[store.problems],
     )

@@ -12,28 +12,27 @@ import trio
 
 from formation.api import image_jobs as jobs
 from formation.api.image_jobs import BuildLine, ImageJob
-from formation.api.images import FoundImage, ImageOrigin
+from formation.api.images import ImageOrigin
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.registry_login import LOGIN_SIZE_MAX_BYTES, RegistryLogin, parse_login
-from formation.core.errors import ConflictError, UsageError
-from formation.core.event import ImageBuilt, ImageHeld
+from formation.core.errors import UsageError
 from formation.core.ids import NodeId, check_digest, check_label
 from formation.core.model.images.builds import source_of
 from formation.core.model.images.origin import is_own, origin_of, origin_text
-from formation.core.spec.architectures import architecture_field
 from formation.core.units import format_duration, format_size
 from formation.node.http.route import ApiRoute, Download, Job, RouteRequest, RouteResponse, SendLine, check_admin, job_route
-from formation.node.images.context_store import ContextStore, scratch_directory
-from formation.node.images.operations import account_of, declared_by, platform_of, with_progress
+from formation.node.images.context_store import ContextStore
+from formation.node.images.operations import account_of, platform_of, with_progress
 from formation.node.images.rebase import rebase
 from formation.node.images.upload import inside, receive_context
 from formation.node.owner.logins import stored_login
 from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.images import ImageQueries
 from formation.node.queries.local import LocalNode
+from formation.node.scratch import scratch_directory
 from formation.node.submit import IntentSubmitter
+from formation.node.writes import announce_image
 from formation.pack.builder.image import BuildProgress
-from formation.pack.manifest import ImageManifest
 from formation.pack.oci.origins import ImageOrigins
 from formation.pack.oci.platforms import PlatformError
 from formation.pack.oci.registry import BusyError
@@ -278,32 +277,6 @@ class ImageBuildApi:
             await send({"retry_after_s": result.wait_s})
             raise result
         return result
-
-
-async def announce_image(local: LocalNode, submitter: IntentSubmitter, digest: str, manifest: ImageManifest) -> FoundImage:
-    """Register a built or imported image in the cluster, and return its API representation."""
-    config = manifest.config
-    event = ImageBuilt(
-        name=config.name,
-        size_bytes=manifest.size_bytes,
-        built_by=local.node_id,
-        resources=config.resources,
-        expose=tuple((port, transport) for port, transport in config.expose),
-        health=config.health,
-        architecture=architecture_field(manifest.architecture.name),
-    )
-    await local.state.append_event(event, digest)
-    await submitter.write_event(ImageHeld(), digest)
-    record = local.state.view.image(digest)
-    assert record is not None
-    # Builds are reproducible, so another node may have registered this digest first. The first record wins.
-    metadata = (record.name, record.size_bytes, record.resources, record.expose, record.health, record.architecture)
-    if metadata != (event.name, event.size_bytes, event.resources, event.expose, event.health, event.architecture):
-        raise ConflictError(
-            f"another node registered image {event.name} {digest[:19]} with different metadata",
-            hint="change the description in the Formfile to get a new digest, then build again",
-        )
-    return cast("FoundImage", {**ImageQueries(local).image(record), **declared_by(manifest)})
 
 
 async def with_heartbeat(on_progress: Callable[[BuildLine], None], work: Callable[[OnStep], Awaitable[T]]) -> T:

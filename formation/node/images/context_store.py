@@ -11,23 +11,21 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
-import secrets
 import shutil
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import msgspec
 import trio
 
 from formation.core.errors import HostError, NotFoundError, UsageError
-from formation.core.files.os_errors import host_errors
 from formation.core.model.build_context import CONTEXT_COUNT_MAX, FILE_HEAD_SIZE_BYTES, ContextItem, check_items
 from formation.core.units import KIB, MIB, format_size
 from formation.node.http.route import API_HINT
+from formation.node.scratch import is_own_scratch, scratch_directory
 from formation.pack.store.caches import TEMPORARY, WEEK_S, Cache, Caches
 
 # A client has this long to upload a context and start its build. Afterwards, the cached files may be evicted.
@@ -39,8 +37,6 @@ LIST_SIZE_MAX_BYTES = CONTEXT_COUNT_MAX * 256
 OPEN_COUNT_MAX = 8
 # Batch writes, because each one costs a switch to a thread.
 _WRITE_SIZE_BYTES = 1024 * KIB
-# Tells this process's scratch directories from those that a crash left.
-_SCRATCH_PREFIX = f"context-{secrets.token_hex(4)}-"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +60,7 @@ class ContextStore:
         self._open: dict[str, tuple[ContextItem, ...]] = {}
         self._receiving = trio.Lock()
         uploads = Cache(name="uploaded files", directory=self._directory, idle_max_s=WEEK_S, is_needed=self._is_awaited)
-        scratch = Cache(name=TEMPORARY, directory=data_dir, pattern="context-*", idle_max_s=0.0, is_needed=_is_own_scratch)
+        scratch = Cache(name=TEMPORARY, directory=data_dir, pattern="context-*", idle_max_s=0.0, is_needed=is_own_scratch)
         caches.add((uploads, scratch))
 
     def _is_awaited(self, path: Path) -> bool:
@@ -266,10 +262,6 @@ def _interrupted() -> UsageError:
     return UsageError("the upload of the build context was interrupted", hint=hint)
 
 
-def _is_own_scratch(path: Path) -> bool:
-    return path.name.startswith(_SCRATCH_PREFIX)
-
-
 def _parse(data: bytes) -> tuple[ContextItem, ...]:
     try:
         items = tuple(msgspec.json.decode(line, type=ContextItem) for line in data.splitlines())
@@ -294,16 +286,3 @@ def _disk() -> Iterator[None]:
             else "formation node logs may show the cause"
         )
         raise HostError(f"cannot store the build context: {exc.strerror}", hint=hint) from exc
-
-
-@asynccontextmanager
-async def scratch_directory(parent: Path) -> AsyncIterator[Path]:
-    """Yield a temporary directory for a build context, or raise `HostError` if it cannot be created."""
-    with host_errors("cannot store the build context", hint="check free space on the node's disk"):
-        directory = TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=parent, ignore_cleanup_errors=True)
-    try:
-        yield Path(directory.name)
-    finally:
-        # Deleting tens of thousands of files would block the event loop for seconds.
-        with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(directory.cleanup)

@@ -22,12 +22,10 @@ from formation.core.linux.architecture import Architecture
 from formation.core.model.images.platform import parse_platform
 from formation.core.spec import ImageRecord
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route, json_route
-from formation.node.queries.images import ImageQueries
+from formation.node.queries.images import ImageQueries, declared_by
 from formation.node.queries.local import LocalNode
-from formation.pack.manifest import ImageManifest
 from formation.pack.pull.resolver import LocalImage, PullProgress
 from formation.pack.service import PackService
-from formation.pack.service_options import options_of
 from formation.pack.store.gc import RemovalResult
 from formation.pack.store.gc_policy import ImageUse
 
@@ -230,13 +228,6 @@ class ImageApi:
     def _removed(self, removed: RemovalResult) -> jobs.ImageRemoval:
         images = [_used(image) for image in removed.images]
         return {"freed_bytes": removed.freed_bytes, "images": images, "busy_caches": list(removed.busy_caches)}
-
-
-def declared_by(manifest: ImageManifest) -> ImageContents:
-    """Return what an image declares beyond its record in the replicated state."""
-    options = options_of(manifest.config)
-    # Any member can write a record, so the manifest's architecture is the one that counts.
-    return {"volumes": list(options.volumes), "stop_signal": options.stop_signal, "architecture": manifest.architecture.name}
 
 
 def account_of(request: RouteRequest) -> str:

@@ -23,7 +23,7 @@ from typing import NamedTuple, cast
 
 import msgspec
 
-from formation.api.images import FoundImage, ImageVariant, ShownImage
+from formation.api.images import FoundImage, ImageContents, ImageVariant, ShownImage
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.ids import AccountId, pick_by_name_or_prefix
 from formation.core.linux.architecture import AMD64, Architecture
@@ -33,8 +33,10 @@ from formation.core.spec import ImageRecord
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.image_variants import Variant, variants_of, variants_of_name
 from formation.node.queries.local import LocalNode
+from formation.pack.manifest import ImageManifest
 from formation.pack.oci.platforms import platform_error
 from formation.pack.reference import BaseReference
+from formation.pack.service_options import options_of
 from formation.state.view import View
 
 # A shorter prefix of a digest may be a word, such as `cafe`, and anyone can build an image whose digest starts with it.
@@ -267,3 +269,10 @@ def _builders_of(builds: Iterable[ImageBuilds]) -> defaultdict[tuple[str, str], 
 def _age_order(image: ImageRecord) -> tuple[bool, int, str]:
     """Sort older images first, after those that no node stores."""
     return bool(image.holders), image.built_ms, image.digest
+
+
+def declared_by(manifest: ImageManifest) -> ImageContents:
+    """Return what an image declares beyond its record in the replicated state."""
+    options = options_of(manifest.config)
+    # Any member can write a record, so the manifest's architecture is the one that counts.
+    return {"volumes": list(options.volumes), "stop_signal": options.stop_signal, "architecture": manifest.architecture.name}

@@ -8,12 +8,15 @@ from formation.node.apps.docker.readers import Readers
 from formation.node.apps.ingress import IngressApi
 from formation.node.apps.ports import PortsApi
 from formation.node.backups.imports import PointImports
+from formation.node.backups.overview import BackupOverview
 from formation.node.feature import Feature
+from formation.node.features.access import access_feature
 from formation.node.features.apps import apps_feature
-from formation.node.features.backup_targets import backup_targets_feature
+from formation.node.features.backup_targets import backup_targets_feature, points_feature
 from formation.node.features.copies import copies_feature
 from formation.node.features.dashboard import dashboard_feature
 from formation.node.features.disks import disks_feature
+from formation.node.features.docker_api import docker_api_feature
 from formation.node.features.guests import guests_feature
 from formation.node.features.images import images_feature
 from formation.node.features.membership import membership_feature
@@ -25,7 +28,7 @@ from formation.node.features.notifications import notifications_feature
 from formation.node.features.peers import peers_feature
 from formation.node.features.process import process_feature
 from formation.node.features.scaling import scaling_feature
-from formation.node.features.sharing import access_feature, sharing_feature
+from formation.node.features.sharing import sharing_feature
 from formation.node.features.sleep import sleep_feature
 from formation.node.features.state import state_feature
 from formation.node.features.storage import storage_feature
@@ -44,8 +47,8 @@ def list_features(node: Node) -> list[Feature]:
     imports = PointImports(local, vmm.copies, pack, submitter)
     ingress_api, ports_api = IngressApi(ingress), PortsApi(local, net, routed, network.local_names)
     port_tests = PortTests(local, vm_views, zone, net, mesh, routed, survey, node.dial_backs, node.dashboard.sessions.ports)
-    overview = OverviewApi(local, vm_views, vmm.folders, node.status, ingress_api, ports_api, node.targets)
-    readers = Readers(local, net, vmm, pack, owners)
+    backups = BackupOverview(local, vmm.folders, node.targets)
+    overview = OverviewApi(local, vm_views, node.status, ingress_api.get_ingress, ports_api.get_ports, backups)
     reports = DiagnosticsApi(node.diagnostics, node.status, lambda: examine_host(node.settings, vmm.capabilities))
     return [
         process_feature(local, node.faults, reports, node.forward),
@@ -61,13 +64,15 @@ def list_features(node: Node) -> list[Feature]:
         sleep_feature(local, vm_views, vmm.guests),
         scaling_feature(vmm.scaler),
         disks_feature(local, vmm.disks, vm_views, vmm.uses, vmm.copies.context.mirrors),
-        copies_feature(local, vmm.copies, vmm.disks, pack, imports, vm_views),
+        copies_feature(local, vmm.copies, vm_views),
+        points_feature(local, vmm.copies, vmm.disks, pack, imports),
         backup_targets_feature(local, node.targets, vmm.copies, vmm.disks, vmm.folders, pack, imports, advertiser),
         membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks),
         sharing_feature(local, vmm, advertiser),
         access_feature(local, owners, net, vmm.context.hypervisor, advertiser),
         ingress_feature(local, ingress, ingress_api, network.rotation, owners),
-        apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate, readers),
+        apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate),
+        docker_api_feature(Readers(local, net, vmm, pack, owners)),
         workflows_feature(local, node.workflows),
         notifications_feature(local, owners, node.notifier),
         dashboard_feature(local, key, owners, node.dashboard, overview, vmm.uses, ingress.certificate_for),

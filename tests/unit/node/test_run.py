@@ -26,9 +26,10 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.event import NodeAdmitted
 from formation.core.manifest import found_network
 from formation.node.api.app import _StreamResponse, _wait_disconnect
-from formation.node.api.listeners import _http_config, remove_stale_socket
+from formation.node.api.listeners import remove_stale_socket
 from formation.node.cluster.advertise import Advertiser
 from formation.node.http.route import SendBytes
+from formation.node.http.serving import _http_config
 from formation.node.http.token import api_token
 from formation.node.run import _directory_lock, run_node
 from formation.node.settings import NodeSettings

@@ -33,8 +33,8 @@ from formation.node.backups.targets.service import BackupTargets
 from formation.node.backups.targets.settings import AppResult, Target
 from formation.node.backups.targets.transfers import OpenTransfer, Transfer
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route, parse_body
-from formation.node.images.context_store import scratch_directory
 from formation.node.queries.local import LocalNode
+from formation.node.scratch import scratch_directory
 from formation.p2p.wire.rpc import printable
 from formation.vmm.devices.folders.offers import FolderOffers
 

@@ -16,8 +16,8 @@ from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.jobs import permitted_account, pieces, target_job
 from formation.node.backups.targets.service import BackupTargets
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route, parse_body
-from formation.node.images.context_store import scratch_directory
 from formation.node.queries.local import LocalNode
+from formation.node.scratch import scratch_directory
 
 # Each has an index on disk, and may have an rclone process. Further requests wait.
 OPEN_COUNT_MAX = 8

@@ -35,8 +35,8 @@ from formation.node.backups.imports import PointImports
 from formation.node.backups.targets.connection import Connection
 from formation.node.backups.targets.transfers import OpenTransfer, Transfer, Transfers
 from formation.node.http.route import SendLine
-from formation.node.images.context_store import scratch_directory
 from formation.node.queries.local import LocalNode
+from formation.node.scratch import scratch_directory
 from formation.pack.service import PackService
 from formation.vmm.copies.service import Copies
 from formation.vmm.disks.sets import DiskSets

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from formation.node.api.guests import parse_count
+from formation.node.api.log_query import parse_count
 from formation.node.http.caller import Caller, with_caller
 from tests.unit.node.asgi import Client
 from tests.unit.node.nodes import running

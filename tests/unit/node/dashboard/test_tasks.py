@@ -25,9 +25,8 @@ read answer; echo '{"result": {"text": "'$answer'"}}'
 
 
 @asynccontextmanager
-async def running(monkeypatch, script):
-    monkeypatch.setattr(workers, "_COMMAND", ("sh", "-c", f"read assignment; {script.strip()}"))
-    tasks = Tasks(workers.Workers(Path("/nowhere")))
+async def running(script):
+    tasks = Tasks(workers.Workers(("sh", "-c", f"read assignment; {script.strip()}"), Path("/nowhere")))
     async with trio.open_nursery() as nursery:
         await nursery.start(tasks.run)
         yield tasks
@@ -38,8 +37,8 @@ def start(tasks, kind="restore", app="shop", identity=OWNER):
     return tasks.start(Session(grant=PHONE), identity, {"kind": kind, "app": app})
 
 
-async def test_only_the_same_user_and_key_see_and_answer_a_question(monkeypatch):
-    async with running(monkeypatch, ASKS) as tasks:
+async def test_only_the_same_user_and_key_see_and_answer_a_question():
+    async with running(ASKS) as tasks:
         task = start(tasks)
         await eventually(lambda: task.question is not None)
         for other in (replace(OWNER, uid=OWNER.uid + 1), replace(OWNER, place=OWNER.place | {"account": "did:key:b"})):
@@ -51,7 +50,7 @@ async def test_only_the_same_user_and_key_see_and_answer_a_question(monkeypatch)
 
 
 async def test_a_question_is_declined_by_the_next_action_and_by_time(monkeypatch):
-    async with running(monkeypatch, ASKS) as tasks:
+    async with running(ASKS) as tasks:
         first = start(tasks)
         await eventually(lambda: first.question is not None)
         monkeypatch.setattr(module, "QUESTION_TIMEOUT_S", 0.05)
@@ -62,15 +61,15 @@ async def test_a_question_is_declined_by_the_next_action_and_by_time(monkeypatch
 
 
 @pytest.mark.parametrize("script", ["exit 1", "echo nonsense", "echo '{\"result\": 1}'", "yes | tr -d '\\n'"])
-async def test_a_worker_that_fails_is_never_a_success(monkeypatch, script):
-    async with running(monkeypatch, script) as tasks:
+async def test_a_worker_that_fails_is_never_a_success(script):
+    async with running(script) as tasks:
         task = start(tasks)
         await eventually(lambda: not task.is_running)
         assert (task.result, task.error["message"]) == (None, "the dashboard's worker has ended unexpectedly")
 
 
-async def test_actions_are_limited(monkeypatch):
-    async with running(monkeypatch, "read answer") as tasks:
+async def test_actions_are_limited():
+    async with running("read answer") as tasks:
         for name in ("../shop", "Shop", "", "shop\n"):
             with pytest.raises(UsageError):
                 start(tasks, app=name)
@@ -86,7 +85,7 @@ async def test_actions_are_limited(monkeypatch):
 async def test_a_worker_has_the_users_rights_and_not_the_nodes_variables(monkeypatch):
     monkeypatch.setenv("NODE_SECRET", "hunter2")
     user = pwd.getpwnam("nobody")
-    async with running(monkeypatch, """echo '{"result": {"text": "'$(id -u) $(id -G)$NODE_SECRET'"}}'""") as tasks:
+    async with running("""echo '{"result": {"text": "'$(id -u) $(id -G)$NODE_SECRET'"}}'""") as tasks:
         task = start(tasks, identity=replace(OWNER, uid=user.pw_uid))
         await eventually(lambda: not task.is_running)
         assert task.result == {"text": f"{user.pw_uid} {user.pw_gid}"}
