@@ -18,7 +18,7 @@ from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
 from formation.core.spec import PortMap, VmRecord, VmSpec
 from formation.core.spec.architectures import architecture_of, images_of
 from formation.core.spec.containers import mounted_volumes
-from formation.core.spec.older_form import from_older_form, to_older_form
+from formation.core.spec.legacy import from_older_form, to_older_form
 
 # Every node keeps them in memory, and each protects its images.
 RELEASE_COUNT_MAX = 10

@@ -68,7 +68,7 @@ OTHER_PURE = """
     vmm/allocator/scoring vmm/guest/exit_reason vmm/hypervisor/cloud_hypervisor/wire vmm/hypervisor/pvh
     node/owner/entries node/owner/notices node/owner/problem node/queries/problems
     node/queries/probes/topology node/observability/network/ports node/observability/network/risks
-    client/trees/databases client/trees/merge client/trees/wire
+    core/trees/databases client/trees/merge core/trees/wire
     vmm/copies/keeping vmm/copies/objects/wire
     backup/target/history backup/target/location backup/target/pack node/backups/targets/settings
     vmm/hypervisor/qemu/arguments vmm/hypervisor/qemu/qmp vmm/machine/verbs vmm/plan

@@ -14,7 +14,6 @@ from typing import Any
 import msgspec
 import zstandard
 
-from formation.client.apps.engine.journal import Journal, pack
 from formation.compose.mapping.network.reach import find_places
 from formation.core.codec import Hash, decode, encode, encode_plain
 from formation.core.errors import DecodeError, FormationError, HostError, RemoteFault, UsageError
@@ -28,6 +27,7 @@ from formation.core.model.images.tag import read_tag
 from formation.core.model.secret import SALT_SIZE_BYTES, Secret, Secrets, encode_secrets, parse_secrets
 from formation.core.model.workload.host.access import is_permission, parse_permission, permissions_to_reach
 from formation.core.model.workload.use import DiskFill, VmUse
+from formation.core.workflows.journal import Journal, pack
 from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.api.disks import DiskPermit
 from formation.node.apps.access.grants import read_shared

@@ -13,16 +13,16 @@ import msgspec
 
 from formation.client.trees.archive import Archive
 from formation.client.trees.channel import Channel
-from formation.client.trees.entries import Entry
 from formation.client.trees.merge import Merger
 from formation.client.trees.progress import Meter
 from formation.client.trees.record import Record, decode_record, encode_record
 from formation.client.trees.staging import decode_log
 from formation.client.trees.transfer import export_tree
 from formation.client.trees.undo import Undo, decode_undo
-from formation.client.trees.wire import Op, encode
 from formation.core.errors import FormationError, UsageError
 from formation.core.model.guest_exec import Frame, Kind
+from formation.core.trees.entries import Entry
+from formation.core.trees.wire import Op, encode
 from formation.vmm.disks.mirrors.messages import Status, parse_status
 from formation.vmm.disks.mirrors.remote import decode_attributes, encode_attributes
 from tests.fuzz.documents import Take, refusing

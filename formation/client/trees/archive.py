@@ -15,7 +15,12 @@ from itertools import chain
 from typing import IO, Any
 
 from formation.client.trees.channel import Channel
-from formation.client.trees.entries import (
+from formation.client.trees.local import is_zero
+from formation.client.trees.progress import Meter
+from formation.client.trees.reading import Blocks, read_files
+from formation.client.trees.staging import Staging
+from formation.core.errors import UsageError
+from formation.core.trees.entries import (
     DEFAULT_DIRECTORY,
     ENTRY_COUNT_MAX,
     ROOT,
@@ -26,12 +31,7 @@ from formation.client.trees.entries import (
     join,
     shown,
 )
-from formation.client.trees.local import is_zero
-from formation.client.trees.progress import Meter
-from formation.client.trees.reading import Blocks, read_files
-from formation.client.trees.staging import Staging
-from formation.client.trees.wire import BLOCK_SIZE_BYTES, NAME_SIZE_MAX_BYTES
-from formation.core.errors import UsageError
+from formation.core.trees.wire import BLOCK_SIZE_BYTES, NAME_SIZE_MAX_BYTES
 
 # A long name or a PAX header is read into memory. This leaves room for extended attributes.
 HEADER_SIZE_MAX_BYTES = 16 * 2**20

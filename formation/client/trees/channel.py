@@ -15,11 +15,11 @@ from formation.client.intents import network_id_of, sign_permit
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.session import Session, open_session
-from formation.client.trees.entries import shown
 from formation.client.trees.progress import REPORT_INTERVAL_S, Meter
-from formation.client.trees.wire import Decoder, Message, Op, encode
 from formation.core.errors import ConflictError, DecodeError, FormationError, HostError, UnavailableError
 from formation.core.model.guest_exec import AGENT, Kind, Program
+from formation.core.trees.entries import shown
+from formation.core.trees.wire import Decoder, Message, Op, encode
 
 _UNKNOWN_COMMAND_STATUS = 2
 # Small requests are joined to about this size. When a queue is full, its writer waits.

@@ -17,12 +17,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from formation.client.trees.channel import Channel
-from formation.client.trees.entries import NO_TIME, ROOT, Entry, ancestors, join, shown, tops
 from formation.client.trees.local import changed_error, size_of
 from formation.client.trees.merge import Plan
 from formation.client.trees.reading import Blocks, read_files
-from formation.client.trees.wire import add_block
 from formation.core.errors import HostError, UsageError
+from formation.core.trees.entries import NO_TIME, ROOT, Entry, ancestors, join, shown, tops
+from formation.core.trees.wire import add_block
 
 WORK_NAME = ".formation-fetching"
 # Removing a deeper tree after a failure would exhaust Python's stack.

@@ -18,21 +18,7 @@ from msgspec.structs import replace
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.trees.channel import Channel, Connect, connector, open_channel
-from formation.client.trees.databases import find_databases
 from formation.client.trees.download import WORK_NAME, download
-from formation.client.trees.entries import (
-    DEFAULT_DIRECTORY,
-    ROOT,
-    Entry,
-    Tree,
-    all_shown,
-    ancestors,
-    encode_path,
-    has_same_content,
-    join,
-    outermost,
-    tops,
-)
 from formation.client.trees.local import LocalTree, denied_error, scan, size_of
 from formation.client.trees.merge import Merger, Plan, Side, files_among, needs_digest, without
 from formation.client.trees.progress import Meter, OnProgress
@@ -49,6 +35,20 @@ from formation.client.trees.record import (
 from formation.client.trees.staging import Staging, check_not_importing, is_importing
 from formation.client.trees.undo import decode_undo, previous_name, replaced_name, undo_name, undo_of
 from formation.core.errors import ConflictError, UsageError
+from formation.core.trees.databases import find_databases
+from formation.core.trees.entries import (
+    DEFAULT_DIRECTORY,
+    ROOT,
+    Entry,
+    Tree,
+    all_shown,
+    ancestors,
+    encode_path,
+    has_same_content,
+    join,
+    outermost,
+    tops,
+)
 from formation.core.units import format_names
 
 Prefer = Literal["local", "service"]

@@ -12,8 +12,10 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from formation.client.trees.databases import find_databases
-from formation.client.trees.entries import (
+from formation.client.trees.progress import Meter, OnProgress
+from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, UsageError
+from formation.core.trees.databases import find_databases
+from formation.core.trees.entries import (
     ENTRY_COUNT_MAX,
     ROOT,
     TIME_MAX_NS,
@@ -25,9 +27,7 @@ from formation.client.trees.entries import (
     join,
     shown,
 )
-from formation.client.trees.progress import Meter, OnProgress
-from formation.client.trees.wire import BLOCK_SIZE_BYTES, add_block
-from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, UsageError
+from formation.core.trees.wire import BLOCK_SIZE_BYTES, add_block
 
 _ZEROS = bytes(BLOCK_SIZE_BYTES)
 

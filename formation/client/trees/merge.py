@@ -20,8 +20,8 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from formation.client.trees.databases import database_directories, find_databases, journal_owner
-from formation.client.trees.entries import NO_TIME, Entry, Tree, ancestors, has_same_content, outermost, parent_of
+from formation.core.trees.databases import database_directories, find_databases, journal_owner
+from formation.core.trees.entries import NO_TIME, Entry, Tree, ancestors, has_same_content, outermost, parent_of
 
 Side = Literal["source", "target"]
 

@@ -9,9 +9,9 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from formation.client.trees.channel import Channel
-from formation.client.trees.entries import ENTRY_COUNT_MAX, ROOT, Entry, join, shown
-from formation.client.trees.wire import NAME_SIZE_MAX_BYTES, Message, Op, encode
 from formation.core.errors import DecodeError, UsageError
+from formation.core.trees.entries import ENTRY_COUNT_MAX, ROOT, Entry, join, shown
+from formation.core.trees.wire import NAME_SIZE_MAX_BYTES, Message, Op, encode
 
 STATE_DIRECTORY = b".formation-sent"
 _NOT_CONTENT = (STATE_DIRECTORY, b"lost+found")

@@ -9,9 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from formation.client.trees.channel import Channel
-from formation.client.trees.entries import NO_TIME, ROOT, Entry, Tree, has_same_content, join, parent_of
 from formation.client.trees.reading import STATE_DIRECTORY, read_bytes
-from formation.client.trees.wire import NAME_SIZE_MAX_BYTES, NO_ENTRY
+from formation.core.trees.entries import NO_TIME, ROOT, Entry, Tree, has_same_content, join, parent_of
+from formation.core.trees.wire import NAME_SIZE_MAX_BYTES, NO_ENTRY
 
 # About 100 bytes per entry.
 RECORD_SIZE_MAX_BYTES = 2**30

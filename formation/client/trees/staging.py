@@ -25,7 +25,9 @@ import msgspec
 from msgspec.structs import replace
 
 from formation.client.trees.channel import Channel
-from formation.client.trees.entries import (
+from formation.client.trees.reading import STATE_DIRECTORY, Blocks, list_tree, read_bytes, stat_path
+from formation.core.errors import ConflictError, UsageError
+from formation.core.trees.entries import (
     DEFAULT_DIRECTORY,
     NO_TIME,
     ROOT,
@@ -37,9 +39,7 @@ from formation.client.trees.entries import (
     shown,
     tops,
 )
-from formation.client.trees.reading import STATE_DIRECTORY, Blocks, list_tree, read_bytes, stat_path
-from formation.client.trees.wire import BLOCK_SIZE_BYTES, NAME_SIZE_MAX_BYTES, NO_ENTRY, Op, add_block, encode
-from formation.core.errors import ConflictError, UsageError
+from formation.core.trees.wire import BLOCK_SIZE_BYTES, NAME_SIZE_MAX_BYTES, NO_ENTRY, Op, add_block, encode
 
 _WORK = join(STATE_DIRECTORY, b"work")
 _NEW, _OLD, _LOG, _IMPORTING = (join(_WORK, name) for name in (b"new", b"old", b"log", b"importing"))

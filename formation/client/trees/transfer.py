@@ -11,12 +11,12 @@ from pathlib import Path
 from formation.client.trees.archive import Archive, write_archive
 from formation.client.trees.channel import Channel
 from formation.client.trees.download import WORK_NAME, download
-from formation.client.trees.entries import ROOT, Entry, Tree, all_shown, join
 from formation.client.trees.local import LocalTree, denied_error, scan, size_of
 from formation.client.trees.merge import Plan, files_among
 from formation.client.trees.reading import is_content, list_tree
 from formation.client.trees.staging import Staging, check_not_importing
 from formation.core.errors import ConflictError, NotFoundError, UsageError
+from formation.core.trees.entries import ROOT, Entry, Tree, all_shown, join
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

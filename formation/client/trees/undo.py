@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from formation.client.trees.entries import ROOT, Entry, Tree, join, outermost, parent_of, tops
 from formation.client.trees.merge import Plan, without
 from formation.client.trees.record import Record, is_valid_tree, record_name
+from formation.core.trees.entries import ROOT, Entry, Tree, join, outermost, parent_of, tops
 
 # A user who deletes more than this wants the space back.
 KEPT_SIZE_MAX_BYTES = 256 * 2**20

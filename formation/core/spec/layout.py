@@ -18,7 +18,7 @@ from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.spec.architectures import architecture_of, image_fields, images_of
 from formation.core.spec.containers import why_needs_vm
 from formation.core.spec.definition import definition_of, with_definition
-from formation.core.spec.older_form import OPTIONS_VARIABLE, unmarked
+from formation.core.spec.legacy import OPTIONS_VARIABLE, unmarked
 from formation.core.spec.records import Definition, VmSpec
 from formation.core.spec.service_backups import private_volumes
 

@@ -17,7 +17,7 @@ from formation.core.model.ingress import publication_in
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
 from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.containers import enclosing_vm_id
-from formation.core.spec.older_form import to_older_form
+from formation.core.spec.legacy import to_older_form
 from formation.net.dns.zone import Zone
 from formation.node.apps.older_steps import OlderSteps
 from formation.node.apps.separate_view import separate_view

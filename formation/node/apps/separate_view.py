@@ -24,7 +24,7 @@ from formation.core.model.workload.guest import GuestOptions
 from formation.core.spec import Definition, VmPhase, VmRecord, VmSpec, definition_of, with_definition, without_history
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.layout import contained_definition, layout_of, options_of, unshared_volumes
-from formation.core.spec.older_form import OPTIONS_VARIABLE, options_text, to_older_form
+from formation.core.spec.legacy import OPTIONS_VARIABLE, options_text, to_older_form
 from formation.node.queries.local import LocalNode
 
 _POLICIES = ("failover_s", "when_cut_off", "sleep_after_s", "only_on")
@@ -32,7 +32,7 @@ _SERVER_FIELDS = (*_POLICIES, "copies", "name", "app", "networks", "disk_gib", "
 
 
 def separate_view(local: LocalNode, app: AppRecord) -> SeparateView | None:
-    """Return an app's view, unless the client must see its app VM to create, recover or delete it (`core.spec.older_form`)."""
+    """Return an app's view, unless the client must see its app VM to create, recover or delete it (`core.spec.legacy`)."""
     view, apps, newest = local.state.view, local.state.replica.state.apps, app.releases[-1]
     members = [vm for vm in view.vms() if vm.owner == app.owner and vm.spec.app and vm.spec.app.app == app.name]
     app_vm = next((vm for vm in members if vm.spec.is_app_vm), None)

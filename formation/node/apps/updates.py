@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import lru_cache
 
-from formation.client.apps.updates.history import Ending, History, Result, Stage, read_history
 from formation.client.apps.updates.messages import describe
 from formation.client.apps.updates.tag_records import tag_problems
 from formation.core.app import AppRecord, Outcome
 from formation.core.model.workload.workflow import Purpose, Workflow, update_name
 from formation.core.spec import VmRecord
 from formation.core.units import format_duration
+from formation.core.workflows.update_history import Ending, History, Result, Stage, read_history
 from formation.node.owner.problem import NEWS, Problem
 from formation.node.queries.local import LocalNode
 from formation.node.queries.problems import EVENT_MS

@@ -69,7 +69,7 @@ class RouteRequest:
 
     @property
     def needs_older_form(self) -> bool:
-        """Whether the client may repeat the specs that it gets, but knows no app VMs. See `core.spec.older_form`."""
+        """Whether the client may repeat the specs that it gets, but knows no app VMs. See `core.spec.legacy`."""
         return self.is_own_client and not Capability.APP_VMS.is_in(self.client_version)
 
     def has_flag(self, name: str) -> bool:

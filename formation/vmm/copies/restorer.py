@@ -47,7 +47,7 @@ from formation.core.model.workload.reasons import CANNOT_RESTORE
 from formation.core.spec import DISK_GIB_MAX, ROOT_DISK, VmRecord
 from formation.core.spec.architectures import running_architecture
 from formation.core.spec.containers import containers_of, enclosing_vm_id
-from formation.core.spec.older_form import lost_growth
+from formation.core.spec.legacy import lost_growth
 from formation.core.units import GIB, format_size
 from formation.p2p.router.handlers import run_while
 from formation.releases import Capability

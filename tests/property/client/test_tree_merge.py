@@ -14,8 +14,8 @@ from formation.client.trees import staging
 from formation.client.trees.channel import open_channel
 from formation.client.trees.local import scan
 from formation.client.trees.progress import Meter
-from formation.client.trees.wire import Op, encode
 from formation.core.errors import ConflictError, UnavailableError
+from formation.core.trees.wire import Op, encode
 from tests.runner.tiers import sweep
 from tests.unit.client.trees.volume import Volume, texts, write
 

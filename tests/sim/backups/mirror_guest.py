@@ -9,8 +9,8 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
-from formation.client.trees.entries import DEFAULT_DIRECTORY, Entry, outermost, parent_of
-from formation.client.trees.wire import Decoder, Op, encode
+from formation.core.trees.entries import DEFAULT_DIRECTORY, Entry, outermost, parent_of
+from formation.core.trees.wire import Decoder, Op, encode
 from formation.pack.guest import AGENT_PROGRAM
 from formation.vmm.disks.mirrors.guest_programs import PAUSE_PROGRAM, PAUSE_S_MAX, PAUSED
 from tests.sim.backups.guests import CachingProcess

@@ -14,7 +14,6 @@ import trio
 from formation.client.apps.checks import http
 from formation.client.apps.clones import watch
 from formation.client.apps.updates import checks, tags
-from formation.client.apps.updates.history import read_history
 from formation.client.facts import Finished
 from formation.core.app import is_auxiliary
 from formation.core.event import ImageBuilt, ImageHeld
@@ -22,6 +21,7 @@ from formation.core.model.workload import update_policy
 from formation.core.model.workload.update_policy import ALWAYS, UpdatePolicy
 from formation.core.model.workload.workflow import update_name
 from formation.core.spec import Resources
+from formation.core.workflows.update_history import read_history
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.world import IMAGE
 from tests.unit.node.nodes import USER

@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from formation.client.apps.updates import live
-from formation.client.apps.updates.history import Stage
 from formation.core.errors import HostError
 from formation.core.event.workflows import WorkflowSaved
+from formation.core.workflows.update_history import Stage
 from tests.sim.nodes.app_backups import restore, rows_of
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.world import IMAGE

@@ -8,9 +8,9 @@ import trio
 from formation.api.disks import LIST_DISKS
 from formation.client.apps.clones import watch
 from formation.client.apps.updates import machine, stages
-from formation.client.apps.updates.history import Stage
 from formation.core.model.workload.gate import Gate
 from formation.core.model.workload.update_policy import UpdatePolicy
+from formation.core.workflows.update_history import Stage
 from tests.sim.nodes.app_backups import restore, rows_of
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.world import IMAGE

@@ -45,7 +45,7 @@ from formation.core.model.workload.guest import GuestOptions, SharedMount
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.spec import Desired, FailoverPolicy, VmPhase, VolumeSpec, WhenCutOff, check_vm_spec, definition_of
 from formation.core.spec.containers import mounted_volumes
-from formation.core.spec.older_form import OPTIONS_VARIABLE, to_older_form
+from formation.core.spec.legacy import OPTIONS_VARIABLE, to_older_form
 from formation.state.log.op import event_op, intent_op
 from formation.state.log.validate import account_of
 from formation.state.view import View

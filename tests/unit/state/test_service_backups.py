@@ -22,7 +22,7 @@ from formation.core.event import (
 from formation.core.event.volumes import VolumeAttached, VolumeCreated, VolumeDetached, VolumeTaken
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import Desired, VolumeSpec
-from formation.core.spec.older_form import from_older_form, to_older_form
+from formation.core.spec.legacy import from_older_form, to_older_form
 from tests.unit.state.machine.copied_vm import HOLDER, box, receipt_of
 from tests.unit.state.machine.test_apply import REQUEST
 from tests.unit.state.replicas import node_id, verify

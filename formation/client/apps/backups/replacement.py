@@ -19,7 +19,6 @@ from formation.api.backups import GET_BACKUPS
 from formation.api.volumes import ShownVolume
 from formation.client.apps.backups.partial import container_stops, kept_app_vms, present_target, replaced_part
 from formation.client.apps.engine.deployer import Deployer, SupersededError
-from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.removal import mark_removed
 from formation.client.apps.engine.request import ReleaseRequest, release_request
 from formation.client.apps.engine.rollout import LAST_RETURN_WAIT_S, RETURN_POLL_S, RETURN_WAIT_S, Rollout
@@ -37,6 +36,7 @@ from formation.core.event import Event
 from formation.core.event.apps import AppReleased
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.model.copies import PointRef
+from formation.core.workflows.journal import Journal
 
 UNDO_ENTRY = "undo"
 """Names the command that brings back the replaced data, in the journal."""

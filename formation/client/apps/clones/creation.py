@@ -13,7 +13,6 @@ from formation.client.apps.clones.data import CloneData
 from formation.client.apps.clones.record import clone_origin
 from formation.client.apps.clones.target import clone_target
 from formation.client.apps.engine.deployer import SupersededError
-from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.request import ReleaseRequest, release_request
 from formation.client.apps.engine.rollout import LocalFiles, Rollout
 from formation.client.apps.engine.scopes import change_scope
@@ -29,6 +28,7 @@ from formation.core.event.apps import AppConcluded, release_event
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.model.activity import release_key
 from formation.core.model.workload.clone import clone_volume_name
+from formation.core.workflows.journal import Journal
 
 KIND = "clone"
 

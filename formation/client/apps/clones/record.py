@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, TypedDict
 
 import msgspec
 
-from formation.client.apps.engine.journal import unpack
 from formation.client.apps.records import get_workflow
 from formation.client.backup_sets.lookup import time_text
 from formation.client.intents import now_ms
@@ -14,6 +13,7 @@ from formation.core.app import AppRecord, Outcome, cloned_app, is_clone
 from formation.core.model.workload.clone import original_of
 from formation.core.model.workload.workflow import expiry_name
 from formation.core.units import format_duration
+from formation.core.workflows.journal import unpack
 
 if TYPE_CHECKING:
     from formation.client.node import Client

@@ -20,13 +20,13 @@ from formation.client.apps.clones.homes import (
 )
 from formation.client.apps.clones.removal import remove_clone, schedule_expiry
 from formation.client.apps.clones.verdict import Verdict, judge, judge_error
-from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.turn import TRANSIENT_ERRORS, Turn
 from formation.client.apps.planning.steps import Target
 from formation.client.apps.progress import Reporter
 from formation.client.apps.session import Session
 from formation.core.errors import FormationError
 from formation.core.model.workload.clone import original_of
+from formation.core.workflows.journal import Journal
 
 # The clone of a dead client stays this long. A living one renews it, except during its checks, which are shorter.
 LIFETIME_S = 900.0

@@ -20,12 +20,12 @@ from pathlib import Path, PurePosixPath
 from formation.client.apps.data.common_paths import PathUse
 from formation.client.apps.data.folder_names import has_state_name, is_in_state_directory, is_library_name
 from formation.client.apps.planning.observed import Observed
-from formation.client.trees.databases import database_directories
 from formation.compose.definition import AppDefinition
 from formation.compose.mapping.known_images import is_database
 from formation.core.errors import UsageError
 from formation.core.files.user_file import open_user_file
 from formation.core.share import NODE_ID_LABEL, folder_share_name
+from formation.core.trees.databases import database_directories
 from formation.core.units import format_names
 
 # For each directory in common. A database is near the top, and a plan should take no longer than a second.

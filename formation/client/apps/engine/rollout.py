@@ -16,7 +16,6 @@ import msgspec
 from formation.client.apps.data.effects import Effects
 from formation.client.apps.engine.deployer import Deployer, SupersededError, check_is_newest
 from formation.client.apps.engine.heartbeat import Heartbeat, abandon
-from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.reach import unreachable_data, unreachable_services
 from formation.client.apps.engine.request import ReleaseRequest
 from formation.client.apps.engine.turn import TRANSIENT_ERRORS, Lingering, Turn
@@ -34,6 +33,7 @@ from formation.core.app import REASON_LENGTH_MAX, AppRelease, Outcome
 from formation.core.errors import ConflictError, FormationError, NotFoundError, error_from_code
 from formation.core.event.apps import AppConcluded
 from formation.core.model.workload.runs import RunOutcome
+from formation.core.workflows.journal import Journal
 
 # Lets the last step of a command that was superseded take effect.
 TAKEOVER_PAUSE_S = 1.0

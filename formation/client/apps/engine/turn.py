@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from formation.client.apps.engine.journal import Journal, pack, unpack
 from formation.client.apps.records import get_workflow
 from formation.client.keystore import Signer
 from formation.core.errors import STATE_REFUSALS, FormationError, QuorumError, UnavailableError
 from formation.core.event import Event
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved
 from formation.core.model.workload.workflow import Workflow
+from formation.core.workflows.journal import Journal, pack, unpack
 
 if TYPE_CHECKING:
     from formation.client.apps.progress import Reporter

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from formation.api.apps import GET_WORKFLOW_PROGRESS, LIST_WORKFLOWS, WorkflowProgress
 from formation.client.apps.engine.heartbeat import abandon
-from formation.client.apps.engine.journal import pack, unpack
 from formation.client.apps.engine.turn import TRANSIENT_ERRORS, ClaimedTurn, Conclusion, Handler, Lingering, Turn, TurnEnded
 from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_workflow, list_workflows
@@ -24,6 +23,7 @@ from formation.core.event import event_body
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved, WorkflowStarted
 from formation.core.model.workload.workflow import REQUEST_SIZE_MAX_BYTES, Scope, Workflow, change_name, update_name
 from formation.core.spec import VmSpec
+from formation.core.workflows.journal import pack, unpack
 
 if TYPE_CHECKING:
     from formation.client.apps.session import Session

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from formation.api.apps import LIST_WORKFLOWS
 from formation.api.host import LIST_DESTINATIONS, SET_LOGINS
-from formation.client.apps.engine.journal import unpack
 from formation.client.apps.engine.workflows import await_update, cancel, follow, restriction_of, schedule
 from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_workflow
@@ -36,6 +35,7 @@ from formation.core.model.workload.clone import rehearsal_name
 from formation.core.model.workload.update_policy import UpdatePolicy, check_policy
 from formation.core.model.workload.workflow import Scope, Workflow, update_name
 from formation.core.spec.mirrors import writes_outside
+from formation.core.workflows.journal import unpack
 from formation.releases import Capability
 
 if TYPE_CHECKING:

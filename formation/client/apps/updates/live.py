@@ -18,7 +18,6 @@ from formation.client.apps.data.effects import Effects
 from formation.client.apps.data.points import check_has_state, take_points
 from formation.client.apps.data.release_backups import ReleaseBackups
 from formation.client.apps.engine.deployer import Deployer, SupersededError
-from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.request import release_request
 from formation.client.apps.engine.rollout import LAST_RETURN_WAIT_S, RETURN_POLL_S, Rollout
 from formation.client.apps.engine.turn import Turn
@@ -36,6 +35,7 @@ from formation.core.event.apps import AppConcluded
 from formation.core.event.volumes import RestoredVolume
 from formation.core.model.workload.workflow import update_name
 from formation.core.spec import VmSpec
+from formation.core.workflows.journal import Journal
 
 # After the failover time, for the lease to end and another node to claim it.
 FAILOVER_WAIT_S = 60.0

@@ -12,7 +12,7 @@ from enum import Enum, auto
 
 from msgspec.structs import replace
 
-from formation.client.apps.updates.history import Attempt, Ending, History, Rejection, Result, Stage
+from formation.core.workflows.update_history import Attempt, Ending, History, Rejection, Result, Stage
 
 # One for each service that an app can have. They take a third of the journal.
 REJECTION_COUNT_MAX = 64

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from formation.client.apps.updates.history import Ending, Result, Stage, read_history
 from formation.client.apps.updates.machine import is_final
 from formation.client.backup_sets.lookup import time_text
 from formation.core.units import format_names
+from formation.core.workflows.update_history import Ending, Result, Stage, read_history
 
 if TYPE_CHECKING:
     from formation.core.model.workload.workflow import Workflow

@@ -17,7 +17,6 @@ from formation.client.apps.progress import AppProgress, Reporter
 from formation.client.apps.records import get_workflow
 from formation.client.apps.session import Session
 from formation.client.apps.updates.checks import Checks
-from formation.client.apps.updates.history import Stage, read_history
 from formation.client.apps.updates.machine import PASSED, Finding, Signal
 from formation.client.apps.updates.readiness import stopped_services, whole_target
 from formation.client.backup_sets import get_set
@@ -27,6 +26,7 @@ from formation.core.errors import ConflictError, DeniedError, FormationError, No
 from formation.core.model.workload.clone import rehearsal_name
 from formation.core.model.workload.update_policy import UpdatePolicy
 from formation.core.model.workload.workflow import update_name
+from formation.core.workflows.update_history import Stage, read_history
 
 RENEWAL_S = 60.0
 

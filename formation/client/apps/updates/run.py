@@ -11,7 +11,6 @@ from formation.api.disks import LIST_DISKS
 from formation.client.apps.engine.turn import ClaimedTurn, Postponed
 from formation.client.apps.planning.observed import Observed
 from formation.client.apps.session import Session
-from formation.client.apps.updates.history import Ending, History, Result
 from formation.client.apps.updates.kernel import update_kernel
 from formation.client.apps.updates.machine import TEXT_LENGTH_MAX, next_batch, untried
 from formation.client.apps.updates.readiness import stopped_services, was_taken_back
@@ -20,6 +19,7 @@ from formation.client.apps.updates.stages import BUSY_PAUSE_MS, Updater, is_owne
 from formation.client.apps.updates.tags import MovedTag, TagWatch
 from formation.client.intents import now_ms
 from formation.core.errors import ConflictError, FormationError
+from formation.core.workflows.update_history import Ending, History, Result
 
 
 def run_update(turn: ClaimedTurn) -> Postponed:

@@ -17,7 +17,6 @@ from formation.client.apps.progress import Reporter
 from formation.client.apps.records import get_workflow
 from formation.client.apps.session import Session
 from formation.client.apps.updates.checks import Checks, finding_of
-from formation.client.apps.updates.history import ENTRY_NAME, Attempt, Ending, History, Result, Stage
 from formation.client.apps.updates.live import LiveApp
 from formation.client.apps.updates.machine import OVERTAKEN, PASSED, Finding, Signal, advance, concluded
 from formation.client.apps.updates.readiness import check_ready, has_other_data, has_running_job, stopped_services, whole_target
@@ -30,6 +29,7 @@ from formation.core.app import AppRelease, Outcome, ServiceRelease
 from formation.core.errors import ConflictError, FormationError, UnavailableError
 from formation.core.model.workload.clone import rehearsal_name
 from formation.core.model.workload.workflow import change_name, expiry_name
+from formation.core.workflows.update_history import ENTRY_NAME, Attempt, Ending, History, Result, Stage
 
 # A runner pauses for five seconds after each, so they outlast the restart of another node.
 SETBACK_COUNT_MAX = 8

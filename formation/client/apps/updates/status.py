@@ -8,13 +8,13 @@ import msgspec
 
 from formation.client.apps.session import Session
 from formation.client.apps.updates.control import find_workflow, request_of
-from formation.client.apps.updates.history import read_history
 from formation.client.apps.updates.messages import Message, last_result
 from formation.client.apps.updates.outdated import tagged_services
 from formation.client.apps.updates.tag_records import TagRecord, read_tags
 from formation.core.app import AppRecord, Outcome, ServiceRelease, is_auxiliary, release_in_use
 from formation.core.model.workload.update_policy import UpdatePolicy
 from formation.core.model.workload.workflow import Workflow
+from formation.core.workflows.update_history import read_history
 
 State = Literal["off", "waiting", "running", "paused", "revoked"]
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import msgspec
 
-from formation.client.apps.engine.journal import read_journal
 from formation.core.model.workload.workflow import Workflow
+from formation.core.workflows.journal import read_journal
 
 TAGS_ENTRY, KERNEL_ENTRY = "tags", "kernel"
 DAY_MS = 24 * 3600 * 1000

@@ -9,13 +9,13 @@ import msgspec
 import trio
 
 from formation.api.apps import GET_WORKFLOW_PROGRESS, LIST_WORKFLOWS, ShownWorkflows, WorkflowFailure, WorkflowProgress
-from formation.client.apps.engine.journal import unpack
 from formation.client.apps.engine.turn import Conclusion
 from formation.client.apps.engine.workflows import FOLLOW_VERB
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.workload.workflow import Workflow
+from formation.core.workflows.journal import unpack
 from formation.node.apps.workflows.reports import REPORT_COUNT_MAX, TEXT_LENGTH_MAX, ReportLog
 from formation.node.apps.workflows.runner import WorkflowRunner
 from formation.node.apps.workflows.takeover import PRESENT_PATIENCE_S

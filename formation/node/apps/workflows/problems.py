@@ -7,11 +7,11 @@ from contextlib import suppress
 from functools import partial
 
 from formation.client.apps.engine.heartbeat import has_runner, resume_command_from
-from formation.client.apps.engine.journal import unpack
 from formation.client.apps.engine.turn import Conclusion
 from formation.core.app import is_clone
 from formation.core.errors import DecodeError
 from formation.core.model.workload.workflow import Purpose, Workflow, change_name
+from formation.core.workflows.journal import unpack
 from formation.node.apps.workflows.api import ORPHAN_S_MAX, recorded_failure
 from formation.node.apps.workflows.runner import WorkflowRunner
 from formation.node.owner.problem import Problem

@@ -11,7 +11,6 @@ from functools import partial
 import structlog
 import trio
 
-from formation.client.apps.engine.journal import pack
 from formation.client.apps.engine.turn import RETRY_COUNT_MAX, ClaimedTurn, Conclusion, Handler, Lingering, Postponed, TurnEnded
 from formation.client.apps.progress import Reporter
 from formation.core.crypto.keys import KeyPair
@@ -21,6 +20,7 @@ from formation.core.event.workflows import WorkflowClaimed, WorkflowEnded, Workf
 from formation.core.ids import NodeId, public_key_of_account
 from formation.core.intent import LIFETIME_MS, NONCE_SIZE_BYTES, Intent, sign_intent
 from formation.core.model.workload.workflow import Workflow, change_name
+from formation.core.workflows.journal import pack
 from formation.node.apps.workflows.reports import ReportLog
 from formation.node.apps.workflows.takeover import (
     ABSENT_PATIENCE_S,

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from formation.backup.folders.snapshot import Entry, as_listed
-from formation.client.trees.databases import database_directories, databases_among, journal_owner
+from formation.core.trees.databases import database_directories, databases_among, journal_owner
 from formation.core.units import MIB
 from formation.vmm.devices.folders.hidden import NOT_DATA, STAGING
 

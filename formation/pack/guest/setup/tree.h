@@ -1,4 +1,4 @@
-/* The messages of `agent volumes tree`. formation/client/trees/wire.py describes them. */
+/* The messages of `agent volumes tree`. formation/core/trees/wire.py describes them. */
 #ifndef TREE_H
 #define TREE_H
 

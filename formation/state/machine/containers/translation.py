@@ -22,7 +22,7 @@ from formation.core.model.workload.member import AppMember
 from formation.core.spec import Definition, VmSpec, VolumeSpec, check_vm_spec, definition_of
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.layout import contained_definition
-from formation.core.spec.older_form import from_older_form, growth_fields, lost_growth, marked_app_vm, unmarked
+from formation.core.spec.legacy import from_older_form, growth_fields, lost_growth, marked_app_vm, unmarked
 from formation.core.spec.service_backups import lone_spec, snapshot_point
 from formation.releases import Capability
 from formation.state.log.block import ValidatedOp

@@ -38,7 +38,7 @@ from formation.core.model.copies import IMPORTED_POINT_NAME, NO_COPIES, BackupSe
 from formation.core.model.restriction import permits
 from formation.core.spec import VmSpec
 from formation.core.spec.containers import without_return
-from formation.core.spec.older_form import growth_fields, lost_growth
+from formation.core.spec.legacy import growth_fields, lost_growth
 from formation.core.spec.records import SnapshotPoint
 from formation.core.spec.service_backups import APP_BACKUP_NAME, ServiceBackups, find_saved_service, naming_service
 from formation.releases import Capability

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import msgspec
 
-from formation.client.trees.databases import journal_owner
 from formation.core.errors import HostError
+from formation.core.trees.databases import journal_owner
 from formation.vmm.devices.folders import sandbox
 from formation.vmm.devices.folders.hidden import REPLACED
 from formation.vmm.hypervisor.hardware import Owners, Share

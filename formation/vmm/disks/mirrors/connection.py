@@ -14,7 +14,6 @@ from typing import Protocol, cast
 import msgspec
 import trio
 
-from formation.client.trees.wire import Decoder, Message, Op, encode
 from formation.core.errors import DecodeError, HostError, UnavailableError
 from formation.core.files.atomic_write import disk_errors
 from formation.core.model.guest_exec import Frame, Program
@@ -22,6 +21,7 @@ from formation.core.model.guest_exec import Kind as FrameKind
 from formation.core.model.workload.container import APP_VM_SHARE_COUNT_MAX
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.share import is_folder_name
+from formation.core.trees.wire import Decoder, Message, Op, encode
 from formation.p2p.router.framing import receive_frame, send_frame
 from formation.p2p.transport import ByteStream
 from formation.pack.guest import AGENT_PROGRAM

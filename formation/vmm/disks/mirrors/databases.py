@@ -11,8 +11,8 @@ from contextlib import suppress
 from functools import cache
 from itertools import islice
 
-from formation.client.trees.databases import database_directories, databases_among, journal_owner, with_journals
-from formation.client.trees.entries import ancestors, join
+from formation.core.trees.databases import database_directories, databases_among, journal_owner, with_journals
+from formation.core.trees.entries import ancestors, join
 
 # PostgreSQL's files are two levels below its directory.
 LEVEL_COUNT_MAX = 3

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import msgspec
 
-from formation.client.trees.entries import join, outermost, parent_of, shown
 from formation.core.errors import HostError
+from formation.core.trees.entries import join, outermost, parent_of, shown
 from formation.vmm.devices.folders.hidden import NOT_DATA
 from formation.vmm.devices.folders.paths import directory_identity, mount_points_in
 from formation.vmm.disks.mirrors.messages import PATH_COUNT_MAX, Job

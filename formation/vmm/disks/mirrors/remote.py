@@ -11,9 +11,9 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from formation.client.trees.entries import Entry, join, shown
-from formation.client.trees.wire import BLOCK_SIZE_BYTES, NAME_SIZE_MAX_BYTES, NO_ENTRY, Decoder, Message, Op, encode
 from formation.core.errors import DecodeError, HostError
+from formation.core.trees.entries import Entry, join, shown
+from formation.core.trees.wire import BLOCK_SIZE_BYTES, NAME_SIZE_MAX_BYTES, NO_ENTRY, Decoder, Message, Op, encode
 from formation.core.units import MIB
 from formation.vmm.disks.mirrors.messages import Status, status_path
 

@@ -18,11 +18,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count
 
-from formation.client.trees.entries import ROOT, Entry, ancestors, join, outermost, shown, tops
-from formation.client.trees.wire import Message, Op
 from formation.core.errors import DecodeError, HostError
 from formation.core.files.extents import next_data
 from formation.core.linux.syscalls import OwnedFd, call
+from formation.core.trees.entries import ROOT, Entry, ancestors, join, outermost, shown, tops
+from formation.core.trees.wire import Message, Op
 from formation.core.units import MIB, format_size
 from formation.vmm.devices.folders.hidden import REPLACED
 from formation.vmm.devices.folders.paths import mount_points_in

@@ -9,9 +9,9 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from formation.client.trees.entries import TIME_MAX_NS, Entry, ancestors, join, outermost, tops
 from formation.core.files.extents import may_have_holes, next_data
 from formation.core.linux.syscalls import OwnedFd
+from formation.core.trees.entries import TIME_MAX_NS, Entry, ancestors, join, outermost, tops
 from formation.core.units import MIB
 from formation.vmm.devices.folders.hidden import NOT_DATA, REPLACED, STAGING
 from formation.vmm.disks.mirrors.remote import ENTRY_COUNT_MAX, Attributes

@@ -18,11 +18,11 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
-from formation.client.trees.entries import ROOT, Entry, join, parent_of, shown, tops
-from formation.client.trees.wire import NO_ENTRY, Op
 from formation.core.errors import HostError
 from formation.core.files.extents import may_have_holes, next_data
 from formation.core.linux.syscalls import OwnedFd
+from formation.core.trees.entries import ROOT, Entry, join, parent_of, shown, tops
+from formation.core.trees.wire import NO_ENTRY, Op
 from formation.core.units import MIB, format_size
 from formation.vmm.disks.mirrors.databases import find_databases
 from formation.vmm.disks.mirrors.messages import PATH_COUNT_MAX, WHOLE, Job, Outcome

@@ -13,7 +13,6 @@ import msgspec
 import structlog
 import trio
 
-from formation.client.apps.updates.history import Stage, read_history
 from formation.core.app import Outcome
 from formation.core.errors import FormationError, HostError
 from formation.core.files.atomic_write import disk_errors, replace_durably
@@ -22,6 +21,7 @@ from formation.core.model.workload.workflow import update_name
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import enclosing_vm_id
 from formation.core.spec.mirrors import written_folders
+from formation.core.workflows.update_history import Stage, read_history
 from formation.vmm.dependencies import State
 from formation.vmm.devices.folders.removed_files import Action, Request, carry_out
 from formation.vmm.disks.mirrors.service import Mirrors

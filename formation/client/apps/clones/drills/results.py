@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 from formation.api.backups import ShownDrill
 from formation.backup.target.drills import LOG_ENTRY, Drill, DrillLog, DrillRequest, due_ms, gets_drills, target_of
-from formation.client.apps.engine.journal import read_journal
 from formation.core.app import AppRecord
 from formation.core.errors import DecodeError
 from formation.core.event.packing import unpack
 from formation.core.model.workload.workflow import Workflow
 from formation.core.units import format_duration
+from formation.core.workflows.journal import read_journal
 
 
 def read_drills(workflow: Workflow) -> tuple[DrillRequest, DrillLog]:

@@ -24,7 +24,6 @@ from formation.client.apps.clones.trial import ROOM_WAIT_S, try_clone
 from formation.client.apps.clones.verdict import Result, Verdict, http_statuses, judge_error
 from formation.client.apps.clones.watch import watch_unchecked
 from formation.client.apps.data.arrival import DamagedDataError, StalledDataError, await_data, read_progress
-from formation.client.apps.engine.journal import Journal
 from formation.client.apps.engine.turn import Turn
 from formation.client.apps.planning.steps import Target
 from formation.client.apps.waiting import ServiceError
@@ -34,6 +33,7 @@ from formation.client.intents import now_ms
 from formation.core.errors import ConflictError
 from formation.core.model.workload.clone import drill_name
 from formation.core.units import format_size
+from formation.core.workflows.journal import Journal
 
 
 def try_backup(turn: Turn, target: str, app: str, *, passed: Drill | None) -> Drill:

@@ -3,9 +3,9 @@
 import pytest
 
 from formation.client.apps.updates.checks import why_worse
-from formation.client.apps.updates.history import Attempt, Ending, History, Result, Stage
 from formation.client.apps.updates.machine import REJECTION_COUNT_MAX, Finding, Signal, advance, concluded, next_batch
 from formation.client.apps.updates.messages import describe
+from formation.core.workflows.update_history import Attempt, Ending, History, Result, Stage
 
 BEGUN = Attempt(result=Result(digests={"db": "1"}), workflow_id="id", after=1)
 

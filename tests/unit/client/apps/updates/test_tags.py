@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from formation.client import intents
-from formation.client.apps.engine.journal import pack
 from formation.client.apps.engine.turn import Turn
 from formation.client.apps.progress import Reporter
 from formation.client.apps.updates.request import UpdateRequest
@@ -16,6 +15,7 @@ from formation.client.images.names import docker_reference
 from formation.core.app import AppRelease
 from formation.core.ids import digest_of
 from formation.core.model.workload.update_policy import UpdatePolicy
+from formation.core.workflows.journal import pack
 from tests.unit.client.apps.model import service
 
 HOUR_MS = DAY_MS // 24

@@ -12,8 +12,8 @@ from contextlib import closing, suppress
 
 import pytest
 
-from formation.client.trees.wire import Entry, Op, encode
 from formation.core.errors import DecodeError
+from formation.core.trees.wire import Entry, Op, encode
 from formation.vmm.devices.folders.hidden import REPLACED
 from formation.vmm.disks.mirrors import updating
 from formation.vmm.disks.mirrors.messages import WHOLE, Kind

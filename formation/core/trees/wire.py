@@ -33,8 +33,8 @@ import struct
 from enum import IntEnum
 from typing import NamedTuple
 
-from formation.client.trees.entries import Entry
 from formation.core.errors import DecodeError
+from formation.core.trees.entries import Entry
 
 BLOCK_SIZE_BYTES = 64 * 1024
 # PATH_MAX without the final NUL.

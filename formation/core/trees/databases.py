@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Set
 
-from formation.client.trees.entries import Tree, outermost, parent_of, tops
+from formation.core.trees.entries import Tree, outermost, parent_of, tops
 
 # For each name that marks a database, the names beside it that belong to that database.
 _PARTS = {

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from formation.client.apps.engine.journal import read_journal
+from formation.core.workflows.journal import read_journal
 
 if TYPE_CHECKING:
     from formation.core.model.workload.workflow import Workflow
