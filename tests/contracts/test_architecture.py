@@ -44,7 +44,7 @@ STATE_IO = (
 )
 STATE_PURE = [name for name in MODULES if name.startswith("state/") and not name.startswith(STATE_IO)]
 FORMFILE_PURE = [name for name in MODULES if name.startswith("pack/formfile/") and not name.endswith("passwords")]
-PLANNING_PURE = [name for name in MODULES if name.startswith("client/apps/planning/")]
+PLANNING_PURE = [name for name in MODULES if name.startswith("apps/planning/")]
 OTHER_PURE = """
     backup/target/verification node/backups/targets/upkeep/findings vmm/copies/runner/own_space
     core/clock core/codec core/errors core/grants core/histogram core/ids core/intent

@@ -14,7 +14,7 @@ DIRECT_READ = re.compile(
 MAY_READ = {
     "client/backups/files.py": "a disk that it has just decrypted",
     "client/backups/credentials.py": "the host keys that ssh has just written",
-    "client/apps/backups/folder_files.py": "a file that restic has just restored",
+    "apps/backups/folder_files.py": "a file that restic has just restored",
     "client/backups/volume_files/api.py": "a tar archive of any size, which may be a pipe",
     "client/transport/channels.py": "nothing; it opens channels",
     "client/transport/remote.py": "small files on an SSH host, where it has only the standard library",

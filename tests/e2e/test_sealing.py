@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 import formation.client
-from formation.client.apps.checks.gate import await_closed_gate, await_open_gate
-from formation.client.apps.checks.http import AnswerKind, HttpAnswer, probe_http
-from formation.client.apps.session import Session
+from formation.apps.engine.gate import await_closed_gate, await_open_gate
+from formation.apps.engine.http_status import AnswerKind, HttpAnswer, probe_http
+from formation.apps.engine.session import Session
 from formation.client.keystore import Signer
 from formation.core.crypto.keys import KeyPair
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved, WorkflowStarted

@@ -6,8 +6,8 @@ from ipaddress import IPv4Network
 import pytest
 import trio
 
+from formation.apps.deploy.data import renaming
 from formation.cli.framework.context import Cli
-from formation.client.apps.data import renaming
 from formation.core.errors import ConflictError, DeniedError, UsageError
 from formation.net.access import AllowedAccess
 from formation.node.apps.access.store import AccessStore

@@ -8,13 +8,13 @@ import trio
 from msgspec.structs import replace
 
 from formation.api.disks import LIST_DISKS
-from formation.client.apps.clones.removal import remove_clone
-from formation.client.apps.clones.target import SLEEP_AFTER_S
-from formation.client.apps.clones.trial import try_clone_from_client
-from formation.client.apps.clones.verdict import Result
-from formation.client.apps.planning.release import request_for
-from formation.client.apps.planning.steps import Target
-from formation.client.apps.progress import Reporter
+from formation.apps.clones.removal import remove_clone
+from formation.apps.clones.target import SLEEP_AFTER_S
+from formation.apps.clones.trial import try_clone_from_client
+from formation.apps.clones.verdict import Result
+from formation.apps.engine.progress import Reporter
+from formation.apps.planning.release import request_for
+from formation.apps.planning.steps import Target
 from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.event.apps import release_event
 from formation.core.event.workflows import WorkflowSaved
@@ -24,7 +24,7 @@ from tests.sim.nodes.app_backups import rows_of
 from tests.sim.nodes.guest import PORT
 from tests.sim.nodes.plan import APP
 from tests.sim.test_app_backups import DB, more_rows, play
-from tests.unit.client.apps.interruption import Interrupted
+from tests.unit.apps.interruption import Interrupted
 from tests.unit.node.nodes import USER, eventually
 
 pytestmark = pytest.mark.slow

@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
+from formation.apps.backups import folders
+from formation.apps.engine.progress import Reporter
+from formation.apps.engine.session import Session
 from formation.backup.folders.messages import FOLDER_VERB, DeferredRequest, FolderRequest, FolderResult, FolderTask
 from formation.backup.target.record import FolderRepository, FolderSnapshot
-from formation.client.apps.backups import folders
-from formation.client.apps.progress import Reporter
-from formation.client.apps.session import Session
 from formation.client.keystore import Signer
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DeniedError, NotFoundError

@@ -5,10 +5,10 @@ import json
 import pytest
 import trio
 
-from formation.client.apps.engine import workflows
-from formation.client.apps.progress import Reporter
-from formation.client.apps.removal import prepare_removal
-from formation.client.apps.services.removal import narrowed, remove_services
+from formation.apps.deploy.removal import prepare_removal
+from formation.apps.deploy.services.removal import narrowed, remove_services
+from formation.apps.engine import workflows
+from formation.apps.engine.progress import Reporter
 from formation.client.intents import sign_permit
 from formation.client.keystore import Signer
 from formation.client.node import Client
@@ -19,7 +19,7 @@ from tests.sim.nodes.inbox import claim
 from tests.sim.nodes.plan import APP, Plan
 from tests.sim.nodes.run import run
 from tests.sim.test_slow_dependency import service
-from tests.unit.client.apps.interruption import Interrupted
+from tests.unit.apps.interruption import Interrupted
 from tests.unit.node.nodes import USER, eventually
 
 pytestmark = pytest.mark.slow

@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from formation.client.apps.checks.gate import await_closed_gate, await_open_gate
-from formation.client.apps.session import Session
+from formation.apps.engine.gate import await_closed_gate, await_open_gate
+from formation.apps.engine.session import Session
 from formation.client.keystore import Signer
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, HostError, UnavailableError

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from formation.client.apps.backups import replacement
+from formation.apps.backups import replacement
 from formation.client.node import Client
 from formation.core.intent import parse_intent
 from formation.core.model.activity import KEY_PREFIX, restore_key

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from formation.client.apps import sources
-from formation.client.apps.engine.deployer import SupersededError
+from formation.apps.deploy import sources
+from formation.apps.engine.deployer import SupersededError
 from formation.client.images import background
 from formation.core.errors import ConflictError, FormationError, NotFoundError
 from tests.runner.tiers import sweep
-from tests.unit.client.apps.interruption import Interrupted
-from tests.unit.client.apps.test_deployer import digest_of, user  # noqa: F401
+from tests.unit.apps.engine.test_deployer import digest_of, user  # noqa: F401
+from tests.unit.apps.interruption import Interrupted
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 

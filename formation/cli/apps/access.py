@@ -43,7 +43,7 @@ def allow_access(
     It applies at once, on all of your nodes. A device, or another account's app, is allowed only on the machine where you run
     this.
     """
-    from formation.client.apps.placement.permissions import how_to_allow
+    from formation.apps.access.permissions import how_to_allow
     from formation.core.model.workload.host.access import is_covered, parse_permission
 
     name, owner, shown = _change(cli, app, account, allow=permissions or [], deny=[])
@@ -75,9 +75,9 @@ def deny_access(cli: Cli, app: App, permissions: Annotated[list[str], _PERMISSIO
 
 def _change(cli: Cli, app: str, account: str, *, allow: list[str], deny: list[str]) -> tuple[str, str, ShownAccess]:
     """Make the change and print its result. Return that with the app's name and owner."""
+    from formation.apps.access.permissions import change_access, connected_node
+    from formation.apps.engine.records import get_app
     from formation.cli.apps.project import find_app_name
-    from formation.client.apps.placement.permissions import change_access, connected_node
-    from formation.client.apps.records import get_app
 
     name, owner = find_app_name(app), find_account(cli, account) if account else own_id(cli)
     is_deployed = get_app(cli.client, owner, name) is not None

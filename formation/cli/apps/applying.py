@@ -20,9 +20,9 @@ from formation.core.model.ingress import proof_name
 from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
+    from formation.apps.deploy.proposal import AppPlan
+    from formation.apps.engine.progress import AppProgress, OnProgress
     from formation.client.apps.api import Apps, Deployment
-    from formation.client.apps.progress import AppProgress, OnProgress
-    from formation.client.apps.proposal import AppPlan
 
 IgnoreBackupFailure = Annotated[
     bool, typer.Option("--ignore-backup-failure", help="Go on even if the backup before an update fails.")

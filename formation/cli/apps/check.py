@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from formation.apps.deploy.copied import prepare_copied
 from formation.cli.apps.options import accept_definition, read_definition
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format
-from formation.client.apps.copied import prepare_copied
 from formation.client.images.names import docker_reference
 from formation.compose.definition import AccessRequest, AppDefinition, Finding
 from formation.compose.load.discovery import default_env_files, read_variables

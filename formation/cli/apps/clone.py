@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from formation.apps.clones.record import describe_clone, describe_expiry
 from formation.cli.apps.applying import Timeout, apps_of, live_progress, parse_timeout_s, print_urls
 from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
@@ -15,7 +16,6 @@ from formation.cli.framework.context import Cli
 from formation.cli.storage.backup import KeyFile, backups_of, decryption_key
 from formation.cli.storage.backup_choice import From, Machine
 from formation.cli.storage.backup_target import Credentials, access_of
-from formation.client.apps.clones.record import describe_clone, describe_expiry
 from formation.core.errors import UsageError
 from formation.core.model.workload.clone import LIFETIME_S_DEFAULT
 from formation.core.units import parse_duration_s

@@ -17,7 +17,7 @@ from formation.core.app import is_clone
 from formation.core.errors import UsageError
 
 if TYPE_CHECKING:
-    from formation.client.apps.removal import Removal
+    from formation.apps.deploy.removal import Removal
 
 
 @command(
@@ -50,9 +50,9 @@ def remove_app(
 
     Stops its services in reverse order, and deletes its VMs, routes and networks. Its volumes stay for the next up.
     """
+    from formation.apps.deploy.removal import prepare_removal, remove
+    from formation.apps.engine.session import Session
     from formation.cli.apps.project import find_project, named_volumes
-    from formation.client.apps.removal import prepare_removal, remove
-    from formation.client.apps.session import Session
 
     timeout_s = parse_timeout_s(timeout)
     options = ProjectOptions(name=name, files=files, env_files=env_files, directory=project_directory)
@@ -74,8 +74,8 @@ def remove_app(
 
 def is_removal_confirmed(cli: Cli, removal: Removal, directory: Path | None, *, asks_about_volumes: bool = True) -> bool:
     """Ask if a removal deletes data, or may concern another project than that of `directory`."""
-    from formation.client.apps.data.renaming import origin_of
-    from formation.client.apps.planning.targets import is_from_elsewhere
+    from formation.apps.deploy.data.renaming import origin_of
+    from formation.apps.planning.targets import is_from_elsewhere
 
     app, volumes = removal.name, [f"volume {volume}" for volume in removal.deleted_volumes]
     is_doubtful = bool(removal.vms or volumes) and is_from_elsewhere(removal.observed, origin_of(directory))

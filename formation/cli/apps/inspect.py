@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
+from formation.apps.clones.record import describe_clone, describe_expiry
+from formation.apps.engine.urls import Endpoint
 from formation.cli.actions.copy_columns import copy_cell, copy_style
 from formation.cli.actions.lookup import own_id
 from formation.cli.actions.usage_columns import (
@@ -23,15 +25,13 @@ from formation.cli.apps.project import find_app_name
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import PHASE_STYLES, Column
-from formation.client.apps.clones.record import describe_clone, describe_expiry
-from formation.client.apps.urls import Endpoint
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 
 if TYPE_CHECKING:
     from formation.api.apps import DataPlace
     from formation.api.records import CopySummaryJson
     from formation.api.volumes import ShownVolume
-    from formation.client.apps.status import AppStatus, AppSummary, MemberStatus, ReleaseStatus
+    from formation.apps.status.app_status import AppStatus, AppSummary, MemberStatus, ReleaseStatus
     from formation.client.backups.folders import AppFolder
 
     class _VmRow(MemberStatus):
@@ -129,7 +129,7 @@ def _allowed(app: AppStatus) -> str:
 
 
 def _blocked(app: AppStatus) -> str:
-    from formation.client.apps.placement.permissions import how_to_allow
+    from formation.apps.access.permissions import how_to_allow
 
     return "\n".join(
         f"{each['permission']}, {since_text(each['at_ms'])} ago; "
@@ -241,7 +241,7 @@ def _stored_copy(volume: ShownVolume) -> str:
 @command(group, "list", examples=("formation app list", "formation app list -o json"), aliases=("ls",))
 def list_apps(cli: Cli) -> None:
     """List your apps."""
-    from formation.client.apps.status import app_summaries
+    from formation.apps.status.app_status import app_summaries
 
     rows = app_summaries(cli.client, own_id(cli))
     # A drill makes a clone unasked, which must not change the columns that scripts read.
@@ -262,7 +262,7 @@ def list_apps(cli: Cli) -> None:
 )
 def show_app(cli: Cli, app: App = None) -> None:
     """Show an app's services, URLs and volumes, and what they use."""
-    from formation.client.apps.status import app_status, members_of
+    from formation.apps.status.app_status import app_status, members_of
     from formation.client.backups.folders import replaced_text
 
     status = app_status(cli.client, own_id(cli), find_app_name(app))
@@ -304,8 +304,8 @@ def show_history(cli: Cli, app: App = None) -> None:
 
     The last ten are kept. formation app rollback applies an earlier one again.
     """
-    from formation.client.apps.engine.heartbeat import resume_command
-    from formation.client.apps.status import app_history, find_app
+    from formation.apps.engine.heartbeat import resume_command
+    from formation.apps.status.app_status import app_history, find_app
 
     record = find_app(cli.client, own_id(cli), find_app_name(app))
     cli.out.rows(app_history(record, resume=resume_command(cli.client, record)), _HISTORY_COLUMNS, name="number")

@@ -50,8 +50,8 @@ def show_app_logs(
     Lines are ordered by time, and begin with their service. --follow continues across restarts and updates. Without it, the
     exit status is 3 if a log was unavailable.
     """
-    from formation.client.apps.logs import app_logs
-    from formation.client.apps.status import app_vms
+    from formation.apps.status.app_status import app_vms
+    from formation.apps.status.logs import app_logs
     from formation.client.vms.log_lines import format_time
 
     app, services = (app, names or []) if app else _split(cli, names or [])
@@ -82,7 +82,7 @@ def print_log_text(cli: Cli, prefix: str, text: str, *, is_error: bool = False) 
 
 def _split(cli: Cli, names: list[str]) -> tuple[str, list[str]]:
     """Tell the app from its services. A service of the current directory's app takes precedence over an app of its name."""
-    from formation.client.apps.records import list_apps
+    from formation.apps.engine.records import list_apps
 
     if not names:
         return find_app_name(None), []

@@ -25,7 +25,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.termination import interrupted_by_termination
 
 if TYPE_CHECKING:
-    from formation.client.apps.proposal import AppPlan
+    from formation.apps.deploy.proposal import AppPlan
     from formation.compose.definition import AppDefinition
 
 Pull = Literal["missing", "always", "never"]

@@ -17,7 +17,7 @@ from formation.core.errors import UnavailableError, UsageError
 from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
-    from formation.client.apps.updates.status import UpdateStatus, WatchedService
+    from formation.apps.updates.status import UpdateStatus, WatchedService
     from formation.core.model.workload.update_policy import UpdatePolicy
 
 _STATES = {

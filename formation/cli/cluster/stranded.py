@@ -6,6 +6,8 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict
 
+from formation.apps.engine.urls import app_urls
+from formation.apps.status.app_status import app_vms
 from formation.cli.actions.progress import Progress
 from formation.cli.cluster.stranded_apps import AppRecovery
 from formation.cli.framework.confirm import is_confirmed
@@ -13,8 +15,6 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
 from formation.cli.image.session import image_session
 from formation.client.apps.api import Apps
-from formation.client.apps.status import app_vms
-from formation.client.apps.urls import app_urls
 from formation.client.vms.stranded import Stranded, StrandedRecovery
 from formation.core.errors import EXIT_PENDING, FormationError, UsageError
 from formation.core.units import format_duration

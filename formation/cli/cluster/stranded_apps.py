@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from formation.apps.backups.catalog import CLUSTER
+from formation.apps.backups.plan import RestorePlan
+from formation.apps.engine.arrival import DamagedDataError
+from formation.apps.engine.waiting import ServiceError
 from formation.client.apps.api import Apps
-from formation.client.apps.backups.catalog import CLUSTER
-from formation.client.apps.backups.plan import RestorePlan
-from formation.client.apps.data.arrival import DamagedDataError
-from formation.client.apps.waiting import ServiceError
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.vms.condition import app_of

@@ -71,7 +71,7 @@ class _Watcher:
         return next((status for status in statuses if status is not None), 128 + signal.SIGTERM)
 
     def print_logs(self, *, follow: bool) -> None:
-        from formation.client.apps.logs import app_logs
+        from formation.apps.status.logs import app_logs
 
         project, shown = self._project, self._attachment.shown
         if not (vms := project.vms()):

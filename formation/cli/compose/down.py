@@ -19,7 +19,7 @@ from formation.client.vms.condition import service_of
 from formation.core.errors import UsageError
 
 if TYPE_CHECKING:
-    from formation.client.apps.removal import Removal
+    from formation.apps.deploy.removal import Removal
 
 
 @verb(
@@ -43,12 +43,12 @@ def take_down(
     yes: Yes = False,
 ) -> int:
     """Stop and remove services."""
+    from formation.apps.deploy.removal import prepare_removal, remove
+    from formation.apps.deploy.services.lifecycle import stopping_within
+    from formation.apps.deploy.services.removal import narrowed, remove_images, remove_services
+    from formation.apps.engine.progress import Reporter
+    from formation.apps.planning.lifecycle import dependencies_of, reversed_edges
     from formation.cli.image.session import image_session
-    from formation.client.apps.planning.lifecycle import dependencies_of, reversed_edges
-    from formation.client.apps.progress import Reporter
-    from formation.client.apps.removal import prepare_removal, remove
-    from formation.client.apps.services.lifecycle import stopping_within
-    from formation.client.apps.services.removal import narrowed, remove_images, remove_services
     from formation.compose.graph import reachable
 
     cli, session, names = project.messages, project.session, set[str]()
@@ -90,9 +90,9 @@ def remove_stopped(
 
     Deletes their VMs with their root disks. Named volumes stay.
     """
-    from formation.client.apps.progress import Reporter
-    from formation.client.apps.removal import prepare_removal
-    from formation.client.apps.services.removal import narrowed, remove_services
+    from formation.apps.deploy.removal import prepare_removal
+    from formation.apps.deploy.services.removal import narrowed, remove_services
+    from formation.apps.engine.progress import Reporter
 
     cli, vms = project.messages, [vm for vm in project.vms(services) if not is_auxiliary(vm)]
     names = set(map(service_of, vms)) - {service_of(vm) for vm in vms if not (stop or has_ended(vm))}

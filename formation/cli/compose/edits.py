@@ -11,8 +11,8 @@ from formation.cli.compose.project import Project
 from formation.core.errors import FormationError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
-    from formation.client.apps.planning.observed import Observed
-    from formation.client.apps.proposal import AppPlan
+    from formation.apps.deploy.proposal import AppPlan
+    from formation.apps.planning.observed import Observed
 
 
 def deliver_edits(
@@ -24,7 +24,7 @@ def deliver_edits(
     timeout_s: float | None,
 ) -> set[str]:
     """Deliver the edits of these services' files, and return those that have restarted for it. Stopped ones stay stopped."""
-    from formation.client.apps.planning.steps import AwaitReplicas, AwaitVm, StartVm
+    from formation.apps.planning.steps import AwaitReplicas, AwaitVm, StartVm
 
     observed = project.session.observe()
     if (plan := _first_plan(project, observed, services, prefer)) is None:
@@ -51,8 +51,8 @@ def _first_plan(
     project: Project, observed: Observed, services: Collection[str], prefer: Literal["local", "service"] | None
 ) -> AppPlan | None:
     """Return None if there are no files to deliver, or none that are known to be this app's."""
-    from formation.client.apps.data.renaming import origin_of
-    from formation.client.apps.planning.targets import is_from_elsewhere
+    from formation.apps.deploy.data.renaming import origin_of
+    from formation.apps.planning.targets import is_from_elsewhere
 
     deployed = (each for release in observed.releases[-2:] for each in release.services)
     if not (services and any(each.bind_mounts or (each.spec.guest and each.spec.guest.copied) for each in deployed)):

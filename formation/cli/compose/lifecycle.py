@@ -60,7 +60,7 @@ def start_services(
 
     Also starts their dependencies. Edits of mounted files arrive; other changes of the Compose file need up.
     """
-    from formation.client.apps.planning.lifecycle import dependencies_of
+    from formation.apps.planning.lifecycle import dependencies_of
     from formation.compose.graph import reachable
 
     _chosen(project, services, "start")
@@ -88,8 +88,8 @@ def restart_services(
 
     Edits of mounted files arrive; other changes of the Compose file need up.
     """
-    from formation.client.apps.progress import Reporter
-    from formation.client.apps.services.lifecycle import stopping_within
+    from formation.apps.deploy.services.lifecycle import stopping_within
+    from formation.apps.engine.progress import Reporter
 
     names = _chosen(project, services if no_deps or not services else _with_dependents(project, services), "restart")
     if not names:
@@ -115,8 +115,8 @@ def kill_services(
     remove_orphans: Annotated[bool, typer.Option("--remove-orphans", hidden=True)] = False,
 ) -> None:
     """Kill services, or send them a signal."""
-    from formation.client.apps.progress import Reporter
-    from formation.client.apps.services.lifecycle import signal_services
+    from formation.apps.deploy.services.lifecycle import signal_services
+    from formation.apps.engine.progress import Reporter
 
     known = {key: name for name, number in reversed(SIGNAL_NUMBERS.items()) for key in (str(number), name)}
     if (name := known.get(signal.upper().removeprefix("SIG"))) is None:
@@ -157,7 +157,7 @@ def _chosen(project: Project, services: Sequence[str] | None, action: str) -> li
 
 def _with_dependents(project: Project, services: Sequence[str]) -> list[str]:
     """Add the running services that ask to restart with these. Only the Compose file says so."""
-    from formation.client.apps.planning.lifecycle import reversed_edges
+    from formation.apps.planning.lifecycle import reversed_edges
     from formation.compose.graph import reachable
 
     try:

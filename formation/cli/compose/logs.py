@@ -21,7 +21,7 @@ from formation.client.vms.log_lines import SHELL_OFFER, TAIL_COUNT_MAX, format_t
 from formation.core.errors import UsageError
 
 if TYPE_CHECKING:
-    from formation.client.apps.logs import LogLine
+    from formation.apps.status.logs import LogLine
 
 NoColor = Annotated[bool, typer.Option("--no-color", help="Do not colour the prefixes.")]
 NoPrefix = Annotated[bool, typer.Option("--no-log-prefix", help="Do not begin each line with its service.")]
@@ -75,7 +75,7 @@ def show_logs(
     no_log_prefix: NoPrefix = False,
 ) -> int:
     """Show the services' logs."""
-    from formation.client.apps.logs import app_logs
+    from formation.apps.status.logs import app_logs
 
     if not re.fullmatch(r"all|-?[0-9]{1,18}", tail):
         raise UsageError(f"--tail {tail[:40]!r} is not a number of lines", hint="give a number, or all")

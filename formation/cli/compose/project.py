@@ -27,8 +27,8 @@ from formation.client.vms.condition import service_of
 from formation.core.errors import FormationError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
+    from formation.apps.engine.session import Session
     from formation.client.apps.api import Apps
-    from formation.client.apps.session import Session
     from formation.compose.definition import AppDefinition
     from formation.compose.load.model import Project as Model
 
@@ -74,7 +74,7 @@ class Project:
     @cached_property
     def session(self) -> Session:
         """The account's connection for this app."""
-        from formation.client.apps.session import Session
+        from formation.apps.engine.session import Session
 
         return Session(self.cli.client, self.cli.signer, self.name)
 
@@ -99,7 +99,7 @@ class Project:
         Raises:
           NotFoundError: a service has no VM, and is not in the Compose file either.
         """
-        from formation.client.apps.status import app_vms
+        from formation.apps.status.app_status import app_vms
 
         vms = [vm for vm in app_vms(self.cli.client, own_id(self.cli), self.name) if not vm["spec"].get("stands_in_for")]
         known = {service_of(vm) for vm in vms}

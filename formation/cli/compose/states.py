@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any, TypedDict
 
 from formation.api.vms import ShownVm
-from formation.client.apps.urls import relayed_ports_of
+from formation.apps.engine.urls import relayed_ports_of
 from formation.client.vms.condition import app_of, health_of, is_failing, service_of, shown_state
 from formation.client.vms.containers import is_app_vm, with_inherited
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY

@@ -24,7 +24,7 @@ from formation.client.vms.condition import service_of
 from formation.core.errors import NotFoundError, UsageError
 
 if TYPE_CHECKING:
-    from formation.client.apps.proposal import AppPlan
+    from formation.apps.deploy.proposal import AppPlan
     from formation.compose.definition import AppDefinition
     from formation.compose.load.model import Project as Model
 
@@ -109,8 +109,8 @@ def bring_up(
     Deploys as formation up does, but leaves the services that have left the file running. Without -d, it then shows the logs
     until the services have ended, and Ctrl-C stops them.
     """
-    from formation.client.apps.progress import Reporter
-    from formation.client.apps.services.lifecycle import stopping_within
+    from formation.apps.deploy.services.lifecycle import stopping_within
+    from formation.apps.engine.progress import Reporter
 
     aborts = abort_on_exit or abort_on_failure or bool(exit_code_from)
     is_detached, stop_timeout_s = detach or wait, stop_timeout_of(timeout)

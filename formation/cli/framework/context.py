@@ -135,7 +135,7 @@ class Cli:
         return client
 
     def _read_origins(self, client: Client) -> Origins:
-        from formation.client.apps.data.origins import read_origins
+        from formation.apps.engine.origins import read_origins
 
         return read_origins(client, self.keystore.account_id())
 

@@ -29,7 +29,7 @@ from formation.core.errors import ConflictError, DeniedError, NotFoundError, Usa
 from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
-    from formation.client.apps.backups.folder_files import FolderPath
+    from formation.apps.backups.folder_files import FolderPath
     from formation.client.backups.guest_files import GuestFile, GuestFiles
     from formation.core.crypto.keys import KeyPair
 
@@ -257,8 +257,8 @@ def _open(cli: Cli, source: str, path: str, options: _Options) -> Iterator[Guest
 def _open_target(
     cli: Cli, stack: ExitStack, source: str, path: str, options: _Options, key: KeyPair
 ) -> GuestFiles | FolderPath:
+    from formation.apps.backups.selection import Wanted, parse_at
     from formation.cli.storage.target_browse import choose, open_choice, open_place
-    from formation.client.apps.backups.selection import Wanted, parse_at
     from formation.client.intents import now_ms
 
     wanted = Wanted(until_ms=parse_at(options.at, now_ms()), machine=options.machine)

@@ -12,8 +12,8 @@ from formation.cli.framework.output import Column
 from formation.client.backup_sets.lookup import time_text
 
 if TYPE_CHECKING:
-    from formation.client.apps.backups.catalog import Found
-    from formation.client.apps.backups.listing import ListedBackup
+    from formation.apps.backups.catalog import Found
+    from formation.apps.backups.listing import ListedBackup
 
 From = Annotated[str | None, typer.Option("--from", metavar="LOCATION", help="A location, or a target's name.")]
 Machine = Annotated[str, typer.Option("--machine", metavar="NAME", help="Use the backups that this machine made.")]
@@ -29,8 +29,8 @@ BACKUP_COLUMNS: tuple[Column[ListedBackup], ...] = (
 
 def describe_backup(cli: Cli, found: Found) -> None:
     """Print when a backup was taken, by which machine, and what it holds."""
-    from formation.client.apps.backups.catalog import source_text
-    from formation.client.apps.data.origins import origins_of_services
+    from formation.apps.backups.catalog import source_text
+    from formation.apps.engine.origins import origins_of_services
 
     backup = found.backup
     cli.names.add(origins_of_services(backup.app, backup.release.services))

@@ -171,7 +171,7 @@ def warn_of_left_out(cli: Cli, app: str = "") -> None:
 
 
 def _app_folders(cli: Cli, app: str, *, with_files: bool = False) -> list[AppFolder]:
-    from formation.client.apps.records import list_apps
+    from formation.apps.engine.records import list_apps
     from formation.client.backups.folders import app_folders
 
     owner = own_id(cli)

@@ -10,6 +10,13 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from formation.api.node import LIST_NODES
+from formation.apps.backups.browse import find_backup, open_backup
+from formation.apps.backups.catalog import Catalog, Source
+from formation.apps.backups.folder_files import FolderPath, databases_in, folder_at
+from formation.apps.backups.listing import target_rows
+from formation.apps.backups.readers import DirectReader, NodeReader, Reader
+from formation.apps.backups.selection import Choice, Wanted
+from formation.apps.engine.records import list_apps
 from formation.backup.target.rclone import open_storage
 from formation.backup.target.record import WriterKey
 from formation.backup.target.storage import Storage, read_marker
@@ -18,13 +25,6 @@ from formation.cli.framework.output import Column
 from formation.cli.storage.backup import backups_of
 from formation.cli.storage.backup_choice import BACKUP_COLUMNS, describe_backup
 from formation.cli.storage.backup_target import access_of
-from formation.client.apps.backups.browse import find_backup, open_backup
-from formation.client.apps.backups.catalog import Catalog, Source
-from formation.client.apps.backups.folder_files import FolderPath, databases_in, folder_at
-from formation.client.apps.backups.listing import target_rows
-from formation.client.apps.backups.readers import DirectReader, NodeReader, Reader
-from formation.client.apps.backups.selection import Choice, Wanted
-from formation.client.apps.records import list_apps
 from formation.client.backup_sets.lookup import parse_time_ms
 from formation.client.backups.guest_files import GuestFiles, locate, mounts_of
 from formation.client.intents import now_ms

@@ -1,1 +1,1 @@
-"""Apps: groups of services that are deployed together from a Compose file. See docs/reference/apps.md."""
+"""`api` is `cloud.apps`. The other modules only keep the released paths of types that are in `formation.apps`."""

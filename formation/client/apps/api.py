@@ -12,8 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from formation.client.apps.progress import OnProgress, Reporter
-from formation.client.apps.records import get_app, list_apps
+from formation.apps.engine.progress import OnProgress, Reporter
+from formation.apps.engine.records import get_app, list_apps
 from formation.client.images.platforms import named_platform
 from formation.client.images.session import ImageSession
 from formation.client.keystore import Signer
@@ -27,18 +27,18 @@ if TYPE_CHECKING:
     from formation.api.apps import ShownAccess
     from formation.api.backups import SentBackup, ShownDrill
     from formation.api.restores import DamagedFile
-    from formation.client.apps.backups.catalog import Source
-    from formation.client.apps.backups.listing import ListedBackup
-    from formation.client.apps.backups.plan import RestorePlan
-    from formation.client.apps.clones.record import CloneStatus
-    from formation.client.apps.logs import LogLine
-    from formation.client.apps.proposal import AppPlan
-    from formation.client.apps.removal import Removal
-    from formation.client.apps.session import Session
-    from formation.client.apps.status import AppStatus
-    from formation.client.apps.updates.outdated import TagStatus
-    from formation.client.apps.updates.status import UpdateStatus
-    from formation.client.apps.urls import Endpoint
+    from formation.apps.backups.catalog import Source
+    from formation.apps.backups.listing import ListedBackup
+    from formation.apps.backups.plan import RestorePlan
+    from formation.apps.clones.record import CloneStatus
+    from formation.apps.deploy.proposal import AppPlan
+    from formation.apps.deploy.removal import Removal
+    from formation.apps.engine.session import Session
+    from formation.apps.engine.urls import Endpoint
+    from formation.apps.status.app_status import AppStatus
+    from formation.apps.status.logs import LogLine
+    from formation.apps.updates.outdated import TagStatus
+    from formation.apps.updates.status import UpdateStatus
     from formation.client.backups import files
     from formation.compose.definition import AppDefinition
     from formation.core.crypto.keys import KeyPair
@@ -149,8 +149,8 @@ class Apps:
           from_docker: take the project's images and volumes from this machine's Docker, and stop it there.
           options: the other arguments of `load`.
         """
-        from formation.client.apps.data.request import Request
-        from formation.client.apps.operations import plan_files
+        from formation.apps.deploy.data.request import Request
+        from formation.apps.deploy.operations import plan_files
         from formation.compose.definition import AppDefinition
         from formation.compose.mapping import file_server
 
@@ -168,21 +168,21 @@ class Apps:
             prefer=prefer,
         )
         if from_docker:
-            from formation.client.apps.services.from_docker.plan import plan_move
+            from formation.apps.from_docker.plan import plan_move
 
             return plan_move(self._session(definition.name), self._images, definition, request)
         return plan_files(self._session(definition.name), self._images, definition, request)
 
     def plan_rollback(self, name: str, *, to: int | None = None) -> AppPlan:
         """Plan the return to a release: by default the newest that was applied and differs from the current one."""
-        from formation.client.apps.operations import plan_rollback
+        from formation.apps.deploy.operations import plan_rollback
 
         self._refuse_clone(name, "rolled back")
         return plan_rollback(self._session(name), to)
 
     def plan_regroup(self, name: str, *, separate: bool = False) -> AppPlan:
         """Plan to run an app's services as containers in one VM, or with `separate` in VMs of their own. It needs no files."""
-        from formation.client.apps.services.regroup import Regroup
+        from formation.apps.deploy.services.regroup import Regroup
 
         self._refuse_clone(name, "regrouped")
         return Regroup(self._session(name), self._images, separates=separate).plan()
@@ -211,8 +211,8 @@ class Apps:
           ConflictError: the plan has problems, or someone else has deployed the app since it was made.
           FormationError: a service or a backup failed. The message has the cause, and says whether the release was reverted.
         """
-        from formation.client.apps.operations import apply_plan, rehearse_plan
-        from formation.client.apps.updates.control import apply_policy
+        from formation.apps.deploy.operations import apply_plan, rehearse_plan
+        from formation.apps.updates.control import apply_policy
         from formation.client.images.staged import StagedImages
 
         session = self._session(plan.name)
@@ -236,7 +236,7 @@ class Apps:
           ConflictError: it was not rehearsed, because there is no room, or the app does not start sealed.
           FormationError: it failed. The message has the cause.
         """
-        from formation.client.apps.operations import rehearse_plan
+        from formation.apps.deploy.operations import rehearse_plan
 
         session = self._session(plan.name)
         rehearse_plan(session, plan.unconfirmed(), yes=False, is_dry_run=True, timeout_s=timeout_s, on_progress=on_progress)
@@ -320,21 +320,21 @@ class Apps:
         Raises:
           UsageError: such volumes or snapshots exist, and `yes` is not set.
         """
-        from formation.client.apps.removal import prepare_removal, remove
+        from formation.apps.deploy.removal import prepare_removal, remove
 
         session = self._session(name)
         return remove(session, prepare_removal(session, volumes=volumes), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
 
     def allow(self, name: str, *permissions: str, account: str = "") -> ShownAccess:
         """Give an app permissions, such as `lan` or `host:11434`. A node's operator names another owner with `account`."""
-        from formation.client.apps.placement.permissions import change_access
+        from formation.apps.access.permissions import change_access
 
         owner = account or self._find_signer().account_id
         return change_access(self._api, self._find_signer, name, owner=owner, allow=permissions)
 
     def deny(self, name: str, *permissions: str, account: str = "") -> ShownAccess:
         """Undo `allow`, and end the connections that needed these permissions."""
-        from formation.client.apps.placement.permissions import change_access
+        from formation.apps.access.permissions import change_access
 
         owner = account or self._find_signer().account_id
         return change_access(self._api, self._find_signer, name, owner=owner, deny=permissions)
@@ -352,7 +352,7 @@ class Apps:
         Args:
           stop_timeout_s: shortens the time between the stop signal and SIGKILL.
         """
-        from formation.client.apps.services.lifecycle import stop_services, stopping_within
+        from formation.apps.deploy.services.lifecycle import stop_services, stopping_within
 
         session, report = self._session(name), Reporter(on_progress)
         with stopping_within(session, services, stop_timeout_s, report):
@@ -372,7 +372,7 @@ class Apps:
         Args:
           must_run: raise if a service does not become healthy. Otherwise that is a warning, unless another one needs it.
         """
-        from formation.client.apps.services.lifecycle import start_services
+        from formation.apps.deploy.services.lifecycle import start_services
 
         report = Reporter(on_progress)
         return start_services(self._session(name), services, report, is_restart=False, must_run=must_run, timeout_s=timeout_s)
@@ -388,7 +388,7 @@ class Apps:
         on_progress: OnProgress | None = None,
     ) -> tuple[str, ...]:
         """Restart all or some services, keeping their root disks. The arguments are those of `stop` and `start`."""
-        from formation.client.apps.services.lifecycle import start_services, stopping_within
+        from formation.apps.deploy.services.lifecycle import start_services, stopping_within
 
         session, report = self._session(name), Reporter(on_progress)
         with stopping_within(session, services, stop_timeout_s, report):
@@ -405,7 +405,7 @@ class Apps:
         on_progress: OnProgress | None = None,
     ) -> dict[str, str]:
         """Pull what the tags mean now, and return the digests by service. Only the next `up` puts the images to use."""
-        from formation.client.apps.services.upgrades import Upgrade
+        from formation.apps.deploy.services.upgrades import Upgrade
 
         upgrade = Upgrade(self._session(app.name), self._images, app, services, Reporter(on_progress))
         return upgrade.pull(only_missing=only_missing, ignore_buildable=ignore_buildable, ignore_failures=ignore_failures)
@@ -421,20 +421,20 @@ class Apps:
         on_progress: OnProgress | None = None,
     ) -> dict[str, str]:
         """Build the services' images, and return the digests by service. Only the next `up` puts the images to use."""
-        from formation.client.apps.services.upgrades import Upgrade
+        from formation.apps.deploy.services.upgrades import Upgrade
 
         upgrade = Upgrade(self._session(app.name), self._images, app, services, Reporter(on_progress))
         return upgrade.build(args=args or {}, no_cache=no_cache, pull=pull)
 
     def outdated(self, name: str = "") -> tuple[TagStatus, ...]:
         """Ask the registries whether the tags of an app's images, or of all apps', have moved. Nothing is downloaded."""
-        from formation.client.apps.updates.outdated import tag_statuses
+        from formation.apps.updates.outdated import tag_statuses
 
         return tuple(tag for app in ([self.get(name)] if name else self.list()) for tag in tag_statuses(self._images, app))
 
     def updates(self, name: str) -> UpdateStatus:
         """Return the policy of an app's unattended updates, what they last found, and their last result."""
-        from formation.client.apps.updates.status import update_status
+        from formation.apps.updates.status import update_status
 
         return update_status(self._session(name), self.get(name))
 
@@ -443,7 +443,7 @@ class Apps:
 
         The account's own nodes keep this machine's logins for the app's registries.
         """
-        from formation.client.apps.updates.control import turn_off, turn_on
+        from formation.apps.updates.control import turn_off, turn_on
 
         if policy is None:
             turn_off(self._session(name), Reporter(on_progress))
@@ -453,7 +453,7 @@ class Apps:
 
     def run_updates(self, name: str, *, only_check: bool = False, on_progress: OnProgress | None = None) -> UpdateStatus:
         """Rehearse and apply any update now, whatever the policy's mode and times. A failure is in the result's `last`."""
-        from formation.client.apps.updates.control import run_now
+        from formation.apps.updates.control import run_now
 
         run_now(self._session(name), Reporter(on_progress), "check" if only_check else "apply")
         return self.updates(name)
@@ -468,7 +468,7 @@ class Apps:
 
         self._refuse_clone(name, "backed up")
         if not (rows := Targets(self._api, self._find_signer).back_up(name, on_progress=on_progress)):
-            from formation.client.apps.backups.taking import back_up_in_cluster
+            from formation.apps.backups.taking import back_up_in_cluster
 
             return (back_up_in_cluster(self._session(name), on_progress),)
         if failed := [row for row in rows if "failure" in row]:
@@ -486,13 +486,13 @@ class Apps:
         warn: Callable[[str], None] = lambda _: None,
     ) -> tuple[ListedBackup, ...]:
         """List the times to which an app can be restored. `warn` receives why a target was left out."""
-        from formation.client.apps.backups.choice import Finder
+        from formation.apps.backups.choice import Finder
 
         return tuple(Finder(self._session(name), source, key or self._find_signer().key).rows(warn))
 
     def drill(self, target: str, apps: Sequence[str] = (), *, on_progress: OnProgress | None = None) -> tuple[ShownDrill, ...]:
         """Start the newest backups at a target as sealed clones, by default of all apps. Each row has an `outcome`."""
-        from formation.client.apps.clones.drills.asking import ask_for_drills
+        from formation.apps.drills.asking import ask_for_drills
 
         return ask_for_drills(self._session(""), Reporter(on_progress), target, apps)
 
@@ -526,7 +526,7 @@ class Apps:
         Raises:
           ConflictError: the last backup may be the wrong one, so `at` or `machine` must name a backup.
         """
-        from formation.client.apps.backups.plan import plan_restore
+        from formation.apps.backups.plan import plan_restore
 
         self._refuse_clone(name, "restored")
         return plan_restore(
@@ -546,7 +546,7 @@ class Apps:
         self, plan: RestorePlan, *, yes: bool = False, timeout_s: float | None = None, on_progress: OnProgress | None = None
     ) -> Restoration:
         """Restore an app, and wait until its services are healthy and have all their data. The arguments are as for `apply`."""
-        from formation.client.apps.backups.restore import Restore
+        from formation.apps.backups.restore import Restore
 
         if plan.questions and not yes:
             raise UsageError(f"{'; '.join(plan.questions)}; nothing was changed", hint="confirm it with yes=True")
@@ -610,8 +610,8 @@ class Apps:
         Raises:
           ConflictError: the name is taken, or there is no room.
         """
-        from formation.client.apps.clones.operations import clone_app
-        from formation.client.apps.clones.sources import Past, Present
+        from formation.apps.clones.operations import clone_app
+        from formation.apps.clones.sources import Past, Present
 
         original, session, report = self._session(app), self._session(name), Reporter(on_progress)
 
@@ -628,7 +628,7 @@ class Apps:
 
     def keep(self, name: str, *, lifetime_s: float | None = None) -> CloneStatus:
         """Keep a clone until `down` removes it, or for this time from now."""
-        from formation.client.apps.clones.operations import keep_clone
+        from formation.apps.clones.operations import keep_clone
 
         return keep_clone(self._session(name), lifetime_s)
 
@@ -645,7 +645,7 @@ class Apps:
 
     def status(self, name: str) -> AppStatus:
         """Return an app's services, VMs, volumes and URLs, as `formation app show -o json` prints them."""
-        from formation.client.apps.status import app_status
+        from formation.apps.status.app_status import app_status
 
         return app_status(self._api, self._find_signer().account_id, name)
 
@@ -653,7 +653,7 @@ class Apps:
         self, name: str, services: Sequence[str] = (), *, lines: int | None = None, since: str = "", follow: bool = False
     ) -> Iterator[LogLine]:
         """Yield the log lines of all or some of an app's services, interleaved by time."""
-        from formation.client.apps.logs import app_logs
+        from formation.apps.status.logs import app_logs
 
         return app_logs(self._api, self._find_signer(), name, services, lines=lines, since=since, follow=follow)
 
@@ -666,13 +666,13 @@ class Apps:
         refuse_clone(get_app(self._api, self._find_signer().account_id, name), action)
 
     def _deployment(self, session: Session, number: int, *, has_changed: bool) -> Deployment:
-        from formation.client.apps.status import app_vms
-        from formation.client.apps.urls import app_urls
+        from formation.apps.engine.urls import app_urls
+        from formation.apps.status.app_status import app_vms
 
         urls = app_urls(self._api, session.owner, app_vms(self._api, session.owner, session.name))
         return Deployment(name=session.name, release=number, has_changed=has_changed, urls=urls)
 
     def _session(self, name: str) -> Session:
-        from formation.client.apps.session import Session
+        from formation.apps.engine.session import Session
 
         return Session(self._api, self._find_signer, name)

@@ -11,10 +11,10 @@ import trio
 from formation.api.apps import DataPlace, NodePorts
 from formation.api.dns import IngressStatus
 from formation.api.overview import GET_OVERVIEW, AppOverview, Finding, Overview
+from formation.apps.engine.heartbeat import has_runner, resume_command_from
+from formation.apps.engine.urls import NodeUrls
+from formation.apps.status.app_status import members_of, summarise
 from formation.backup.target.drills import gets_drills
-from formation.client.apps.engine.heartbeat import has_runner, resume_command_from
-from formation.client.apps.status import members_of, summarise
-from formation.client.apps.urls import NodeUrls
 from formation.core.app import AppRecord, is_clone
 from formation.core.clock import NS_PER_MS
 from formation.core.model.workload.clone import original_of

@@ -140,7 +140,7 @@ class SeparateView:
 def separated_release(app: str, release: AppRelease) -> AppRelease:
     """Return a release with a VM for each service, as far as VMs can have its volumes."""
     # Few nodes ever need the planner, which takes long to import.
-    from formation.client.apps.services.older_releases import separated
+    from formation.node.apps.separate_release import separated
 
     services = tuple(map(to_older_service, separated(app, release.services)))
     added = (name for each in services if is_file_server(each.spec) for name in each.spec.networks)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import lru_cache
 
-from formation.client.apps.updates.messages import describe
-from formation.client.apps.updates.tag_records import tag_problems
+from formation.apps.updates.messages import describe
+from formation.apps.updates.tag_records import tag_problems
 from formation.core.app import AppRecord, Outcome
 from formation.core.model.workload.workflow import Purpose, Workflow, update_name
 from formation.core.spec import VmRecord

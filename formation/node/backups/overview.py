@@ -6,8 +6,8 @@ from contextlib import suppress
 
 from formation.api.apps import DataPlace
 from formation.api.overview import Finding
+from formation.apps.status.protection import Circumstances, data_places
 from formation.backup.folders.choice import INCLUDED, KEY_PREFIX, include_command, mounted_folders
-from formation.client.apps.data.protection import Circumstances, data_places
 from formation.core.app import AppRecord, is_clone, release_in_use
 from formation.core.errors import NotFoundError
 from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind

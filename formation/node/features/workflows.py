@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from pkgutil import resolve_name
 
-from formation.client.apps.engine.turn import Turn
+from formation.apps.engine.turn import Turn
 from formation.node.apps.updates import update_problems
 from formation.node.apps.workflows.api import WorkflowApi
 from formation.node.apps.workflows.problems import abandoned_releases, revoked_workflows, unseen_failures
@@ -16,13 +16,13 @@ from formation.supervision import Task
 
 # Each is imported in its first turn, because the planner takes time and memory that many nodes never need.
 HANDLERS = {
-    "clone": "formation.client.apps.clones.creation:run_clone",
-    "expiry": "formation.client.apps.clones.removal:run_expiry",
-    "release": "formation.client.apps.engine.rollout:run_release",
-    "removal": "formation.client.apps.engine.removal:run_removal",
-    "restore": "formation.client.apps.backups.workflow:run_restore",
-    "drill": "formation.client.apps.clones.drills.workflow:run_drills",
-    "update": "formation.client.apps.updates.run:run_update",
+    "clone": "formation.apps.clones.creation:run_clone",
+    "expiry": "formation.apps.clones.removal:run_expiry",
+    "release": "formation.apps.engine.rollout:run_release",
+    "removal": "formation.apps.engine.removal:run_removal",
+    "restore": "formation.apps.backups.workflow:run_restore",
+    "drill": "formation.apps.drills.workflow:run_drills",
+    "update": "formation.apps.updates.run:run_update",
 }
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from formation.api.backups import ShownDrill
+from formation.apps.drills.results import shown_drills
 from formation.backup.target.drills import target_of
 from formation.backup.target.entries import target_key
-from formation.client.apps.clones.drills.results import shown_drills
 from formation.core.model.workload.workflow import Purpose, Workflow
 from formation.node.queries.local import LocalNode
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from formation.client.apps.data.origins import origins_of_app
+from formation.apps.engine.origins import origins_of_app
 from formation.compose.own_names import Origins, OwnNames
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError

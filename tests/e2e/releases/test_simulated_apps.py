@@ -10,7 +10,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from formation.client.apps import sources
+from formation.apps.deploy import sources
 from formation.core.errors import FormationError
 from formation.core.event import ImageBuilt, ImageHeld, SnapshotWished
 from formation.core.spec import Resources

@@ -9,10 +9,12 @@ from types import SimpleNamespace
 import httpx
 import trio
 
+from formation.apps.deploy import copied, sources
+from formation.apps.deploy.data import renaming
+from formation.apps.engine import guest_trees
+from formation.apps.engine import http_status as http
+from formation.apps.status import logs
 from formation.client import node
-from formation.client.apps import copied, logs, sources
-from formation.client.apps.checks import http
-from formation.client.apps.data import guest_trees, renaming
 from formation.client.cloud import Cloud
 from formation.client.facts import Finished
 from formation.client.images import background
@@ -23,8 +25,8 @@ from formation.client.vms.updates import spec_of
 from formation.core.errors import UnavailableError
 from tests.sim.nodes.system import RUNNING_AS
 from tests.sim.nodes.world import IMAGES
-from tests.unit.client.apps.bridge import modules_with_time
-from tests.unit.client.apps.interruption import Interruption
+from tests.unit.apps.bridge import modules_with_time
+from tests.unit.apps.interruption import Interruption
 from tests.unit.node.nodes import USER
 
 # Polling is most of what a long wait costs, so the client oversleeps by a share of the time since its last write.

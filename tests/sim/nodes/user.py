@@ -12,7 +12,7 @@ from formation.core.errors import FormationError
 from formation.core.event import VmRecovered
 from tests.sim.nodes.client import Terminal
 from tests.sim.nodes.plan import APP
-from tests.unit.client.apps.interruption import Interrupted
+from tests.unit.apps.interruption import Interrupted
 
 TIMEOUT_S = 40
 DRAIN_S = 20

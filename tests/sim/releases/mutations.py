@@ -1,6 +1,6 @@
 """Rules of the product that are broken on purpose, each with the check that must notice it and a case that shows it."""
 
-from formation.client.apps.engine.rollout import Rollout
+from formation.apps.engine.rollout import Rollout
 from formation.core.errors import FormationError
 from formation.state.machine.workflows.records import Workflows
 from tests.sim.releases.case import Case
@@ -32,7 +32,7 @@ def _give_up():
 
 
 def _keep_the_data(patch):
-    patch.setattr("formation.client.apps.backups.replacement._Swap.submit", lambda _: None)
+    patch.setattr("formation.apps.backups.replacement._Swap.submit", lambda _: None)
 
 
 def _leave_the_gate_open(patch):

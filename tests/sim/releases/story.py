@@ -4,9 +4,9 @@ from collections import Counter
 
 import trio
 
-from formation.client.apps.backups import replacement
-from formation.client.apps.engine import rollout
-from formation.client.apps.updates import stages
+from formation.apps.backups import replacement
+from formation.apps.engine import rollout
+from formation.apps.updates import stages
 from formation.client.backup_sets.lookup import time_text
 from formation.core.app import Outcome
 from formation.core.model.workload.workflow import change_name

@@ -11,9 +11,9 @@
 
 import trio
 
-from formation.client.apps.checks import http
-from formation.client.apps.clones import watch
-from formation.client.apps.updates import checks, tags
+from formation.apps.clones import watch
+from formation.apps.engine import http_status as http
+from formation.apps.updates import checks, tags
 from formation.client.facts import Finished
 from formation.core.app import is_auxiliary
 from formation.core.event import ImageBuilt, ImageHeld

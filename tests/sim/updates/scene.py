@@ -5,8 +5,8 @@ import copy
 import trio
 from msgspec.structs import replace
 
-from formation.client.apps import waiting
-from formation.client.apps.updates import checks, stages
+from formation.apps.engine import waiting
+from formation.apps.updates import checks, stages
 from formation.core.model.workload.clone import clone_prefix, rehearsal_name
 from formation.node.owner.notifier import Destination
 from tests.sim.nodes.app_backups import rows_of

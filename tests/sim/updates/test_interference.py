@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from formation.client.apps.updates import live
+from formation.apps.updates import live
 from formation.core.errors import HostError
 from formation.core.event.workflows import WorkflowSaved
 from formation.core.workflows.update_history import Stage

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from formation.client.apps import sources
+from formation.apps.deploy import sources
 from formation.core.model.images.kernel import KernelBuild, KernelChange, VmKernel
 from formation.core.spec.containers import without_containers
 from formation.node.images.kernel import KernelApi

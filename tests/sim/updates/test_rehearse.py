@@ -5,8 +5,8 @@ import json
 import pytest
 import trio
 
-from formation.client.apps.clones import trial
-from formation.client.apps.updates import rehearsal
+from formation.apps.clones import trial
+from formation.apps.updates import rehearsal
 from formation.core.errors import ConflictError, FormationError
 from tests.sim.nodes.plan import APP
 from tests.sim.updates.scene import WEB, play

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from formation.api.disks import LIST_DISKS
-from formation.client.apps.clones import watch
-from formation.client.apps.updates import machine, stages
+from formation.apps.clones import watch
+from formation.apps.updates import machine, stages
 from formation.core.model.workload.gate import Gate
 from formation.core.model.workload.update_policy import UpdatePolicy
 from formation.core.workflows.update_history import Stage

@@ -5,16 +5,16 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from formation.client.apps.placement.docker_api import proxy_notes
-from formation.client.apps.placement.ports import port_notes
-from formation.client.apps.placement.trusted_ranges import private_rule_notes
-from formation.client.apps.placement.visitors import forwarding_vm_notes
+from formation.apps.deploy.docker_api import proxy_notes
+from formation.apps.deploy.network.ports import port_notes
+from formation.apps.deploy.network.trusted_ranges import private_rule_notes
+from formation.apps.deploy.network.visitors import forwarding_vm_notes
 from formation.core.app import Route
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.relayed_ports import IN_USE, ONLY_FOR_ROOT
 from formation.core.spec import PortMap
-from tests.unit.client.apps.model import World, service, target
+from tests.unit.apps.model import World, service, target
 from tests.unit.compose.mapping.apps import load, one
 
 WEB = service("web", publish=(PortMap(80, "tcp", 80),))

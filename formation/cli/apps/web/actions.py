@@ -8,17 +8,17 @@ from contextlib import suppress
 from dataclasses import replace
 
 from formation.api.dashboard import Action, Link, Result
+from formation.apps.backups.listing import ListedBackup
+from formation.apps.clones.record import describe_expiry
+from formation.apps.deploy.proposal import AppPlan
+from formation.apps.engine.origins import origins_of_services
+from formation.apps.engine.progress import AppProgress
+from formation.apps.updates.control import OTHER_DATA
+from formation.apps.updates.status import UpdateStatus
 from formation.cli.apps.plan_output import plan_lines
 from formation.cli.apps.web.channel import Channel
 from formation.cli.apps.web.pasted import PastedProject, may_paste
 from formation.client.apps.api import Deployment
-from formation.client.apps.backups.listing import ListedBackup
-from formation.client.apps.clones.record import describe_expiry
-from formation.client.apps.data.origins import origins_of_services
-from formation.client.apps.progress import AppProgress
-from formation.client.apps.proposal import AppPlan
-from formation.client.apps.updates.control import OTHER_DATA
-from formation.client.apps.updates.status import UpdateStatus
 from formation.client.cloud import Cloud
 from formation.client.intents import now_ms
 from formation.compose.names import app_label

@@ -10,8 +10,8 @@ import threading
 from collections.abc import Mapping, Sequence
 
 from formation.api.dashboard import Failure, Question
+from formation.apps.engine.progress import AppProgress
 from formation.cli.framework.terminal_text import without_sequences
-from formation.client.apps.progress import AppProgress
 from formation.compose.own_names import OwnNames
 from formation.core.errors import FormationError, InterruptedByUserError
 

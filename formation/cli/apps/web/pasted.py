@@ -14,7 +14,7 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
-from formation.client.apps.data.renaming import origin_of
+from formation.apps.deploy.data.renaming import origin_of
 from formation.compose.app import load_app
 from formation.compose.definition import AppDefinition, Finding
 from formation.compose.load.model import SHOWN_ERROR_COUNT_MAX, ComposeError

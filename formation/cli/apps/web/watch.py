@@ -11,11 +11,11 @@ from typing import Any, NoReturn
 import msgspec
 
 from formation.api.node import GET_STATUS
+from formation.apps.backups.catalog import CLUSTER
+from formation.apps.engine.heartbeat import resume_command
+from formation.apps.status.app_status import app_history
 from formation.cli.apps.web.channel import Channel, shortened
 from formation.cli.apps.web.pasted import may_paste, stored_compose
-from formation.client.apps.backups.catalog import CLUSTER
-from formation.client.apps.engine.heartbeat import resume_command
-from formation.client.apps.status import app_history
 from formation.client.cloud import Cloud
 from formation.client.vms.log_lines import SHELL_OFFER
 from formation.core.errors import FormationError

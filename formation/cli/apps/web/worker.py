@@ -10,8 +10,8 @@ from functools import partial
 from pathlib import Path
 
 from formation.api.dashboard import Assignment, Result
+from formation.apps.engine.origins import read_origins
 from formation.cli.apps.web.channel import Channel
-from formation.client.apps.data.origins import read_origins
 from formation.client.cloud import Cloud
 from formation.client.keystore import Keystore
 from formation.client.node import Client

@@ -1,1 +1,1 @@
-"""Backs up and restores whole apps."""
+"""Released paths of `formation.apps`."""

@@ -1,1 +1,1 @@
-"""Unattended updates, and their rehearsals."""
+"""Released paths of `formation.apps`."""

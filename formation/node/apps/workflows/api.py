@@ -9,8 +9,8 @@ import msgspec
 import trio
 
 from formation.api.apps import GET_WORKFLOW_PROGRESS, LIST_WORKFLOWS, ShownWorkflows, WorkflowFailure, WorkflowProgress
-from formation.client.apps.engine.turn import Conclusion
-from formation.client.apps.engine.workflows import FOLLOW_VERB
+from formation.apps.engine.turn import Conclusion
+from formation.apps.engine.workflows import FOLLOW_VERB
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, UnavailableError
 from formation.core.ids import NodeId

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
-from formation.client.apps.engine.heartbeat import has_runner, resume_command_from
-from formation.client.apps.engine.turn import Conclusion
+from formation.apps.engine.heartbeat import has_runner, resume_command_from
+from formation.apps.engine.turn import Conclusion
 from formation.core.app import is_clone
 from formation.core.errors import DecodeError
 from formation.core.model.workload.workflow import Purpose, Workflow, change_name

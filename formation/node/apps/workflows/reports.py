@@ -8,7 +8,7 @@ from collections import deque
 import trio
 
 from formation.api.apps import WorkflowReport
-from formation.client.apps.progress import AppProgress
+from formation.apps.engine.progress import AppProgress
 from formation.core.errors import FormationError
 from formation.core.model.workload.workflow import Workflow
 

@@ -11,8 +11,8 @@ from functools import partial
 import structlog
 import trio
 
-from formation.client.apps.engine.turn import RETRY_COUNT_MAX, ClaimedTurn, Conclusion, Handler, Lingering, Postponed, TurnEnded
-from formation.client.apps.progress import Reporter
+from formation.apps.engine.progress import Reporter
+from formation.apps.engine.turn import RETRY_COUNT_MAX, ClaimedTurn, Conclusion, Handler, Lingering, Postponed, TurnEnded
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, QuorumError, UnavailableError
 from formation.core.event import Event, Topic, event_body

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import httpx
 import trio
 
-from formation.client.apps.engine.turn import TurnEnded
+from formation.apps.engine.turn import TurnEnded
 from formation.client.transport import Address, NodeTransport
 from formation.node.http.caller import Application, Caller, with_caller
 from formation.supervision import contained

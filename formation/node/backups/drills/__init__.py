@@ -1,1 +1,1 @@
-"""What restore drills need of nodes. `client/apps/clones/drills` has their workflow."""
+"""What restore drills need of nodes. `apps/drills` has their workflow."""

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
+from formation.apps.drills.results import read_drills
 from formation.backup.target.drills import AppDrills, DrillRequest, begin_ms, gets_drills, target_of
-from formation.client.apps.clones.drills.results import read_drills
 from formation.core.app import AppRecord
 from formation.core.errors import NotFoundError
 from formation.core.units import format_duration

@@ -21,10 +21,10 @@ from formation.api.backups import (
     ShownTarget,
     ShownTargets,
 )
+from formation.apps.drills.results import read_drills, shown_drills
 from formation.backup.target.drills import workflow_name
 from formation.backup.target.entries import APP_VERB
 from formation.backup.target.messages import AddTarget, CheckTarget
-from formation.client.apps.clones.drills.results import read_drills, shown_drills
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.ids import NodeId, check_label
 from formation.node.backups.access import check_permit

@@ -7,13 +7,13 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from formation.apps.deploy import sources
 from formation.cli.main import run_command_line
-from formation.client.apps import sources
 from formation.core.crypto.keys import write_key_file
 from formation.core.errors import UnavailableError
 from formation.core.spec import Desired
 from tests.runner.tiers import sweep
-from tests.unit.client.apps.test_deployer import CHECKED, after_db, digest_of, shop, user  # noqa: F401 - a fixture
+from tests.unit.apps.engine.test_deployer import CHECKED, after_db, digest_of, shop, user  # noqa: F401 - a fixture
 from tests.unit.node.nodes import USER
 
 pytestmark = pytest.mark.slow

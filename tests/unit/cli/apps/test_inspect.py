@@ -10,10 +10,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from formation.apps.status.app_status import app_history
 from formation.cli.actions.vm_columns import list_columns
 from formation.cli.framework.output import Printer
 from formation.cli.tui.model import Model, vm_cells, with_poll
-from formation.client.apps.status import app_history
 from formation.client.keystore import Keystore
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.spec import VmSpec

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from formation.apps.deploy.data.renaming import origin_of
 from formation.cli.apps.web import pasted
 from formation.cli.apps.web.pasted import PastedProject, may_paste, stored_compose
-from formation.client.apps.data.renaming import origin_of
 from formation.core.errors import UsageError
 
 WEB = "services:\n  web:\n    image: nginx:${TAG}\n    environment: {PASSWORD: '${PASSWORD:?}'}\n"

@@ -6,8 +6,8 @@ import shlex
 import pytest
 
 from formation.cli.main import run_command_line
+from tests.unit.apps.engine.test_deployer import user  # noqa: F401 - a fixture
 from tests.unit.cli.apps.test_compose import project  # noqa: F401 - a fixture
-from tests.unit.client.apps.test_deployer import user  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.slow
 WEB = {"web": {"image": "web:1"}}

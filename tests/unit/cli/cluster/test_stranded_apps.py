@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from formation.apps.backups.catalog import CLUSTER
+from formation.apps.engine.arrival import DamagedDataError
+from formation.apps.engine.waiting import ServiceError
 from formation.cli.cluster.stranded_apps import AppRecovery
-from formation.client.apps.backups.catalog import CLUSTER
-from formation.client.apps.data.arrival import DamagedDataError
-from formation.client.apps.waiting import ServiceError
 from formation.core.errors import DecodeError, UnavailableError
 
 FOLDER = {"name": "folder-" + "a" * 24}

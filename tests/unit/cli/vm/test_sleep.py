@@ -7,8 +7,8 @@ from contextlib import nullcontext
 
 import pytest
 
+from formation.apps.status.app_status import summarise
 from formation.cli.vm.guest import top
-from formation.client.apps.status import summarise
 from formation.core.app import AppRecord
 from formation.core.errors import ConflictError
 from formation.core.intent import parse_intent

@@ -3,14 +3,14 @@
 import msgspec
 import pytest
 
+from formation.apps.planning.planner import plan_release
+from formation.apps.planning.targets import needs_release
+from formation.apps.status.app_status import app_history
 from formation.backup.folders.choice import mounted_folders
-from formation.client.apps.planning.planner import plan_release
-from formation.client.apps.planning.targets import needs_release
-from formation.client.apps.status import app_history
 from formation.client.trees.sealed_paths import open_app, open_command, seal_command, without_paths
 from formation.core.crypto.keys import KeyPair
-from tests.unit.client.apps.data.project import Project
-from tests.unit.client.apps.model import KEY
+from tests.unit.apps.deploy.data.project import Project
+from tests.unit.apps.model import KEY
 
 
 @pytest.fixture

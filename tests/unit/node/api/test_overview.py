@@ -8,8 +8,8 @@ import trio
 from formation import __version__
 from formation.node.http.caller import Caller, with_caller
 from formation.supervision import start_tasks
-from tests.unit.client.apps.interruption import Interrupted
-from tests.unit.client.apps.test_deployer import shop, user  # noqa: F401
+from tests.unit.apps.engine.test_deployer import shop, user  # noqa: F401
+from tests.unit.apps.interruption import Interrupted
 from tests.unit.node.asgi import Client
 from tests.unit.node.nodes import OTHER, USER, advertised, running
 

@@ -12,7 +12,7 @@ from formation.core.linux.architecture import NATIVE
 from formation.core.model.workload.copied_layer import layer_formfile
 from formation.node.owner.logins import stored_login
 from tests.sim.machines import cluster
-from tests.unit.client.apps.bridge import Bridge
+from tests.unit.apps.bridge import Bridge
 from tests.unit.node.images.test_operations import here
 from tests.unit.node.nodes import OTHER, USER, running
 from tests.unit.pack.container_images import folder, make_tar, member

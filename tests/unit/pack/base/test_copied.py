@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from formation.client.apps.copied import PRIVATE_SIZE_MAX_BYTES, prepare_copied, write_archives
+from formation.apps.deploy.copied import PRIVATE_SIZE_MAX_BYTES, prepare_copied, write_archives
 from formation.compose.definition import CopiedPath
 from formation.core.linux.architecture import NATIVE
 from formation.core.model.guest_exec import GUEST_HOME

@@ -4,8 +4,8 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from formation.client.apps.planning.observed import Observed, ObservedVm
-from formation.client.apps.planning.release import request_for
+from formation.apps.planning.observed import Observed, ObservedVm
+from formation.apps.planning.release import request_for
 from formation.core.app import Outcome, Route, ServiceRelease
 from formation.core.codec import sha256
 from formation.core.event import CopiesPlanned, VmClaimed, VmRequested

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from formation.client.apps.engine.scopes import change_scope
-from formation.client.apps.planning.release import request_for
-from formation.client.apps.planning.steps import Target
+from formation.apps.engine.scopes import change_scope
+from formation.apps.planning.release import request_for
+from formation.apps.planning.steps import Target
 from formation.core import event as events
 from formation.core.app import Outcome
 from formation.core.event import RecordKind, Writer

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.client.apps.clones.target import clone_target
-from formation.client.apps.planning.release import request_for
-from formation.client.apps.planning.steps import Target
+from formation.apps.clones.target import clone_target
+from formation.apps.planning.release import request_for
+from formation.apps.planning.steps import Target
 from formation.client.images.names import unique_name
 from formation.core.app import Outcome, Route
 from formation.core.event import NetworkAttached, ValuePut, VmDeleted, VmRedefined

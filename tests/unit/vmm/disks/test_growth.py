@@ -5,9 +5,9 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from formation.apps.engine.placement import _candidate
 from formation.backup.attachment import Attachment, decode_attachment, encode_attachment
 from formation.backup.ext4.space import FileSystemSpace
-from formation.client.apps.placement import _candidate
 from formation.core.codec import decode
 from formation.core.model.workload.sizing import Sizing
 from formation.core.spec import VmSpec, VolumeSpec

@@ -1,0 +1,1 @@
+"""What an app may use of its nodes and their LANs."""

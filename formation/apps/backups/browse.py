@@ -1,0 +1,108 @@
+"""The files in the volumes of a backup at a target, by the name of an app, of one of its VMs or of a volume."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import PurePosixPath
+
+from formation.apps.backups.catalog import Catalog, Found, Source
+from formation.apps.backups.readers import Reader
+from formation.apps.backups.selection import Choice, Selection, Wanted
+from formation.backup.target.record import AppBackup
+from formation.client.backup_sets.contents import invalid_content, unseal
+from formation.client.backup_sets.lookup import time_text
+from formation.client.backups.guest_files import GuestFiles, Mounts, StoredDisk, mounts_of, scratch_folder, user_of, volume_root
+from formation.client.intents import now_ms
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import FormationError, NotFoundError
+from formation.core.share import is_host_file
+from formation.core.spec import VmSpec
+from formation.core.spec.mirrors import mirror_name
+
+_TOP = PurePosixPath("/")
+
+
+def find_backup(
+    reader: Reader, source: Source, name: str, wanted: Wanted, key: KeyPair, is_own: Callable[[Found], bool]
+) -> Choice:
+    """Return the backup that has an app, a VM or a volume. Reading changes nothing, so the objections are only warnings."""
+    apps, errors = {each.name.app for each in reader.records(source)}, list[FormationError]()
+    # A volume's name need not begin with its app's.
+    for app in sorted(apps, key=lambda each: (not name.startswith(each), -len(each), each)):
+        records = [each for each in reader.records(source, app) if each.name.app == app]
+        selection = Selection(Catalog(records, reader.read, key), wanted, is_own=is_own, now_ms=now_ms())
+        try:
+            choice = selection.choose()
+        except NotFoundError as exc:
+            errors.append(exc)
+            continue
+        if choice is not None and name in _names_in(choice.found.backup):
+            return choice
+        if name.startswith(app):
+            errors += selection.unreadable.values() if choice is None else [_absence(choice, name)]
+    when = "" if wanted.until_ms is None else f" from {time_text(max(wanted.until_ms, 0))} or earlier"
+    hint = "without SOURCE:PATH, formation backup ls --from LOCATION lists the backups"
+    raise next(iter(errors), NotFoundError(f"there is no backup of {name[:64]!r}{when}", hint=hint))
+
+
+def mounts_in(backup: AppBackup, name: str, *, is_volume: bool) -> tuple[Mounts, str]:
+    """Return the mounts that a name stands for, and the volume if it is one. An app has a directory for each volume."""
+    specs, volumes = [each.spec for each in backup.release.services], [each.name for each in backup.volumes]
+
+    def of_holder(volume: str) -> Mounts:
+        return mounts_of(user, volumes) if (user := user_of(volume, specs)) else {}
+
+    if not is_volume and (spec := next((each for each in specs if each.name == name), None)):
+        return mounts_of(spec, volumes) | _mirrored_mounts(backup, spec), ""
+    if name in volumes:
+        return of_holder(name), name
+    if is_volume:
+        raise NotFoundError(f"the backup has no volume {name}", hint=f"it has {', '.join(volumes) or 'none'}")
+    return {_TOP / volume: (volume, volume_root(of_holder(volume), volume)[1]) for volume in volumes} | _mirrored_mounts(
+        backup, None
+    ), ""
+
+
+def _mirrored_mounts(backup: AppBackup, service: VmSpec | None) -> Mounts:
+    """Return what the mirror has of the host folders, at their paths in a service, or else on the host."""
+    mounts = {}
+    for folder in backup.folders:
+        points = {_TOP / folder.path: (folder.share, _TOP)} if service is None else mounts_of(service, [folder.share])
+        if service is not None and any(each.name == folder.share and is_host_file(each) for each in service.shares):
+            points = dict.fromkeys(points, (folder.share, _TOP))
+        for point, (_, inner) in points.items():
+            for part in (_TOP / each for each in folder.mirrored):
+                if inner.is_relative_to(part) or part.is_relative_to(inner):
+                    deeper = max(inner, part)
+                    directory = _TOP / folder.mirror_directory / deeper.relative_to(_TOP)
+                    mounts[point / deeper.relative_to(inner)] = (mirror_name(backup.app), directory)
+    return mounts
+
+
+def is_in_mirror(backup: AppBackup, name: str, path: PurePosixPath) -> bool:
+    """Whether a path of an app or of one of its services is among the state in its host folders."""
+    service = next((each.spec for each in backup.release.services if each.spec.name == name), None)
+    return any(map(path.is_relative_to, _mirrored_mounts(backup, service)))
+
+
+@contextmanager
+def open_backup(reader: Reader, found: Found, name: str, key: KeyPair, *, is_volume: bool) -> Iterator[GuestFiles]:
+    """Provide the files that a name stands for."""
+    mounts, volume = mounts_in(found.backup, name, is_volume=is_volume)
+    disks = {
+        each.name: StoredDisk(unseal(each.sealed_keys, key, what=f"volume {each.name}"), each.root)
+        for each in found.backup.volumes
+    }
+    with scratch_folder() as folder, reader.objects(found, folder) as read, ExitStack() as stack, invalid_content("the backup"):
+        yield GuestFiles(read, disks, mounts, folder, stack, volume=volume)
+
+
+def _names_in(backup: AppBackup) -> list[str]:
+    return [backup.app, *(each.spec.name for each in backup.release.services), *(each.name for each in backup.volumes)]
+
+
+def _absence(choice: Choice, name: str) -> NotFoundError:
+    backup = choice.found.backup
+    hint = f"it has {', '.join(_names_in(backup))}; --at TIME chooses an earlier one"
+    return NotFoundError(f"the backup of {time_text(backup.taken_ms)} has no VM or volume {name[:64]!r}", hint=hint)

@@ -1,0 +1,126 @@
+"""Plans under the release that an app has now: the restore of single volumes, and the way back from a failed restore. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from formation.apps.backups.selection import volume_names
+from formation.apps.engine.origins import origins_of_services
+from formation.apps.planning.observed import Observed, ObservedVm, service_of
+from formation.apps.planning.planner import removal_order
+from formation.apps.planning.steps import Step, StopVm, Target
+from formation.apps.planning.targets import target_of_release
+from formation.backup.target.record import AppBackup, SavedVolume
+from formation.client.backup_sets.lookup import time_text
+from formation.core.app import Outcome, ServiceRelease, release_in_use, succeeded_jobs, volume_paths
+from formation.core.errors import ConflictError, NotFoundError
+from formation.core.intent import TIME_MS_MAX
+from formation.core.spec import Desired, VmPhase, VmSpec
+from formation.core.spec.containers import mounted_volumes
+from formation.core.spec.mirrors import mirror_name, uses_folders
+
+
+def find_volume(backup: AppBackup, given: str) -> SavedVolume:
+    """Return a volume by its full name, or its name or path in the Compose file, or raise `NotFoundError`."""
+    volumes = {each.name: each for each in backup.volumes}
+    origins = origins_of_services(backup.app, backup.release.services)
+    for name in (*volume_names(backup.app, given), *(name for name in volumes if origins.get(name) == given)):
+        if name in volumes:
+            return volumes[name]
+    raise NotFoundError(
+        f"the backup of {time_text(backup.taken_ms)} has no volume {given[:64]!r}",
+        hint=f"it has {', '.join(volumes) or 'none'}; --list shows the other backups",
+    )
+
+
+def partial_target(observed: Observed, volumes: Collection[str]) -> Target:
+    """Return the present release, in which only the users of these volumes are deployed. An app that is down stays down."""
+    target, members = Target(services=()), observed.members()
+    if observed.releases:
+        release = release_in_use(observed.releases, [vm.spec for vm in members])
+        known = {name for each in release.services for name in each.spec.named_volumes}
+        release = replace(release, services=tuple(_with_attachments(each, observed, known) for each in release.services))
+        is_down = observed.releases[-1].outcome is Outcome.REMOVED
+        users = {each.name for each in release.services if _uses(each.spec, volumes) and not is_down}
+        # A mount does not outlive its file server, whichever volume it is of.
+        holders = [each.spec for each in release.services if each.name in users]
+        served = {name for spec in holders if not spec.is_app_vm for name in spec.named_volumes}
+        # An app VM exchanges a volume while its other containers run, unless it must be replaced itself.
+        lost = {spec.name for spec in holders if spec.is_app_vm and not _is_reachable(observed.vms.get(spec.name))}
+        users |= {each.name for each in release.services if _uses(each.spec, served) or each.spec.runs_in in lost}
+        others = {*(each.name for each in release.services), *(service_of(vm.spec) for vm in members)} - users
+        target = dataclasses.replace(
+            target_of_release(release, observed, untouched=others),
+            untouched=frozenset(others),
+            adopted=frozenset(name for each in release.services for name in each.spec.named_volumes) - known,
+            succeeded=frozenset(succeeded_jobs(release, [vm.record for vm in members], until_ms=TIME_MS_MAX)),
+        )
+    deployed = [vm for vm in members if service_of(vm.spec) not in target.untouched]
+    for vm in observed.vms.values():
+        if vm not in deployed and (held := set(volumes) & {*vm.spec.named_volumes, *mounted_volumes(vm.spec)}):
+            message = f"cannot restore volume {min(held)}: {vm.spec.name} has it, and is not in the release of {observed.name}"
+            raise ConflictError(message, hint=f"delete that VM first: formation vm delete {vm.spec.name}")
+    return target
+
+
+def present_target(observed: Observed, *, untouched: Collection[str]) -> Target | None:
+    """Return the target that brings an app back as it is now, once its VMs were deleted; None if it is down."""
+    if not observed.releases or observed.releases[-1].outcome is Outcome.REMOVED:
+        return None
+    members = observed.members()
+    running = {service_of(vm.spec) for vm in members if vm.spec.desired is Desired.RUNNING}
+    return dataclasses.replace(
+        partial_target(observed, ()),
+        untouched=frozenset(untouched),
+        stopped=frozenset(service_of(vm.spec) for vm in members) - running,
+    )
+
+
+def _with_attachments(service: ServiceRelease, observed: Observed, known: Collection[str]) -> ServiceRelease:
+    """Add the named volumes that were attached to a service by hand. `known` are those of its release."""
+    spec, vm = service.spec, observed.vms.get(service.spec.name)
+    if vm is None or (vm.spec.app, vm.spec.runs_in) != (spec.app, spec.runs_in):
+        return service
+    released, named = volume_paths(spec), observed.enclosing(vm).spec.named_volumes
+    added = {name for name, path in volume_paths(vm.spec).items() if name in named and path not in released.values()}
+    if spec.runs_in and spec.guest and vm.spec.guest:
+        mounts = (each for each in vm.spec.guest.shared if each.volume in added.difference(released))
+        return replace(service, spec=replace(spec, guest=replace(spec.guest, shared=(*spec.guest.shared, *mounts))))
+    volumes = [each for each in vm.spec.volumes if each.name in added.difference(known)]
+    names = (*spec.named_volumes, *(each.name for each in volumes))
+    return replace(service, spec=replace(spec, volumes=(*spec.volumes, *volumes), named_volumes=names))
+
+
+def replaced_part(observed: Observed, target: Target) -> Observed:
+    """Return the app with only the VMs that such a target replaces. The containers of a kept app VM only restart."""
+    kept = {vm.spec.name for vm in kept_app_vms(observed, target)}
+    touched = (vm for vm in observed.members() if service_of(vm.spec) not in target.untouched)
+    return dataclasses.replace(
+        observed, vms={vm.spec.name: vm for vm in touched if (vm.spec.runs_in or vm.spec.name) not in kept}
+    )
+
+
+def kept_app_vms(observed: Observed, target: Target) -> list[ObservedVm]:
+    """Return the app VMs that can exchange a volume, or have containers that such a target leaves alone."""
+    needed = {vm.spec.runs_in for vm in observed.members() if service_of(vm.spec) in target.untouched}
+    return [vm for vm in observed.members() if vm.spec.name in needed or (vm.spec.is_app_vm and _is_reachable(vm))]
+
+
+def container_stops(observed: Observed, target: Target) -> tuple[Step, ...]:
+    """Return the steps that stop the containers which such a target restarts. A job that has succeeded does not run again."""
+    kept = {vm.spec.name for vm in kept_app_vms(observed, target)}
+    touched = (vm for vm in removal_order(observed.members()) if service_of(vm.spec) not in target.untouched)
+    return tuple(StopVm(vm.spec.name) for vm in touched if vm.spec.runs_in in kept and (vm.is_idle or not vm.is_finished))
+
+
+def _is_reachable(vm: ObservedVm | None) -> bool:
+    return vm is not None and bool(vm.node_id) and vm.phase is not VmPhase.UNKNOWN
+
+
+def _uses(spec: VmSpec, volumes: Collection[str]) -> bool:
+    shared = [mount.volume for mount in spec.guest.shared] if spec.guest else []
+    mirror = [mirror_name(spec.app.app)] if spec.app and uses_folders(spec) else []
+    return any(name in volumes for name in (*spec.named_volumes, *shared, *mirror))

@@ -1,0 +1,129 @@
+"""Chooses the nodes on which a clone runs.
+
+A clone's node gets the app's secrets and the keys of its points. So it is one of the app's own nodes, a standby that has those
+keys already, or a node that the caller vouches for. A node that merely stores encrypted copies is none of these.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from formation.api.volumes import ShownVolume
+from formation.apps.backups.plan import restriction
+from formation.apps.clones.target import clone_target
+from formation.apps.engine.placement import plan_with_placement
+from formation.apps.engine.session import Session
+from formation.apps.engine.urls import node_ports
+from formation.apps.planning.conflicts import find_conflicts
+from formation.apps.planning.observed import Observed
+from formation.apps.planning.steps import Target
+from formation.client.backup_sets import get_set
+from formation.core.app import ServiceRelease
+from formation.core.errors import ConflictError
+from formation.core.model.restriction import permits
+from formation.core.share import NODE_ID_LABEL
+from formation.core.units import GIB, MIB, format_size
+
+BESIDE_ORIGINAL = ""
+"""In place of a node's id: each VM runs on the node of its original."""
+
+
+class NoRoomError(ConflictError):
+    """No node that may have a clone can run it."""
+
+
+def standbys(session: Session, observed: Observed) -> list[str]:
+    """Return the nodes that could take over all of an app's data."""
+    found = []
+    for vm in (each for each in observed.members() if each.spec.named_volumes):
+        points = get_set(session.api, vm.record.vm_id).points if vm.spec.failover_s and vm.has_points else ()
+        found.append({each for point in points[-1:] for each in point.copy_holders if each != vm.node_id})
+    return sorted(set.intersection(*found)) if found else []
+
+
+def with_present_restrictions(target: Target, observed: Observed) -> Target:
+    """Add the restrictions that the owner has given to the app's VMs by hand."""
+    services = tuple(
+        replace(each, spec=replace(each.spec, only_on=restriction(each, target.services, observed))) for each in target.services
+    )
+    return dataclasses.replace(target, services=services)
+
+
+def stored_bytes(volumes: Iterable[ShownVolume]) -> dict[str, int]:
+    """Return the space that each volume takes, as far as its node has reported it."""
+    return {row["name"]: use["stored_bytes"] if (use := row.get("use")) else row["used_mib"] * MIB for row in volumes}
+
+
+def choose_homes(
+    session: Session,
+    observed: Observed,
+    target: Target,
+    nodes: Sequence[str],
+    *,
+    sizes_bytes: Mapping[str, int],
+    fixed: Mapping[str, str] | None = None,
+) -> dict[str, str]:
+    """Return the node for each service of a clone that is a VM.
+
+    Args:
+      session: that of the clone. All other arguments are in terms of the original.
+      nodes: tried in this order.
+      sizes_bytes: the data that the volumes are yet to bring.
+      fixed: the nodes of the volumes that are in place already.
+
+    Raises:
+      NoRoomError: the clone fits on none of them.
+      ConflictError: the name of one of its VMs is taken.
+    """
+    _check_names(session, clone_target(session.name, target))
+    vms, here = [each for each in target.services if not each.spec.runs_in], node_ports(session.api)["node_id"]
+    reasons = []
+    for node_id in dict.fromkeys(nodes):
+        homes = {each.name: _bound_node(each, fixed or {}) or node_id or _beside(each, observed, here) for each in vms}
+        if not (reason := _why_unfit(session, target, homes) or _why_too_large(session, vms, homes, sizes_bytes)):
+            return homes
+        reasons.append(reason)
+    raise NoRoomError(
+        f"there is no room for a clone of {observed.name}: {'; '.join(dict.fromkeys(reasons))}",
+        hint="remove another clone or stop a VM; formation app list and formation node list show them",
+    )
+
+
+def _check_names(session: Session, clone: Target) -> None:
+    for problem in find_conflicts(clone, clone.services, session.observe()):
+        raise ConflictError(f"cannot create {session.name}: {problem.message}", hint="choose another name, or rename that VM")
+
+
+def _bound_node(service: ServiceRelease, fixed: Mapping[str, str]) -> str:
+    required = service.spec.require.get(NODE_ID_LABEL, "")
+    return next((fixed[name] for name in service.spec.named_volumes if name in fixed), required)
+
+
+def _beside(service: ServiceRelease, observed: Observed, here: str) -> str:
+    spec = service.spec
+    others = (vm.node_id for vm in (*observed.members(service.name), *observed.members()))
+    candidates = (*map(observed.home_of, spec.named_volumes), *others, *map(observed.home_of, observed.own_volumes))
+    return next(each for each in (*candidates, here, *spec.only_on) if each and permits(spec.only_on, each))
+
+
+def _why_unfit(session: Session, target: Target, homes: Mapping[str, str]) -> str:
+    plan, _ = plan_with_placement(session, clone_target(session.name, target, homes=homes), session.observe())
+    return plan.problems[0].message if plan.problems else ""
+
+
+def _why_too_large(
+    session: Session, vms: Sequence[ServiceRelease], homes: Mapping[str, str], sizes_bytes: Mapping[str, int]
+) -> str:
+    """Placement counts growing volumes as empty ones."""
+    needed_bytes = Counter[str]()
+    for each in vms:
+        needed_bytes[homes[each.name]] += sum(sizes_bytes.get(name, 0) for name in each.spec.named_volumes)
+    for node in session.nodes():
+        free_bytes = max(0, node["capacity"]["disk_gib"] - node["promised"]["disk_gib"]) * GIB
+        if (size_bytes := needed_bytes[node["node_id"]]) > free_bytes:
+            return f"its data takes {format_size(size_bytes)}, and {node['name']} has {format_size(free_bytes)} free"
+    return ""

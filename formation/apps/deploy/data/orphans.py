@@ -1,0 +1,36 @@
+"""Asks before a service starts without data that a node still has, but whose record the cluster has lost.
+
+The owner decides, because the only evidence is that node's word.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from formation.apps.engine.session import Session
+from formation.apps.planning.observed import Observed
+from formation.apps.planning.steps import Target
+from formation.client.volumes import Volumes
+
+
+def orphan_questions(session: Session, target: Target, observed: Observed, *, shown: Target | None = None) -> Iterator[str]:
+    """Yield a question for each such volume, except those of a target that was already `shown`."""
+    names = {*target.volumes, *target.external_volumes}
+    names -= {name for vm in observed.vms.values() if vm.is_up for name in vm.spec.named_volumes}
+    names -= {*shown.volumes, *shown.external_volumes} if shown else set()
+    if not names or not (orphans := Volumes(session.api, lambda: session.signer).orphans()):
+        return
+    known = {row["name"]: row for row in session.volumes()}
+    for name in sorted(names):
+        volume, found = known.get(name), [row for row in orphans if name in row["disks"]]
+        if any(volume and row["id"] == volume["disk_id"] for row in found):
+            continue
+        # Beside a volume with data, a file without a VM is one that the owner has replaced.
+        found = [row for row in found if row["vm_id"] or not (volume and volume["node_id"])]
+        if found and found[0]["written_ms"] > (volume["written_ms"] if volume else 0):
+            first = f"formation vm delete {volume['vm']} && " if volume and volume["vm_id"] else ""
+            yield (
+                f"volume {name} would start without data on {found[0]['node']} that the cluster has forgotten "
+                f"(see formation disk list; to use it, first run: {first}"
+                f"formation volume recover {name} --disk {found[0]['id']})"
+            )

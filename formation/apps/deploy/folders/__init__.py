@@ -1,0 +1,1 @@
+"""Plans an app's host folders: their offers, their kinds and their backups."""

@@ -1,0 +1,1 @@
+"""What a plan says and does about an app's networks, ports and visitors."""

@@ -1,0 +1,204 @@
+"""Plans `app regroup`, and makes the images that the other layout needs."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from formation.apps.deploy.copied import add_layer, prepare_copied
+from formation.apps.deploy.data.history import has_run
+from formation.apps.deploy.data.sharing import sharing_questions
+from formation.apps.deploy.operations import loss_questions
+from formation.apps.deploy.proposal import AppPlan
+from formation.apps.deploy.sources import Sources
+from formation.apps.engine.heartbeat import left_stopped
+from formation.apps.engine.placement import plan_with_placement
+from formation.apps.engine.progress import Reporter
+from formation.apps.engine.session import Session
+from formation.apps.planning.lifecycle import dependencies_of
+from formation.apps.planning.observed import service_of
+from formation.apps.planning.regrouping import SERVER_SIZE, Regrouping
+from formation.apps.planning.release import release_service
+from formation.apps.planning.steps import Target
+from formation.apps.planning.targets import event_of, target_of_release
+from formation.client.images.operations import describe_image
+from formation.client.images.session import ImageSession
+from formation.compose.definition import AppDefinition, Location, Platforms, ServiceDefinition
+from formation.compose.graph import reachable
+from formation.compose.mapping import file_server
+from formation.compose.mapping.grouping.app_vm import app_vm_service, with_modules
+from formation.core.app import Outcome, ServiceRelease, is_auxiliary, volume_paths
+from formation.core.errors import ConflictError, NotFoundError
+from formation.core.spec import Desired
+from formation.core.spec.architectures import architecture_of
+from formation.core.spec.layout import options_of
+from formation.releases import Capability
+
+_PRIVILEGES_NOTE = (
+    "privileged and cap_add apply from the next formation up; if a service cannot start without them, "
+    "first deploy it with `x-formation: {vm: shared}`"
+)
+
+
+class Regroup:
+    """One regrouping of an app. Raises `NotFoundError` or `ConflictError` if the app cannot be regrouped."""
+
+    def __init__(self, session: Session, images: ImageSession, *, separates: bool) -> None:
+        self._session, self._images, self._separates = session, images, separates
+        self._observed = observed = session.observe()
+        if not (releases := list(filter(has_run, observed.releases))):
+            raise NotFoundError(f"there is no app named {session.name}", hint="formation app list")
+        if observed.releases[-1].outcome is Outcome.REMOVED:
+            raise ConflictError(f"cannot regroup {session.name}: it is down", hint="deploy it first: formation up")
+        if releases[-1].pending_services:
+            raise ConflictError(f"cannot regroup {session.name}: it is only partly deployed", hint="complete it: formation up")
+        if not separates and (older := observed.nodes_without_app_vms):
+            message = f"an app VM needs version {Capability.APP_VMS.since} on every node, but {older[0]} has an older one"
+            raise ConflictError(message, hint="upgrade it; formation node list shows the versions")
+        self._release, self._location = releases[-1], Location(Path(session.name), 0)
+        self._before = {each.name: each for each in self._release.services}
+        self._report: Reporter | None = None
+        """Set once the plan is being applied. Until then, no image is made."""
+
+    def plan(self) -> AppPlan:
+        """Return the plan. Nothing is changed."""
+        shown = self._plan()
+
+        def make_images(report: Reporter, _: object) -> AppPlan:
+            self._report = report
+            return self._plan().without_questions(shown.questions)
+
+        return dataclasses.replace(shown, make_images=make_images)
+
+    def _plan(self) -> AppPlan:
+        session, observed, regrouping = self._session, self._observed, Regrouping(self._release.services)
+        if self._separates:
+            services = list(map(self._with_layer, regrouping.separate(self._new_server)))
+        else:
+            sources = self._sources()
+            inits = [name for name, each in self._before.items() if sources.has_own_init(each.spec.image, each.spec.process)]
+            equipped = [name for name, each in self._before.items() if sources.has_modules(each.spec.image)]
+            gathered = regrouping.gather(self._new_app_vm, with_own_init=inits, with_modules=equipped)
+            services = list(map(_without_layer, gathered))
+            if any(options_of(each.spec).needs_modules for each in services):
+                services = [
+                    self._equip(each) if each.spec.is_app_vm and each.name not in equipped else each for each in services
+                ]
+        if tuple(services) != self._release.services:
+            regrouping.notes.append("the volumes are backed up first; as in an update, services lose what they wrote elsewhere")
+            regrouping.notes += [] if self._separates else [_PRIVILEGES_NOTE]
+        target, origin = self._target(services, regrouping.notes), observed.releases[-1].origin
+        # This checks that the release is valid.
+        event_of(target, observed, session.signer.key, origin=origin)
+        plan, placement = plan_with_placement(session, target, observed)
+        risks = sharing_questions(session, AppDefinition(name=session.name, services=()), target, observed, {})
+        return AppPlan(
+            name=session.name,
+            questions=(*loss_questions(plan), *self._volume_questions(), *risks),
+            command=f"formation app regroup {session.name}{' --separate' if self._separates else ''}",
+            target=target,
+            observed=observed,
+            plan=plan,
+            placement=placement,
+            origin=origin,
+        )
+
+    def _target(self, services: Sequence[ServiceRelease], notes: Sequence[str]) -> Target:
+        observed = self._observed
+        networks = tuple(dict.fromkeys((*self._release.networks, file_server.network_of(observed.name))))
+        known = {each.name for each in (*self._release.services, *(observed.applied.services if observed.applied else ()))}
+        orphans = {service_of(vm.spec) for vm in observed.members() if not is_auxiliary(vm.spec)} - known
+        target = target_of_release(
+            replace(self._release, services=tuple(services), networks=networks), observed, untouched=orphans
+        )
+        succeeded = target.succeeded | {each.name for each in services if self._has_succeeded(each)}
+        if self._release.outcome is not Outcome.APPLIED:
+            stopped, needed = frozenset(left_stopped(self._session)), set[str]()
+        else:
+            stopped, needs = self._stopped() - succeeded, dependencies_of(observed)
+            # A new VM or container waits for its dependencies without a limit.
+            needed = reachable(needs.keys() - stopped - succeeded, needs) & stopped
+        started = (f"{name} is stopped, but starts because a running service depends on it" for name in sorted(needed))
+        return dataclasses.replace(target, succeeded=succeeded, stopped=stopped - needed, notes=(*notes, *started))
+
+    def _stopped(self) -> frozenset[str]:
+        """Return the services that their owner has stopped, with all replicas or by their app VM."""
+        vms = [vm for vm in self._observed.members() if not is_auxiliary(vm.spec)]
+        running = (vm for vm in vms if Desired.STOPPED not in (vm.spec.desired, self._observed.enclosing(vm).spec.desired))
+        return frozenset(service_of(vm.spec) for vm in vms) - {service_of(vm.spec) for vm in running}
+
+    def _volume_questions(self) -> Iterator[str]:
+        """Yield a question for each named volume that a service has although no release gives it that."""
+        services = (each for release in self._observed.releases for each in release.services)
+        released = {(each.name, name) for each in services for name in volume_paths(each.spec)}
+        for spec in (vm.spec for vm in self._observed.members() if not is_auxiliary(vm.spec)):
+            for name in sorted(volume_paths(spec).keys() & self._observed.volumes.keys()):
+                if service_of(spec) in self._before and (service_of(spec), name) not in released:
+                    yield (
+                        f"{spec.name} would start without volume {name}, which was attached by hand "
+                        "(to keep it, mount it in the Compose file as an external volume, and run formation up first)"
+                    )
+
+    def _has_succeeded(self, job: ServiceRelease) -> bool:
+        """Whether a job is one of the last applied release. After an interruption, its VM no longer shows its success."""
+        applied = self._observed.applied
+        if job.spec.job is None or job.spec.job.schedule or applied is None or applied.number == self._release.number:
+            return False
+        return any(
+            (each.name, each.spec.secrets, each.spec.process) == (job.name, job.spec.secrets, job.spec.process)
+            and job.bases.items() <= each.bases.items()
+            for each in applied.services
+        )
+
+    def _new_app_vm(self, architecture: str) -> ServiceRelease:
+        return self._built(app_vm_service(self._session.name, self._location, {}, taken=self._before), architecture)
+
+    def _equip(self, app_vm: ServiceRelease) -> ServiceRelease:
+        """Give an app VM the image with the optional modules."""
+        wanted = with_modules(app_vm_service(self._session.name, self._location, {}, taken=self._before))
+        built = self._built(wanted, architecture_of(app_vm.spec))
+        return replace(app_vm, spec=replace(app_vm.spec, image=built.spec.image), source=built.source)
+
+    def _new_server(self, architecture: str) -> ServiceRelease:
+        return self._built(file_server.server_service(self._session.name, self._location, SERVER_SIZE), architecture)
+
+    def _built(self, service: ServiceDefinition, architecture: str) -> ServiceRelease:
+        service = dataclasses.replace(service, platforms=Platforms(allowed=(architecture,), origin="the app's services"))
+        sources = self._sources(service)
+        if self._report is not None:
+            sources.fetch(self._report)
+        return release_service(service, sources.by_service[service.name].resolved())
+
+    def _sources(self, *services: ServiceDefinition) -> Sources:
+        app = AppDefinition(name=self._session.name, services=services)
+        return Sources(self._session, self._images, app, self._observed, build=False, pull=None)
+
+    def _with_layer(self, service: ServiceRelease) -> ServiceRelease:
+        spec, before = service.spec, self._before.get(service.name, service)
+        layer = prepare_copied(
+            (), needs_nfs=bool(spec.guest and spec.guest.shared), needs_modules=options_of(before.spec).needs_modules
+        )
+        if self._report is None or spec.runs_in == before.spec.runs_in or not layer.needs_layer:
+            return service
+        images = self._images.only(architecture_of(spec))
+        with self._report.task(
+            service.name, "added kernel modules to its image", awaited=f"the image of {service.name}"
+        ) as on_line:
+            image = add_layer(images, describe_image(images, spec.image), layer, on_line=on_line)
+        return replace(
+            service,
+            spec=replace(spec, image=image["digest"]),
+            base_image=service.base_image or spec.image,
+            copied=service.copied or layer.layer_digest,
+        )
+
+
+def _without_layer(service: ServiceRelease) -> ServiceRelease:
+    """Remove a container's layer if that only adds kernel modules."""
+    layers = (prepare_copied((), needs_nfs=True), prepare_copied((), needs_modules=True))
+    if not service.spec.runs_in or all(service.copied != layer.layer_digest for layer in layers):
+        return service
+    return replace(service, spec=replace(service.spec, image=service.base_image), base_image="", copied="")

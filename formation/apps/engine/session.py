@@ -1,0 +1,121 @@
+"""One account's connection to a node while it plans or deploys one app."""
+
+from __future__ import annotations
+
+import dataclasses
+from base64 import urlsafe_b64encode
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from formation.api.accounts import LIST_CLAIMS
+from formation.api.backups import GET_BACKUPS
+from formation.api.disks import REMOVE_DISKS, RetainedDisks
+from formation.api.network import LIST_NETWORKS, ShownNetwork
+from formation.api.node import LIST_NODES, ShownNode
+from formation.api.vms import LIST_VMS, ShownVm
+from formation.api.volumes import LIST_VOLUMES, ShownVolume, holder_id
+from formation.apps.engine.records import get_app
+from formation.apps.engine.urls import node_ports
+from formation.apps.planning.observed import Observed, ObservedRoute, ObservedVm, ObservedVolume
+from formation.client.images.platforms import labels_of
+from formation.client.intents import Account, sign_permit
+from formation.client.keystore import Signer
+from formation.client.node import Client
+from formation.client.trees.sealed_paths import open_app
+from formation.client.vm_request import nodes_older_than
+from formation.client.vms.networks import read_docker_names
+from formation.client.volumes import TRANSFER_NAME
+from formation.compose.definition import AppDefinition
+from formation.compose.network_table import NetworkTable
+from formation.core.errors import NotFoundError
+from formation.core.model.ingress import publication_in
+from formation.core.model.workload.runs import has_completed
+from formation.core.spec import VmPhase, VmRecord
+from formation.releases import Capability
+
+
+class Session(Account):
+    """Reads what an app's plans depend on, and signs its intents."""
+
+    def __init__(self, api: Client, find_signer: Callable[[], Signer], name: str) -> None:
+        signer = find_signer()
+        super().__init__(api, lambda: signer)
+        self.name, self.owner = name, signer.account_id
+
+    def observe(self, files: AppDefinition | None = None) -> Observed:
+        """Read everything that the planner needs. `files` identify the paths that were sealed to a former key."""
+        app = get_app(self.api, self.owner, self.name)
+        claims = self.api.fetch(LIST_CLAIMS, query={"space": "ingress"})
+        nodes, ports = self.nodes(), node_ports(self.api)
+        table, projects = read_docker_names(self.api, self.owner) if files else (NetworkTable(), {})
+        return Observed(
+            name=self.name,
+            app=None if app is None else open_app(app, self.signer.key, files),
+            sealed_app=app,
+            vms=self.vms(),
+            volumes={row["name"]: _volume_of({**row, "is_imported": self._is_imported(row)}) for row in self.volumes()},
+            networks={
+                row["name"]: {each["target"]: tuple(each["names"]) for each in row.get("aliases", ())}
+                for row in self.networks()
+            },
+            network_table=table,
+            project_names=projects.get(self.name),
+            routes={
+                row["key"]: ObservedRoute(is_own=row["owner"] == self.owner, to=publication_in(row["note"])) for row in claims
+            },
+            node_labels={row["node_id"]: labels_of(row) for row in nodes},
+            nodes_without_sizing=tuple(nodes_older_than(Capability.SIZING.since, nodes)),
+            nodes_without_app_vms=tuple(nodes_older_than(Capability.APP_VMS.since, nodes)),
+            are_ports_routed=ports["is_routing"],
+        )
+
+    def vms(self) -> dict[str, ObservedVm]:
+        """Return the account's VMs by name."""
+        return {row["spec"]["name"]: _vm_of(row) for row in self.api.fetch(LIST_VMS) if row["owner"] == self.owner}
+
+    def volumes(self) -> list[ShownVolume]:
+        """Return the API's records of the account's named volumes. Their `vm_id` is never that of a container."""
+        own = (row for row in self.api.fetch(LIST_VOLUMES) if row["owner"] == self.owner and row["is_named"])
+        return [row | {"vm_id": holder_id(row)} for row in own]
+
+    def remove_disks(self, disks: RetainedDisks) -> None:
+        """Delete a set of the account's retained disks."""
+        permit = sign_permit(self.signer, self.network_id, "disk.remove", disks["id"], node=disks["node_id"])
+        self.api.post(REMOVE_DISKS, disks["id"], body={"permit": urlsafe_b64encode(permit).decode(), "as_operator": False})
+
+    def _is_imported(self, volume: ShownVolume) -> bool:
+        """An import's temporary VM leaves the newest point of a detached volume."""
+        if volume["vm_id"] or not volume["copy"]:
+            return False
+        with suppress(NotFoundError):
+            return self.api.fetch(GET_BACKUPS, volume["copy"]["set_id"])["name"] == f"{TRANSFER_NAME}-{volume['name']}"
+        return False
+
+    def networks(self) -> list[ShownNetwork]:
+        """Return the API's records of the account's networks."""
+        return self.api.fetch(LIST_NETWORKS, query={"account": self.owner})
+
+    def nodes(self) -> list[ShownNode]:
+        """Return the API's records of the nodes."""
+        return self.api.fetch(LIST_NODES)
+
+
+def _vm_of(row: ShownVm) -> ObservedVm:
+    record = msgspec.convert({key: value for key, value in row.items() if key in VmRecord.__struct_fields__}, VmRecord)
+    return ObservedVm(
+        record=record,
+        phase=VmPhase(row["phase"]),
+        reason=row["reason"],
+        node=row["node"],
+        is_serving=row.get("serving", False),
+        has_points="copies" in row and row["copies"]["point_count"] > 0,
+        is_on_trial=record.spec.trial is not None,
+        has_completed=has_completed(record) and record.status.generation >= record.spec.generation,
+    )
+
+
+def _volume_of(row: dict[str, Any]) -> ObservedVolume:
+    return ObservedVolume(**{field.name: row[field.name] for field in dataclasses.fields(ObservedVolume) if field.name in row})

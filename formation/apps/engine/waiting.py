@@ -1,0 +1,314 @@
+"""Waits for VMs. Each wait is a generator that yields what it waits for, and is resumed after the next poll."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections.abc import Generator, Iterator
+
+from formation.api.apps import GET_ROUTING
+from formation.api.restores import DataProgress
+from formation.apps.engine.kept_edits import unapplied_edits
+from formation.apps.engine.progress import Reporter
+from formation.apps.engine.session import Session
+from formation.apps.planning.changes import definition_changes
+from formation.apps.planning.data_progress import STALL_S_MAX, progress_text, reported_progress
+from formation.apps.planning.observed import Observed, ObservedVm, service_of, target_of
+from formation.client.vms.ports import port_warnings
+from formation.client.vms.updates import reverted_log
+from formation.client.vms.waiting import last_lines, read_log_tail
+from formation.core.errors import FormationError
+from formation.core.model.copies import RESTORING
+from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching, reports_refused_mount
+from formation.core.spec import Desired, VmPhase, VmSpec
+from formation.core.units import MIB, format_duration, format_size
+
+# An emulated guest boots in under a minute. The time starts again while an image keeps arriving.
+START_TIMEOUT_S = 300.0
+# A migration of a large database takes longer than any start.
+JOB_TIMEOUT_S = 3600.0
+# Without a health check, only time shows that a service does not end at once.
+SETTLE_S = 2.0
+# The same for one that has ended before and has no port. A service that ends at once is in a crash loop by then.
+STEADY_S = 10.0
+# Many services end until their database is up, and a guest restarts them after at most 30 s.
+FAILING_S_MAX = 45.0
+# A service may publish a port that it opens late or never, which is no reason to fail.
+PORT_WAIT_S = 60.0
+ROUTED_WAIT_S = 30.0
+# A trial's clock starts only when the VM boots.
+VERDICT_WAIT_S = 60.0
+# An app has nothing to go back to while the source of its data is away. A clone gives up sooner.
+SOURCE_WAIT_S_MAX = 30 * 86_400.0
+_LOG_TIMEOUT_S = 20.0
+_WITH_GUEST = (VmPhase.BOOTING, VmPhase.RUNNING, VmPhase.PAUSED)
+_POWER_DOWN = re.compile(r"\[ *[0-9.]+\] reboot: Power down")
+
+Wait = Iterator[str]
+
+
+class ServiceError(FormationError):
+    """A service did not become healthy, or a job failed."""
+
+
+class LateError(ServiceError):
+    """A service or job has run out of time, but its node keeps trying."""
+
+
+class Waiter:
+    """The waits of one deployment, and the VMs as of the last poll."""
+
+    def __init__(self, session: Session, report: Reporter, timeout_s: float | None) -> None:
+        self._session, self._report, self._timeout_s = session, report, timeout_s
+        self.vms: dict[str, ObservedVm] = {}
+        self.redefined: set[str] = set()
+        """The VMs whose revert would be that of this deployment's definition."""
+        self.stable_s = 0.0
+        """How long a service must stay up, even if it is healthy."""
+        self._starting_s = 0.0
+        """When a VM was last seen on its way up. One that keeps ending may only be waiting for it."""
+        self._fetched_s = -math.inf
+        """When more of an image or a volume was last seen to have arrived. Other VMs may depend on the one that fetches it."""
+        self._data: DataProgress | None = None
+        """The progress of the incomplete disks on which the app's guests run."""
+        self._data_moved_s = self._lacked_data_s = -math.inf
+        """When that last changed, and when a guest may last have been waiting for a block that can still come."""
+
+    def poll(self) -> None:
+        """Read the VMs again."""
+        before, self.vms = self._transfers(), self._session.vms()
+        if self._transfers() - before:
+            self._fetched_s = time.monotonic()
+        self._note_data()
+
+    def _note_data(self) -> None:
+        now_s, members = time.monotonic(), Observed(name=self._session.name, vms=self.vms).members()
+        before, self._data = self._data, reported_progress(vm for vm in members if vm.phase in _WITH_GUEST)
+        if self._data is None:
+            return
+        if before is None or before["done_bytes"] != self._data["done_bytes"]:
+            self._data_moved_s = now_s
+        patience_s = STALL_S_MAX if any(vm.spec.clone_of for vm in members) else SOURCE_WAIT_S_MAX
+        if not self._data["is_damaged"] and now_s - self._data_moved_s <= patience_s:
+            self._lacked_data_s = now_s
+
+    def _transfers(self) -> set[object]:
+        """Return the progress of the images and the data that VMs are waiting for."""
+        statuses = [vm.record.status for vm in self.vms.values()]
+        images = (each.reason for each in statuses if reports_fetching(each.reason))
+        return {*images, *(each.copy for each in statuses if each.copy.activity == RESTORING)}
+
+    def _waited_s(self, started_s: float) -> float:
+        """Return how much of a wait counts. A timeout that the user gave includes what is fetched before the boot."""
+        started_s = max(started_s, self._lacked_data_s)
+        return time.monotonic() - (max(started_s, self._fetched_s) if self._timeout_s is None else started_s)
+
+    def timeout_s(self, spec: VmSpec) -> float:
+        """Return how long a VM may take to become healthy, or a job to finish."""
+        if self._timeout_s is not None:
+            return self._timeout_s
+        if spec.job is not None:
+            return START_TIMEOUT_S + (spec.job.timeout_s or JOB_TIMEOUT_S)
+        return START_TIMEOUT_S + (spec.health.start_period_s if spec.health else 0)
+
+    def ready(self, spec: VmSpec, *, must_serve: bool = False, is_needed: bool = False, is_patient: bool = False) -> Wait:
+        """Wait until a VM runs with this definition, or a job has succeeded. The first options are those of `AwaitVm`.
+
+        Args:
+          is_patient: a service that keeps ending gets its whole time, because no working version is kept waiting.
+
+        Raises:
+          ServiceError: it failed, was reverted, or took too long.
+        """
+        service, started_s = service_of(spec), time.monotonic()
+        if spec.job is not None and spec.job.schedule:
+            self._report("done", service, f"is scheduled: {spec.job.schedule}", since_s=started_s)
+            return
+        has_port = bool(spec.host_ports or (is_needed and spec.expose))
+        if must_serve:
+            port_wait_s = math.inf
+        elif has_port:
+            port_wait_s = min(PORT_WAIT_S, self.timeout_s(spec) / 2)
+        else:
+            port_wait_s = 0.0
+        vm = yield from self._settled(spec, port_wait_s, is_patient=is_patient and not spec.stands_in_for)
+        if vm.has_completed:
+            when = "".join(f" {run.reason}" for run in vm.record.status.job.runs[-1:] if not run.node_id)
+            self._report("done", service, f"{spec.name} ended with status 0{when}", since_s=started_s)
+        elif not vm.is_standby:
+            if vm.is_serving and (must_serve or spec.publish):
+                yield from self.routed(vm)
+            for line in port_warnings(self._session.api, vm.record, self._session.permit, is_serving=vm.is_serving):
+                self._report("warning", service, line)
+            if spec.guest and any(mount.volume for mount in spec.guest.copied):
+                for line in unapplied_edits(self._session.api, self._session.signer, vm.record.vm_id):
+                    self._report("warning", service, line)
+            if spec.is_app_vm and (rest := vm.record.status.rest):
+                self._report("warning", service, f"{rest}; to restart all services: formation vm restart {spec.name}")
+            role = "the stand-in " if spec.stands_in_for else ""
+            self._report("done", service, f"{role}{spec.name} runs on {vm.node}", since_s=started_s)
+
+    def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
+        """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""
+        started_s = up_s = well_s = serving_s = accepted_s = time.monotonic()
+        limit_s, is_broken = self.timeout_s(spec), False
+        while True:
+            now_s, vm = time.monotonic(), self._checked(spec)
+            # A restart is reported for a minute afterwards, so a service that answers again or stays up counts as recovered.
+            serving_s = serving_s if vm.is_current and vm.is_serving else now_s
+            has_recovered = vm.is_serving and (spec.health or spec.expose or spec.publish or now_s - serving_s >= STEADY_S)
+            is_failing = vm.is_current and vm.is_failing and not has_recovered
+            is_up = vm.is_current and vm.phase is VmPhase.RUNNING and not is_failing and spec.job is None
+            # A guest that boots again has not recovered yet. One that has never been healthy may only be slow, as in a trial.
+            is_slow = vm.phase is not VmPhase.RUNNING and parse_reason(vm.reason) in (Reason.STARTING, Reason.UNHEALTHY)
+            is_broken = (is_failing or is_broken) and not (is_up or is_slow or vm.is_waiting)
+            up_s, well_s = up_s if is_up else now_s, well_s if is_broken else now_s
+            settle_s = SETTLE_S if spec.health is None and not spec.is_app_vm else 0.0
+            is_steady = is_up and now_s - up_s >= max(self.stable_s, settle_s)
+            is_ready = is_steady and (vm.is_serving or now_s - up_s >= port_wait_s)
+            if vm.phase is VmPhase.STANDBY or ((is_ready or vm.has_completed) and not vm.is_on_trial):
+                return vm
+            if not (is_broken or vm.is_serving or vm.is_waiting):
+                self._starting_s = now_s
+            excused_s = max(well_s, self._starting_s, self._lacked_data_s)
+            if is_failing and not (is_patient or vm.is_on_trial) and now_s - excused_s > FAILING_S_MAX:
+                raise self.failure(vm, f"does not stay up: {vm.reason}")
+            # At first, the status may still be about the previous settings.
+            accepted_s = accepted_s if reports_refused_mount(vm.reason) else now_s
+            if now_s - accepted_s > FAILING_S_MAX:
+                raise self.failure(vm, f"is {vm.reason}")
+            # The node ends a trial by itself, and its verdict says more than a timeout.
+            verdict_wait_s = VERDICT_WAIT_S if vm.is_on_trial else 0.0
+            if self._waited_s(started_s) > limit_s + verdict_wait_s:
+                what = "has not finished" if spec.job else "is not ready"
+                raise self.failure(vm, f"{what} after {format_duration(limit_s)}: {_state_of(vm)}", is_late=True)
+            data = f"; its data: {progress_text(self._data)}" if self._data else ""
+            yield f"{spec.name} ({_state_of(vm)}{data})"
+
+    def replicas(self, spec: VmSpec, *, is_patient: bool) -> Wait:
+        """Wait until the minimum number of replicas run. A standby replica replaces one that fails."""
+        assert spec.scaling is not None
+        started_s, count = time.monotonic(), spec.scaling.replicas_min
+        while True:
+            vms = [vm for vm in self.vms.values() if vm.spec.scaling and target_of(vm.spec) == target_of(spec)]
+            vms = [vm for vm in vms if vm.spec.replica <= spec.scaling.replicas_max]
+            running = [vm for vm in vms if vm.phase is VmPhase.RUNNING and vm.is_current]
+            failed = [vm for vm in vms if vm.has_ended]
+            if len(running) >= count:
+                break
+            if failed and len(vms) - len(failed) < count:
+                raise self.failure(failed[0], f"failed: {failed[0].reason}")
+            if self._waited_s(started_s) > self.timeout_s(spec):
+                late = next((vm for vm in vms if vm not in running), None) or self._checked(spec)
+                raise self.failure(late, f"is not ready in time: {_state_of(late)}", is_late=True)
+            yield f"{count} replicas of {target_of(spec)} ({len(running)} run)"
+        for vm in running:
+            if not vm.is_serving or vm.is_failing:
+                yield from self.ready(vm.spec, is_patient=is_patient)
+        self._report("done", service_of(spec), f"{len(running)} of {len(vms)} replicas run", since_s=started_s)
+
+    def stopped(self, name: str, *, is_restart_enough: bool = False) -> Wait:
+        """Wait until a VM is off. If it takes too long or its node is unreachable, only warn: its node stops it later."""
+        started_s = time.monotonic()
+        while (vm := self.vms.get(name)) is not None and vm.node_id and not vm.has_ended:
+            if is_restart_enough and vm.phase is not VmPhase.STOPPING:
+                break
+            grace_s = vm.spec.process.stop_timeout_s or 0 if vm.spec.process else 0
+            limit_s = START_TIMEOUT_S + grace_s if self._timeout_s is None else self._timeout_s
+            if vm.phase is VmPhase.UNKNOWN or time.monotonic() - started_s > limit_s:
+                return self._report("warning", service_of(vm.spec), f"{name} has not stopped yet: {_state_of(vm)}")
+            yield f"{name} to stop"
+        return None
+
+    def route(self, target: str) -> Wait:
+        """Wait until a new route leads to its target, if that runs already. The target's node first checks the route's port."""
+        started_s = time.monotonic()
+        while vms := [vm for vm in self.vms.values() if target in (target_of(vm.spec), vm.spec.stands_in_for) and vm.is_up]:
+            waited_s, serving = time.monotonic() - started_s, [vm for vm in vms if vm.is_serving]
+            if waited_s >= SETTLE_S and serving:
+                yield from self.routed(serving[0])
+                return
+            if waited_s > ROUTED_WAIT_S:
+                self._report("warning", service_of(vms[0].spec), "it has not opened the port of its route")
+                return
+            yield f"the route to {target}"
+
+    def routed(self, vm: ObservedVm) -> Wait:
+        """Wait until the DNS and the ingress of every reachable member use a VM, so that another one can be taken away."""
+        deadline_s = time.monotonic() + ROUTED_WAIT_S
+        while behind := self._session.api.fetch(GET_ROUTING, vm.record.vm_id)["pending"]:
+            if time.monotonic() > deadline_s:
+                return self._report(
+                    "warning", service_of(vm.spec), f"{', '.join(behind)} sent no traffic to {vm.spec.name} yet"
+                )
+            yield f"{', '.join(behind)} to route to {vm.spec.name}"
+        return None
+
+    def _checked(self, spec: VmSpec) -> ObservedVm:
+        """Return a VM unless it can no longer become ready with this definition."""
+        if (vm := self.vms.get(spec.name)) is None:
+            raise ServiceError(f"{spec.name} was deleted while it started", hint="run the command again")
+        if (revert := vm.spec.reverted) is not None and (spec.name in self.redefined or definition_changes(vm.spec, spec)):
+            lines = _lines_of(reverted_log(self._session.api, vm.record, self._session.signer))
+            raise self._error(vm, spec, f"did not become healthy: {revert.reason}", lines)
+        if definition_changes(vm.spec, spec):
+            raise ServiceError(f"{spec.name} was changed by someone else while it started", hint="run the command again")
+        if vm.spec.desired is not Desired.RUNNING:
+            raise ServiceError(f"{spec.name} was {vm.spec.desired} while it started", hint="run the command again")
+        is_scheduled = spec.job is not None and bool(spec.job.schedule)
+        if vm.has_ended and not (vm.has_completed or vm.is_on_trial or is_scheduled or vm.is_standby):
+            # The reason is only shortened, so that the message names the status once.
+            status = vm.record.status.exit_status
+            reason = vm.reason.removeprefix(f"exited ({status})").removeprefix(": ")
+            ended = "failed" if status is None or f"status {status}" in reason else f"ended with status {status}"
+            raise self.failure(vm, f"{ended}: {reason}" if reason else ended)
+        return vm
+
+    def failure(self, vm: ObservedVm, what: str, *, is_late: bool = False) -> ServiceError:
+        """Build the error for a VM, with the end of its log."""
+        return self._error(vm, vm.spec, what, self._log_tail(vm), is_late=is_late)
+
+    def _error(self, vm: ObservedVm, spec: VmSpec, what: str, lines: list[str], *, is_late: bool = False) -> ServiceError:
+        hint = f"formation vm why {spec.name}" if not vm.node_id else f"formation app logs {self._session.name}"
+        if "out of memory" in " ".join((what, *lines)).lower():
+            limit_mib = spec.guest.container.memory_limit_mib if spec.guest and spec.guest.container else spec.memory_mib
+            size, service = format_size(limit_mib * MIB), f"services.{service_of(spec)}"
+            hint = f"it has {size} of memory; raise {service}.x-formation.memory, or its mem_limit"
+            if spec.has_memory_ceiling:
+                hint = f"its node allows no more to a service without a size; set {service}.x-formation.memory"
+        elif is_late and vm.node_id:
+            hint = "if it only needs more time, raise --wait-timeout"
+        elif spec.stands_in_for and vm.node_id:
+            hint = "only its stand-in ran the new version; correct the cause, and run the command again"
+        subject = f"{'job' if spec.job else 'service'} {service_of(spec)}" + (f" ({spec.name})" if spec.scaling else "")
+        kind = LateError if is_late else ServiceError
+        return kind("\n".join([f"{subject} {what}", *(["Its log ends with:", *lines] if lines else [])]), hint=hint)
+
+    def _log_tail(self, vm: ObservedVm) -> list[str]:
+        session, vm_id = self._session, vm.record.vm_id
+        if not vm.node_id:
+            return []
+        try:
+            return _lines_of(
+                read_log_tail(session.api, vm_id, permit=session.permit("vm.attach", vm_id), timeout_s=_LOG_TIMEOUT_S)
+            )
+        except FormationError as exc:
+            self._report("warning", service_of(vm.spec), f"cannot read its log: {exc.message}")
+            return []
+
+
+def _lines_of(log: str) -> list[str]:
+    """Return the last lines of the newest boot that logged any, indented."""
+    newest = next((boot for boot in reversed(_POWER_DOWN.split(log)) if boot.strip()), "")
+    return [f"  {line}" for line in last_lines(newest)]
+
+
+def _state_of(vm: ObservedVm) -> str:
+    if vm.reason or vm.phase is not VmPhase.RUNNING:
+        return vm.reason or str(vm.phase)
+    if not vm.is_current:
+        return "restarting"
+    if vm.spec.job is not None:
+        return "running"
+    return "on trial" if vm.is_on_trial else "running" if vm.is_serving else "its port is not open"

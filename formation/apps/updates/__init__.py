@@ -1,0 +1,1 @@
+"""Unattended updates, and their rehearsals."""

@@ -1,0 +1,70 @@
+"""Decides whether an app is in a state from which it can be updated unattended, and taken back. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Sequence
+
+from formation.apps.backups.partial import partial_target, replaced_part
+from formation.apps.planning.observed import Observed, has_failed, service_of
+from formation.apps.planning.planner import plan_release, plan_removal
+from formation.apps.planning.steps import Target
+from formation.apps.planning.targets import target_of_release
+from formation.core.app import AppRelease, Outcome, ServiceRelease
+from formation.core.errors import ConflictError
+from formation.core.spec import Desired
+from formation.core.spec.mirrors import writes_outside
+
+
+def stopped_services(observed: Observed) -> frozenset[str]:
+    """Return the services that the owner has stopped or paused."""
+    members = observed.members()
+    running = (vm for vm in members if vm.spec.desired is observed.enclosing(vm).spec.desired is Desired.RUNNING)
+    return frozenset(service_of(vm.spec) for vm in members) - {service_of(vm.spec) for vm in running}
+
+
+def whole_target(release: AppRelease, observed: Observed, stopped: Collection[str]) -> Target:
+    """Return a release's target. Unlike in a rollback, a job runs if it has another image."""
+    target = target_of_release(release, observed)
+    return dataclasses.replace(target, untouched=frozenset(), succeeded=frozenset(), stopped=frozenset(stopped))
+
+
+def check_ready(observed: Observed) -> None:
+    """Raise `ConflictError` if an update would change more than images, or could not be undone."""
+    release, hint = observed.applied, "formation up brings it in line with its files"
+    if release is None or observed.releases[-1].outcome in (Outcome.APPLYING, Outcome.FAILED):
+        raise ConflictError(f"its release {observed.number} is incomplete", hint=hint)
+    plan = plan_release(whole_target(release, observed, stopped_services(observed)), observed)
+    if plan.problems:
+        raise ConflictError(plan.problems[0].message, hint=plan.problems[0].hint)
+    if plan.steps:
+        differences = (
+            f": {each.name} ({', '.join(each.changes) or each.why or 'missing'})" for each in plan.services if each.steps
+        )
+        raise ConflictError(f"it differs from its release{next(differences, '')}", hint=hint)
+    volumes = [name for service in release.services for name in service.spec.named_volumes]
+    if losses := plan_removal(replaced_part(observed, partial_target(observed, volumes))).losses:
+        raise ConflictError(f"going back would delete {losses[0]}", hint="remove that, or update it with formation up")
+
+
+def has_running_job(observed: Observed) -> bool:
+    """Whether a job is in the middle of a run, which an update would cut short."""
+    return any(vm.spec.job is not None and vm.has_booted for vm in observed.members())
+
+
+def has_other_data(release: AppRelease, observed: Observed, states: Collection[str] = ()) -> bool:
+    """Whether the app can write to anything but its release's volumes, and the state folders with these shares."""
+    specs = [vm.spec for vm in observed.members()]
+    released = {name for service in release.services for name in service.spec.named_volumes}
+    return writes_outside(specs, states) or any(volume.name not in released for spec in specs for volume in spec.volumes)
+
+
+def was_taken_back(services: Sequence[ServiceRelease], observed: Observed) -> bool:
+    """Whether the app has run one of these new images before. A rollback or a restore must not be undone the next night."""
+
+    def images(of: Sequence[ServiceRelease]) -> set[tuple[str, str]]:
+        return {(each.name, each.base_image or each.spec.image) for each in of}
+
+    assert observed.applied is not None
+    earlier = images([each for release in observed.releases if not has_failed(release) for each in release.services])
+    return not earlier.isdisjoint(images(services) - images(observed.applied.services))

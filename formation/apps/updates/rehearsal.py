@@ -1,0 +1,130 @@
+"""Tries a manual change on a sealed clone with the app's present data, for `up --rehearse`."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+
+from formation.api.host import LIST_DESTINATIONS
+from formation.apps.clones.removal import cancel_expiry, remove_clone, schedule_expiry
+from formation.apps.clones.trial import LIFETIME_S, try_clone_from_client
+from formation.apps.clones.verdict import POLL_S, http_statuses
+from formation.apps.engine.progress import AppProgress, Reporter
+from formation.apps.engine.records import get_workflow
+from formation.apps.engine.session import Session
+from formation.apps.planning.steps import Target
+from formation.apps.updates.checks import Checks
+from formation.apps.updates.machine import PASSED, Finding, Signal
+from formation.apps.updates.readiness import stopped_services, whole_target
+from formation.client.backup_sets import get_set
+from formation.client.intents import claim_node
+from formation.client.polling import poll
+from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError
+from formation.core.model.workload.clone import rehearsal_name
+from formation.core.model.workload.update_policy import UpdatePolicy
+from formation.core.model.workload.workflow import update_name
+from formation.core.workflows.update_history import Stage, read_history
+
+RENEWAL_S = 60.0
+
+
+def cannot_start_sealed(finding: Finding) -> Finding:
+    """Word the result of a trial of the present version."""
+    if finding.signal is not Signal.FAILED:
+        return finding
+    cause = f"its present version does not work in a sealed clone either: {finding.cause}"
+    return dataclasses.replace(finding, cause=cause, hint="it may need the internet or another app to start")
+
+
+def spare_machines(session: Session, own_nodes: Collection[str]) -> list[str]:
+    """Return those of the owner's nodes that hold a copy of the app's data, and do not run it."""
+    members = session.observe().members()
+    sets = (get_set(session.api, vm.record.vm_id) for vm in members if vm.spec.named_volumes and vm.has_points)
+    holders = {node_id for each in sets for point in each.points[-1:] for node_id in point.copy_holders}
+    return sorted(holders.intersection(own_nodes) - {vm.node_id for vm in members})
+
+
+class Rehearsal:
+    """One command's use of an app's rehearsal clone. `policy` has the owner's check."""
+
+    def __init__(self, session: Session, report: Reporter, policy: UpdatePolicy, timeout_s: float | None) -> None:
+        self._session, self._report, self._policy, self._timeout_s = session, report, policy, timeout_s
+        self._clone = Session(session.api, lambda: session.signer, rehearsal_name(session.name))
+        self._renewed_s = 0.0
+
+    def run(self, target: Target) -> None:
+        """Return only if the target has passed.
+
+        Raises:
+          ConflictError: it could not be rehearsed.
+          FormationError: it has failed.
+        """
+        name, started_s = self._session.name, time.monotonic()
+        # An unattended update makes way while the clone has an expiry.
+        self._renew()
+        self._await_unattended()
+        try:
+            finding = self._find(target)
+        finally:
+            # Otherwise it expires.
+            with suppress(FormationError):
+                remove_clone(self._clone, Reporter(None))
+                cancel_expiry(self._clone)
+        ending = "\n".join(filter(None, (finding.cause, finding.details, f"{name} was not changed.")))
+        if finding.signal is Signal.FAILED:
+            raise FormationError(f"the rehearsal of {name} failed: {ending}", hint="fix the change, and run the command again")
+        if finding != PASSED:
+            hint = f"{finding.hint}; to deploy it anyway, omit --rehearse".removeprefix("; ")
+            raise ConflictError(f"{name} was not rehearsed: {ending}", hint=hint)
+        self._report("done", "", f"the rehearsal of {name} has passed", since_s=started_s)
+
+    def _find(self, target: Target) -> Finding:
+        observed = self._session.observe()
+        checks = Checks(self._policy, http_statuses(self._session) if observed.applied else {}, Reporter(self._on_progress))
+        stopped = stopped_services(observed)
+        self._report("note", "", "rehearsing the change on a sealed clone")
+        finding = self._try(dataclasses.replace(target, stopped=target.stopped | (stopped & target.untouched)), checks)
+        if finding.signal is not Signal.FAILED:
+            return finding
+        if observed.applied is None:
+            hint = "no version runs with which to compare it, so it may only need the internet or another app to start"
+            return dataclasses.replace(finding, signal=Signal.FAULT, hint=hint)
+        self._report("note", "", "the rehearsal has failed; trying the present version in the same way")
+        present = cannot_start_sealed(self._try(whole_target(observed.applied, observed, target.stopped), checks))
+        if present == PASSED:
+            return finding
+        return Finding(Signal.FAULT, f"{finding.cause}; {present.cause}", present.hint, finding.details)
+
+    def _try(self, target: Target, checks: Checks) -> Finding:
+        report, nodes = checks.report, spare_machines(self._session, self._own_nodes())
+        verdict = try_clone_from_client(self._session, report, self._clone.name, target, nodes=nodes, timeout_s=self._timeout_s)
+        self._renew()
+        return checks.of_clone(self._clone, verdict)
+
+    def _own_nodes(self) -> list[str]:
+        """The first request fails on a node that is not the account's yet, which a rehearsal must not change."""
+        with suppress(DeniedError, NotFoundError):
+            self._session.api.fetch(LIST_DESTINATIONS, self._session.owner)
+            return claim_node(self._session.api, self._session.signer)
+        return []
+
+    def _await_unattended(self) -> None:
+        session, started_s = self._session, time.monotonic()
+        for workflow in poll(partial(get_workflow, session.api, session.owner, update_name(session.name)), interval_s=POLL_S):
+            attempt = read_history(workflow).attempt if workflow is not None and workflow.key else None
+            if attempt is None or attempt.stage is Stage.WATCH:
+                return
+            waited_s = time.monotonic() - started_s
+            self._on_progress(AppProgress("waiting", "", f"the unattended update of {session.name}", waited_s))
+
+    def _on_progress(self, progress: AppProgress) -> None:
+        if time.monotonic() - self._renewed_s >= RENEWAL_S:
+            self._renew()
+        self._report(progress.kind, progress.service, progress.text, since_s=time.monotonic() - progress.elapsed_s)
+
+    def _renew(self) -> None:
+        schedule_expiry(self._clone, LIFETIME_S, (vm.node_id for vm in self._clone.observe().members() if vm.node_id))
+        self._renewed_s = time.monotonic()

@@ -1,0 +1,30 @@
+from pathlib import PurePosixPath
+
+import pytest
+
+from formation.apps.engine.origins import origins_of_services
+from formation.compose.names import data_volume_name
+from formation.core.app import BindMount, MountKind, ServiceRelease
+from formation.core.share import ShareSpec, folder_share_name
+from formation.core.spec import VmSpec
+
+SHARE = folder_share_name(PurePosixPath("/mnt/photos"))
+
+
+def web(*mounts, **fields):
+    spec = VmSpec(name="shop-web", image="", image_name="web", vcpus=1, memory_mib=128, disk_gib=1, **fields)
+    return ServiceRelease(name="web", spec=spec, bind_mounts=mounts)
+
+
+@pytest.mark.parametrize(
+    ("source", "origin"), [("/mnt/photos", "/mnt/photos"), (f"/.sealed/{SHARE}/box", "the folder at /photos of web")]
+)
+def test_a_host_folder_has_its_path_unless_that_is_sealed(source, origin):
+    service = web(BindMount(source=source, kind=MountKind.HOST), shares=(ShareSpec(name=SHARE, path="/photos"),))
+    assert origins_of_services("shop", [service])[SHARE] == origin
+
+
+def test_the_volume_for_single_files_has_all_their_paths():
+    volume = data_volume_name("shop", "web:/files")
+    service = web(*(BindMount(source=path, kind=MountKind.DATA, volume=volume, is_file=True) for path in ("./a.db", "./b.db")))
+    assert origins_of_services("shop", [service, service])[volume] == "./a.db + ./b.db"

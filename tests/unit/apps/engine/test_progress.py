@@ -1,0 +1,12 @@
+from formation.apps.engine.progress import AppProgress, Reporter
+from formation.client.images.session import ProgressLine
+
+
+def test_a_build_prints_its_commands_and_warnings_but_not_its_transfers() -> None:
+    reports: list[AppProgress] = []
+    with Reporter(reports.append).task("web", "built", awaited="its image", shows_commands=True) as on_line:
+        on_line(ProgressLine("log", "STEP 1/2"))
+        on_line(ProgressLine("bytes", "upload", 1, 2))
+        on_line(ProgressLine("base", "compressing"))
+        on_line(ProgressLine("base", "warning: stale"))
+    assert [report.kind for report in reports] == ["output", "waiting", "waiting", "output", "done"]
