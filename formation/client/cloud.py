@@ -16,7 +16,6 @@ from formation.api.node import GET_STATUS, LIST_NODES
 from formation.api.vms import LIST_VMS
 from formation.client.apps.api import Apps
 from formation.client.backups.api import Backups
-from formation.client.backups.volume_files.api import VolumesWithFiles
 from formation.client.facts import Event, VmFacts
 from formation.client.images.api import Images as Images
 from formation.client.images.kernel import change_kernels
@@ -37,6 +36,7 @@ from formation.client.vms.lookup import find_vm
 from formation.client.vms.private import named_secrets, upload_named
 from formation.client.vms.restriction import resolve_only_on
 from formation.client.vms.waiting import late_error
+from formation.client.volumes.api import VolumesWithFiles
 from formation.core.errors import QuorumError, UsageError
 from formation.core.model.images.kernel import NodeKernel
 from formation.core.model.images.origin import is_own, origin_text

@@ -20,9 +20,9 @@ from formation.client import cloud, volumes
 from formation.client.apps import api as apps
 from formation.client.backups import api as backups
 from formation.client.backups import targets
-from formation.client.backups.volume_files.api import VolumesWithFiles
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.facts import Event, VmFacts
+from formation.client.volumes.api import VolumesWithFiles
 
 if TYPE_CHECKING:
     from formation.client.apps.logs import LogLine

@@ -15,7 +15,7 @@ MAY_READ = {
     "client/backups/files.py": "a disk that it has just decrypted",
     "client/backups/credentials.py": "the host keys that ssh has just written",
     "apps/backups/folder_files.py": "a file that restic has just restored",
-    "client/backups/volume_files/api.py": "a tar archive of any size, which may be a pipe",
+    "client/volumes/api.py": "a tar archive of any size, which may be a pipe",
     "client/transport/channels.py": "nothing; it opens channels",
     "client/transport/remote.py": "small files on an SSH host, where it has only the standard library",
     "client/transport/ssh_process.py": "its own package's source",

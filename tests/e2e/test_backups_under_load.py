@@ -16,7 +16,7 @@ import httpx
 import pytest
 
 from formation.cli.demo.machines import Machines
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.core.units import KIB, MIB
 from tests.e2e.app_images import hub_mirror
 from tests.e2e.conftest import Commands

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from formation.client.vms.stranded import StrandedRecovery
+from formation.client.stranded import StrandedRecovery
 from formation.core.errors import UnavailableError
 from formation.core.event import ImageDropped
 from formation.state.change_feed import Level

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from formation.cli.main import run_command_line
-from formation.client.backup_sets.resolver import Resolver
+from formation.client.copies.resolver import Resolver
 from formation.core.crypto.keys import write_key_file
 from tests.runner.tiers import sweep
 from tests.sim.nodes.app_backups import rows_of

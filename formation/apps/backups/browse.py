@@ -10,9 +10,9 @@ from formation.apps.backups.catalog import Catalog, Found, Source
 from formation.apps.backups.readers import Reader
 from formation.apps.backups.selection import Choice, Selection, Wanted
 from formation.backup.target.record import AppBackup
-from formation.client.backup_sets.contents import invalid_content, unseal
-from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.guest_files import GuestFiles, Mounts, StoredDisk, mounts_of, scratch_folder, user_of, volume_root
+from formation.client.copies.contents import invalid_content, unseal
+from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError

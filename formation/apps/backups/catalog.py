@@ -10,8 +10,8 @@ from formation.backup.keyring import Keyring
 from formation.backup.target.history import BackupName
 from formation.backup.target.location import Access
 from formation.backup.target.record import AppBackup, Envelope, SavedFolder, SavedVolume
-from formation.client.backup_sets.contents import unseal
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.contents import unseal
+from formation.client.copies.lookup import time_text
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError, FormationError, UsageError
 from formation.core.units import format_size

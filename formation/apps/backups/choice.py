@@ -16,9 +16,9 @@ from formation.apps.backups.selection import Choice, Selection, Wanted, point_qu
 from formation.apps.engine.arrival import read_progress
 from formation.apps.engine.session import Session
 from formation.backup.target.record import WriterKey
-from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.credentials import find_access
 from formation.client.backups.targets import Targets
+from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError, UnavailableError

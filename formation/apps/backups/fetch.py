@@ -14,11 +14,11 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import Session
 from formation.backup.target.record import SavedVolume
 from formation.backup.target.restore_messages import FetchBackup, WantedVolume
-from formation.client.backup_sets.contents import unseal
 from formation.client.backups.api import Backups
 from formation.client.backups.files import sealed_to
 from formation.client.backups.jobs import await_line
 from formation.client.backups.targets import Targets
+from formation.client.copies.contents import unseal
 from formation.core.codec import decode
 from formation.core.errors import NotFoundError
 from formation.core.event.copies import BackupImported, PointNamed, Receipt, import_set_id

@@ -33,7 +33,6 @@ from formation.backup.folders.messages import (
     restore_error,
 )
 from formation.backup.target.record import SavedFolder, folder_password
-from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.files import OnProgress
 from formation.client.backups.folders import (
     choose_folder,
@@ -44,6 +43,7 @@ from formation.client.backups.folders import (
     state_folders,
 )
 from formation.client.backups.jobs import await_line, start_job
+from formation.client.copies.lookup import time_text
 from formation.client.intents import Account
 from formation.core.app import ServiceRelease
 from formation.core.errors import ConflictError, DecodeError, FormationError, UsageError

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import TypedDict
 
 from formation.apps.backups.catalog import CLUSTER, MACHINE_ID_LENGTH, Catalog, Found, source_text
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.core.errors import DeniedError
 
 

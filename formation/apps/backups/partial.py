@@ -14,7 +14,7 @@ from formation.apps.planning.planner import removal_order
 from formation.apps.planning.steps import Step, StopVm, Target
 from formation.apps.planning.targets import target_of_release
 from formation.backup.target.record import AppBackup, SavedVolume
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.core.app import Outcome, ServiceRelease, release_in_use, succeeded_jobs, volume_paths
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.intent import TIME_MS_MAX

@@ -30,9 +30,9 @@ from formation.apps.planning.planner import plan_release, plan_removal
 from formation.apps.planning.steps import Problem, Target
 from formation.apps.planning.targets import event_of, target_of_release
 from formation.backup.target.record import SavedVolume
-from formation.client.backup_sets.contents import unseal
-from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.targets import Targets
+from formation.client.copies.contents import unseal
+from formation.client.copies.lookup import time_text
 from formation.client.images.platforms import Needs, choose, labels_of
 from formation.client.images.source import source_salt
 from formation.client.intents import now_ms

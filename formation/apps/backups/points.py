@@ -9,10 +9,10 @@ from formation.api.backups import ShownBackups, ShownPoint
 from formation.apps.engine.session import Session
 from formation.apps.planning.observed import Observed
 from formation.backup.target.record import AppBackup, SavedVolume
-from formation.client.backup_sets import set_of
-from formation.client.backup_sets.lookup import is_reachable
-from formation.client.backup_sets.resolver import Resolver
 from formation.client.backups.api import Backups
+from formation.client.copies import set_of
+from formation.client.copies.lookup import is_reachable
+from formation.client.copies.resolver import Resolver
 from formation.core.app import release_in_use, succeeded_jobs
 from formation.core.crypto.keys import KeyPair
 from formation.core.spec.service_backups import APP_BACKUP_NAME

@@ -28,7 +28,7 @@ from formation.apps.planning.containers import detach_volumes
 from formation.apps.planning.observed import Observed, ObservedVm, service_of
 from formation.apps.planning.planner import plan_release, plan_removal
 from formation.apps.planning.steps import Plan, StartVm, Target
-from formation.client.backup_sets.lookup import is_reachable, time_text
+from formation.client.copies.lookup import is_reachable, time_text
 from formation.client.intents import now_ms
 from formation.client.volumes import Volumes
 from formation.core.errors import ConflictError, FormationError, QuorumError, UnavailableError, error_from_code

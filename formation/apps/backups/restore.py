@@ -38,11 +38,11 @@ from formation.apps.planning.observed import Observed
 from formation.apps.planning.planner import plan_removal
 from formation.apps.planning.targets import event_of
 from formation.backup.target.location import Access
-from formation.client.backup_keys import send_keys
-from formation.client.backup_sets import get_set
-from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.folders import replaced_files, replaced_text
 from formation.client.backups.targets import Targets
+from formation.client.copies import get_set
+from formation.client.copies.keys import send_keys
+from formation.client.copies.lookup import time_text
 from formation.client.images.dockerfile import build_image
 from formation.client.images.names import unique_name
 from formation.client.images.operations import pull_image

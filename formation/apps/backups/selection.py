@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from formation.apps.backups.catalog import MACHINE_ID_LENGTH, Catalog, Found, Stored
 from formation.backup.target.record import AppBackup, SavedVolume
-from formation.client.backup_sets.lookup import parse_time_ms, time_text
+from formation.client.copies.lookup import parse_time_ms, time_text
 from formation.compose.names import volume_name
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError
 from formation.core.spec.mirrors import is_mirror_name

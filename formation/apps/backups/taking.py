@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from formation.api.backups import SentBackup
 from formation.apps.engine.points import take_points
 from formation.apps.engine.session import Session
-from formation.client.backup_sets.resolver import Resolver
+from formation.client.copies.resolver import Resolver
 from formation.client.intents import now_ms
 from formation.core.errors import ConflictError
 from formation.core.event import PointNamed

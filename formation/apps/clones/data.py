@@ -14,7 +14,7 @@ from formation.apps.engine.points import check_has_state, take_points
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import Session
 from formation.apps.planning.observed import Observed, ObservedVm
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
 from formation.core.app import AppRelease, ServiceRelease, release_in_use, succeeded_jobs
 from formation.core.errors import ConflictError, NotFoundError

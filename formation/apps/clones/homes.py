@@ -21,7 +21,7 @@ from formation.apps.engine.urls import node_ports
 from formation.apps.planning.conflicts import find_conflicts
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
-from formation.client.backup_sets import get_set
+from formation.client.copies import get_set
 from formation.core.app import ServiceRelease
 from formation.core.errors import ConflictError
 from formation.core.model.restriction import permits

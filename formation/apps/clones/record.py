@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypedDict
 import msgspec
 
 from formation.apps.engine.records import get_workflow
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
 from formation.core.app import AppRecord, Outcome, cloned_app, is_clone
 from formation.core.model.workload.clone import original_of

@@ -17,9 +17,9 @@ from formation.apps.engine.session import Session
 from formation.apps.engine.urls import node_ports
 from formation.apps.planning.observed import Observed, service_of, target_of
 from formation.apps.planning.steps import Target
-from formation.client.backup_keys import send_keys
-from formation.client.backup_sets import get_set
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies import get_set
+from formation.client.copies.keys import send_keys
+from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
 from formation.client.vms.private import send_secrets
 from formation.compose.graph import reachable

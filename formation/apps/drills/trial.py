@@ -27,8 +27,8 @@ from formation.apps.engine.turn import Turn
 from formation.apps.engine.waiting import ServiceError
 from formation.apps.planning.steps import Target
 from formation.backup.target.drills import CAUSE_LENGTH_MAX, Drill, Fetched, FetchForDrill, NotFetched, repair_hint
-from formation.client.backup_sets.lookup import time_text
 from formation.client.backups.jobs import start_job
+from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
 from formation.core.errors import ConflictError
 from formation.core.model.workload.clone import drill_name

@@ -16,9 +16,9 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import get_app
 from formation.apps.engine.session import Session
 from formation.apps.planning.observed import ObservedVm, service_of
-from formation.client.backup_sets.lookup import time_text
-from formation.client.backup_sets.resolver import Resolver
 from formation.client.backups.targets import Targets
+from formation.client.copies.lookup import time_text
+from formation.client.copies.resolver import Resolver
 from formation.core.app import Outcome
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.event import PointNamed

@@ -30,10 +30,10 @@ from formation.apps.engine.session import Session
 from formation.apps.from_docker.containers import Containers
 from formation.apps.from_docker.objects import Container, Inventory
 from formation.apps.from_docker.survey import VolumeCopy, separations
-from formation.client.backups.volume_files.api import VolumesWithFiles
 from formation.client.connections import CURRENT_TRACKER
 from formation.client.images.session import ImageSession
 from formation.client.trees.archive import Archive
+from formation.client.volumes.api import VolumesWithFiles
 from formation.core.app import Outcome
 from formation.core.errors import ConflictError, FormationError, InterruptedByUserError, error_from_code
 from formation.core.units import format_count, format_size

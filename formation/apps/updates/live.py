@@ -27,7 +27,7 @@ from formation.apps.planning.observed import Observed, service_of
 from formation.apps.planning.steps import Plan, StartVm, Target
 from formation.apps.planning.targets import event_of
 from formation.apps.updates.readiness import whole_target
-from formation.client.backup_sets import get_set
+from formation.client.copies import get_set
 from formation.client.intents import now_ms
 from formation.core.app import Outcome, ServiceRelease, is_auxiliary
 from formation.core.errors import DeniedError, FormationError, UnavailableError

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from formation.apps.updates.machine import is_final
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.core.units import format_names
 from formation.core.workflows.update_history import Ending, Result, Stage, read_history
 

@@ -19,7 +19,7 @@ from formation.apps.planning.steps import Target
 from formation.apps.updates.checks import Checks
 from formation.apps.updates.machine import PASSED, Finding, Signal
 from formation.apps.updates.readiness import stopped_services, whole_target
-from formation.client.backup_sets import get_set
+from formation.client.copies import get_set
 from formation.client.intents import claim_node
 from formation.client.polling import poll
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError

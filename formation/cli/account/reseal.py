@@ -7,8 +7,8 @@ from functools import partial
 
 from formation.api.accounts import GET_ACCOUNT
 from formation.cli.framework.context import Cli
-from formation.client.backup_keys import reseal
-from formation.client.backup_sets import list_sets
+from formation.client.copies import list_sets
+from formation.client.copies.keys import reseal
 from formation.client.intents import network_id_of, sign_and_submit
 from formation.client.keystore import Signer
 from formation.client.node import Client

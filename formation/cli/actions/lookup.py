@@ -16,7 +16,7 @@ from formation.core.errors import FormationError, NotFoundError, UsageError
 from formation.core.model.images.origin import origin_of
 
 if TYPE_CHECKING:
-    from formation.client.backup_sets.resolver import Resolver
+    from formation.client.copies.resolver import Resolver
 
 
 def find_vm(cli: Cli, wanted: str) -> ShownVm:
@@ -26,7 +26,7 @@ def find_vm(cli: Cli, wanted: str) -> ShownVm:
 
 def resolver_of(cli: Cli, *, needs_key: bool = False) -> Resolver:
     """Return what resolves the user's names of backups and points."""
-    from formation.client.backup_sets.resolver import Resolver
+    from formation.client.copies.resolver import Resolver
 
     return Resolver(cli.client, own_id(cli) if needs_key else own_account(cli).get("account", ""))
 

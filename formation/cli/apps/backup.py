@@ -18,7 +18,7 @@ from formation.cli.storage.backup import KeyFile, backups_of, decryption_key
 from formation.cli.storage.backup_choice import BACKUP_COLUMNS, From, Machine, describe_backup
 from formation.cli.storage.backup_output import shown_progress
 from formation.cli.storage.backup_target import ADD_HINT, Credentials, access_of, warn_of_omissions
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.core.errors import UsageError
 from formation.core.units import format_count, format_size
 

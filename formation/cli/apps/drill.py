@@ -14,7 +14,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, printable
 from formation.cli.storage.backup import backups_of
 from formation.cli.storage.backup_target import ADD_HINT
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.core.errors import InterruptedByUserError, NotFoundError, UsageError
 
 

@@ -15,7 +15,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Row
 from formation.cli.image.session import image_session
 from formation.client.apps.api import Apps
-from formation.client.vms.stranded import Stranded, StrandedRecovery
+from formation.client.stranded import Stranded, StrandedRecovery
 from formation.core.errors import EXIT_PENDING, FormationError, UsageError
 from formation.core.units import format_duration
 

@@ -16,8 +16,8 @@ from formation.apps.engine.waiting import ServiceError
 from formation.client.apps.api import Apps
 from formation.client.keystore import Signer
 from formation.client.node import Client
+from formation.client.stranded import Stranded, StrandedRecovery
 from formation.client.vms.condition import app_of
-from formation.client.vms.stranded import Stranded, StrandedRecovery
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError
 from formation.core.share import is_folder_name
 

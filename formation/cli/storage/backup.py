@@ -17,7 +17,7 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.storage.backup_output import POINT_COLUMNS, SET_COLUMNS, holders_text, point_text, set_text, shown_progress
-from formation.client.backup_sets.lookup import describe_sets, time_text
+from formation.client.copies.lookup import describe_sets, time_text
 from formation.client.vms.condition import label_of, node_id_of
 from formation.core.errors import FormationError, UsageError
 from formation.core.units import format_count, format_size

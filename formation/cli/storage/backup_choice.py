@@ -9,7 +9,7 @@ import typer
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 
 if TYPE_CHECKING:
     from formation.apps.backups.catalog import Found

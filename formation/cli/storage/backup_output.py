@@ -12,7 +12,7 @@ from formation.cli.actions.progress import FRAME_S, Progress
 from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.core.units import format_duration, format_size
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from formation.cli.storage.backup import backups_of
 from formation.cli.storage.backup import group as backup_group
 from formation.cli.storage.backup_output import shown_progress
 from formation.cli.storage.folder import warn_of_left_out
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.client.vms.condition import app_of
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.units import format_count, format_duration, format_size, parse_duration_s, parse_size_bytes

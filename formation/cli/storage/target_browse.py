@@ -25,8 +25,8 @@ from formation.cli.framework.output import Column
 from formation.cli.storage.backup import backups_of
 from formation.cli.storage.backup_choice import BACKUP_COLUMNS, describe_backup
 from formation.cli.storage.backup_target import access_of
-from formation.client.backup_sets.lookup import parse_time_ms
 from formation.client.backups.guest_files import GuestFiles, locate, mounts_of
+from formation.client.copies.lookup import parse_time_ms
 from formation.client.intents import now_ms
 from formation.client.vm_request import nodes_older_than
 from formation.core.crypto.keys import KeyPair

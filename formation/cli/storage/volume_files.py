@@ -23,9 +23,9 @@ from formation.core.errors import ConflictError, InterruptedByUserError, NotFoun
 from formation.core.units import format_count, format_names, format_size
 
 if TYPE_CHECKING:
-    from formation.client.backups.volume_files.api import Content, VolumesWithFiles
     from formation.client.trees.progress import TreeProgress
     from formation.client.trees.transfer import Transferred
+    from formation.client.volumes.api import Content, VolumesWithFiles
 
 # Without a terminal, each report is a line of its own.
 _PLAIN_INTERVAL_S = 10.0
@@ -145,7 +145,7 @@ class _DeclinedError(Exception):
 
 
 def _volumes_of(cli: Cli) -> VolumesWithFiles:
-    from formation.client.backups.volume_files.api import VolumesWithFiles
+    from formation.client.volumes.api import VolumesWithFiles
 
     return VolumesWithFiles(cli.client, cli.signer)
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from formation.api.backups import ShownBackups, ShownPoint
-    from formation.client.backup_sets.resolver import Source
+    from formation.client.copies.resolver import Source
     from formation.client.vms.recovery import ServiceRestore
     from formation.core.crypto.keys import KeyPair
     from formation.core.event import Event
@@ -67,7 +67,7 @@ def recover_vm(
     Starts the VM from the newest copy of its disks that a reachable node holds, or with empty disks if it has no copies. Its
     current disks are retained. If its node is only cut off, the old instance keeps running until that node reconnects.
     """
-    from formation.client.backup_sets.resolver import Resolver
+    from formation.client.copies.resolver import Resolver
     from formation.client.vms.recovery import (
         check_needs_recovery,
         fitting_nodes,

@@ -23,10 +23,10 @@ from formation.api.backups import GET_BACKUPS, IMPORT_POINT, LIST_BACKUPS, TAKE_
 from formation.api.network import LIST_NETWORKS
 from formation.api.node import LIST_NODES
 from formation.api.vms import GET_VM, LIST_VMS
-from formation.client.backup_sets.lookup import check_point_name, pick_point, pick_set
-from formation.client.backup_sets.resolver import Resolver
 from formation.client.backups.jobs import await_line, checked_lines, start_job
 from formation.client.backups.targets import Targets
+from formation.client.copies.lookup import check_point_name, pick_point, pick_set
+from formation.client.copies.resolver import Resolver
 from formation.client.intents import Account, network_id_of, sign_and_submit, sign_permit
 from formation.client.node import LINE_SIZE_MAX_BYTES, Client, segment
 from formation.core.errors import (
@@ -196,7 +196,7 @@ class Backups:
         self, backups: ShownBackups, point: ShownPoint, *, key: KeyPair | None = None, is_whole: bool = False
     ) -> tuple[PointManifest, Attachment]:
         """Decrypt a point's list of disks, and its stored configuration and secrets. `is_whole` is as in `read_point`."""
-        from formation.client.backup_sets.contents import point_contents
+        from formation.client.copies.contents import point_contents
 
         account = Account(self._api, self._find_signer)
         return point_contents(account, backups, point, key or self._find_signer().key, is_whole=is_whole)
@@ -338,7 +338,7 @@ class Backups:
         return file
 
     def _is_extract(self, file: VerifiedFile, backups: ShownBackups, point: ShownPoint) -> bool:
-        from formation.client.backup_sets.contents import read_root
+        from formation.client.copies.contents import read_root
 
         root = read_root(Account(self._api, self._find_signer), backups, point)
         return file.is_extract_of(root, name=file.header.name, image=point["image"])

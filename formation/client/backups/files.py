@@ -21,7 +21,7 @@ from formation.backup.index import decrypt_root
 from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, seal_keyring
 from formation.backup.reader import PointManifest, read_manifest, restore_disk, verify_object
 from formation.backup.store import ObjectStore
-from formation.client.backup_sets.contents import invalid_content, unseal
+from formation.client.copies.contents import invalid_content, unseal
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError, HostError, UsageError
 from formation.core.event.copies import SEALED_COUNT_MAX

@@ -19,8 +19,8 @@ from formation.backup.ext4.tool import check_sandbox
 from formation.backup.keyring import Keyring
 from formation.backup.lazy_disk import LazyDisk, ReadObjects
 from formation.backup.store import ObjectStore
-from formation.client.backup_sets.contents import invalid_content
 from formation.client.backups.files import OnProgress, VerifiedFile, no_progress
+from formation.client.copies.contents import invalid_content
 from formation.core.errors import DecodeError, HostError, NotFoundError, UsageError
 from formation.core.files.atomic_write import disk_errors
 from formation.core.model.workload.copied import DATA_DIRECTORY, TREE_DIRECTORY

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from formation.api.backups import ShownBackups, ShownPoint
 from formation.api.node import ShownNode
 from formation.api.vms import ShownVm
-from formation.client.backup_sets.lookup import stored_id
+from formation.client.copies.lookup import stored_id
 from formation.client.images.platforms import Needs, choose, node_hint, nodes_text, offer_of
 from formation.client.vm_request import request_like
 from formation.core.errors import ConflictError, DecodeError, UsageError

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from formation.api.vms import GET_VM, LIST_VMS, ShownVm
-from formation.client.backup_sets.resolver import Resolver, Source
+from formation.client.copies.resolver import Resolver, Source
 from formation.client.facts import Finished, VmFacts, vm_fields
 from formation.client.images.api import Images
 from formation.client.images.lookup import ImageToRun, get_image, image_to_run, needs_of_vm

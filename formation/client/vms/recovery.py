@@ -8,12 +8,12 @@ from dataclasses import dataclass
 
 from formation.api.node import LIST_NODES
 from formation.api.vms import EXPLAIN_PLACEMENT, GET_VM, LIST_VMS, ShownVm
-from formation.client.backup_keys import send_keys
-from formation.client.backup_sets import set_of
-from formation.client.backup_sets.history import named_volumes_of
-from formation.client.backup_sets.lookup import is_reachable as is_held
-from formation.client.backup_sets.lookup import stored_id
-from formation.client.backup_sets.resolver import Resolver, Source
+from formation.client.copies import set_of
+from formation.client.copies.history import named_volumes_of
+from formation.client.copies.keys import send_keys
+from formation.client.copies.lookup import is_reachable as is_held
+from formation.client.copies.lookup import stored_id
+from formation.client.copies.resolver import Resolver, Source
 from formation.client.intents import Account
 from formation.client.node import Client
 from formation.client.vms.condition import app_of, node_id_of
@@ -174,7 +174,7 @@ def restore_scope(api: Client, vm: ShownVm, *, is_snapshot: bool = False) -> Ser
 
 def plan_service_restore(account: Account, vm: ShownVm, source: Source, key: KeyPair, *, to: str = "") -> ServiceRestore:
     """Plan the restore, or raise `ConflictError`."""
-    from formation.client.backup_sets.contents import point_contents
+    from formation.client.copies.contents import point_contents
 
     name, app_vm, number = vm["spec"]["name"], vm["spec"]["runs_in"], source[1]["number"]
     if not is_reachable(account.api, vm):

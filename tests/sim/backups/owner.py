@@ -20,7 +20,7 @@ from types import SimpleNamespace
 
 import trio
 
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.core.units import GIB
 from tests.sim.backups.disks import Disks, damage, files_in, used_bytes
 from tests.sim.backups.guests import SERVICES, CachingProcess, History

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import trio
 
-from formation.client.vms.stranded import StrandedRecovery
+from formation.client.stranded import StrandedRecovery
 from formation.core.manifest import read_manifest
 from formation.core.model.recovered import manifest_in_force, state_folder
 from formation.state.store.disk import DiskStore

@@ -7,7 +7,7 @@ import trio
 from formation.apps.backups import replacement
 from formation.apps.engine import rollout
 from formation.apps.updates import stages
-from formation.client.backup_sets.lookup import time_text
+from formation.client.copies.lookup import time_text
 from formation.core.app import Outcome
 from formation.core.model.workload.workflow import change_name
 from formation.core.spec import definition_of

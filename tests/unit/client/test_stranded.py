@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from formation.client.vms.stranded import StrandedRecovery
+from formation.client.stranded import StrandedRecovery
 
 
 class Lost(StrandedRecovery):

@@ -1,1 +1,1 @@
-"""Imports files into a volume and exports them, whatever VM has it."""
+"""Released paths of `formation.client.volumes`."""

@@ -9,8 +9,8 @@ import pytest
 from formation.backup.ext4.paging import accept_listener
 from formation.backup.target.watch import Watched
 from formation.cli.storage.backup import warn_of_later_backup
-from formation.client.backup_sets.resolver import Resolver
 from formation.client.backups.targets import Targets
+from formation.client.copies.resolver import Resolver
 from formation.core.crypto.key_words import words_of
 from formation.core.units import MIB
 from tests.unit.backup.archives import OWNER

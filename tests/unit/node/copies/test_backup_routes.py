@@ -7,8 +7,8 @@ import trio
 
 from formation import __version__
 from formation.backup.archive import Kind
-from formation.client.backup_sets import set_of
 from formation.client.backups.files import VerifiedFile
+from formation.client.copies import set_of
 from formation.core.codec import decode
 from formation.core.event.copies import BackupImported, Receipt, import_set_id
 from formation.core.model.sharing import SharingPolicy

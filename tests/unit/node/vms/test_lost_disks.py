@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from formation.client.backup_sets.resolver import Resolver
+from formation.client.copies.resolver import Resolver
 from formation.core.errors import HostError
 from formation.core.event import VmDeleted, VmReady, VmRecovered, VolumeAdded, VolumeRemoved
 from formation.core.event.volumes import VolumeRecovered

@@ -12,7 +12,7 @@ from formation.backup.keyring import Keyring, open_keyring
 from formation.backup.objects import children_of
 from formation.backup.reader import read_manifest
 from formation.backup.writer import write_point
-from formation.client.backup_keys import reseal
+from formation.client.copies.keys import reseal
 from formation.core.codec import encode
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError, DeniedError, UnavailableError

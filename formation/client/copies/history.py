@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from formation.api.backups import ShownBackups, ShownPoint
 from formation.api.vms import ShownVm
 from formation.api.volumes import ShownVolume, holder_id
-from formation.client.backup_sets.lookup import pick_point, pick_set, stored_id
+from formation.client.copies.lookup import pick_point, pick_set, stored_id
 from formation.core.errors import NotFoundError
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from formation.client.backup_sets.history import Catalog
-from formation.client.backup_sets.lookup import check_point_name, pick_point, pick_set, time_text
+from formation.client.copies.history import Catalog
+from formation.client.copies.lookup import check_point_name, pick_point, pick_set, time_text
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError
 
 HOUR_MS = 3_600_000

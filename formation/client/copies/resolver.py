@@ -10,9 +10,9 @@ from formation.api.apps import LIST_APPS, ShownApp
 from formation.api.backups import GET_BACKUPS, LIST_BACKUPS, ShownBackups, ShownPoint
 from formation.api.vms import LIST_VMS, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
-from formation.client.backup_sets import set_of
-from formation.client.backup_sets.history import Catalog, History
-from formation.client.backup_sets.lookup import is_reachable, parse_time_ms, time_text
+from formation.client.copies import set_of
+from formation.client.copies.history import Catalog, History
+from formation.client.copies.lookup import is_reachable, parse_time_ms, time_text
 from formation.client.intents import now_ms
 from formation.client.node import Client
 from formation.core.errors import ConflictError, DeniedError, NotFoundError

@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from formation.api.vms import ShownVm
-from formation.client.backups.volume_files.access import Access, is_active
 from formation.client.trees.archive import Archive
 from formation.client.trees.channel import NotMountedError, OldRuntimeError, open_channel
 from formation.client.trees.local import LocalTree
@@ -18,6 +17,7 @@ from formation.client.trees.progress import Meter
 from formation.client.trees.staging import discard_work, is_importing, read_import_note
 from formation.client.trees.transfer import Transferred, check_replaceable, import_tree
 from formation.client.vms.maintenance import runs_commands
+from formation.client.volumes.access import Access, is_active
 from formation.core.errors import ConflictError, FormationError
 
 

@@ -159,9 +159,9 @@ class Volumes:
           NotFoundError: the volume has no copy.
           DeniedError: this account's key does not open the copy, or the volume is restricted to other nodes.
         """
-        from formation.client.backup_keys import send_keys
-        from formation.client.backup_sets import set_of
-        from formation.client.backup_sets.resolver import Resolver
+        from formation.client.copies import set_of
+        from formation.client.copies.keys import send_keys
+        from formation.client.copies.resolver import Resolver
         from formation.core.event.volumes import VolumeRecovered
 
         volume = self._named(name)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from formation.api.backups import GET_BACKUPS, LIST_BACKUPS, ShownBackups
-from formation.client.backup_sets.lookup import stored_id
+from formation.client.copies.lookup import stored_id
 from formation.core.errors import UnavailableError
 from formation.core.model.copies import BackupSet, Point
 

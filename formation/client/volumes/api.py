@@ -18,10 +18,10 @@ from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.model.workload.copied import DATA_DIRECTORY
 
 if TYPE_CHECKING:
-    from formation.client.backups.volume_files.access import Access
     from formation.client.trees.archive import Archive
     from formation.client.trees.local import LocalTree
     from formation.client.trees.transfer import Transferred
+    from formation.client.volumes.access import Access
 
 _GZIP_SUFFIXES = (".tar.gz", ".tgz")
 # Higher levels would be slower than the transfer.
@@ -92,7 +92,7 @@ class VolumesWithFiles(Volumes):
         Raises:
           ConflictError: the volume has data, or is in use, and that is not allowed for.
         """
-        from formation.client.backups.volume_files.importing import run_import
+        from formation.client.volumes.importing import run_import
 
         content, meter = self._content_of(name), Meter(on_progress, "starting")
         volume = content.volume
@@ -111,7 +111,7 @@ class VolumesWithFiles(Volumes):
 
     def abort_import(self, name: str | Content, *, on_progress: OnProgress | None = None) -> bool:
         """Discard an incomplete import, and start the VMs that it has stopped. Returns whether there was one."""
-        from formation.client.backups.volume_files.importing import abort_import
+        from formation.client.volumes.importing import abort_import
 
         content, meter = self._content_of(name), Meter(on_progress, "starting")
         return content.volume.state != "new" and abort_import(self._access(content, meter, lambda _: None), meter)
@@ -126,9 +126,9 @@ class VolumesWithFiles(Volumes):
         Raises:
           ConflictError: the destination exists, or an import into the volume is incomplete.
         """
-        from formation.client.backups.volume_files.access import is_active
         from formation.client.trees.channel import open_channel
         from formation.client.trees.transfer import export_tree
+        from formation.client.volumes.access import is_active
 
         content, meter = self._content_of(name), Meter(on_progress, "starting")
         if content.volume.state == "new":
@@ -147,7 +147,7 @@ class VolumesWithFiles(Volumes):
         return self.content(name) if isinstance(name, str) else replace(name, volume=self.get(name.volume.id))
 
     def _access(self, content: Content, meter: Meter, on_warning: Callable[[str], None]) -> Access:
-        from formation.client.backups.volume_files.access import Access
+        from formation.client.volumes.access import Access
 
         return Access(self._api, self._find_signer(), content.volume, meter, on_warning)
 

@@ -14,7 +14,7 @@ from typing import Literal
 from formation.api.node import GET_STATUS, LIST_NODES
 from formation.api.vms import GET_VM, LIST_VMS, ShownVm
 from formation.api.volumes import holder_id
-from formation.client.backup_sets.resolver import Resolver, Source
+from formation.client.copies.resolver import Resolver, Source
 from formation.client.intents import network_id_of, sign_and_submit
 from formation.client.keystore import Signer
 from formation.client.node import Client

@@ -12,7 +12,7 @@ from formation.backup.extract import extract_service
 from formation.backup.keyring import Keyring, open_keyring
 from formation.backup.objects import object_id
 from formation.backup.reader import PointManifest, read_manifest
-from formation.client.backup_sets import set_of
+from formation.client.copies import set_of
 from formation.client.intents import Account
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError, DeniedError, UsageError
